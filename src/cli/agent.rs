@@ -1,7 +1,7 @@
 //! The `netpipe agent`, `netpipe dns-server` and `netpipe events` commands.
 //!
 //! The agent is the background service that repairs this host's networks. A pause suspends the
-//! agent's repairs of one object or of the whole host.
+//! agent's repairs of one object or of the whole host. Start reading at `AgentCommand::run`.
 
 use std::path::PathBuf;
 
@@ -21,6 +21,9 @@ use netpipe_reconcile::ObjectKind;
 use netpipe_spec::{escape_and_truncate, find_similar_name};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{clock, fd_store};
+
+/// The longest pause that `agent pause --for` accepts: one week.
+const MAX_PAUSE_SECS: u32 = 7 * 24 * 60 * 60;
 
 /// Run the background service that keeps this host's networks working
 ///
@@ -83,7 +86,7 @@ Examples:
         thing: Option<String>,
         /// The duration of the pause, such as 90s, 30m or 2h; at most 168h
         #[arg(long = "for", value_name = "TIME", default_value = "10m")]
-        #[arg(value_parser = netpipe_console::seconds_parser::<u64>(1..=604_800))]
+        #[arg(value_parser = netpipe_console::seconds_parser::<u64>(1..=MAX_PAUSE_SECS))]
         seconds: u64,
     },
     /// Resume automatic repairs after a pause
@@ -114,6 +117,8 @@ impl AgentCommand {
     /// Runs the agent until a signal stops it or its settings change.
     fn run_agent(&self, global: &GlobalOptions) -> Result<()> {
         let out = &init_logging_and_tune_malloc(self.log_format, global);
+        // If the agent cannot start, answer the calls that Docker has already queued on the
+        // plugin's socket. Each unanswered call would delay Docker's start.
         let settings = self
             .start_background_services(global, out)
             .inspect_err(server::send_startup_error_to_queued_calls)?;
@@ -122,13 +127,10 @@ impl AgentCommand {
         let state_dir = settings.state_dir.clone();
         let is_json = out.is_json();
         let plugin_socket = self.docker_plugin.as_deref();
+        let no_prefix = "";
         let log_event =
-            move |event: &AgentEvent| print_event(event, "", &ConsolePrinter::new(is_json));
-        let dns_mode = if self.no_dns {
-            DnsServerMode::Off
-        } else {
-            DnsServerMode::On(is_json.then_some(ConsolePrinter::print_json_log_line as _))
-        };
+            move |event: &AgentEvent| print_event(event, no_prefix, &ConsolePrinter::new(is_json));
+        let dns_mode = self.dns_server_mode(out);
         netpipe_agent::run_agent(
             global,
             settings,
@@ -138,10 +140,11 @@ impl AgentCommand {
             dns_mode,
         )?;
 
-        // If the agent stopped without a signal, its settings have changed: re-execute the
-        // program to load them.
+        // Restoring the handlers fails exactly if a termination signal has arrived.
         let stopped_by_signal = interrupt.restore_default_handlers().is_err();
         if !stopped_by_signal {
+            // The settings have changed, so re-execute the program to load them. The call returns
+            // only if it fails.
             return Err(fd_store::reexec_with_stored_fds());
         }
 
@@ -149,6 +152,16 @@ impl AgentCommand {
         #[cfg(feature = "cluster")]
         netpipe_fabric::controller_process::stop(&state_dir)?;
         Ok(())
+    }
+
+    /// Returns whether the agent runs the DNS server, and how that server's log is printed.
+    fn dns_server_mode(&self, out: &ConsolePrinter) -> DnsServerMode {
+        if self.no_dns {
+            return DnsServerMode::Off;
+        }
+        let print_json_line: fn(&serde_json::Value) = ConsolePrinter::print_json_log_line;
+        let json_log_writer = out.is_json().then_some(print_json_line);
+        DnsServerMode::On(json_log_writer)
     }
 
     /// Starts the services that must run before the agent serves Docker's requests, and returns the
@@ -171,66 +184,12 @@ impl AgentCommand {
 
         settings.start_cache()?;
         self.metrics.start_server_if_requested(&settings)?;
+        // The directory marks this host as using netpipe's DNS server. If another agent is already
+        // running, leave that decision to the other agent.
         if !self.no_dns && netpipe_context::agent::running_pid(&settings.state_dir).is_none() {
             FallbackDnsBlockSymlinkDir::new(&settings.state_dir).create_state_dir()?;
         }
         Ok(settings)
-    }
-}
-
-/// Sets up a long-running server's allocator and log. Returns a printer that writes JSON if the log
-/// does.
-fn init_logging_and_tune_malloc(
-    format: Option<LogFormat>,
-    global: &GlobalOptions,
-) -> ConsolePrinter {
-    netpipe_sys::heap::tune_malloc_for_low_memory();
-    let logs_json = format.map_or_else(
-        || !ConsolePrinter::is_terminal(),
-        |format| format == LogFormat::Json,
-    );
-    let out = ConsolePrinter::new(global.json || logs_json);
-
-    if out.is_json() {
-        logging::init_json_log("warn", ConsolePrinter::print_json_log_line);
-    } else {
-        logging::init_server_log("warn", ConsolePrinter::print_json_log_line);
-    }
-    out
-}
-
-/// Run the DNS server; the agent starts it
-#[derive(Debug, Args)]
-#[command(after_long_help = "\
-Example:
-  netpipe dns-server")]
-pub struct DnsServerCommand {
-    /// The log format
-    #[arg(long, value_name = "FORMAT", env = "NETPIPE_LOG_FORMAT")]
-    log_format: Option<LogFormat>,
-}
-
-impl DnsServerCommand {
-    pub fn run(self, global: &GlobalOptions) -> Result<()> {
-        init_logging_and_tune_malloc(self.log_format, global);
-        netpipe_sys::process::mark_process_long_running();
-
-        let result = global.load_settings().and_then(|settings| {
-            let launch_config_json =
-                serde_json::json!(DnsLaunchConfig::new(global, &settings)).to_string();
-            netpipe_dns::server::run_dns_server(
-                settings,
-                launch_config_json.into(),
-                &Interrupt::install_handlers()?,
-            )
-        });
-
-        // Sleep before exiting with an error: systemd restarts the server immediately, even if the
-        // settings are invalid.
-        let delay_restart = |_: &Error| std::thread::sleep(std::time::Duration::from_secs(1));
-        result
-            .inspect_err(delay_restart)
-            .map_err(Error::into_generic_failure)
     }
 }
 
@@ -431,12 +390,70 @@ fn print_event(event: &AgentEvent, prefix: &str, out: &ConsolePrinter) {
     ];
     let parts: Vec<&str> = parts.into_iter().flatten().map(String::as_str).collect();
 
-    // Log planned events as `info`: a drained host is expected to leave, and an agent with new
-    // settings is expected to restart.
+    // The event's name, such as `failed`, normally selects the log priority. Log planned events as
+    // `info` instead: a drained host is expected to leave, and an agent with new settings is
+    // expected to restart.
     let is_planned = matches!(event.state.as_deref(), Some("drained" | "restarting"));
     let level = if is_planned { "info" } else { &event.event };
     let text = format!("{prefix}{}: {}", event.event, parts.join(" "));
     out.print_event(level, event, &text);
+}
+
+/// Sets up a long-running server's allocator and log. Returns a printer that writes JSON if the log
+/// does.
+fn init_logging_and_tune_malloc(
+    format: Option<LogFormat>,
+    global: &GlobalOptions,
+) -> ConsolePrinter {
+    netpipe_sys::heap::tune_malloc_for_low_memory();
+    let logs_json = format.map_or_else(
+        || !ConsolePrinter::is_terminal(),
+        |format| format == LogFormat::Json,
+    );
+    let out = ConsolePrinter::new(global.json || logs_json);
+
+    if out.is_json() {
+        logging::init_json_log("warn", ConsolePrinter::print_json_log_line);
+    } else {
+        // This log uses the JSON printer only if `NETPIPE_LOG_FORMAT` is `json`.
+        logging::init_server_log("warn", ConsolePrinter::print_json_log_line);
+    }
+    out
+}
+
+/// Run the DNS server; the agent starts it
+#[derive(Debug, Args)]
+#[command(after_long_help = "\
+Example:
+  netpipe dns-server")]
+pub struct DnsServerCommand {
+    /// The log format
+    #[arg(long, value_name = "FORMAT", env = "NETPIPE_LOG_FORMAT")]
+    log_format: Option<LogFormat>,
+}
+
+impl DnsServerCommand {
+    pub fn run(self, global: &GlobalOptions) -> Result<()> {
+        init_logging_and_tune_malloc(self.log_format, global);
+        netpipe_sys::process::mark_process_long_running();
+
+        let result = global.load_settings().and_then(|settings| {
+            let launch_config_json =
+                serde_json::json!(DnsLaunchConfig::new(global, &settings)).to_string();
+            netpipe_dns::server::run_dns_server(
+                settings,
+                launch_config_json.into(),
+                &Interrupt::install_handlers()?,
+            )
+        });
+
+        // Sleep before exiting with an error: systemd restarts the server immediately, even if the
+        // settings are invalid.
+        let delay_restart = |_: &Error| std::thread::sleep(std::time::Duration::from_secs(1));
+        result
+            .inspect_err(delay_restart)
+            .map_err(Error::into_generic_failure)
+    }
 }
 
 /// Stream live events about containers, hosts, repairs and service backends

@@ -11,6 +11,8 @@ use netpipe_base::{Error, Result};
 use netpipe_console::output::{ConsolePrinter, StatusColour};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_plugins::docker::mirrored_network;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::NetworkName;
 use netpipe_topology::apply::{
     self, ApplyReport, ChangeAction, ChangeResult, ResourceChange, ResourceKind,
 };
@@ -83,32 +85,40 @@ impl RunCommand for ApplyTopologyCommand {
         let report = report?;
 
         // Update the Docker networks that mirror the changed netpipe networks.
-        let changed_networks: Vec<_> = report
-            .changes
-            .iter()
-            .filter(|(change, result)| {
-                change.kind == ResourceKind::Network && matches!(result, ChangeResult::Done)
-            })
-            .filter_map(|(change, _)| change.name.parse().ok())
-            .collect();
-        mirrored_network::sync_changed_networks(ctx, &changed_networks);
-
+        mirrored_network::sync_changed_networks(ctx, &list_changed_networks(&report));
         print_apply_report(&report, out);
-        let attached = report
-            .changes
-            .iter()
-            .filter_map(|(_, result)| match result {
-                ChangeResult::Attached(outcome) => Some(&outcome.record),
-                _ => None,
-            });
-        renewer_process::warn_if_leases_will_expire(ctx, attached);
-        hooks::exempt_objects_from_hook_cleanup(
-            ctx,
-            &HostObjectRequest::list_objects_of_file(topology.topology()),
-        )?;
+        renewer_process::warn_if_leases_will_expire(ctx, list_attached_records(&report));
+
+        // The cleanup after a Compose project's hooks must not remove objects that this file
+        // requests too.
+        let requested_objects = HostObjectRequest::list_objects_of_file(topology.topology());
+        hooks::exempt_objects_from_hook_cleanup(ctx, &requested_objects)?;
 
         require_all_applied(&report)
     }
+}
+
+fn list_changed_networks(report: &ApplyReport) -> Vec<NetworkName> {
+    let mut names = Vec::new();
+    for (change, result) in &report.changes {
+        if change.kind == ResourceKind::Network
+            && matches!(result, ChangeResult::Done)
+            && let Ok(name) = change.name.parse()
+        {
+            names.push(name);
+        }
+    }
+    names
+}
+
+fn list_attached_records(report: &ApplyReport) -> Vec<&AttachmentRecord> {
+    let mut records = Vec::new();
+    for (_, result) in &report.changes {
+        if let ChangeResult::Attached(outcome) = result {
+            records.push(&outcome.record);
+        }
+    }
+    records
 }
 
 fn is_applied(result: &ChangeResult) -> bool {
@@ -161,7 +171,9 @@ fn print_apply_report(report: &ApplyReport, out: &ConsolePrinter) {
     ));
 }
 
+/// Returns the object's kind, its name, and a short description if the change has one.
 fn describe_changed_object(change: &ResourceChange) -> String {
+    // A section of the file is named by the plural of the kind, such as `bridges`.
     let kind = change.kind.section_name().trim_end_matches('s');
     let text = format!("{kind} {} {}", change.name, change.what);
     text.trim_end().to_owned()

@@ -1,7 +1,12 @@
 //! The `netpipe attach` command, which connects a container to a network.
 //!
 //! The target is the container or network namespace to connect. An attachment is one interface that
-//! netpipe adds to a target, together with the interface's addresses and settings.
+//! netpipe adds to a target, together with the interface's addresses and settings. Drift is a
+//! difference between an attachment's record and the kernel. A renewer is the process that renews
+//! an attachment's DHCP leases.
+//!
+//! Start reading at `AttachCommand::run`. The last `impl` block serves Compose hooks and
+//! `netpipe batch`, which reuse this command's arguments.
 
 use std::time::Duration;
 
@@ -19,6 +24,7 @@ use netpipe_console::seconds_parser;
 use netpipe_context::{Context, RequestOrigin, StoreAccessMode};
 use netpipe_registry::compose_hooks::{AttachHook, HookCommand, HookTarget};
 use netpipe_registry::lease::LeaseKind;
+use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{
     AttachLinkArgs, AttachRequest, LinkKind, ServiceName, Target, TargetArg, comma_list_or_dash,
 };
@@ -141,42 +147,37 @@ impl RunCommand for AttachCommand {
     }
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let wait = self.wait.map(Duration::from_secs);
-        let dry_run = self.dry_run;
-        let hold = self.hold;
-        let is_exact = self.exact;
         self.validate_hold_option()?;
+
+        let wait = self.wait.map(Duration::from_secs);
+        let Self {
+            dry_run,
+            exact,
+            hold,
+            ..
+        } = self;
         let request = self.into_request(ctx)?;
 
-        // Let error hints quote and correct the command line that the user typed.
-        let ctx = &ctx.for_origin(RequestOrigin::Typed(
-            attach_argv::find_positionals_in_process_argv,
-        ));
+        // Give the context a way to read the command line that the user typed, so that error hints
+        // can quote and correct it.
+        let read_typed_args = attach_argv::find_positionals_in_process_argv;
+        let ctx = &ctx.for_origin(RequestOrigin::Typed(read_typed_args));
 
-        if dry_run && is_exact {
+        if exact {
             let exact_request = ExactObjectRequest::for_attachment(ctx, request, wait)?;
-            return exact_output::print_dry_run(ctx, &exact_request, out);
+            if dry_run {
+                return exact_output::print_dry_run(ctx, &exact_request, out);
+            }
+            let outcome = apply_exact_attachment(ctx, exact_request, out)?;
+            return start_dhcp_renewer_if_asked(ctx, &outcome, hold, out);
         }
         if dry_run {
-            let commands = attach::dry_run_attach(ctx, &request, wait)?;
-            netpipe_attach::publish::dry_run_port_checks(ctx, &request)?;
-            warn_of_changes_dry_run_omits(ctx, &request);
-            return out.print_dry_run_commands(Ok(commands));
+            return print_dry_run(ctx, &request, wait, out);
         }
 
-        let outcome = if is_exact {
-            apply_exact_attachment(
-                ctx,
-                ExactObjectRequest::for_attachment(ctx, request, wait)?,
-                out,
-            )?
-        } else {
-            let outcome = attach::attach_target(ctx, &request, wait)?;
-            out.print_json(&AttachOutcomeView::from(&outcome));
-            print_outcome(&outcome, out);
-            outcome
-        };
-
+        let outcome = attach::attach_target(ctx, &request, wait)?;
+        out.print_json(&AttachOutcomeView::from(&outcome));
+        print_outcome(&outcome, out);
         start_dhcp_renewer_if_asked(ctx, &outcome, hold, out)
     }
 }
@@ -196,9 +197,34 @@ impl AttachCommand {
         Ok(())
     }
 
+    /// Resolves the TARGET and LINK arguments, and builds the attach request.
+    pub fn into_request(self, ctx: &Context) -> Result<AttachRequest> {
+        let user_typed_host = self.target == TargetArg::HostWord;
+        // Only a container can be waited for, so with `--wait` even `host` names a container.
+        let target = match self.wait {
+            Some(_) => self.target.into_target_as_container(),
+            None => ctx.resolve_target_arg(&self.target)?,
+        };
+
+        let args = attach::resolve_link_arg_as_network(ctx, self.args)?;
+        let mut request = attach::build_request(ctx, target, args)?;
+        request.no_service = self.no_service;
+
+        // The word `host` means a container if one has that name. The host itself can join a routed
+        // network, so there the user may have meant the host.
+        let host_resolved_to_container = user_typed_host && request.target != Target::Host;
+        if host_resolved_to_container && request.link.kind == Some(LinkKind::Routed) {
+            ctx.warn_container_named_host();
+        }
+        Ok(request)
+    }
+}
+
+/// The methods for Compose hooks and for `netpipe batch`.
+impl AttachCommand {
     /// Converts this command into a request for a Compose hook: a command that netpipe runs for the
-    /// containers of a Compose project. With `--wait`, first waits for the containers, so that the
-    /// project is not locked during the wait.
+    /// containers of a Compose project. With `--wait`, waits for the containers here, because
+    /// running the hook takes the project's lock, which must not be held during the wait.
     pub fn build_hook_request(
         &self,
         ctx: &Context,
@@ -256,26 +282,6 @@ impl AttachCommand {
             .find(|(_, is_set)| *is_set)
             .map(|(option, _)| *option)
     }
-
-    /// Resolves the TARGET and LINK arguments, and builds the attach request.
-    pub fn into_request(self, ctx: &Context) -> Result<AttachRequest> {
-        let target_is_host_word = self.target == TargetArg::HostWord;
-        // Only a container can be waited for, so with `--wait` even `host` names a container.
-        let target = match self.wait {
-            Some(_) => self.target.into_target_as_container(),
-            None => ctx.resolve_target_arg(&self.target)?,
-        };
-
-        let args = attach::resolve_link_arg_as_network(ctx, self.args)?;
-        let mut request = attach::build_request(ctx, target, args)?;
-        request.no_service = self.no_service;
-
-        let is_container_named_host = target_is_host_word && request.target != Target::Host;
-        if is_container_named_host && request.link.kind == Some(LinkKind::Routed) {
-            ctx.warn_container_named_host();
-        }
-        Ok(request)
-    }
 }
 
 /// With `--hold`, renews the attachment's leases in this process or in a background process.
@@ -292,6 +298,7 @@ fn start_dhcp_renewer_if_asked(
             for warning in ctx.take_warnings() {
                 out.print_warning(&warning);
             }
+            // The renewer of the link that this attach has replaced may still be running.
             if outcome.may_have_stale_renewer() {
                 renewer_process::wait_for_exit(ctx, &outcome.record.owner)?;
             }
@@ -333,17 +340,29 @@ fn apply_exact_attachment(
 
 /// Prints the warnings of an attach, and one line that says what happened to the attachment.
 pub fn print_outcome(outcome: &AttachOutcome, out: &ConsolePrinter) {
-    let record = &outcome.record;
-    let peer_text = record.peer.as_ref().map(|peer| {
-        let addresses = comma_list_or_dash(&peer.addresses);
-        format!(", other end with {addresses}")
-    });
-
     for warning in &outcome.warnings {
         out.print_warning(warning);
     }
 
-    let verb = match outcome.change {
+    let record = &outcome.record;
+    let verb = verb_for_change(outcome.change);
+    let target = &record.owner.target;
+    let ifname = &record.owner.ifname;
+    let link = record.link_label();
+    let addresses = comma_list_or_dash(record.static_and_leased_addresses());
+
+    // A suffix that does not apply is empty.
+    let peer_text = format_veth_peer_suffix(record);
+    let freed_text = format_freed_addresses_suffix(outcome);
+    let services_text = format_services_suffix(record);
+    let access_list_text = format_access_lists_suffix(record);
+
+    out.print_line(&format!("{verb}: {target} {ifname} in {link} with {addresses}{peer_text}{freed_text}{services_text}{access_list_text}"));
+}
+
+/// Returns the first word of the outcome's line. `AttachChangeKind` explains each of the words.
+fn verb_for_change(change: AttachChangeKind) -> &'static str {
+    match change {
         AttachChangeKind::Attached => "attached",
         AttachChangeKind::Extended => "extended",
         AttachChangeKind::Repaired => "repaired",
@@ -351,46 +370,64 @@ pub fn print_outcome(outcome: &AttachOutcome, out: &ConsolePrinter) {
         AttachChangeKind::Reshaped => "reshaped",
         AttachChangeKind::Updated => "updated",
         AttachChangeKind::Unchanged => "unchanged",
-    };
+    }
+}
 
-    // Format the other parts of the line. A part that does not apply is empty.
-    let target = &record.owner.target;
-    let ifname = &record.owner.ifname;
-    let link = record.link_label();
-    let freed_text = if outcome.freed.is_empty() {
-        String::new()
-    } else {
-        format!(", freed {}", comma_list_or_dash(&outcome.freed))
+fn format_veth_peer_suffix(record: &AttachmentRecord) -> String {
+    let Some(peer) = &record.peer else {
+        return String::new();
     };
-    let access_list_text: String = record
-        .own_access_lists()
-        .to_shell_options()
-        .into_iter()
-        .flat_map(|option| [" ".to_owned(), option])
-        .collect();
-    let services_text = record
-        .services()
-        .map(|service| {
-            let addresses = comma_list_or_dash(&service.addresses);
-            format!(", backend of {} at {addresses}", service.name)
-        })
-        .collect::<Vec<_>>()
-        .concat();
+    let addresses = comma_list_or_dash(&peer.addresses);
+    format!(", other end with {addresses}")
+}
 
-    out.print_line(&format!(
-        "{verb}: {target} {ifname} in {link} with {}{}{freed_text}{services_text}{access_list_text}",
-        comma_list_or_dash(record.static_and_leased_addresses()),
-        peer_text.unwrap_or_default()
-    ));
+fn format_freed_addresses_suffix(outcome: &AttachOutcome) -> String {
+    if outcome.freed.is_empty() {
+        return String::new();
+    }
+    format!(", freed {}", comma_list_or_dash(&outcome.freed))
+}
+
+fn format_services_suffix(record: &AttachmentRecord) -> String {
+    let mut text = String::new();
+    for service in record.services() {
+        let addresses = comma_list_or_dash(&service.addresses);
+        text.push_str(&format!(", backend of {} at {addresses}", service.name));
+    }
+    text
+}
+
+/// Formats the access lists as the `--in` and `--out` options that would set them.
+fn format_access_lists_suffix(record: &AttachmentRecord) -> String {
+    let mut text = String::new();
+    for option in record.own_access_lists().to_shell_options() {
+        text += " ";
+        text += &option;
+    }
+    text
+}
+
+/// Runs `attach --dry-run` without `--exact`: prints the equivalent iproute2 commands.
+fn print_dry_run(
+    ctx: &Context,
+    request: &AttachRequest,
+    wait: Option<Duration>,
+    out: &ConsolePrinter,
+) -> Result<()> {
+    let commands = attach::dry_run_attach(ctx, request, wait)?;
+    netpipe_attach::publish::dry_run_port_checks(ctx, request)?;
+    warn_about_unprinted_changes(ctx, request);
+    out.print_dry_run_commands(Ok(commands))
 }
 
 /// Warns if a real run would repair the attachment, or change its access lists or services. A dry
 /// run prints no commands for those changes, so its empty output could be mistaken for "unchanged".
-fn warn_of_changes_dry_run_omits(ctx: &Context, request: &AttachRequest) {
+fn warn_about_unprinted_changes(ctx: &Context, request: &AttachRequest) {
     let attachments =
         check::list_attachments_with_drift(ctx, &request.target, request.ifname.as_ref())
             .unwrap_or_default();
     for attachment in attachments {
+        // Compare the request with this attachment alone, so that every match gets its warnings.
         let matching = attach::compare::find_matching_attachment(
             request,
             std::slice::from_ref(&attachment.record),

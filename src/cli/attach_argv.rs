@@ -1,4 +1,6 @@
-//! Finds the positional arguments of an attach command line without parsing their values.
+//! Finds the positional arguments of an attach command line without parsing their values. Error
+//! hints need their positions to suggest a corrected command, such as one with two arguments
+//! swapped.
 
 use std::ffi::OsString;
 
@@ -28,20 +30,20 @@ pub fn scan_positional_args(argv: &[OsString]) -> Option<OriginalAttachArgv> {
 
     let options = AttachCommand::augment_args(GlobalOptions::augment_args(Command::new("netpipe")));
     let mut positional_indices = Vec::new();
-    let mut is_option_value = false;
     let mut after_double_dash = false;
-    for (index, arg) in args.iter().enumerate().skip(1) {
-        if is_option_value {
-            is_option_value = false;
-            continue;
-        }
-
-        match arg.strip_prefix('-') {
-            Some("-") if !after_double_dash => after_double_dash = true,
-            Some(option) if !after_double_dash => {
-                is_option_value = option_takes_next_arg(&options, option);
+    let mut remaining = args.iter().enumerate().skip(1);
+    while let Some((index, arg)) = remaining.next() {
+        if after_double_dash {
+            positional_indices.push(index);
+        } else if arg == "--" {
+            after_double_dash = true;
+        } else if let Some(option) = arg.strip_prefix('-') {
+            // Skip the option's value.
+            if option_takes_next_arg(&options, option) {
+                remaining.next();
             }
-            _ => positional_indices.push(index),
+        } else {
+            positional_indices.push(index);
         }
     }
 
@@ -86,12 +88,16 @@ mod tests {
                 None
             ]
         );
+        // Swap the first two positional arguments. An empty replacement removes the fourth.
         assert_eq!(
             scanned.format_with_replacements(&[(0, "web"), (1, "br0"), (3, "")]),
             line.replace("br0 --hold web", "web --hold br0")
                 .replace(" fd00::6/64", "")
         );
+    }
 
+    #[test]
+    fn other_commands_and_lines_with_a_password_are_not_scanned() {
         for line in [
             "netpipe detach web",
             "netpipe attach web br0 none --kv-user root:secret",

@@ -1,4 +1,8 @@
-//! The `netpipe bridge` commands, which manage Linux and Open vSwitch bridges.
+//! The `netpipe bridge` commands, which manage Linux and Open vSwitch (OVS) bridges. Start reading
+//! at `BridgeCommand::run`.
+//!
+//! A view is a struct that defines the `--json` output of a value. A bridge is owned if netpipe
+//! created it.
 
 use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
@@ -11,14 +15,13 @@ use super::{RunCommand, exact_output};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::ConsolePrinter;
 use netpipe_context::{Context, StoreAccessMode};
-use netpipe_host::bridge::ovs_port_owner::{OvsPortOwner, is_netpipe_bridge};
+use netpipe_host::bridge::ovs_port_owner::is_netpipe_bridge;
 use netpipe_host::bridge::{self, BridgeAddOutcome, DesiredBridgeConfig, LinuxBridge, ovs_bridge};
 use netpipe_spec::topology::BridgeItem;
 use netpipe_spec::{
     BridgeOptions, IfName, LinkKind, LinkSpec, Mac, VlanId, VlanProtocol, comma_list_or_dash,
     escape_and_truncate,
 };
-use netpipe_sys::ovsdb;
 use netpipe_tenants::object_claims::{NetworkBridgeOrTunnelName, claim_for_topology_or_command};
 use netpipe_tenants::sync_nat_with_host_routing;
 use netpipe_topology::apply::ExactObjectRequest;
@@ -72,63 +75,6 @@ pub struct BridgeAddArgs {
     dry_run: bool,
 }
 
-define_json_view! {
-    BridgeView of bridge: LinuxBridge {
-        name: &'a str = &bridge.link.name,
-        kind: LinkKind = LinkKind::Bridge,
-        mac: Option<Mac> = bridge.link.mac,
-        mtu: u32 = bridge.link.mtu,
-        up: bool = bridge.link.up,
-        stp: bool = bridge.link.stp,
-        owned: bool = bridge.is_owned_by_netpipe(),
-        vlan_filtering: bool = bridge.link.vlan_filtering,
-        vlan_protocol: VlanProtocol = bridge.link.vlan_protocol,
-        default_pvid: Option<VlanId> = bridge.link.default_pvid,
-        addresses: Vec<IpNetwork> = bridge.addresses.iter().map(|address| address.ip).collect(),
-        ports: Vec<&'a str> = bridge.ports.iter().map(|port| port.name.as_str()).collect(),
-        #[serde(flatten)]
-        switch: Option<OvsBridgeView<'a>> = None,
-    }
-}
-
-impl<'a> From<&'a ovs_bridge::OvsBridgeState> for BridgeView<'a> {
-    fn from(state: &'a ovs_bridge::OvsBridgeState) -> Self {
-        let link = state.link.as_ref();
-        Self {
-            name: &state.bridge.name,
-            kind: LinkKind::Ovs,
-            mac: link.and_then(|link| link.mac),
-            mtu: link.map_or(0, |link| link.mtu),
-            up: link.is_some_and(|link| link.up),
-            stp: state.bridge.stp,
-            owned: is_netpipe_bridge(&state.bridge),
-            // Open vSwitch bridges always filter by VLAN.
-            vlan_filtering: true,
-            vlan_protocol: VlanProtocol::Dot1q,
-            default_pvid: None,
-            addresses: state.addresses.iter().map(|address| address.ip).collect(),
-            ports: state
-                .bridge
-                .ports_except_local()
-                .map(|port| port.name.as_str())
-                .collect(),
-            switch: Some(state.into()),
-        }
-    }
-}
-
-/// Lists the Open vSwitch bridges. If they cannot be read, warns and returns an empty list, so that
-/// the Linux bridges are still shown.
-fn list_ovs_bridges(ctx: &Context) -> Vec<ovs_bridge::OvsBridgeState> {
-    if !ctx.has_ovs() {
-        return Vec::new();
-    }
-    ovs_bridge::list(ctx).unwrap_or_else(|error| {
-        ctx.warn(format!("Open vSwitch bridges are not listed: {error}"));
-        Vec::new()
-    })
-}
-
 const TABLE_HEADER: &str = "BRIDGE KIND MAC MTU STATE OWNER VLANS ADDRESSES PORTS";
 
 impl RunCommand for BridgeCommand {
@@ -146,6 +92,7 @@ impl RunCommand for BridgeCommand {
             Self::Add(add) => Some(HostObjectRequest::Bridge(Box::new(
                 add.to_topology_item(ctx).ok()?,
             ))),
+            // A port is not an object of its own, but a part of its bridge.
             Self::Port(port) => port.requested_port(ctx).map(HostObjectRequest::Part),
             _ => None,
         }
@@ -156,7 +103,8 @@ impl RunCommand for BridgeCommand {
             Self::Add(add) => add.run(ctx, out)?,
             Self::Del(BridgeNameArg { name }) => {
                 let name = ctx.canonical_link_name(&name)?;
-                let removed = bridge::delete(ctx, &name, ovs_bridge::exists(ctx, &name)?)?;
+                let is_ovs = ovs_bridge::exists(ctx, &name)?;
+                let removed = bridge::delete(ctx, &name, is_ovs)?;
                 sync_nat_with_host_routing(ctx);
                 out.print_named_change("removed", removed, "bridge", name.as_str());
             }
@@ -181,11 +129,30 @@ impl RunCommand for BridgeCommand {
 }
 
 impl BridgeAddArgs {
-    /// Returns the requested bridge in the form of a topology file's entry.
-    fn to_topology_item(&self, ctx: &Context) -> Result<BridgeItem> {
-        let mut item = self.options.clone().into_bridge_item(&self.name)?;
-        item.name = ctx.canonical_link_name(&item.name)?;
-        Ok(item)
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
+        let item = self.to_topology_item(ctx)?;
+        let desired = DesiredBridgeConfig::from(&item);
+
+        if self.exact {
+            return self.run_exact(ctx, item, &desired.name, out);
+        }
+        if self.dry_run {
+            return out.print_dry_run_commands(bridge::dry_run_add(ctx, &desired));
+        }
+
+        let outcome = bridge::add(ctx, &desired)?;
+        // NAT enables forwarding on the links that have an address, which may now include the
+        // bridge.
+        sync_nat_with_host_routing(ctx);
+        // Without `--exact`, an existing bridge keeps the options that this command omits.
+        bridge::change::warn_of_kept_options(ctx, &desired)?;
+
+        // Record who uses the bridge: the topology file that is being applied, or else a command.
+        let bridge_name = NetworkBridgeOrTunnelName::Bridge(desired.name.clone());
+        claim_for_topology_or_command(ctx, &[bridge_name])?;
+
+        print_add_outcome(&desired.name, &outcome, out);
+        Ok(())
     }
 
     /// Runs `bridge add --exact`, which changes an existing bridge to match `item`.
@@ -208,40 +175,41 @@ impl BridgeAddArgs {
         Ok(())
     }
 
-    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let item = self.to_topology_item(ctx)?;
-        let desired = DesiredBridgeConfig::from(&item);
-
-        if self.exact {
-            return self.run_exact(ctx, item, &desired.name, out);
-        }
-
-        if self.dry_run {
-            return out.print_dry_run_commands(bridge::dry_run_add(ctx, &desired));
-        }
-
-        let BridgeAddOutcome { created, changes } = bridge::add(ctx, &desired)?;
-        sync_nat_with_host_routing(ctx);
-        bridge::change::warn_of_kept_options(ctx, &desired)?;
-        claim_for_topology_or_command(
-            ctx,
-            &[NetworkBridgeOrTunnelName::Bridge(desired.name.clone())],
-        )?;
-
-        let name = &desired.name;
-        if changes.is_empty() {
-            out.print_named_change("made", created, "bridge", name.as_str());
-            return Ok(());
-        }
-        out.print_json_or_line(
-            &json!({ "name": name, "made": created, "changes": changes }),
-            &format!("changed: bridge {name}"),
-        );
-        for change in &changes {
-            out.print_line(&format!("  {change}"));
-        }
-        Ok(())
+    /// Returns the requested bridge in the form of a topology file's entry.
+    fn to_topology_item(&self, ctx: &Context) -> Result<BridgeItem> {
+        let mut item = self.options.clone().into_bridge_item(&self.name)?;
+        item.name = ctx.canonical_link_name(&item.name)?;
+        Ok(item)
     }
+}
+
+/// Prints whether `bridge add` created the bridge, or the changes that it made.
+fn print_add_outcome(name: &IfName, outcome: &BridgeAddOutcome, out: &ConsolePrinter) {
+    let BridgeAddOutcome { created, changes } = outcome;
+    if changes.is_empty() {
+        out.print_named_change("made", *created, "bridge", name.as_str());
+        return;
+    }
+
+    out.print_json_or_line(
+        &json!({ "name": name, "made": created, "changes": changes }),
+        &format!("changed: bridge {name}"),
+    );
+    for change in changes {
+        out.print_line(&format!("  {change}"));
+    }
+}
+
+/// Lists the Open vSwitch bridges. If they cannot be read, warns and returns an empty list, so that
+/// the Linux bridges are still shown.
+fn list_ovs_bridges(ctx: &Context) -> Vec<ovs_bridge::OvsBridgeState> {
+    if !ctx.has_ovs() {
+        return Vec::new();
+    }
+    ovs_bridge::list(ctx).unwrap_or_else(|error| {
+        ctx.warn(format!("Open vSwitch bridges are not listed: {error}"));
+        Vec::new()
+    })
 }
 
 fn format_table_row(view: &BridgeView<'_>) -> Vec<String> {
@@ -290,10 +258,55 @@ fn print_linux_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Res
 }
 
 define_json_view! {
+    BridgeView of bridge: LinuxBridge {
+        name: &'a str = &bridge.link.name,
+        kind: LinkKind = LinkKind::Bridge,
+        mac: Option<Mac> = bridge.link.mac,
+        mtu: u32 = bridge.link.mtu,
+        up: bool = bridge.link.up,
+        stp: bool = bridge.link.stp,
+        owned: bool = bridge.is_owned_by_netpipe(),
+        vlan_filtering: bool = bridge.link.vlan_filtering,
+        vlan_protocol: VlanProtocol = bridge.link.vlan_protocol,
+        default_pvid: Option<VlanId> = bridge.link.default_pvid,
+        addresses: Vec<IpNetwork> = bridge.addresses.iter().map(|address| address.ip).collect(),
+        ports: Vec<&'a str> = bridge.ports.iter().map(|port| port.name.as_str()).collect(),
+                /// The additional fields of an OVS bridge. `None` for a Linux bridge.
+                #[serde(flatten)]
+                switch: Option<OvsBridgeView<'a>> = None,
+    }
+}
+
+impl<'a> From<&'a ovs_bridge::OvsBridgeState> for BridgeView<'a> {
+    fn from(state: &'a ovs_bridge::OvsBridgeState) -> Self {
+        let link = state.link.as_ref();
+        Self {
+            name: &state.bridge.name,
+            kind: LinkKind::Ovs,
+            mac: link.and_then(|link| link.mac),
+            mtu: link.map_or(0, |link| link.mtu),
+            up: link.is_some_and(|link| link.up),
+            stp: state.bridge.stp,
+            owned: is_netpipe_bridge(&state.bridge),
+            // Open vSwitch bridges always filter by VLAN.
+            vlan_filtering: true,
+            vlan_protocol: VlanProtocol::Dot1q,
+            default_pvid: None,
+            addresses: state.addresses.iter().map(|address| address.ip).collect(),
+            ports: state
+                .bridge
+                .ports_except_local()
+                .map(|port| port.name.as_str())
+                .collect(),
+            switch: Some(state.into()),
+        }
+    }
+}
+
+define_json_view! {
     OvsBridgeView of state: ovs_bridge::OvsBridgeState {
         datapath: &'a str = if state.bridge.has_userspace_datapath() { "netdev" } else { "system" },
-        port_details: Vec<OvsPortView<'a>> =
-            state.bridge.ports_except_local().zip(&state.owners).map(|(port, owner)| build_ovs_port_view(port, owner)).collect(),
+                port_details: Vec<OvsPortView<'a>> = build_ovs_port_views(state),
     }
 }
 
@@ -304,6 +317,7 @@ struct OvsPortView<'a> {
     kind: &'a str,
     tag: Option<u16>,
     trunks: &'a [u16],
+    /// Who created the port, as text for the user. `UNKNOWN_OWNER` if that is not known.
     owner: String,
     /// The name of the tool that created the port. `None` if the tool is netpipe or unknown.
     tool: Option<&'static str>,
@@ -313,21 +327,26 @@ struct OvsPortView<'a> {
     error: Option<&'a str>,
 }
 
-fn build_ovs_port_view<'a>(
-    port: &'a ovsdb::OvsPortRow,
-    (owner, link_missing): &(OvsPortOwner, bool),
-) -> OvsPortView<'a> {
-    let interface = port.first_interface();
-    OvsPortView {
-        name: &port.name,
-        kind: interface.map_or("", |interface| interface.kind.as_str()),
-        tag: port.tag,
-        trunks: &port.trunks,
-        owner: owner.to_string(),
-        tool: owner.foreign_tool_name(),
-        gone: *link_missing,
-        error: interface.and_then(|interface| interface.error.as_deref()),
+/// The text of `OvsPortOwner::Unknown`.
+const UNKNOWN_OWNER: &str = "-";
+
+fn build_ovs_port_views(state: &ovs_bridge::OvsBridgeState) -> Vec<OvsPortView<'_>> {
+    let mut views = Vec::new();
+    // `state.owners` has one entry for each of these ports, in the same order.
+    for (port, (owner, link_missing)) in state.bridge.ports_except_local().zip(&state.owners) {
+        let interface = port.first_interface();
+        views.push(OvsPortView {
+            name: &port.name,
+            kind: interface.map_or("", |interface| interface.kind.as_str()),
+            tag: port.tag,
+            trunks: &port.trunks,
+            owner: owner.to_string(),
+            tool: owner.foreign_tool_name(),
+            gone: *link_missing,
+            error: interface.and_then(|interface| interface.error.as_deref()),
+        });
     }
+    views
 }
 
 fn print_ovs_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Result<()> {
@@ -368,7 +387,7 @@ fn format_ovs_port(port: &OvsPortView<'_>) -> String {
     if !port.trunks.is_empty() {
         parts.push(format!("trunk {}", comma_list_or_dash(port.trunks)));
     }
-    if port.owner != "-" {
+    if port.owner != UNKNOWN_OWNER {
         parts.push(port.owner.clone());
     }
     if port.gone {

@@ -2,7 +2,11 @@
 //! differences.
 //!
 //! Drift is a difference between an object and its record. A remedy says what would remove the
-//! drift, such as a repair or starting a container.
+//! drift, such as a repair or starting a container. Start reading at `CheckDriftCommand::run`.
+//!
+//! Each checked object has an outcome with three parts. `diff.lines` describes the drift.
+//! `diff.remedy` is set if anything needs doing, which for the record of an unfinished command is
+//! the case even without lines. `repair` is the result of the repair, if one was attempted.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -56,14 +60,18 @@ pub struct CheckDriftCommand {
 
 impl RunCommand for CheckDriftCommand {
     fn store_access(&self) -> StoreAccessMode {
-        match (self.repair, self.host) {
-            (false, _) => StoreAccessMode::Read,
-            (true, false) => StoreAccessMode::RESTORE,
+        if !self.repair {
+            return StoreAccessMode::Read;
+        }
+
+        // Both of the following modes use the local copy of the records if the store is
+        // unreachable.
+        if self.host {
             // Use a timeout: the boot waits for `check --host --repair`, and the network or the
             // store's members may not be up yet.
-            (true, true) => StoreAccessMode::restore_with_timeout(
-                netpipe_context::records::STORE_TIMEOUT_AT_BOOT,
-            ),
+            StoreAccessMode::restore_with_timeout(netpipe_context::records::STORE_TIMEOUT_AT_BOOT)
+        } else {
+            StoreAccessMode::RESTORE
         }
     }
 
@@ -106,116 +114,6 @@ impl RunCommand for CheckDriftCommand {
 /// The longest time for which `check` retries while Docker is starting or stopping a container.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 const SETTLE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
-
-fn is_repaired(outcome: &ObjectReconcileOutcome) -> bool {
-    matches!(outcome.repair, Some(Ok(())))
-}
-
-/// Returns whether to repeat the check because a container is starting or stopping. The check is
-/// never repeated after a successful repair, because the second check would not report that repair.
-fn should_retry(outcomes: &[ObjectReconcileOutcome]) -> bool {
-    let is_unsettled = outcomes
-        .iter()
-        .any(ObjectReconcileOutcome::is_docker_starting_or_stopping);
-    is_unsettled && !outcomes.iter().any(is_repaired)
-}
-
-/// Returns whether to list an object. Objects that the user did not ask about are listed only if
-/// they differ from the records.
-fn should_show(outcome: &ObjectReconcileOutcome, scope: ReconcileScope<'_>) -> bool {
-    let is_requested = match outcome.kind {
-        ObjectKind::Devices | ObjectKind::Records => false,
-        ObjectKind::Bridge | ObjectKind::Nat | ObjectKind::Router => {
-            !matches!(scope, ReconcileScope::Target(_))
-        }
-        _ => true,
-    };
-    is_requested || outcome.diff.remedy.is_some()
-}
-
-/// Returns the sort key of the output: attachments come first, ports and routes last.
-fn display_rank(kind: ObjectKind) -> u8 {
-    match kind {
-        ObjectKind::Attachment => 0,
-        ObjectKind::Port | ObjectKind::Route => 2,
-        _ => 1,
-    }
-}
-
-/// Applies the recorded Compose hooks to containers that started after their project's hooks ran,
-/// as the agent would.
-fn rerun_recorded_compose_hooks(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-    let report = netpipe_topology::hooks::apply_hooks_of_all_compose_projects(ctx)?;
-    for change in &report.changes {
-        out.print_line(change);
-    }
-
-    if report.errors.is_empty() {
-        Ok(())
-    } else {
-        Err(netpipe_context::undo::first_error_with_rest_as_hints(
-            report.errors,
-        ))
-    }
-}
-
-fn is_record_unreadable(outcome: &ObjectReconcileOutcome) -> bool {
-    outcome.diff.remedy == Some(DriftRemedy::Unreadable)
-}
-
-fn print_object_drift(outcome: &ObjectReconcileOutcome, out: &ConsolePrinter) {
-    let (colour, status) = match (&outcome.repair, outcome.diff.lines.is_empty()) {
-        _ if is_record_unreadable(outcome) && outcome.kind == ObjectKind::Attachment => {
-            (StatusColour::Bad, "unreadable")
-        }
-        (Some(Ok(())), _) => (StatusColour::Warn, "repaired"),
-        (Some(Err(_)), _) => (StatusColour::Bad, "not repaired"),
-        (None, true) => (StatusColour::Good, "ok"),
-        (None, false) => (StatusColour::Bad, "drift"),
-    };
-
-    let label = outcome.object.label();
-    out.print_line(&format!("{label}: {}", out.colourize(colour, status)));
-    for line in &outcome.diff.lines {
-        out.print_line(&format!("  {line}"));
-    }
-    if let Some(Err(error)) = &outcome.repair
-        && !outcome.diff.lines.contains(&error.to_string())
-    {
-        out.print_line(&format!("  {error}"));
-    }
-}
-
-/// Returns the kinds of checked objects as an English list, such as "attachments, bridges and
-/// tunnels".
-fn format_checked_object_kinds(outcomes: &[ObjectReconcileOutcome]) -> String {
-    let has_any =
-        |kinds: &[ObjectKind]| outcomes.iter().any(|outcome| kinds.contains(&outcome.kind));
-    let kinds = [
-        (true, "attachments"),
-        (has_any(&[ObjectKind::Bridge]), "bridges"),
-        (
-            has_any(&[ObjectKind::Tunnel, ObjectKind::SwitchTunnel]),
-            "tunnels",
-        ),
-        (has_any(&[ObjectKind::Port, ObjectKind::Route]), "ports"),
-        (has_any(&[ObjectKind::Port, ObjectKind::Route]), "routes"),
-        (has_any(&[ObjectKind::Nat, ObjectKind::Router]), "gateways"),
-        (has_any(&[ObjectKind::Devices]), "files"),
-    ];
-
-    let mut labels: Vec<&str> = kinds
-        .into_iter()
-        .filter(|(is_present, _)| *is_present)
-        .map(|(_, label)| label)
-        .collect();
-    let last = labels.pop().unwrap_or_default();
-    if labels.is_empty() {
-        last.to_owned()
-    } else {
-        format!("{} and {last}", labels.join(", "))
-    }
-}
 
 impl CheckDriftCommand {
     /// Checks or repairs `scope`. While a container is starting or stopping and nothing has been
@@ -295,6 +193,7 @@ impl CheckDriftCommand {
         outcomes: &[ObjectReconcileOutcome],
         out: &ConsolePrinter,
     ) {
+        // If the target has restarted, the restart explains its drift.
         let needs_repair = |outcome: &&ObjectReconcileOutcome| {
             outcome.diff.remedy == Some(DriftRemedy::Repair) && !outcome.diff.restarted
         };
@@ -338,52 +237,192 @@ impl CheckDriftCommand {
 
     /// Fails if any object has drift that was not repaired. The error's hints name the remedies.
     fn require_no_drift(&self, outcomes: &[ObjectReconcileOutcome]) -> Result<()> {
-        let has_drift = |outcome: &&ObjectReconcileOutcome| {
-            !outcome.diff.lines.is_empty() && !is_repaired(outcome)
-        };
-        let drifted = || outcomes.iter().filter(has_drift);
-        let count = drifted().count();
-        let total = outcomes.len();
-        let kinds = format_checked_object_kinds(outcomes);
-        if count == 0 {
+        let drifted: Vec<_> = outcomes
+            .iter()
+            .filter(|outcome| has_unrepaired_drift(outcome))
+            .collect();
+        if drifted.is_empty() {
             return Ok(());
         }
 
+        let count = drifted.len();
+        let total = outcomes.len();
+        let kinds = format_checked_object_kinds(outcomes);
         let mut error = Error::failed(format!(
             "{count} of {total} {kinds} differ from the records"
         ));
-        let remedies: BTreeSet<_> = drifted()
+
+        let remedies: BTreeSet<_> = drifted
+            .iter()
             .filter_map(|outcome| outcome.diff.remedy.as_ref())
             .collect();
         if remedies.contains(&DriftRemedy::Repair) {
-            error = error.with_hint(match self.repair {
-                true if drifted().any(|outcome| outcome.kind == ObjectKind::Attachment) => {
-                    "fix the problem reported for each item, or remove the attachment with \
-                     `netpipe detach`"
-                }
-                true => "fix the problem reported for each item; the agent then repairs it",
-                false => "`netpipe check --repair` restores them",
-            });
+            error = error.with_hint(self.repair_hint(&drifted));
+        }
+        for hint in hints_for_remedies_except_repair(&remedies) {
+            error = error.with_hint(hint);
+        }
+        Err(error)
+    }
+
+    /// Returns the hint for the `drifted` objects whose remedy is a repair.
+    fn repair_hint(&self, drifted: &[&ObjectReconcileOutcome]) -> &'static str {
+        if !self.repair {
+            return "`netpipe check --repair` restores them";
         }
 
-        // Merge the remedies of all stopped containers into one hint that lists their names.
-        let stopped = remedies
+        if drifted
             .iter()
-            .filter_map(|remedy| match remedy {
-                DriftRemedy::Start(name) => name.as_deref(),
-                _ => None,
-            })
-            .collect::<Vec<_>>()
-            .join(" ");
-        let start_remedy = (!stopped.is_empty()).then_some(DriftRemedy::Start(Some(stopped)));
+            .any(|outcome| outcome.kind == ObjectKind::Attachment)
+        {
+            "fix the problem reported for each item, or remove the attachment with \
+                     `netpipe detach`"
+        } else {
+            "fix the problem reported for each item; the agent then repairs it"
+        }
+    }
+}
 
-        let other_remedies = remedies
-            .into_iter()
-            .filter(|remedy| !matches!(remedy, DriftRemedy::Repair | DriftRemedy::Start(Some(_))));
-        let hints = start_remedy
-            .iter()
-            .chain(other_remedies)
-            .filter_map(DriftRemedy::hint);
-        Err(hints.fold(error, Error::with_hint))
+fn has_unrepaired_drift(outcome: &ObjectReconcileOutcome) -> bool {
+    !outcome.diff.lines.is_empty() && !is_repaired(outcome)
+}
+
+/// Returns the hints for all remedies but `Repair`. The stopped containers share the first hint.
+fn hints_for_remedies_except_repair(remedies: &BTreeSet<&DriftRemedy>) -> Vec<String> {
+    let mut stopped_containers = Vec::new();
+    let mut other_hints = Vec::new();
+    for remedy in remedies {
+        match remedy {
+            DriftRemedy::Repair => {}
+            DriftRemedy::Start(Some(name)) => stopped_containers.push(name.as_str()),
+            _ => other_hints.extend(remedy.hint()),
+        }
+    }
+
+    // The hint of `Start` is a `docker start` command, which accepts several names.
+    let names = stopped_containers.join(" ");
+    let mut hints = Vec::new();
+    if !names.is_empty() {
+        hints.extend(DriftRemedy::Start(Some(names)).hint());
+    }
+    hints.extend(other_hints);
+    hints
+}
+
+fn is_repaired(outcome: &ObjectReconcileOutcome) -> bool {
+    matches!(outcome.repair, Some(Ok(())))
+}
+
+/// Returns whether to repeat the check because a container is starting or stopping. The check is
+/// never repeated after a successful repair, because the second check would not report that repair.
+fn should_retry(outcomes: &[ObjectReconcileOutcome]) -> bool {
+    let is_unsettled = outcomes
+        .iter()
+        .any(ObjectReconcileOutcome::is_docker_starting_or_stopping);
+    is_unsettled && !outcomes.iter().any(is_repaired)
+}
+
+/// Returns whether to list an object. Objects that the user did not ask about are listed only if
+/// they differ from the records.
+fn should_show(outcome: &ObjectReconcileOutcome, scope: ReconcileScope<'_>) -> bool {
+    let is_requested = match outcome.kind {
+        ObjectKind::Devices | ObjectKind::Records => false,
+        ObjectKind::Bridge | ObjectKind::Nat | ObjectKind::Router => {
+            !matches!(scope, ReconcileScope::Target(_))
+        }
+        _ => true,
+    };
+    is_requested || outcome.diff.remedy.is_some()
+}
+
+/// Returns the sort key of the output: attachments come first, ports and routes last.
+fn display_rank(kind: ObjectKind) -> u8 {
+    match kind {
+        ObjectKind::Attachment => 0,
+        ObjectKind::Port | ObjectKind::Route => 2,
+        _ => 1,
+    }
+}
+
+/// Applies the recorded Compose hooks to containers that started after their project's hooks ran,
+/// as the agent would.
+fn rerun_recorded_compose_hooks(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
+    let report = netpipe_topology::hooks::apply_hooks_of_all_compose_projects(ctx)?;
+    for change in &report.changes {
+        out.print_line(change);
+    }
+
+    if report.errors.is_empty() {
+        Ok(())
+    } else {
+        Err(netpipe_context::undo::first_error_with_rest_as_hints(
+            report.errors,
+        ))
+    }
+}
+
+fn is_record_unreadable(outcome: &ObjectReconcileOutcome) -> bool {
+    outcome.diff.remedy == Some(DriftRemedy::Unreadable)
+}
+
+/// Returns the word that follows an object's label in the output, with the word's colour.
+fn status_colour_and_word(outcome: &ObjectReconcileOutcome) -> (StatusColour, &'static str) {
+    if is_record_unreadable(outcome) && outcome.kind == ObjectKind::Attachment {
+        return (StatusColour::Bad, "unreadable");
+    }
+
+    match &outcome.repair {
+        Some(Ok(())) => (StatusColour::Warn, "repaired"),
+        Some(Err(_)) => (StatusColour::Bad, "not repaired"),
+        None if outcome.diff.lines.is_empty() => (StatusColour::Good, "ok"),
+        None => (StatusColour::Bad, "drift"),
+    }
+}
+
+fn print_object_drift(outcome: &ObjectReconcileOutcome, out: &ConsolePrinter) {
+    let (colour, status) = status_colour_and_word(outcome);
+
+    let label = outcome.object.label();
+    out.print_line(&format!("{label}: {}", out.colourize(colour, status)));
+    for line in &outcome.diff.lines {
+        out.print_line(&format!("  {line}"));
+    }
+    if let Some(Err(error)) = &outcome.repair
+        && !outcome.diff.lines.contains(&error.to_string())
+    {
+        out.print_line(&format!("  {error}"));
+    }
+}
+
+/// Returns the kinds of checked objects as an English list, such as "attachments, bridges and
+/// tunnels".
+fn format_checked_object_kinds(outcomes: &[ObjectReconcileOutcome]) -> String {
+    let has_any =
+        |kinds: &[ObjectKind]| outcomes.iter().any(|outcome| kinds.contains(&outcome.kind));
+
+    let mut labels = vec!["attachments"];
+    if has_any(&[ObjectKind::Bridge]) {
+        labels.push("bridges");
+    }
+    if has_any(&[ObjectKind::Tunnel, ObjectKind::SwitchTunnel]) {
+        labels.push("tunnels");
+    }
+    // Ports and routes are always named together.
+    if has_any(&[ObjectKind::Port, ObjectKind::Route]) {
+        labels.extend(["ports", "routes"]);
+    }
+    if has_any(&[ObjectKind::Nat, ObjectKind::Router]) {
+        labels.push("gateways");
+    }
+    // `Devices` stands for the CDI spec file and the files of Podman's networks.
+    if has_any(&[ObjectKind::Devices]) {
+        labels.push("files");
+    }
+
+    let last = labels.pop().unwrap_or_default();
+    if labels.is_empty() {
+        last.to_owned()
+    } else {
+        format!("{} and {last}", labels.join(", "))
     }
 }

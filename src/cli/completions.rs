@@ -1,4 +1,7 @@
 //! The `netpipe completions` command, and the completion candidates that its shell scripts request.
+//!
+//! `generate_script` returns the script that the user installs. On each Tab, that script runs
+//! netpipe again, and `print_candidates_if_shell_asks` answers.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -16,24 +19,6 @@ use netpipe_context::{Context, StoreAccessMode};
 use netpipe_dns::NameTablesByTenant;
 use netpipe_host::setup::man_pages::COMPLETION_ENV_VAR;
 use netpipe_sys::signal::Interrupt;
-
-/// A Bash wrapper around clap's completion function. Bash splits words at `:`, `=` and `@`, and
-/// replaces only the last piece. The wrapper joins the pieces for clap, and strips the earlier
-/// pieces from the candidates.
-const BASH_WORD_JOIN_SCRIPT: &str = r#"_netpipe() {
-    local rest=${COMP_LINE:0:COMP_POINT} joined=() piece
-    for piece in "${COMP_WORDS[@]:0:COMP_CWORD+1}"; do
-        [[ ${#joined[@]} != 0 && $rest != [[:space:]]* ]] || joined+=("")
-        rest=${rest#"${rest%%[![:space:]]*}"}
-        joined[${#joined[@]}-1]+=${rest:0:${#piece}}
-        rest=${rest:${#piece}}
-    done
-    local COMP_WORDS=("${joined[@]}") COMP_CWORD=$((${#joined[@]} - 1))
-    local word=${joined[COMP_CWORD]#[\"\']}
-    _clap_complete_netpipe "$1" "$word"
-    COMPREPLY=(${COMPREPLY[@]+"${COMPREPLY[@]#"${word%"$2"}"}"})
-}
-"#;
 
 /// Print a shell completion script
 ///
@@ -88,6 +73,30 @@ pub(super) fn generate_script(name: &str) -> Result<String> {
     })
 }
 
+/// A Bash wrapper around clap's completion function. Bash splits words at `:`, `=` and `@`, and
+/// replaces only the last piece. The wrapper has three steps.
+///
+/// First, the loop rebuilds whole words in `joined`. `rest` is the unread part of the line before
+/// the cursor, and a piece starts a new word only if `rest` starts with a space.
+///
+/// Second, clap's function completes the whole current word, without its opening quote.
+///
+/// Last, the earlier pieces of that word are stripped from each candidate, because Bash keeps them.
+const BASH_WORD_JOIN_SCRIPT: &str = r#"_netpipe() {
+    local rest=${COMP_LINE:0:COMP_POINT} joined=() piece
+    for piece in "${COMP_WORDS[@]:0:COMP_CWORD+1}"; do
+        [[ ${#joined[@]} != 0 && $rest != [[:space:]]* ]] || joined+=("")
+        rest=${rest#"${rest%%[![:space:]]*}"}
+        joined[${#joined[@]}-1]+=${rest:0:${#piece}}
+        rest=${rest:${#piece}}
+    done
+    local COMP_WORDS=("${joined[@]}") COMP_CWORD=$((${#joined[@]} - 1))
+    local word=${joined[COMP_CWORD]#[\"\']}
+    _clap_complete_netpipe "$1" "$word"
+    COMPREPLY=(${COMPREPLY[@]+"${COMPREPLY[@]#"${word%"$2"}"}"})
+}
+"#;
+
 /// Prints completion candidates if a shell's completion script started this process. Returns
 /// whether the call was such a request.
 pub fn print_candidates_if_shell_asks(args: &[OsString]) -> bool {
@@ -97,6 +106,7 @@ pub fn print_candidates_if_shell_asks(args: &[OsString]) -> bool {
 
     let current_dir = std::env::current_dir().ok();
     let completer = CompleteEnv::with_factory(build_completion_command).var(COMPLETION_ENV_VAR);
+    // A request that failed was still a request, so its arguments must not be run as a command.
     completer
         .try_complete(args, current_dir.as_deref())
         .unwrap_or(true)
@@ -105,7 +115,8 @@ pub fn print_candidates_if_shell_asks(args: &[OsString]) -> bool {
 /// Builds the command tree for completion, including `help` and `version`, which clap does not
 /// parse.
 fn build_completion_command() -> clap::Command {
-    let root = add_name_completers(super::build_clap_command(), "").disable_help_subcommand(true);
+    let root = add_completers_to_command_tree(super::build_clap_command(), "")
+        .disable_help_subcommand(true);
     let topic_names: Vec<_> = root
         .get_subcommands()
         .map(clap::Command::get_name)
@@ -124,28 +135,26 @@ type ListNamesFn = fn(&Context) -> Vec<String>;
 
 /// Adds completion of object names to the arguments of `command` and of its subcommands. `parent`
 /// is the name of the parent command, or empty for the root.
-fn add_name_completers(command: clap::Command, parent: &str) -> clap::Command {
+fn add_completers_to_command_tree(command: clap::Command, parent: &str) -> clap::Command {
     let name = command.get_name().to_owned();
-    let command = command.mut_args(|arg| add_name_completer(arg, &name, parent));
-    command.mut_subcommands(|subcommand| add_name_completers(subcommand, &name))
+    let command = command.mut_args(|arg| add_completer_to_arg(arg, &name, parent));
+    command.mut_subcommands(|subcommand| add_completers_to_command_tree(subcommand, &name))
 }
 
 /// Adds completion to `arg` if the argument names an existing object.
-fn add_name_completer(arg: clap::Arg, command_name: &str, parent: &str) -> clap::Arg {
-    let Some(list_names) = name_lister_for_arg(parent, arg.get_id().as_str()) else {
-        return arg;
-    };
+fn add_completer_to_arg(arg: clap::Arg, command_name: &str, parent: &str) -> clap::Arg {
     // `attach -i` names a new interface, so do not offer the existing names.
     if command_name == "attach" && arg.get_id() == "ifname" {
         return arg;
     }
-
+    // The candidates for LINK depend on the prefix that has been typed.
     if arg.get_id() == "link" {
-        arg.add(ArgValueCompleter::new(complete_link_arg))
-    } else {
-        arg.add(ArgValueCandidates::new(move || {
-            read_object_names_as_candidates(list_names)
-        }))
+        return arg.add(ArgValueCompleter::new(complete_link_arg));
+    }
+
+    match name_lister_for_arg(parent, arg.get_id().as_str()) {
+        Some(list_names) => arg.add(ArgValueCandidates::new(move || list_candidates(list_names))),
+        None => arg,
     }
 }
 
@@ -159,13 +168,14 @@ fn name_lister_for_arg(parent: &str, argument: &str) -> Option<ListNamesFn> {
         ("netns", "name") => completion::list_netns_names_except_routers,
         ("tunnel" | "peer", "name") => completion::list_tunnels,
         (_, "nic" | "dev" | "ports") => completion::list_host_interfaces,
-        (_, "link") => completion::list_attachable_links,
         (_, "bridge") | ("bridge", "name") => completion::list_bridges,
         (_, "network") | ("network", "name") => completion::list_networks,
         (_, "ifname") => completion::list_attached_ifnames,
         ("host", "name") => completion::list_hosts,
         ("service", "name") => completion::list_services,
+        // The name in `netpipe dns NAME`.
         ("netpipe", "name") => list_dns_names,
+        // The object in `netpipe agent pause` and `netpipe agent resume`.
         (_, "thing") => completion::list_agent_pause_candidates,
         (_, "tenant") => completion::list_tenants,
         _ => return None,
@@ -195,15 +205,15 @@ fn complete_link_arg(input: &OsStr) -> Vec<CompletionCandidate> {
         _ => completion::list_host_interfaces,
     };
 
-    read_candidate_names(list_names)
+    read_names_from_store(list_names)
         .into_iter()
         .filter(|name| name.starts_with(name_prefix))
         .map(|name| CompletionCandidate::new(format!("{kind}{name}")))
         .collect()
 }
 
-fn read_object_names_as_candidates(list_names: ListNamesFn) -> Vec<CompletionCandidate> {
-    read_candidate_names(list_names)
+fn list_candidates(list_names: ListNamesFn) -> Vec<CompletionCandidate> {
+    read_names_from_store(list_names)
         .into_iter()
         .map(CompletionCandidate::new)
         .collect()
@@ -211,7 +221,7 @@ fn read_object_names_as_candidates(list_names: ListNamesFn) -> Vec<CompletionCan
 
 /// Opens the store read-only and calls `list_names`. Returns no names if the store cannot be
 /// opened.
-fn read_candidate_names(list_names: ListNamesFn) -> Vec<String> {
+fn read_names_from_store(list_names: ListNamesFn) -> Vec<String> {
     // Parse a dummy command line, so that the global options get their defaults from the
     // environment.
     let Some(cli) = fast_parse::try_parse_args(&["netpipe", "list"].map(OsString::from)) else {

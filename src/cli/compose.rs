@@ -1,5 +1,8 @@
 //! The `netpipe compose` command, through which Docker Compose uses netpipe as a provider: a
 //! program that Compose calls to bring a service up or down, instead of running a container.
+//!
+//! A claim is a Compose service's use of a bridge, network or tunnel. Start reading at
+//! `ComposeProviderCommand::run`.
 
 use std::ffi::{OsStr, OsString};
 
@@ -96,7 +99,8 @@ define_json_view! {
         bridge: Option<&'a str> = bridge.map(|claim| claim.name.as_str()),
         network: Option<&'a str> = network.map(|claim| claim.name.as_str()),
         tunnel: Option<&'a str> = tunnel.map(|claim| claim.name.as_str()),
-        made: Vec<&'a str> = [
+                /// The kinds of objects that were created for the service, rather than found.
+                made: Vec<&'a str> = [
             bridge.filter(|claim| claim.created).map(|_| "bridge"),
             network.filter(|claim| claim.created).map(|_| "network"),
             tunnel.filter(|claim| claim.created).map(|_| "tunnel"),
@@ -105,13 +109,11 @@ define_json_view! {
     }
 }
 
-/// Returns the arguments for clap, and whether they look like a call from Compose (`compose` with
-/// `up`, `down` or `stop`). For such a call, drops options with an empty value, except
-/// `--project…`. An empty variable in compose.yaml produces those options.
+/// Returns the arguments for clap, and whether they look like a call from Compose. For such a call,
+/// drops the options with an empty value, which an empty variable in compose.yaml produces.
+/// `--project…` is kept, because it comes from Compose itself and not from that file.
 pub fn strip_empty_provider_options(mut args: Vec<OsString>) -> (Vec<OsString>, bool) {
-    let arg_at = |index: usize| args.get(index).and_then(|arg| arg.to_str());
-    let is_verb = |arg: &OsString| ["up", "down", "stop"].iter().any(|verb| arg == verb);
-    let called_by_compose = arg_at(1) == Some("compose") && args.iter().any(is_verb);
+    let called_by_compose = is_call_from_compose(&args);
 
     if called_by_compose {
         let is_empty_option = |arg: &OsStr| {
@@ -121,6 +123,12 @@ pub fn strip_empty_provider_options(mut args: Vec<OsString>) -> (Vec<OsString>, 
         args.retain(|arg| !is_empty_option(arg));
     }
     (args, called_by_compose)
+}
+
+/// Returns whether the command is `compose` with `up`, `down` or `stop`.
+fn is_call_from_compose(args: &[OsString]) -> bool {
+    let is_verb = |arg: &OsString| ["up", "down", "stop"].iter().any(|verb| arg == verb);
+    args.get(1).is_some_and(|arg| arg == "compose") && args.iter().any(is_verb)
 }
 
 /// Reports a usage error as a provider message on stdout, because Compose hides stderr.
@@ -173,42 +181,61 @@ impl ComposeProviderCommand {
     fn run_subcommand(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let project = self.project_name;
 
-        let messages = match self.command {
+        match self.command {
             ComposeSubcommand::Metadata => {
                 out.write_raw(format!("{}\n", metadata::describe_all_options_as_json()).as_bytes());
-                return Ok(());
+                Ok(())
             }
-            ComposeSubcommand::List => {
-                return print_provider_service_table(ctx, project.as_ref(), out);
+            ComposeSubcommand::List => print_provider_service_table(ctx, project.as_ref(), out),
+            ComposeSubcommand::Up(args) => run_up(ctx, &require_project_name(project)?, &args, out),
+            ComposeSubcommand::Down(args) => {
+                run_down(ctx, &require_project_name(project)?, &args, out)
             }
-            ComposeSubcommand::Up(up_args) => {
+            ComposeSubcommand::Stop(args) => {
                 let project = require_project_name(project)?;
-                let request = up_args.options.to_validated_request()?;
-                if up_args.service.dry_run {
-                    let commands =
-                        options::format_commands_equivalent_to_up(&up_args.options, &request);
-                    return out.print_dry_run_commands(Ok(commands));
+                for message in &provider::build_stop_reply(ctx, &project, &args.service)? {
+                    print_provider_message(out, message);
                 }
-                provider::handle_up(ctx, &project, &up_args.service.service, &request)?
+                Ok(())
             }
-            ComposeSubcommand::Down(ComposeServiceArgs { service, dry_run }) => {
-                let project = require_project_name(project)?;
-                if dry_run {
-                    let commands = list_service_teardown_commands(ctx, &project, &service);
-                    return out.print_dry_run_commands(commands);
-                }
-                provider::handle_down(ctx, &project, &service)?
-            }
-            ComposeSubcommand::Stop(ComposeServiceArgs { service, .. }) => {
-                provider::build_stop_reply(ctx, &require_project_name(project)?, &service)?
-            }
-        };
-
-        for message in &messages {
-            print_provider_message(out, message);
         }
-        Ok(())
     }
+}
+
+fn run_up(
+    ctx: &Context,
+    project: &ComposeName,
+    args: &ComposeUpArgs,
+    out: &ConsolePrinter,
+) -> Result<()> {
+    let ComposeServiceArgs { service, dry_run } = &args.service;
+    let request = args.options.to_validated_request()?;
+    if *dry_run {
+        let commands = options::format_commands_equivalent_to_up(&args.options, &request);
+        return out.print_dry_run_commands(Ok(commands));
+    }
+
+    for message in &provider::handle_up(ctx, project, service, &request)? {
+        print_provider_message(out, message);
+    }
+    Ok(())
+}
+
+fn run_down(
+    ctx: &Context,
+    project: &ComposeName,
+    args: &ComposeServiceArgs,
+    out: &ConsolePrinter,
+) -> Result<()> {
+    if args.dry_run {
+        let commands = list_service_teardown_commands(ctx, project, &args.service);
+        return out.print_dry_run_commands(commands);
+    }
+
+    for message in &provider::handle_down(ctx, project, &args.service)? {
+        print_provider_message(out, message);
+    }
+    Ok(())
 }
 
 fn require_project_name(project: Option<ComposeName>) -> Result<ComposeName> {

@@ -51,6 +51,7 @@ pub struct DeniedTrafficCommand {
     suggest: bool,
 }
 
+/// Shown if NAT has hidden a client's address, so that no access list entry can match that client.
 const MASQUERADED_CLIENT_WARNING: &str = "the host has masqueraded a client of a published port, so no list can name it; let a \
      container connect by name, and for other clients exempt the interfaces `npr*` from the \
      MASQUERADE rule of your VPN or firewall";
@@ -94,6 +95,8 @@ impl RunCommand for DeniedTrafficCommand {
 /// Prints the output of `--suggest`: Compose labels that would allow the observed traffic.
 fn print_suggestions(deny_logs: &CollectedDenyLogs, target: Option<&Target>, out: &ConsolePrinter) {
     let suggestions = deny_logs.suggest_access_lists(target);
+    // A repeated suggestion only restates a service's current lists. The YAML needs those too,
+    // because an override file without them would drop the lists. The JSON does not.
     let changed: Vec<_> = suggestions
         .iter()
         .filter(|suggestion| !suggestion.is_repeated)
@@ -150,6 +153,7 @@ fn print_table(rows: &[DeniedTrafficRow], show_hosts: bool, out: &ConsolePrinter
         } else {
             StatusColour::Warn
         };
+        // `only_trace` means that all packets of the row may be probes of `netpipe trace`.
         let trace = if row.only_trace { " (trace)" } else { "" };
 
         let mut cells = vec![
@@ -165,17 +169,20 @@ fn print_table(rows: &[DeniedTrafficRow], show_hosts: bool, out: &ConsolePrinter
         if show_hosts {
             cells.push(join_with_commas(&row.hosts));
         }
+        // `row.of` is the container or service that has the list.
         cells.push(format!("{} of {}", row.list.as_str(), row.of));
         let masquerade_label = row.is_masqueraded.then_some("(masqueraded)");
         cells.push(masquerade_label.unwrap_or(&row.entry).to_owned());
         cells
     };
 
-    out.print_table_to_fit(&header, &["HOST"], rows.iter().map(format_row));
+    let hideable_columns = ["HOST"];
+    out.print_table_to_fit(&header, &hideable_columns, rows.iter().map(format_row));
 }
 
 /// Formats the suggestions as lines of YAML: one document for each Compose project, and one for
-/// each tenant's containers outside Compose.
+/// each tenant's containers outside Compose. The suggestions of one document, and those of one
+/// service, must be adjacent, as `suggest_access_lists` returns them.
 fn suggestions_to_compose_yaml(suggestions: &[AccessListSuggestion]) -> Vec<String> {
     if suggestions.is_empty() {
         return vec![
@@ -193,8 +200,9 @@ fn suggestions_to_compose_yaml(suggestions: &[AccessListSuggestion]) -> Vec<Stri
         lines.push(document_title(&document[0]));
         lines.push("services:".into());
 
-        for replicas in document.chunk_by(|a, b| service_name(a) == service_name(b)) {
-            push_service_yaml(&mut lines, &replicas[0]);
+        // A service in several tenants has the same suggestion for each, so print only the first.
+        for same_service in document.chunk_by(|a, b| service_name(a) == service_name(b)) {
+            push_service_yaml(&mut lines, &same_service[0]);
         }
     }
     lines
@@ -207,6 +215,8 @@ fn document_title(suggestion: &AccessListSuggestion) -> String {
     }
 }
 
+/// Returns the name under `services:` in a Compose file. `service` is only the display name, which
+/// may include the project.
 fn service_name(suggestion: &AccessListSuggestion) -> &str {
     suggestion
         .compose_service
@@ -260,7 +270,7 @@ mod tests {
     use super::{AccessListSuggestion, suggestions_to_compose_yaml};
 
     #[test]
-    fn each_tenant_is_a_document_whose_names_stay_text() {
+    fn yaml_has_one_document_per_tenant_and_quotes_keyword_names() {
         let suggestion = |tenant: &str, service: &str| AccessListSuggestion {
             project: None,
             compose_service: None,

@@ -1,4 +1,9 @@
-//! The `netpipe detach` command, which disconnects a container from a network.
+//! The `netpipe detach` command, which disconnects a container from a network. Start reading at
+//! `DetachCommand::run`.
+//!
+//! A target is a container or another network namespace. An attachment is an interface that netpipe
+//! has given to a target. A search term is a word that identifies an attachment, such as its
+//! address. Both arguments of `detach` can be search terms.
 
 use clap::Args;
 
@@ -53,58 +58,6 @@ enum DetachScope {
     NoTarget(AttachmentSearchTerm),
 }
 
-impl DetachCommand {
-    fn select_attachments(
-        &self,
-        ctx: &Context,
-        target: &TargetOrSearchTerm,
-    ) -> Result<DetachScope> {
-        let target = match target {
-            TargetOrSearchTerm::Target(arg) => ctx.resolve_target_arg(arg)?,
-            TargetOrSearchTerm::Name(name) => {
-                let scope = self.select_by_name(ctx, name)?;
-                return Ok(scope.unwrap_or_else(|| DetachScope::NoTarget(name.clone())));
-            }
-        };
-
-        if let Some(name) = ctx.unknown_target_as_listed_name(&target)?
-            && let Some(scope) = self.select_by_name(ctx, &name)?
-        {
-            return Ok(scope);
-        }
-
-        let selector = match &self.ifname {
-            Some(name) => select::resolve_search_term_to_ifname(ctx, &target, name)?
-                .map(InterfaceSelector::Named),
-            None if self.all => Some(InterfaceSelector::All),
-            None => Some(InterfaceSelector::Only),
-        };
-        let Some(selector) = selector else {
-            spelling::reject_misspelled_target(ctx, &target)?;
-            return Ok(DetachScope::NoInterface(target));
-        };
-        Ok(DetachScope::Interfaces(target, selector))
-    }
-
-    /// Selects the attachment that has `name` as its address or host interface name. With `--all`,
-    /// selects all interfaces of that attachment's target. Returns `None` if nothing matches.
-    fn select_by_name(
-        &self,
-        ctx: &Context,
-        name: &AttachmentSearchTerm,
-    ) -> Result<Option<DetachScope>> {
-        let owner = select::select_by_address_or_host_ifname(ctx, name, self.ifname.as_ref())?;
-        Ok(owner.map(|owner| {
-            let selector = if self.all {
-                InterfaceSelector::All
-            } else {
-                InterfaceSelector::Named(owner.ifname)
-            };
-            DetachScope::Interfaces(owner.target, selector)
-        }))
-    }
-}
-
 impl RunCommand for DetachCommand {
     fn store_access(&self) -> StoreAccessMode {
         StoreAccessMode::from_read_only_flag(self.dry_run)
@@ -135,13 +88,15 @@ impl RunCommand for DetachCommand {
 }
 
 impl DetachCommand {
+    /// Detaches what `target_arg` selects. That is the TARGET argument, or one container of the
+    /// Compose service that TARGET names.
     fn detach_target(
         &self,
         ctx: &Context,
-        target: &TargetOrSearchTerm,
+        target_arg: &TargetOrSearchTerm,
         out: &ConsolePrinter,
     ) -> Result<()> {
-        let scope = self.select_attachments(ctx, target)?;
+        let scope = self.select_attachments(ctx, target_arg)?;
         if self.dry_run {
             let commands = match &scope {
                 DetachScope::Interfaces(target, selector) => {
@@ -158,17 +113,87 @@ impl DetachCommand {
                 (target.to_string(), outcome)
             }
             DetachScope::NoInterface(target) => {
+                let attached_ifnames = detach::list_target_ifnames(ctx, &target)?;
                 let outcome = DetachOutcome {
                     removed: Vec::new(),
-                    others: detach::list_target_ifnames(ctx, &target)?,
+                    others: attached_ifnames,
                 };
                 (target.to_string(), outcome)
             }
-            DetachScope::NoTarget(name) => (name.to_string(), DetachOutcome::default()),
+            DetachScope::NoTarget(term) => (term.to_string(), DetachOutcome::default()),
         };
 
         print_outcome(&target_name, &outcome, out);
         Ok(())
+    }
+
+    /// Selects the attachments that `target_arg` and the other arguments refer to.
+    fn select_attachments(
+        &self,
+        ctx: &Context,
+        target_arg: &TargetOrSearchTerm,
+    ) -> Result<DetachScope> {
+        let target = match target_arg {
+            TargetOrSearchTerm::Target(arg) => ctx.resolve_target_arg(arg)?,
+            // The argument cannot be a target, such as `fd00::5`.
+            TargetOrSearchTerm::Name(term) => {
+                let scope = self.select_by_search_term(ctx, term)?;
+                return Ok(scope.unwrap_or_else(|| DetachScope::NoTarget(term.clone())));
+            }
+        };
+
+        // Any bare word parses as a target. If the word names neither a container nor a target with
+        // attachments, try it as a search term.
+        if let Some(term) = ctx.unknown_target_as_listed_name(&target)?
+            && let Some(scope) = self.select_by_search_term(ctx, &term)?
+        {
+            return Ok(scope);
+        }
+
+        self.select_interfaces_of_target(ctx, target)
+    }
+
+    /// Selects the interface of `target` that the IFNAME argument refers to. Without IFNAME, selects
+    /// all interfaces with `--all`, and otherwise the only interface.
+    fn select_interfaces_of_target(&self, ctx: &Context, target: Target) -> Result<DetachScope> {
+        let Some(term) = &self.ifname else {
+            let selector = if self.all {
+                InterfaceSelector::All
+            } else {
+                InterfaceSelector::Only
+            };
+            return Ok(DetachScope::Interfaces(target, selector));
+        };
+
+        let Some(ifname) = select::resolve_search_term_to_ifname(ctx, &target, term)? else {
+            spelling::reject_misspelled_target(ctx, &target)?;
+            return Ok(DetachScope::NoInterface(target));
+        };
+        Ok(DetachScope::Interfaces(
+            target,
+            InterfaceSelector::Named(ifname),
+        ))
+    }
+
+    /// Selects the attachment that has `term` as its address or host interface name. With `--all`,
+    /// selects all interfaces of that attachment's target. Returns `None` if nothing matches.
+    fn select_by_search_term(
+        &self,
+        ctx: &Context,
+        term: &AttachmentSearchTerm,
+    ) -> Result<Option<DetachScope>> {
+        let Some(owner) =
+            select::select_by_address_or_host_ifname(ctx, term, self.ifname.as_ref())?
+        else {
+            return Ok(None);
+        };
+
+        let selector = if self.all {
+            InterfaceSelector::All
+        } else {
+            InterfaceSelector::Named(owner.ifname)
+        };
+        Ok(Some(DetachScope::Interfaces(owner.target, selector)))
     }
 }
 

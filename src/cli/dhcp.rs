@@ -1,4 +1,8 @@
 //! The `netpipe dhcp` commands, which list, renew and release leases.
+//!
+//! An attachment is an interface that netpipe has given to a container. Its renewer is the process
+//! that renews its leases. The command that runs a renewer is `hold`, so the output calls that
+//! process the holder.
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
@@ -89,6 +93,7 @@ impl RunCommand for DhcpCommand {
             // `dhcp hold` must also work while the store is unreachable: a link that was repaired
             // during the outage needs its leases renewed.
             Self::Hold { .. } => StoreAccessMode::RESTORE,
+            // The other commands may change the addresses, which needs the store itself.
             _ => StoreAccessMode::Claim,
         }
     }
@@ -182,6 +187,7 @@ fn format_time_left(seconds: u32, out: &ConsolePrinter) -> String {
     }
 }
 
+/// Runs `dhcp list`.
 fn print_leases(ctx: &Context, out: &ConsolePrinter, target: Option<&Target>) -> Result<()> {
     let records = dhcp::list_leased_attachments(ctx, target)?;
     let now = unix_now_secs();
@@ -190,46 +196,65 @@ fn print_leases(ctx: &Context, out: &ConsolePrinter, target: Option<&Target>) ->
     let mut table_rows = Vec::new();
     for record in &records {
         let renewer_pid = renewer_process::find_renewer_or_agent_pid(ctx, record);
-        let target = record.owner.target.to_string();
-        let ifname = &record.owner.ifname;
-
-        let format_row = |kind: LeaseKind, lease: Option<&AddressLease>| {
-            let time_left = lease.map(|lease| format_time_left(lease.remaining_secs(now), out));
-            vec![
-                target.clone(),
-                ifname.to_string(),
-                kind.to_string(),
-                comma_list_or_dash(lease.map(|lease| lease.address)),
-                comma_list_or_dash(lease.and_then(|lease| lease.server)),
-                comma_list_or_dash(time_left),
-                comma_list_or_dash(renewer_pid),
-            ]
-        };
-
-        // Add a table row for each lease, and a row of dashes for each requested kind of lease that
-        // was not obtained.
-        for kind in &record.leasing.requested_kinds {
-            let mut leases = record.leasing.leases_of_kind(*kind).peekable();
-            if leases.peek().is_none() {
-                table_rows.push(format_row(*kind, None));
-            }
-            table_rows.extend(leases.map(|lease| format_row(*kind, Some(lease))));
-        }
-
-        // The JSON output lists only actual leases.
-        for lease in &record.leasing.leases {
-            let seconds_left = lease.remaining_secs(now);
-            views.push(LeaseView {
-                target: target.clone(),
-                ifname: ifname.as_str(),
-                left: (seconds_left != INFINITE_LEASE_SECS).then_some(seconds_left),
-                holder: renewer_pid,
-                lease,
-            });
-        }
+        table_rows.extend(format_lease_rows(record, renewer_pid, now, out));
+        views.extend(build_lease_views(record, renewer_pid, now));
     }
 
     out.print_json(&views);
     out.print_table(&split_column_names(TABLE_HEADER), table_rows);
     Ok(())
+}
+
+/// Returns a table row for each lease of an attachment, and a row of dashes for each requested kind
+/// of lease that was not obtained.
+fn format_lease_rows(
+    record: &AttachmentRecord,
+    renewer_pid: Option<u32>,
+    now: u64,
+    out: &ConsolePrinter,
+) -> Vec<Vec<String>> {
+    let format_row = |kind: LeaseKind, lease: Option<&AddressLease>| {
+        let time_left = lease.map(|lease| format_time_left(lease.remaining_secs(now), out));
+        vec![
+            record.owner.target.to_string(),
+            record.owner.ifname.to_string(),
+            kind.to_string(),
+            comma_list_or_dash(lease.map(|lease| lease.address)),
+            comma_list_or_dash(lease.and_then(|lease| lease.server)),
+            comma_list_or_dash(time_left),
+            comma_list_or_dash(renewer_pid),
+        ]
+    };
+
+    let mut rows = Vec::new();
+    for &kind in &record.leasing.requested_kinds {
+        let leases: Vec<_> = record.leasing.leases_of_kind(kind).collect();
+        if leases.is_empty() {
+            rows.push(format_row(kind, None));
+        }
+        for lease in leases {
+            rows.push(format_row(kind, Some(lease)));
+        }
+    }
+    rows
+}
+
+/// Returns the JSON views of the leases that an attachment has actually obtained.
+fn build_lease_views(
+    record: &AttachmentRecord,
+    renewer_pid: Option<u32>,
+    now: u64,
+) -> Vec<LeaseView<'_>> {
+    let mut views = Vec::new();
+    for lease in &record.leasing.leases {
+        let seconds_left = lease.remaining_secs(now);
+        views.push(LeaseView {
+            target: record.owner.target.to_string(),
+            ifname: record.owner.ifname.as_str(),
+            left: (seconds_left != INFINITE_LEASE_SECS).then_some(seconds_left),
+            holder: renewer_pid,
+            lease,
+        });
+    }
+    views
 }

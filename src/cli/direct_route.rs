@@ -1,5 +1,8 @@
 //! The `netpipe direct-route` commands, which route to the container subnets of other hosts without
 //! a tunnel.
+//!
+//! These routes and netpipe's NAT use the same forwarding sysctls, so each change of a route is
+//! followed by `sync_nat_with_host_routing`.
 
 use std::net::IpAddr;
 
@@ -140,6 +143,7 @@ impl RunCommand for DirectRouteCommand {
         })
     }
 
+    /// Returns the route that `add` requests, which a Compose hook records for later removal.
     fn requested_objects(&self, _ctx: &Context) -> Option<HostObjectRequest> {
         let Self::Add(add) = self else { return None };
         Some(HostObjectRequest::DirectRoute(add.to_request()))
@@ -179,6 +183,7 @@ impl DirectRouteAddArgs {
     fn to_request(&self) -> DirectRouteRequest {
         DirectRouteRequest {
             subnet: self.subnet,
+            // `self.via` is only the literal word. The next hop is the argument after it.
             via: self.host,
             metric: self.metric,
             dev: self.dev.clone(),
@@ -186,18 +191,25 @@ impl DirectRouteAddArgs {
         }
     }
 
-    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
+    /// Rejects combinations of arguments that are valid one by one.
+    fn validate(&self) -> Result<()> {
         if self.subnet.is_ipv4() != self.host.is_ipv4() {
-            return Err(Error::usage(format!(
+            let message = format!(
                 "{} and `{}` belong to different address families",
                 self.subnet, self.host
-            ))
-            .with_hint("specify a host address of the same family as the subnet"));
+            );
+            return Err(Error::usage(message)
+                .with_hint("specify a host address of the same family as the subnet"));
         }
         if self.subnet.is_ipv6() && self.metric == Some(0) {
             return Err(Error::usage("0 is not a valid metric for an IPv6 route")
                 .with_hint("the kernel treats 0 as 1024; omit --metric"));
         }
+        Ok(())
+    }
+
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
+        self.validate()?;
 
         let request = self.to_request();
         if self.dry_run {

@@ -43,10 +43,10 @@ impl RunCommand for ListDnsRecordsCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let tables = NameTablesByTenant::read(ctx)?;
+        let all_tables = NameTablesByTenant::read(ctx)?;
         let is_selected =
             |table: &&NameTable| self.tenant.is_none() || table.tenant() == self.tenant.as_ref();
-        let selected_tables: Vec<_> = tables.all_name_tables().filter(is_selected).collect();
+        let selected_tables: Vec<_> = all_tables.all_name_tables().filter(is_selected).collect();
         if let Some(tenant) = &self.tenant
             && selected_tables.is_empty()
         {
@@ -56,7 +56,7 @@ impl RunCommand for ListDnsRecordsCommand {
 
         let records: Vec<_> = selected_tables
             .iter()
-            .flat_map(|table| self.find_matching_records(&tables, table))
+            .flat_map(|table| self.find_matching_records(&all_tables, table))
             .collect();
         if let Some(name) = &self.name
             && records.is_empty()
@@ -68,7 +68,7 @@ impl RunCommand for ListDnsRecordsCommand {
 
         print_records(records, out);
         if self.name.is_none() && !out.is_json() {
-            self.print_server_addresses(ctx, &tables, &selected_tables, out)?;
+            self.print_server_addresses(ctx, &all_tables, &selected_tables, out)?;
         }
         Ok(())
     }
@@ -108,7 +108,7 @@ impl ListDnsRecordsCommand {
     fn print_server_addresses(
         &self,
         ctx: &Context,
-        tables: &NameTablesByTenant,
+        all_tables: &NameTablesByTenant,
         selected_tables: &[&NameTable],
         out: &ConsolePrinter,
     ) -> Result<()> {
@@ -122,11 +122,14 @@ impl ListDnsRecordsCommand {
             for tenant in tenants {
                 out.print_line(&format!(
                     "DNS is served for {tenant} at {}",
-                    join_with_commas(tables.tenant_gateways(tenant))
+                    join_with_commas(all_tables.tenant_gateways(tenant))
                 ));
             }
         }
-        if self.tenant.is_none() || !serves_tenants {
+        // The host's own listen addresses serve the records without a tenant. Omit them only if the
+        // user asked for one tenant, and its gateways were just printed.
+        let is_complete = self.tenant.is_some() && serves_tenants;
+        if !is_complete {
             probe_and_print_listen_addresses(ctx, out, serves_tenants)?;
         }
         Ok(())
@@ -136,19 +139,23 @@ impl ListDnsRecordsCommand {
     /// `tasks.SERVICE`), or all records if NAME was omitted.
     fn find_matching_records<'n>(
         &self,
-        tables: &NameTablesByTenant,
+        all_tables: &NameTablesByTenant,
         table: &'n NameTable,
     ) -> Vec<&'n NameRecord> {
         let Some(name) = &self.name else {
             return table.all_records().collect();
         };
+        // A real query prefers the records in its client's subnet, but this command has no client.
+        let client_subnet = None;
         if let Ok(ip) = name.parse() {
             return table.reverse_lookup(ip, None).into_iter().collect();
         }
 
+        // `tasks.SERVICE` has no record of its own. It resolves to the backends outside the
+        // excluded hosts.
         table
-            .find(name, None)
-            .or_else(|| tables.excluded_hosts.resolve_tasks_name(table, name))
+            .find(name, client_subnet)
+            .or_else(|| all_tables.excluded_hosts.resolve_tasks_name(table, name))
             .unwrap_or_default()
     }
 }

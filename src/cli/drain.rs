@@ -1,7 +1,9 @@
 //! The `netpipe host drain` command, which stops new service connections to a host's backends.
 //!
 //! A service is a load-balanced address, and its backends are the containers that receive its
-//! connections.
+//! connections. A fabric is a group of hosts that share their services. The impact of a drain lists
+//! the affected backends, and in `awaited` the containers whose connections the drain waits for.
+//! Start reading at `DrainArgs::run`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,13 +26,16 @@ use netpipe_tenants::drain::{
 };
 use netpipe_tenants::{drain, mesh};
 
+/// The longest `--timeout`: one year.
+const MAX_TIMEOUT_SECS: u32 = 365 * 24 * 60 * 60;
+
 #[derive(Debug, Args)]
 pub struct DrainArgs {
     /// The name of the host, as `netpipe host list` shows it [default: this host]
     #[arg(value_name = "HOST")]
     name: Option<String>,
     /// The maximum time to wait for open connections to close [default: 60]
-    #[arg(long, value_name = "SECONDS", value_parser = seconds_parser::<u64>(0..=31_536_000))]
+    #[arg(long, value_name = "SECONDS", value_parser = seconds_parser::<u64>(0..=MAX_TIMEOUT_SECS))]
     timeout: Option<u64>,
     /// At the timeout, close the TCP connections that are still open, instead of failing; this cuts off their
     /// requests, and needs the kernel option CONFIG_INET_DIAG_DESTROY
@@ -60,7 +65,9 @@ impl DrainArgs {
         }
 
         let impact = HostDrainImpactOnServices::read(ctx, host)?;
-        let changed = drain::begin_host_drain(ctx, host, None)?;
+        // Without a boot ID, the drain outlasts a reboot.
+        let boot_id = None;
+        let changed = drain::begin_host_drain(ctx, host, boot_id)?;
         for warning in impact.warnings() {
             out.print_warning(&warning);
         }
@@ -102,65 +109,92 @@ impl DrainArgs {
         impact: &HostDrainImpactOnServices,
         out: &ConsolePrinter,
     ) -> Result<()> {
-        let name = escape_and_truncate(host);
-        let undo_command = format!("netpipe host drain {} --undo", escape_and_truncate(host));
+        let add_hint = |error: Error| error.with_hint(still_drained_hint(host));
 
-        let still_drained_hint = format!(
-            "the host stays drained; repeat the command to wait again, or end the drain: \
-             {undo_command}"
-        );
-        // Wait for the connections to end.
-        let wait_options = self.wait_options();
-        let mut remaining = wait_options
+        let mut remaining = self
+            .wait_options()
             .wait_until_drained(ctx, host, &impact.awaited)
-            .map_err(|error| error.with_hint(&still_drained_hint))?;
-        let mut closed_count = 0;
+            .map_err(add_hint)?;
         require_still_drained(ctx, host)?;
 
-        if self.close && remaining.count() != Some(0) {
-            let result = close_connections_on_drained_host(ctx, host, &impact.awaited);
-            (closed_count, remaining) =
-                result.map_err(|error| error.with_hint(&still_drained_hint))?;
-            let plural = if closed_count == 1 { "" } else { "s" };
-            ConsolePrinter::print_notice(&format!("closed: {closed_count} connection{plural}"));
+        let mut closed_count = 0;
+        if self.close && !is_confirmed_empty(&remaining) {
+            let (count, still_open) =
+                close_connections_on_drained_host(ctx, host, &impact.awaited).map_err(add_hint)?;
+            print_closed_count(count);
+            closed_count = count;
+            remaining = still_open;
         }
 
         let mut view = drain_result_to_json(host, changed, impact, &remaining);
         view["closed"] = closed_count.into();
         out.print_json(&view);
-
-        // Fail unless the connections were counted and none is left.
-        if remaining.count() != Some(0) {
-            let seconds = wait_options.timeout.as_secs();
-            let open_connections = remaining.describe();
-            let message = format!(
-                "cannot finish the drain of host `{name}` within {seconds} s: {open_connections}"
-            );
-            let remedy = if self.close {
-                "what is left is UDP, or has connected again to a container's own address"
-            } else {
-                "to close such connections at the timeout, pass --close"
-            };
-
-            let mut hints = Vec::from_iter(remaining.describe_clients(ctx));
-            if remaining.count().is_some() {
-                hints.push(remedy.to_owned());
-            }
-            hints.push(still_drained_hint);
-            return Err(hints
-                .into_iter()
-                .fold(Error::failed(message), Error::with_hint));
+        if !is_confirmed_empty(&remaining) {
+            return Err(self.unfinished_drain_error(ctx, host, &remaining));
         }
 
+        let name = escape_and_truncate(host);
+        let undo_command = format_undo_command(host);
         out.print_line(&format!("drained: host {name}"));
         out.print_line(&format!("next: after the maintenance, run: {undo_command}"));
         Ok(())
     }
+
+    /// Returns the error for a host whose connections are still open, or could not be counted.
+    fn unfinished_drain_error(
+        &self,
+        ctx: &Context,
+        host: &str,
+        remaining: &ConnectionsLeftOnDrainedHost,
+    ) -> Error {
+        let name = escape_and_truncate(host);
+        let seconds = self.wait_options().timeout.as_secs();
+        let open_connections = remaining.describe();
+        let mut error = Error::failed(format!(
+            "cannot finish the drain of host `{name}` within {seconds} s: {open_connections}"
+        ));
+
+        for clients in remaining.describe_clients(ctx) {
+            error = error.with_hint(clients);
+        }
+        let were_counted = remaining.count().is_some();
+        if were_counted {
+            error = error.with_hint(if self.close {
+                "what is left is UDP, or has connected again to a container's own address"
+            } else {
+                "to close such connections at the timeout, pass --close"
+            });
+        }
+        error.with_hint(still_drained_hint(host))
+    }
+}
+
+/// Returns whether the connections were counted, and none is left.
+fn is_confirmed_empty(remaining: &ConnectionsLeftOnDrainedHost) -> bool {
+    remaining.count() == Some(0)
+}
+
+fn print_closed_count(closed_count: usize) {
+    let plural = if closed_count == 1 { "" } else { "s" };
+    ConsolePrinter::print_notice(&format!("closed: {closed_count} connection{plural}"));
+}
+
+fn format_undo_command(host: &str) -> String {
+    format!("netpipe host drain {} --undo", escape_and_truncate(host))
+}
+
+/// Returns the hint for a command that fails after it has recorded the drain.
+fn still_drained_hint(host: &str) -> String {
+    let undo_command = format_undo_command(host);
+    format!(
+        "the host stays drained; repeat the command to wait again, or end the drain: \
+                 {undo_command}"
+    )
 }
 
 /// Runs `host drain --undo`, after which the host's backends receive new connections again.
 fn undo_drain(ctx: &Context, host: &str, out: &ConsolePrinter) -> Result<()> {
-    let changed = drain::end_host_drain_if(ctx, host, |_| true)?;
+    let changed = drain::end_host_drain_if(ctx, host, |_any_drain| true)?;
 
     let name = escape_and_truncate(host);
     let line = if changed {
@@ -216,7 +250,8 @@ fn require_known_host(ctx: &Context, host: &str) -> Result<()> {
 }
 
 /// Fails if the drain was undone during the wait. The backends then receive new connections, so a
-/// connection count of zero does not show that the host is drained.
+/// connection count of zero does not show that the host is drained. If the store is unreachable,
+/// the drain is assumed to continue.
 fn require_still_drained(ctx: &Context, host: &str) -> Result<()> {
     match drain::list_drained_hosts(ctx) {
         Ok(drained_hosts) if !drained_hosts.contains_key(host) => Err(Error::conflict(format!(
@@ -248,7 +283,8 @@ fn drain_for_shutdown(
         return print_unchanged("this host is not shutting down");
     }
 
-    let impact = if ctx.membership.is_some() && host_may_have_backends(ctx) {
+    let is_in_fabric = ctx.membership.is_some();
+    let impact = if is_in_fabric && host_may_have_backends(ctx) {
         HostDrainImpactOnServices::read(ctx, &ctx.host)?
     } else {
         HostDrainImpactOnServices::default()
@@ -261,7 +297,7 @@ fn drain_for_shutdown(
     // Record the current boot ID with the drain, so that the drain ends when the host reboots.
     let changed = drain::begin_host_drain(ctx, &ctx.host, Some(ctx.boot_id()?))?;
     let remaining = wait_options.wait_until_drained(ctx, &ctx.host, replaceable_backends)?;
-    if remaining.count() != Some(0) {
+    if !is_confirmed_empty(&remaining) {
         out.print_warning(&format!(
             "the shutdown continues, although {}",
             remaining.describe()

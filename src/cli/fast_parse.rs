@@ -13,88 +13,85 @@ use netpipe_console::GlobalOptions;
 pub(crate) fn try_parse_args(args: &[OsString]) -> Option<Cli> {
     let args = args.get(1..)?;
     match args.first()?.to_str()? {
-        "attach" => parse_command_without_subcommands(args, Command::Attach),
-        "batch" => parse_command_without_subcommands(args, Command::Batch),
-        "apply" => parse_command_without_subcommands(args, Command::Apply),
-        "plan" => parse_command_without_subcommands(args, Command::Plan),
-        "export" => parse_command_without_subcommands(args, Command::Export),
-        "detach" => parse_command_without_subcommands(args, Command::Detach),
-        "dhcp" => parse_command_with_subcommands(args, Command::Dhcp),
-        "list" => parse_command_without_subcommands(args, Command::List),
-        "show" => parse_command_without_subcommands(args, Command::Show),
-        "check" => parse_command_without_subcommands(args, Command::Check),
-        "gc" => parse_command_without_subcommands(args, Command::Gc),
-        "stats" => parse_command_without_subcommands(args, Command::Stats),
-        "top" => parse_command_without_subcommands(args, Command::Top),
-        "metrics" => parse_command_without_subcommands(args, Command::Metrics),
-        "trace" => parse_command_without_subcommands(args, Command::Trace),
-        "denied" => parse_command_without_subcommands(args, Command::Denied),
-        "dns" => parse_command_without_subcommands(args, Command::Dns),
-        "graph" => parse_command_without_subcommands(args, Command::Graph),
-        "exec" => parse_command_without_subcommands(args, Command::Exec),
-        "route" => parse_command_without_subcommands(args, Command::Route),
-        "rule" => parse_command_without_subcommands(args, Command::Rule),
-        "tc" => parse_command_without_subcommands(args, Command::Tc),
-        "shape" => parse_command_without_subcommands(args, Command::Shape),
-        "bridge" => parse_command_with_subcommands(args, Command::Bridge),
-        "direct-route" => parse_command_with_subcommands(args, Command::DirectRoute),
-        "tunnel" => parse_command_with_subcommands(args, Command::Tunnel),
-        "vlan" => parse_command_with_subcommands(args, Command::Vlan),
-        "network" => parse_command_with_subcommands(args, Command::Network),
-        "tenant" => parse_command_with_subcommands(args, Command::Tenant),
-        "host" => parse_command_with_subcommands(args, Command::Host),
-        "netns" => parse_command_with_subcommands(args, Command::Netns),
-        "compose" => parse_command_without_subcommands(args, Command::Compose),
+        "attach" => parse_args_struct(args, Command::Attach),
+        "batch" => parse_args_struct(args, Command::Batch),
+        "apply" => parse_args_struct(args, Command::Apply),
+        "plan" => parse_args_struct(args, Command::Plan),
+        "export" => parse_args_struct(args, Command::Export),
+        "detach" => parse_args_struct(args, Command::Detach),
+        "dhcp" => parse_subcommand_enum(args, Command::Dhcp),
+        "list" => parse_args_struct(args, Command::List),
+        "show" => parse_args_struct(args, Command::Show),
+        "check" => parse_args_struct(args, Command::Check),
+        "gc" => parse_args_struct(args, Command::Gc),
+        "stats" => parse_args_struct(args, Command::Stats),
+        "top" => parse_args_struct(args, Command::Top),
+        "metrics" => parse_args_struct(args, Command::Metrics),
+        "trace" => parse_args_struct(args, Command::Trace),
+        "denied" => parse_args_struct(args, Command::Denied),
+        "dns" => parse_args_struct(args, Command::Dns),
+        "graph" => parse_args_struct(args, Command::Graph),
+        "exec" => parse_args_struct(args, Command::Exec),
+        "route" => parse_args_struct(args, Command::Route),
+        "rule" => parse_args_struct(args, Command::Rule),
+        "tc" => parse_args_struct(args, Command::Tc),
+        "shape" => parse_args_struct(args, Command::Shape),
+        "bridge" => parse_subcommand_enum(args, Command::Bridge),
+        "direct-route" => parse_subcommand_enum(args, Command::DirectRoute),
+        "tunnel" => parse_subcommand_enum(args, Command::Tunnel),
+        "vlan" => parse_subcommand_enum(args, Command::Vlan),
+        "network" => parse_subcommand_enum(args, Command::Network),
+        "tenant" => parse_subcommand_enum(args, Command::Tenant),
+        "host" => parse_subcommand_enum(args, Command::Host),
+        "netns" => parse_subcommand_enum(args, Command::Netns),
+        "compose" => parse_args_struct(args, Command::Compose),
         #[cfg(feature = "cluster")]
-        "fabric" => parse_command_with_subcommands(args, Command::Fabric),
-        "status" => parse_command_without_subcommands(args, Command::Status),
-        "doctor" => parse_command_without_subcommands(args, Command::Doctor),
-        "ip" => parse_command_with_subcommands(args, Command::Ip),
-        "wait" => parse_command_without_subcommands(args, Command::Wait),
-        "agent" => parse_command_without_subcommands(args, Command::Agent),
-        "dns-server" => parse_command_without_subcommands(args, Command::DnsServer),
-        "events" => parse_command_without_subcommands(args, Command::Events),
-        "setup" => parse_command_without_subcommands(args, Command::Setup),
-        "hook" => parse_command_without_subcommands(args, Command::Hook),
-        pipework::PROGRAM_NAME => parse_command_without_subcommands(args, Command::Pipework),
+        "fabric" => parse_subcommand_enum(args, Command::Fabric),
+        "status" => parse_args_struct(args, Command::Status),
+        "doctor" => parse_args_struct(args, Command::Doctor),
+        "ip" => parse_subcommand_enum(args, Command::Ip),
+        "wait" => parse_args_struct(args, Command::Wait),
+        "agent" => parse_args_struct(args, Command::Agent),
+        "dns-server" => parse_args_struct(args, Command::DnsServer),
+        "events" => parse_args_struct(args, Command::Events),
+        "setup" => parse_args_struct(args, Command::Setup),
+        "hook" => parse_args_struct(args, Command::Hook),
+        pipework::PROGRAM_NAME => parse_args_struct(args, Command::Pipework),
         #[cfg(feature = "etcd")]
-        "kv" => parse_command_without_subcommands(args, Command::Kv),
+        "kv" => parse_args_struct(args, Command::Kv),
         #[cfg(feature = "etcd")]
-        "service" => parse_command_without_subcommands(args, Command::Service),
-        "completions" => parse_command_without_subcommands(args, Command::Completions),
-        "man" => parse_command_without_subcommands(args, Command::Man),
+        "service" => parse_args_struct(args, Command::Service),
+        "completions" => parse_args_struct(args, Command::Completions),
+        "man" => parse_args_struct(args, Command::Man),
         _ => None,
     }
 }
 
 /// Parses a command whose arguments are a clap `Args` struct.
-fn parse_command_without_subcommands<A: Args>(
-    args: &[OsString],
-    command: fn(A) -> Command,
-) -> Option<Cli> {
-    parse_with_single_subcommand(args, A::augment_args, command)
+fn parse_args_struct<A: Args>(args: &[OsString], to_command: fn(A) -> Command) -> Option<Cli> {
+    parse_with_definition(args, A::augment_args, to_command)
 }
 
 /// Parses a command whose arguments are a clap `Subcommand` enum, such as `bridge add`.
-fn parse_command_with_subcommands<S: Subcommand>(
+fn parse_subcommand_enum<S: Subcommand>(
     args: &[OsString],
-    command: fn(S) -> Command,
+    to_command: fn(S) -> Command,
 ) -> Option<Cli> {
-    parse_with_single_subcommand(args, S::augment_subcommands, command)
+    parse_with_definition(args, S::augment_subcommands, to_command)
 }
 
 /// Parses `args`, which start at the subcommand's name; clap takes that name as the program name.
 /// `augment` adds the subcommand's arguments to the global options.
-fn parse_with_single_subcommand<T: FromArgMatches>(
+fn parse_with_definition<T: FromArgMatches>(
     args: &[OsString],
     augment: fn(clap::Command) -> clap::Command,
-    command: fn(T) -> Command,
+    to_command: fn(T) -> Command,
 ) -> Option<Cli> {
     let definition = augment(GlobalOptions::augment_args(clap::Command::new("netpipe")));
     let mut matches = definition.try_get_matches_from(args).ok()?;
     Some(Cli {
         global: GlobalOptions::from_arg_matches_mut(&mut matches).ok()?,
-        command: command(T::from_arg_matches_mut(&mut matches).ok()?),
+        command: to_command(T::from_arg_matches_mut(&mut matches).ok()?),
     })
 }
 
@@ -171,7 +168,7 @@ mod tests {
     };
 
     #[test]
-    fn quick_parsing_reads_what_whole_parsing_reads() {
+    fn fast_path_parses_every_subcommand_like_the_full_definition() {
         let mut covered_commands = Vec::new();
         for line in SAMPLE_COMMAND_LINES
             .iter()
@@ -195,7 +192,10 @@ mod tests {
                 .any(|name| name == command.get_name());
             assert!(is_covered, "no line for {}", command.get_name());
         }
+    }
 
+    #[test]
+    fn fast_path_leaves_help_errors_and_leading_options_to_the_full_definition() {
         for line in [
             "netpipe",
             "netpipe --json attach web br0 none",

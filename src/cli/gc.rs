@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::RunCommand;
 use netpipe_attach::detach;
-use netpipe_base::Result;
+use netpipe_base::{Error, Result};
 use netpipe_console::output::ConsolePrinter;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_exec::dry_run;
@@ -34,11 +34,14 @@ impl RunCommand for GcCommand {
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         if self.dry_run {
+            // From here on, this process only describes its changes instead of making them.
             dry_run::enable();
         }
 
         // The total is not known yet: the progress callback sets it.
         let progress_bar = out.progress_bar(usize::MAX, "collecting");
+        // The callback frees the addresses of removed Docker containers. It is passed in because
+        // the Docker code is in a higher crate.
         let mut outcome = netpipe_reconcile::prune_objects_and_remove_orphans(
             ctx,
             self.force,
@@ -51,26 +54,20 @@ impl RunCommand for GcCommand {
         progress_bar.finish_and_clear();
 
         if !self.dry_run {
+            // Undo the hooks of removed Compose projects, and then adapt NAT to the links and
+            // routes that remain.
             let report = netpipe_topology::hooks::clean_up_removed_projects(ctx)?;
             outcome.actions.extend(report.changes);
             outcome.errors.extend(report.errors);
             netpipe_tenants::sync_nat_with_host_routing(ctx);
         }
 
-        let errors: Vec<_> = outcome.errors.iter().map(ToString::to_string).collect();
-        let changes = &outcome.actions;
-        let view = if self.dry_run {
-            json!({ "done": [], "errors": errors, "would": changes })
+        if self.dry_run {
+            print_planned_actions(&outcome.actions, &outcome.errors, out);
         } else {
-            json!({ "done": changes, "errors": errors })
-        };
-        out.print_json(&view);
-
-        let prefix = if self.dry_run { "would be done: " } else { "" };
-        for change in changes {
-            out.print_line(&format!("{prefix}{change}"));
+            print_done_actions(&outcome.actions, &outcome.errors, out);
         }
-        if changes.is_empty() && outcome.errors.is_empty() {
+        if outcome.actions.is_empty() && outcome.errors.is_empty() {
             out.print_line("nothing to collect");
         }
 
@@ -79,5 +76,21 @@ impl RunCommand for GcCommand {
         } else {
             Err(detach::first_error_with_rest_as_hints(outcome.errors))
         }
+    }
+}
+
+fn print_planned_actions(actions: &[String], errors: &[Error], out: &ConsolePrinter) {
+    let errors: Vec<_> = errors.iter().map(ToString::to_string).collect();
+    out.print_json(&json!({ "done": [], "errors": errors, "would": actions }));
+    for action in actions {
+        out.print_line(&format!("would be done: {action}"));
+    }
+}
+
+fn print_done_actions(actions: &[String], errors: &[Error], out: &ConsolePrinter) {
+    let errors: Vec<_> = errors.iter().map(ToString::to_string).collect();
+    out.print_json(&json!({ "done": actions, "errors": errors }));
+    for action in actions {
+        out.print_line(action);
     }
 }

@@ -14,7 +14,8 @@ const HELP_TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n\
                         {before-help}{all-args}{after-help}";
 
 /// The headings that group long lists of options. Each line has the form
-/// `subcommand: heading: options`. An unlisted option keeps its heading, by default "Options".
+/// `subcommand: heading: options`, where a nested subcommand is written like `bridge-add`. An
+/// unlisted option keeps its heading, by default "Options".
 const OPTION_GROUP_HEADINGS: &str = "\
 attach: Addresses and routes: reserved network subnet gateway default-route metric route
 attach: Interface: ifname host-ifname mac mtu sysctl port-security no-port-security
@@ -51,29 +52,35 @@ fn find_option_heading(subcommand: &str, option: &str) -> Option<&'static str> {
 /// subcommand's help shows `--kv`, but hides the other `--kv-…` options.
 pub fn with_help_layout(mut root: Command) -> Command {
     root.build();
-    move_examples_before_options(root).mut_subcommands(with_grouped_options_examples_first)
+    move_examples_before_options(root).mut_subcommands(with_subcommand_layout)
 }
 
-fn with_grouped_options_examples_first(command: Command) -> Command {
+/// Applies the help layout to a subcommand, and to all subcommands below it.
+fn with_subcommand_layout(command: Command) -> Command {
+    // clap's display name of `netpipe bridge add` is `netpipe-bridge-add`.
     let name = command.get_display_name().unwrap_or_default();
     let name = name.trim_start_matches("netpipe-").to_owned();
 
     let command = command.mut_args(|arg| {
-        if let Some(heading) = find_option_heading(&name, arg.get_long().unwrap_or_default()) {
-            return arg.help_heading(heading);
-        }
-        match arg.get_id().as_str() {
-            "kv" => arg
-                .help("Keep records in a shared store: see `netpipe help store`")
-                .long_help(None::<&str>)
-                .help_heading("Global options")
-                .hide_env(true),
-            id if id.starts_with("kv_") => arg.hide(true),
-            _ => arg,
+        match find_option_heading(&name, arg.get_long().unwrap_or_default()) {
+            Some(heading) => arg.help_heading(heading),
+            None => abbreviate_store_option(arg),
         }
     });
+    move_examples_before_options(command).mut_subcommands(with_subcommand_layout)
+}
 
-    move_examples_before_options(command).mut_subcommands(with_grouped_options_examples_first)
+/// Shortens the help of `--kv`, and hides the other options of the shared store.
+fn abbreviate_store_option(arg: clap::Arg) -> clap::Arg {
+    match arg.get_id().as_str() {
+        "kv" => arg
+            .help("Keep records in a shared store: see `netpipe help store`")
+            .long_help(None::<&str>)
+            .help_heading("Global options")
+            .hide_env(true),
+        id if id.starts_with("kv_") => arg.hide(true),
+        _ => arg,
+    }
 }
 
 /// Moves the paragraphs that start with "Example" from the end of the long help to before the
@@ -143,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn examples_stand_before_the_options() {
+    fn subcommand_help_puts_examples_first_and_hides_store_options() {
         let mut root = with_help_layout(crate::cli::build_clap_command());
         let attach = root.find_subcommand_mut("attach").unwrap();
         let help = attach.render_long_help().to_string();

@@ -1,7 +1,14 @@
 //! The `netpipe host` commands, which list, drain and remove hosts.
 //!
-//! A fabric is a set of hosts that netpipe has joined with tunnels and a shared store. A manager is
-//! a host of a fabric that keeps a copy of the store and admits hosts.
+//! A fabric is a set of hosts that netpipe has joined with tunnels and a shared store.
+//! `ctx.membership` is set if this host is in a fabric. A manager is a host of a fabric that keeps
+//! a copy of the store and admits hosts. To revoke a host is to record its key as removed. The
+//! agent is netpipe's daemon on each host.
+//!
+//! Start reading at `HostCommand::run`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use clap::Subcommand;
 use serde_json::{Value, json};
@@ -14,8 +21,11 @@ use netpipe_console::output::{ConsolePrinter, StatusColour, split_column_names};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_host::tunnel::{self, PeerRemovalCommandLine};
 use netpipe_observe::host_list;
+use netpipe_registry::Registry;
 use netpipe_registry::fabric::FabricHosts;
+use netpipe_registry::host::AgentRecord;
 use netpipe_registry::host_removal::HostRecordsToRemove;
+use netpipe_registry::service::HostDrainRecord;
 use netpipe_registry::trust::RemovedHosts;
 use netpipe_spec::escape_and_truncate;
 use netpipe_tenants::drain;
@@ -106,104 +116,232 @@ impl RunCommand for HostCommand {
                 name,
                 dry_run,
                 force,
-            } => remove_host_and_its_records(ctx, out, &name, dry_run, force),
+            } => {
+                let request = HostDelRequest {
+                    host: &name,
+                    dry_run,
+                    force,
+                };
+                remove_host(ctx, out, request)
+            }
         }
     }
 }
 
-/// Runs `host del`: deletes another host's records and frees its addresses. In a fabric, also
-/// revokes the host.
-fn remove_host_and_its_records(
-    ctx: &Context,
-    out: &ConsolePrinter,
-    host: &str,
+/// The arguments of `host del`.
+#[derive(Clone, Copy)]
+struct HostDelRequest<'a> {
+    host: &'a str,
     dry_run: bool,
     force: bool,
-) -> Result<()> {
-    // In a fabric, look up the host and the hosts that were removed earlier.
+}
+
+/// Runs `host del`: deletes another host's records and frees its addresses. In a fabric, also
+/// revokes the host.
+fn remove_host(ctx: &Context, out: &ConsolePrinter, request: HostDelRequest<'_>) -> Result<()> {
     let registry = ctx.registry()?;
-    let mut fabric_host = None;
-    let mut removed_hosts = RemovedHosts::default();
-    if ctx.membership.is_some() {
-        fabric_host = FabricHosts::read(ctx.records.kv()?)?.0.remove(host);
-        removed_hosts = RemovedHosts::read(ctx.records.kv()?)?;
+    let removal = HostRemoval::prepare(ctx, &registry, request)?;
+
+    // With `--force`, a host that no longer exists may still need its earlier removal finished.
+    #[cfg(feature = "cluster")]
+    if ctx.membership.is_some() && !request.dry_run && (removal.host_exists || request.force) {
+        return removal.remove_from_fabric(ctx, out);
     }
 
-    // Check whether an earlier, interrupted removal has already revoked the host. Such a removal
-    // must be finished even if the host's agent is running again.
-    let is_already_revoked = fabric_host
-        .as_ref()
-        .is_some_and(|(fabric_host, _)| removed_hosts.0.contains_key(&fabric_host.key));
-    let is_forced_in_fabric = force && ctx.membership.is_some();
-    let allow_running = is_already_revoked || is_forced_in_fabric;
-    let host_records = if allow_running {
-        registry.records_of_other_host(host)?
-    } else {
-        registry.records_of_stopped_host(host)?
-    };
+    if removal.host_exists && !request.dry_run {
+        registry.delete_host_records(request.host, &removal.records)?;
+    }
+    removal.print_text_report(out);
+    out.print_json(&removal.json_report());
+    Ok(())
+}
 
-    let host_exists = !host_records.is_empty() || fabric_host.is_some();
-    let was_removed_before = removed_hosts.0.values().any(|record| record.name == host);
-    // With `--force` in a fabric, reject an unknown name: a mistake must not look like success. The
-    // name of a removed host is accepted, because repeating the command finishes that removal.
-    if allow_running && !host_exists && !was_removed_before {
-        return Err(Error::not_found(format!(
-            "the fabric has no host `{}`",
-            escape_and_truncate(host)
-        ))
-        .with_hint("see `netpipe fabric status`"));
+/// What the fabric's records say about a host name. The default applies outside a fabric.
+#[derive(Default)]
+struct HostStatusInFabric {
+    /// The host's address in the fabric. `None` if the fabric has no such host.
+    address: Option<IpAddr>,
+    /// Whether the host is still listed, but an interrupted removal has already revoked it.
+    is_revoked: bool,
+    /// Whether any host of this name has been revoked, including one that is no longer listed.
+    was_removed_before: bool,
+}
+
+impl HostStatusInFabric {
+    fn read(ctx: &Context, host: &str) -> Result<Self> {
+        if ctx.membership.is_none() {
+            return Ok(Self::default());
+        }
+
+        let FabricHosts(fabric_hosts) = FabricHosts::read(ctx.records.kv()?)?;
+        let RemovedHosts(removals_by_key) = RemovedHosts::read(ctx.records.kv()?)?;
+
+        let mut status = Self {
+            was_removed_before: removals_by_key.values().any(|removal| removal.name == host),
+            ..Self::default()
+        };
+        if let Some((node, tunnel_endpoint)) = fabric_hosts.get(host) {
+            status.address = Some(tunnel_endpoint.address);
+            status.is_revoked = removals_by_key.contains_key(&node.key);
+        }
+        Ok(status)
+    }
+}
+
+/// A checked `host del` request, with everything that it removes.
+struct HostRemoval<'a> {
+    request: HostDelRequest<'a>,
+    records: HostRecordsToRemove,
+    /// Whether the host has records, or is listed in the fabric.
+    host_exists: bool,
+    /// Whether the host is removed even if its agent is running.
+    #[cfg(feature = "cluster")]
+    allow_running: bool,
+    /// The commands that remove the host from other hosts' tunnels. They are only printed.
+    peer_removals: Vec<PeerRemovalCommandLine>,
+}
+
+impl<'a> HostRemoval<'a> {
+    /// Reads what the request would remove, and changes nothing. Fails if the host may not be removed.
+    fn prepare(
+        ctx: &Context,
+        registry: &Registry<'_>,
+        request: HostDelRequest<'a>,
+    ) -> Result<Self> {
+        let host = request.host;
+        let status = HostStatusInFabric::read(ctx, host)?;
+
+        // An interrupted removal must be finished even if the host's agent is running again.
+        let is_forced_in_fabric = request.force && ctx.membership.is_some();
+        let allow_running = status.is_revoked || is_forced_in_fabric;
+        let records = if allow_running {
+            registry.records_of_other_host(host)?
+        } else {
+            registry.records_of_stopped_host(host)?
+        };
+
+        // With `--force` in a fabric, reject an unknown name: a mistake must not look like success.
+        // The name of a removed host is accepted, because repeating the command finishes that
+        // removal.
+        let host_exists = !records.is_empty() || status.address.is_some();
+        if allow_running && !host_exists && !status.was_removed_before {
+            let message = format!("the fabric has no host `{}`", escape_and_truncate(host));
+            return Err(Error::not_found(message).with_hint("see `netpipe fabric status`"));
+        }
+
+        let peer_removals =
+            tunnel::format_peer_removals_for_other_hosts(ctx, host, status.address)?;
+        Ok(Self {
+            request,
+            records,
+            host_exists,
+            #[cfg(feature = "cluster")]
+            allow_running,
+            peer_removals,
+        })
     }
 
-    // Prepare the report, including the commands that remove the host from other hosts' tunnels.
-    let fabric_address = fabric_host.as_ref().map(|(_, vtep)| vtep.address);
-    let peer_removals = tunnel::format_peer_removals_for_other_hosts(ctx, host, fabric_address)?;
-    let print_report = || {
-        let mut report = print_removal_report(out, host, &host_records, host_exists, dry_run);
-        if !peer_removals.is_empty() {
-            report["peers"] = print_tunnel_peer_del_commands(out, &peer_removals);
+    /// Removes and revokes the host, deals with the credentials that it keeps, and prints the report.
+    #[cfg(feature = "cluster")]
+    fn remove_from_fabric(&self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
+        let HostDelRequest { host, force, .. } = self.request;
+        let admin = netpipe_fabric::FabricAdminClient::open_for_command(ctx, "remove a host")?;
+        let unresponsive_hosts = if self.allow_running {
+            admin.force_remove_host(ctx, host)?
+        } else {
+            admin.remove_stopped_host(ctx, host, &self.records)?
+        };
+        if self.host_exists && !unresponsive_hosts.is_empty() {
+            let unresponsive_hosts = netpipe_spec::join_with_commas(&unresponsive_hosts);
+            out.print_warning(&format!(
+                "these hosts accept the removed host's packets until their agents run: \
+                 {unresponsive_hosts}"
+            ));
+        }
+
+        self.print_text_report(out);
+        if self.host_exists {
+            warn_if_fabric_uses_external_etcd(ctx, out);
+        }
+
+        // The host is removed by now, so print the JSON report even if the rotation fails.
+        let ca_result = rotate_exposed_ca_if_forced(ctx, out, &admin, host, force);
+        let mut report = self.json_report();
+        report["ca"] = match &ca_result {
+            Ok(rotation) => rotation.clone(),
+            Err(_) => Value::Null,
+        };
+        out.print_json(&report);
+        ca_result.map(drop)
+    }
+
+    /// Prints the records and addresses that the removal deletes, and what remains to be done.
+    fn print_text_report(&self, out: &ConsolePrinter) {
+        let HostDelRequest { host, dry_run, .. } = self.request;
+        let removed_label = if dry_run {
+            "would be removed"
+        } else {
+            "removed"
+        };
+        let freed_label = if dry_run { "would be freed" } else { "freed" };
+
+        for (kind, name) in &self.records.records {
+            out.print_line(&format!(
+                "{removed_label} from {kind}: {}",
+                escape_and_truncate(name)
+            ));
+        }
+        for (network, ip) in &self.records.addresses {
+            out.print_line(&format!("{freed_label}: {ip} of {network}"));
+        }
+        let verb = if self.host_exists {
+            removed_label
+        } else {
+            "not there"
+        };
+        out.print_line(&format!("{verb}: host {}", escape_and_truncate(host)));
+
+        if !self.peer_removals.is_empty() {
+            print_tunnel_peer_del_commands(out, &self.peer_removals);
+        }
+    }
+
+    /// Returns the `--json` form of the text report.
+    fn json_report(&self) -> Value {
+        let mut records = Vec::new();
+        for (kind, name) in &self.records.records {
+            records.push(json!({ "kind": kind, "name": name }));
+        }
+        let mut addresses = Vec::new();
+        for (network, ip) in &self.records.addresses {
+            addresses.push(json!({ "network": network, "address": ip }));
+        }
+        let mut peers = Vec::new();
+        for PeerRemovalCommandLine { host, command } in &self.peer_removals {
+            peers.push(json!({ "host": host, "command": command }));
+        }
+
+        let mut report = json!({
+            "host": self.request.host,
+            "removed": self.host_exists && !self.request.dry_run,
+            "records": records,
+            "addresses": addresses,
+        });
+        if !peers.is_empty() {
+            report["peers"] = Value::Array(peers);
         }
         report
-    };
+    }
+}
 
-    // In a fabric, the admin client removes and revokes the host. Otherwise only its records are
-    // deleted.
-    match &ctx.membership {
-        #[cfg(feature = "cluster")]
-        Some(membership) if !dry_run && (host_exists || force) => {
-            let admin = netpipe_fabric::FabricAdminClient::open_for_command(ctx, "remove a host")?;
-            let unresponsive_hosts = if allow_running {
-                admin.force_remove_host(ctx, host)?
-            } else {
-                admin.remove_stopped_host(ctx, host, &host_records)?
-            };
-            if host_exists && !unresponsive_hosts.is_empty() {
-                let unresponsive_hosts = netpipe_spec::join_with_commas(&unresponsive_hosts);
-                out.print_warning(&format!(
-                    "these hosts accept the removed host's packets until their agents run: \
-                     {unresponsive_hosts}"
-                ));
-            }
-
-            let mut report = print_report();
-            if let Some(etcd) = ctx.records.shared_store_config()
-                && membership.etcd.is_some()
-                && host_exists
-            {
-                out.print_warning(&netpipe_fabric::change_etcd_credentials_hint(etcd));
-            }
-
-            let ca_result = rotate_exposed_ca_if_forced(ctx, out, &admin, host, force);
-            report["ca"] = ca_result.as_ref().ok().cloned().into();
-            out.print_json(&report);
-            ca_result.map(drop)
-        }
-        _ => {
-            if host_exists && !dry_run {
-                registry.delete_host_records(host, &host_records)?;
-            }
-            out.print_json(&print_report());
-            Ok(())
-        }
+/// If the fabric's store is an external etcd, tells the user to change the credentials of that etcd.
+#[cfg(feature = "cluster")]
+fn warn_if_fabric_uses_external_etcd(ctx: &Context, out: &ConsolePrinter) {
+    if let Some(store_config) = ctx.records.shared_store_config()
+        && let Some(membership) = &ctx.membership
+        && membership.etcd.is_some()
+    {
+        out.print_warning(&netpipe_fabric::change_etcd_credentials_hint(store_config));
     }
 }
 
@@ -240,134 +378,28 @@ fn rotate_exposed_ca_if_forced(
         .into())
 }
 
-/// Prints the records and addresses that removing a host deletes, and returns the same report as
-/// JSON.
-fn print_removal_report(
-    out: &ConsolePrinter,
-    host: &str,
-    host_records: &HostRecordsToRemove,
-    host_exists: bool,
-    dry_run: bool,
-) -> Value {
-    let (removed_label, freed_label) = if dry_run {
-        ("would be removed", "would be freed")
-    } else {
-        ("removed", "freed")
-    };
-
-    let mut records = Vec::new();
-    let mut addresses = Vec::new();
-    for (kind, name) in &host_records.records {
-        out.print_line(&format!(
-            "{removed_label} from {kind}: {}",
-            escape_and_truncate(name)
-        ));
-        records.push(json!({ "kind": kind, "name": name }));
-    }
-    for (network, ip) in &host_records.addresses {
-        out.print_line(&format!("{freed_label}: {ip} of {network}"));
-        addresses.push(json!({ "network": network, "address": ip }));
-    }
-
-    let report = json!({
-        "host": host,
-        "removed": host_exists && !dry_run,
-        "records": records,
-        "addresses": addresses,
-    });
-    let verb = if host_exists {
-        removed_label
-    } else {
-        "not there"
-    };
-    out.print_line(&format!("{verb}: host {}", escape_and_truncate(host)));
-    report
-}
-
-/// Prints the commands that remove the deleted host from the remaining hosts' tunnels, and returns
-/// the commands as JSON.
-fn print_tunnel_peer_del_commands(
-    out: &ConsolePrinter,
-    removals: &[PeerRemovalCommandLine],
-) -> Value {
+/// Prints the commands that remove the deleted host from the remaining hosts' tunnels.
+fn print_tunnel_peer_del_commands(out: &ConsolePrinter, removals: &[PeerRemovalCommandLine]) {
     out.print_line(
         "tunnels still send to its address, and trust that address's next owner; to stop that:",
     );
-
-    let mut views = Vec::new();
     for PeerRemovalCommandLine { host, command } in removals {
         out.print_line(&format!("  {command}  # on {}", escape_and_truncate(host)));
-        views.push(json!({ "host": host, "command": command }));
     }
-    Value::Array(views)
 }
 
+/// Runs `host list`.
 fn print_hosts(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-    let hosts = host_list::list_with_agents(ctx)?;
-    let drained = drain::list_drained_hosts(ctx)?;
-    let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
-
-    let views = hosts.iter().map(|(host, agent)| {
-        let agent = agent.as_ref();
-        json!({
-            "host": host,
-            "agent": agent.is_some(),
-            "since": agent.map(|agent| agent.since),
-            "version": agent.map(|agent| &agent.release),
-            "drained": drained.contains_key(host),
-            "unreachable": unreachable.contains(host),
-        })
-    });
-    out.print_json(&views.collect::<Vec<_>>());
-
-    // Print the table. The STATE column appears only if some host is drained or unreachable.
-    let has_states = !drained.is_empty() || !unreachable.is_empty();
-    let format_state = |host: &String| {
-        let mut labels = Vec::new();
-        if let Some(record) = drained.get(host) {
-            let label = if record.boot.is_some() {
-                "drained for a reboot"
-            } else {
-                "drained"
-            };
-            labels.push(out.colourize(StatusColour::Warn, label));
-        }
-        if unreachable.contains(host) {
-            labels.push(out.colourize(StatusColour::Bad, "unreachable"));
-        }
-        labels.join(", ")
+    let listing = HostListing {
+        agents_by_host: host_list::list_with_agents(ctx)?,
+        drained: drain::list_drained_hosts(ctx)?,
+        unreachable: unreachable_hosts::read_from_state_file(&ctx.state_dir),
     };
+    out.print_json(&listing.to_json());
+    listing.print_table(out);
 
-    let rows = hosts.iter().map(|(host, agent)| {
-        let agent_state = match agent {
-            Some(_) => out.colourize(StatusColour::Good, "running"),
-            None => out.colourize(StatusColour::Warn, "none"),
-        };
-        let since = match agent {
-            Some(agent) if agent.since != 0 => {
-                format_time_ago(unix_now_secs().saturating_sub(agent.since))
-            }
-            _ => String::new(),
-        };
-        let release = agent
-            .as_ref()
-            .map(|agent| agent.release.clone())
-            .unwrap_or_default();
-
-        let mut row = vec![host.clone(), agent_state, since, release];
-        if has_states {
-            row.push(format_state(host));
-        }
-        row
-    });
-
-    let mut header = split_column_names("HOST AGENT SINCE VERSION");
-    if has_states {
-        header.push("STATE");
-    }
-    out.print_table(&header, rows);
-
-    let other_host_lacks_agent = hosts
+    let other_host_lacks_agent = listing
+        .agents_by_host
         .iter()
         .any(|(host, agent)| *host != ctx.host && agent.is_none());
     if other_host_lacks_agent && !out.is_json() {
@@ -377,4 +409,88 @@ fn print_hosts(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// What `host list` shows.
+struct HostListing {
+    /// Every host, with its agent if that is running.
+    agents_by_host: BTreeMap<String, Option<AgentRecord>>,
+    drained: BTreeMap<String, HostDrainRecord>,
+    /// The hosts that do not respond to this host's probes.
+    unreachable: BTreeSet<String>,
+}
+
+impl HostListing {
+    fn to_json(&self) -> Vec<Value> {
+        let mut views = Vec::new();
+        for (host, agent) in &self.agents_by_host {
+            let agent = agent.as_ref();
+            views.push(json!({
+                "host": host,
+                "agent": agent.is_some(),
+                "since": agent.map(|agent| agent.since),
+                "version": agent.map(|agent| &agent.release),
+                "drained": self.drained.contains_key(host),
+                "unreachable": self.unreachable.contains(host),
+            }));
+        }
+        views
+    }
+
+    /// Prints the table. The STATE column appears only if some host is drained or unreachable.
+    fn print_table(&self, out: &ConsolePrinter) {
+        let has_states = !self.drained.is_empty() || !self.unreachable.is_empty();
+        let mut header = split_column_names("HOST AGENT SINCE VERSION");
+        if has_states {
+            header.push("STATE");
+        }
+
+        let rows = self.agents_by_host.iter().map(|(host, agent)| {
+            let mut row = vec![host.clone()];
+            row.extend(format_agent_cells(agent.as_ref(), out));
+            if has_states {
+                row.push(self.format_state_cell(host, out));
+            }
+            row
+        });
+        out.print_table(&header, rows);
+    }
+
+    fn format_state_cell(&self, host: &str, out: &ConsolePrinter) -> String {
+        let mut labels = Vec::new();
+        if let Some(record) = self.drained.get(host) {
+            let label = if record.boot.is_some() {
+                "drained for a reboot"
+            } else {
+                "drained"
+            };
+            labels.push(out.colourize(StatusColour::Warn, label));
+        }
+        if self.unreachable.contains(host) {
+            labels.push(out.colourize(StatusColour::Bad, "unreachable"));
+        }
+        labels.join(", ")
+    }
+}
+
+/// The `since` of an agent whose record cannot be read.
+const UNKNOWN_START_TIME: u64 = 0;
+
+/// Formats the AGENT, SINCE and VERSION cells of a host.
+fn format_agent_cells(agent: Option<&AgentRecord>, out: &ConsolePrinter) -> [String; 3] {
+    let Some(agent) = agent else {
+        return [
+            out.colourize(StatusColour::Warn, "none"),
+            String::new(),
+            String::new(),
+        ];
+    };
+
+    let state = out.colourize(StatusColour::Good, "running");
+    let since = if agent.since == UNKNOWN_START_TIME {
+        String::new()
+    } else {
+        format_time_ago(unix_now_secs().saturating_sub(agent.since))
+    };
+    [state, since, agent.release.clone()]
 }

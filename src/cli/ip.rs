@@ -1,4 +1,10 @@
-//! The `netpipe ip` commands, which reserve, release and list addresses.
+//! The `netpipe ip` commands, which reserve, release and list addresses. Start reading at
+//! `IpReservationCommand::run`.
+//!
+//! The record of an address says who has the address in one of three ways: `host_link` names a link
+//! of the host itself, `owner` names an attachment (a container's interface), or the note of a
+//! reservation does. A note is free text, but netpipe also encodes Docker containers and services
+//! in notes, which `ReservationNote` parses.
 
 use std::net::IpAddr;
 
@@ -11,6 +17,7 @@ use netpipe_attach::stray_links;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{ConsolePrinter, split_column_names};
 use netpipe_context::{Context, StoreAccessMode};
+use netpipe_registry::Registry;
 use netpipe_registry::host_address::HostLinkId;
 use netpipe_registry::record::{AddressRecord, AttachmentId};
 use netpipe_registry::reservation_note::ReservationNote;
@@ -62,21 +69,31 @@ fn parse_reservation_note(text: &str) -> std::result::Result<String, String> {
     Ok(text.to_owned())
 }
 
+/// An allocated address of a network, with its record.
+pub(super) struct AllocatedAddress {
+    network: NetworkName,
+    ip: IpAddr,
+    record: AddressRecord,
+}
+
 define_json_view! {
-    pub(super) RegisteredAddressView of allocation: (NetworkName, IpAddr, AddressRecord) {
-        network: &'a NetworkName = &allocation.0,
-        address: IpAddr = allocation.1,
-        owner: Option<&'a AttachmentId> = allocation.2.owner.as_ref(),
-        reserved: bool = allocation.2.is_reservation(),
+    pub(super) RegisteredAddressView of allocation: AllocatedAddress where
+        record = &allocation.record;
+    {
+        network: &'a NetworkName = &allocation.network,
+        address: IpAddr = allocation.ip,
+        /// The attachment that has the address.
+        owner: Option<&'a AttachmentId> = record.owner.as_ref(),
+        reserved: bool = record.is_reservation(),
         /// Whether a container engine made the reservation.
         #[serde(skip)]
-        is_engines: bool = allocation.2.is_engine_reservation(),
+        reserved_by_engine: bool = record.is_engine_reservation(),
         #[serde(skip_serializing_if = "Option::is_none")]
-        service: Option<&'a str> = allocation.2.service_name(),
-        note: Option<&'a str> = allocation.2.note.as_deref(),
+        service: Option<&'a str> = record.service_name(),
+        note: Option<&'a str> = record.note.as_deref(),
         /// The host's own link, such as a bridge, that has the address.
         #[serde(skip_serializing_if = "Option::is_none")]
-        holder: Option<&'a HostLinkId> = allocation.2.host_link.as_ref(),
+        holder: Option<&'a HostLinkId> = record.host_link.as_ref(),
     }
 }
 
@@ -125,22 +142,49 @@ impl RunCommand for IpReservationCommand {
 pub(super) fn read_allocated_ips_with_owners(
     ctx: &Context,
     network: Option<&NetworkName>,
-) -> Result<Vec<(NetworkName, IpAddr, AddressRecord)>> {
-    let mut allocations = network::list_allocated_addresses(ctx, network)?;
+) -> Result<Vec<AllocatedAddress>> {
+    let mut allocations = read_allocations(ctx, network)?;
     let registry = ctx.registry()?;
     let veth_owners = registry.list_veth_owners()?;
 
-    for (_, ip, address_record) in &mut allocations {
-        if let Some(owner) = &mut address_record.owner
-            && veth_owners.contains(&*owner)
-            && let Ok(Some(record)) = registry.attachment(owner)
-            && let Some(peer) = record.peer
-            && peer.addresses.iter().any(|address| address.ip() == *ip)
+    for AllocatedAddress { ip, record, .. } in &mut allocations {
+        let Some(owner) = &record.owner else {
+            continue;
+        };
+        if veth_owners.contains(owner)
+            && let Some(peer) = find_veth_peer_with_ip(&registry, owner, *ip)
         {
-            *owner = peer.attachment_id(&record.owner.host);
+            record.owner = Some(peer);
         }
     }
     Ok(allocations)
+}
+
+/// Returns the allocated addresses of `network`, or of all networks, as the store records them.
+fn read_allocations(ctx: &Context, network: Option<&NetworkName>) -> Result<Vec<AllocatedAddress>> {
+    let mut allocations = Vec::new();
+    for (network, ip, record) in network::list_allocated_addresses(ctx, network)? {
+        allocations.push(AllocatedAddress {
+            network,
+            ip,
+            record,
+        });
+    }
+    Ok(allocations)
+}
+
+/// Returns the other end of the veth pair that is recorded under `owner`, if that end has `ip`.
+fn find_veth_peer_with_ip(
+    registry: &Registry<'_>,
+    owner: &AttachmentId,
+    ip: IpAddr,
+) -> Option<AttachmentId> {
+    let Ok(Some(attachment)) = registry.attachment(owner) else {
+        return None;
+    };
+    let peer = attachment.peer?;
+    let has_ip = peer.addresses.iter().any(|address| address.ip() == ip);
+    has_ip.then(|| peer.attachment_id(&attachment.owner.host))
 }
 
 /// Returns the network of an allocated or gateway address, and a description of the address's
@@ -149,11 +193,11 @@ pub(super) fn find_address_owner(
     ctx: &Context,
     ip: IpAddr,
 ) -> Result<Option<(NetworkName, String)>> {
-    let allocations = network::list_allocated_addresses(ctx, None)?;
-    if let Some(allocation) = allocations.iter().find(|(_, address, _)| *address == ip) {
+    let any_network = None;
+    let allocations = read_allocations(ctx, any_network)?;
+    if let Some(allocation) = allocations.iter().find(|allocation| allocation.ip == ip) {
         let owner = format_address_owner(&RegisteredAddressView::from(allocation));
-        let (network, ..) = allocation;
-        return Ok(Some((network.clone(), owner)));
+        return Ok(Some((allocation.network.clone(), owner)));
     }
 
     let gateway_network = ctx
@@ -196,8 +240,8 @@ fn format_address_owner(view: &RegisteredAddressView<'_>) -> String {
         );
     }
     if let Some(owner) = view.owner {
-        let is_users_reservation = view.reserved && !view.is_engines;
-        return if is_users_reservation {
+        let reserved_by_user = view.reserved && !view.reserved_by_engine;
+        return if reserved_by_user {
             format!("{owner} (reserved)")
         } else {
             owner.to_string()
@@ -215,7 +259,7 @@ fn format_address_owner(view: &RegisteredAddressView<'_>) -> String {
             format!("{}/{}{state}", escape_and_truncate(host), name)
         }
         Some(ReservationNote::Service(name)) => format!("service {}", escape_and_truncate(name)),
-        _ if view.is_engines => "container".to_owned(),
+        _ if view.reserved_by_engine => "container".to_owned(),
         _ => "reserved".to_owned(),
     }
 }
@@ -230,7 +274,8 @@ fn format_table_row(view: &RegisteredAddressView<'_>) -> Vec<String> {
         Some(ReservationNote::Docker(_, container)) => {
             format!("Docker container {}", container.name)
         }
-        Some(ReservationNote::Service(_)) => comma_list_or_dash(None::<&str>),
+        // The OWNER column already names the service.
+        Some(ReservationNote::Service(_)) => "-".to_owned(),
         _ => comma_list_or_dash(view.note),
     };
     vec![network, ip, format_address_owner(view), note]

@@ -1,5 +1,8 @@
 //! The `netpipe list` command, which prints a table of attachments: the network interfaces that
-//! netpipe has given to containers.
+//! netpipe has given to containers. Start reading at `ListAttachmentsCommand::run`.
+//!
+//! A service is a load-balanced address, of which an attachment can be a backend. An alias is an
+//! additional DNS name of an attachment.
 
 use std::collections::BTreeSet;
 
@@ -45,37 +48,25 @@ pub struct ListAttachmentsCommand {
     all_hosts: bool,
 }
 
-fn attachment_to_json(
-    attachment: &ListedAttachment,
-    lookup: &NetworkAclAndServiceStatusLookup,
-) -> Value {
-    let mut view = lookup.attachment_to_json(&attachment.record);
-    view["kernel"] = attachment.kernel.as_str().into();
-    if let Some((_, kernel)) = &attachment.peer {
-        view["peer_kernel"] = kernel.as_str().into();
+impl RunCommand for ListAttachmentsCommand {
+    const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
+
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
+        let attachments = self.find_attachments(ctx)?;
+        let lookup = NetworkAclAndServiceStatusLookup::read(
+            ctx,
+            attachments.iter().map(|attachment| &attachment.record),
+        )?;
+        let views: Vec<_> = attachments
+            .iter()
+            .map(|attachment| attachment_to_json(attachment, &lookup))
+            .collect();
+        out.print_json(&views);
+
+        self.print_table(ctx, &attachments, out);
+        Ok(())
     }
-    view
 }
-
-const TABLE_HEADER: &str = "TARGET IFNAME LINK ADDRESSES NETWORK STATE KERNEL";
-
-/// A column's heading, and the function that formats its cell.
-type ColumnSpec = (&'static str, fn(&AttachmentRecord) -> String);
-
-/// The columns that appear only if some attachment has a value for them.
-const OPTIONAL_COLUMNS: [ColumnSpec; 4] = [
-    ("TENANT", |record| comma_list_or_dash(&record.tenant)),
-    ("PORTS", |record| comma_list_or_dash(&record.publish)),
-    ("SERVICES", |record| {
-        comma_list_or_dash(record.services().map(|service| &service.name))
-    }),
-    ("ALIASES", |record| {
-        comma_list_or_dash(record.aliases.iter().chain(&record.service))
-    }),
-];
-
-/// A row of the table: an attachment, or one end of a veth pair, with its link's state.
-type AttachmentRow<'a> = (&'a AttachmentRecord, KernelLinkState);
 
 impl ListAttachmentsCommand {
     fn matches_tenant(&self, record: &AttachmentRecord) -> bool {
@@ -116,6 +107,7 @@ impl ListAttachmentsCommand {
     /// names no container is tried as an alias.
     fn find_attachments(&self, ctx: &Context) -> Result<Vec<ListedAttachment>> {
         if let Some(name) = &self.tenant {
+            // Called only for its error if the tenant does not exist.
             tenant::require_local_overview(ctx, name)?;
         }
 
@@ -139,105 +131,157 @@ impl ListAttachmentsCommand {
             Vec::new()
         };
         match list::local_attachments(ctx, target) {
+            Ok(mut local) => {
+                local.retain(|attachment| self.matches_tenant(&attachment.record));
+                attachments.extend(local);
+            }
             // A target that exists only on another host is not an error.
             Err(error) if error.kind() == ErrorKind::NotFound && !attachments.is_empty() => {}
-            local_result => attachments.extend(
-                local_result?
-                    .into_iter()
-                    .filter(|attachment| self.matches_tenant(&attachment.record)),
-            ),
+            Err(error) => return Err(error),
         }
 
         attachments.sort_by(|a, b| a.record.owner.host.cmp(&b.record.owner.host));
         Ok(attachments)
     }
-}
 
-impl RunCommand for ListAttachmentsCommand {
-    const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
-
-    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let attachments = self.find_attachments(ctx)?;
-        let lookup = NetworkAclAndServiceStatusLookup::read(
-            ctx,
-            attachments.iter().map(|attachment| &attachment.record),
-        )?;
-        let views: Vec<_> = attachments
-            .iter()
-            .map(|attachment| attachment_to_json(attachment, &lookup))
-            .collect();
-        out.print_json(&views);
-
-        let is_used = |(_, cell): &ColumnSpec| {
-            attachments
-                .iter()
-                .any(|attachment| cell(&attachment.record) != "-")
-        };
-        let extra_columns: Vec<ColumnSpec> = OPTIONAL_COLUMNS.into_iter().filter(is_used).collect();
-
-        let mut rows: Vec<AttachmentRow<'_>> = Vec::new();
-        for attachment in &attachments {
-            rows.push((&attachment.record, attachment.kernel));
-            if let Some((peer_record, peer_kernel)) = &attachment.peer {
-                rows.push((peer_record, *peer_kernel));
-            }
-        }
-
-        let format_row = |&(record, kernel): &AttachmentRow<'_>| {
-            let is_local = record.owner.host == ctx.host;
-            let mut row = format_attachment_row(record, is_local.then_some(kernel), out);
-            row.extend(extra_columns.iter().map(|(_, cell)| cell(record)));
-            if self.all_hosts {
-                row.insert(1, record.owner.host.clone());
-            }
-            row
-        };
+    fn print_table(&self, ctx: &Context, attachments: &[ListedAttachment], out: &ConsolePrinter) {
+        let mut extra_columns = Vec::from(OPTIONAL_COLUMNS);
+        extra_columns.retain(|column| column.has_value_for_any(attachments));
 
         let mut header = split_column_names(TABLE_HEADER);
-        header.extend(extra_columns.iter().map(|(name, _)| *name));
+        header.extend(extra_columns.iter().map(|column| column.heading));
         if self.all_hosts {
-            header.insert(1, "HOST");
+            header.insert(HOST_COLUMN_INDEX, "HOST");
         }
-        out.print_table_to_fit(
-            &header,
-            &hideable_columns(&rows, &ctx.host),
-            rows.iter().map(format_row),
-        );
-        Ok(())
+
+        let rows = build_rows(attachments);
+        let formatted_rows = rows.iter().map(|&AttachmentRow { record, kernel }| {
+            let is_local = record.owner.host == ctx.host;
+            let mut cells = format_attachment_row(record, is_local.then_some(kernel), out);
+            for column in &extra_columns {
+                cells.push((column.format_cell)(record));
+            }
+            if self.all_hosts {
+                cells.insert(HOST_COLUMN_INDEX, record.owner.host.clone());
+            }
+            cells
+        });
+        out.print_table_to_fit(&header, &hideable_columns(&rows, &ctx.host), formatted_rows);
     }
 }
 
-/// Returns the columns that a narrow terminal may hide, least useful first. STATE and KERNEL are
-/// included only if no row shows a fault in them. TENANT is also included early if it only repeats
-/// NETWORK.
-fn hideable_columns(rows: &[AttachmentRow<'_>], host: &str) -> Vec<&'static str> {
-    let all_records =
-        |predicate: fn(&AttachmentRecord) -> bool| rows.iter().all(|(record, _)| predicate(record));
-    let is_up = |(record, kernel): &AttachmentRow<'_>| {
-        *kernel == KernelLinkState::Up || record.owner.host != host
-    };
-    let repeats_network = |record: &AttachmentRecord| {
-        record.kind == LinkKind::Routed
-            || record.link_label() == comma_list_or_dash(&record.network)
-    };
-    let tenant_repeats_network = |record: &AttachmentRecord| {
-        comma_list_or_dash(&record.tenant) == comma_list_or_dash(&record.network)
-    };
+fn attachment_to_json(
+    attachment: &ListedAttachment,
+    lookup: &NetworkAclAndServiceStatusLookup,
+) -> Value {
+    let mut view = lookup.attachment_to_json(&attachment.record);
+    view["kernel"] = attachment.kernel.as_str().into();
+    if let Some((_, kernel)) = &attachment.peer {
+        view["peer_kernel"] = kernel.as_str().into();
+    }
+    view
+}
 
-    let columns = [
-        ("LINK", all_records(repeats_network)),
-        ("STATE", all_records(|record| !record.is_unfinished())),
-        ("KERNEL", rows.iter().all(is_up)),
-        ("TENANT", all_records(tenant_repeats_network)),
-        ("ALIASES", true),
-        ("IFNAME", true),
-        ("TENANT", true),
-    ];
+const TABLE_HEADER: &str = "TARGET IFNAME LINK ADDRESSES NETWORK STATE KERNEL";
+
+/// The text that `comma_list_or_dash` puts in a cell without a value.
+const EMPTY_CELL: &str = "-";
+
+/// The position of the HOST column, which `--all-hosts` inserts after TARGET.
+const HOST_COLUMN_INDEX: usize = 1;
+
+/// A column that appears only if some attachment has a value for it.
+struct OptionalColumn {
+    heading: &'static str,
+    format_cell: fn(&AttachmentRecord) -> String,
+}
+
+const OPTIONAL_COLUMNS: [OptionalColumn; 4] = [
+    OptionalColumn {
+        heading: "TENANT",
+        format_cell: |record| comma_list_or_dash(&record.tenant),
+    },
+    OptionalColumn {
+        heading: "PORTS",
+        format_cell: |record| comma_list_or_dash(&record.publish),
+    },
+    OptionalColumn {
+        heading: "SERVICES",
+        format_cell: |record| comma_list_or_dash(record.services().map(|service| &service.name)),
+    },
+    OptionalColumn {
+        heading: "ALIASES",
+        // `record.service` is not a load-balanced service. It is the container's Compose service,
+        // whose name is automatically a DNS name.
+        format_cell: |record| comma_list_or_dash(record.aliases.iter().chain(&record.service)),
+    },
+];
+
+impl OptionalColumn {
+    fn has_value_for_any(&self, attachments: &[ListedAttachment]) -> bool {
+        attachments
+            .iter()
+            .any(|attachment| (self.format_cell)(&attachment.record) != EMPTY_CELL)
+    }
+}
+
+/// A row of the table: an attachment, or one end of a veth pair, with its link's state.
+struct AttachmentRow<'a> {
+    record: &'a AttachmentRecord,
+    kernel: KernelLinkState,
+}
+
+/// Returns a row for each attachment, and a second row for the other end of a veth pair.
+fn build_rows(attachments: &[ListedAttachment]) -> Vec<AttachmentRow<'_>> {
+    let mut rows = Vec::new();
+    for attachment in attachments {
+        rows.push(AttachmentRow {
+            record: &attachment.record,
+            kernel: attachment.kernel,
+        });
+        if let Some((record, kernel)) = &attachment.peer {
+            rows.push(AttachmentRow {
+                record,
+                kernel: *kernel,
+            });
+        }
+    }
+    rows
+}
+
+/// Returns the columns that a narrow terminal may hide, least useful first.
+fn hideable_columns(rows: &[AttachmentRow<'_>], host: &str) -> Vec<&'static str> {
+    let mut columns = Vec::new();
+
+    // First come the columns that only repeat NETWORK, or that show no fault.
+    if rows.iter().all(|row| link_repeats_network(row.record)) {
+        columns.push("LINK");
+    }
+    if rows.iter().all(|row| !row.record.is_unfinished()) {
+        columns.push("STATE");
+    }
+    if rows
+        .iter()
+        .all(|row| row.kernel == KernelLinkState::Up || row.record.owner.host != host)
+    {
+        columns.push("KERNEL");
+    }
+    if rows.iter().all(|row| tenant_repeats_network(row.record)) {
+        columns.push("TENANT");
+    }
+
+    // These columns can always be hidden, so TENANT may be listed twice.
+    columns.extend(["ALIASES", "IFNAME", "TENANT"]);
     columns
-        .into_iter()
-        .filter(|(_, is_hideable)| *is_hideable)
-        .map(|(name, _)| name)
-        .collect()
+}
+
+fn link_repeats_network(record: &AttachmentRecord) -> bool {
+    // The link of a routed attachment is shown as `net:NETWORK`.
+    record.kind == LinkKind::Routed || record.link_label() == comma_list_or_dash(&record.network)
+}
+
+fn tenant_repeats_network(record: &AttachmentRecord) -> bool {
+    comma_list_or_dash(&record.tenant) == comma_list_or_dash(&record.network)
 }
 
 /// Formats the cells of the fixed columns. `kernel` is the link's state, or `None` for an

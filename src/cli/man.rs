@@ -1,4 +1,9 @@
-//! The `netpipe man` command, which renders manual pages from the clap definition.
+//! The `netpipe man` command, which renders manual pages from the clap definition. Start reading at
+//! `ManCommand::run`, then `render_page`.
+//!
+//! Pages are written in roff, where a line that starts with `.` is an instruction. `.TH` sets the
+//! title, `.SH` starts a section and `.SS` a subsection, `.PP` starts a paragraph, `.B` and `.BR`
+//! set text in bold, and the lines between `.nf` and `.fi` keep their layout.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -105,7 +110,10 @@ pub(super) fn render_all_pages() -> Result<Vec<(String, String)>> {
         pages.push((page_file_name(command), render_page(command, &["netpipe"])?));
     }
     for command in root.get_subcommands() {
-        pages.extend(render_subcommand_redirect_pages(command, command));
+        pages.extend(render_subcommand_redirect_pages(
+            command,
+            &render_redirect_to(command),
+        ));
     }
     Ok(pages)
 }
@@ -114,17 +122,20 @@ fn page_file_name(command: &Command) -> String {
     format!("{}.1", page_name(command))
 }
 
-/// Returns a redirect to the page of `top` for each subcommand of `command`, at any depth. Each
-/// redirect contains `MAN_PAGE_TITLE`, by which `netpipe setup` recognises its own files.
-fn render_subcommand_redirect_pages(command: &Command, top: &Command) -> Vec<(String, String)> {
-    let text = format!(".so man1/{}.1\n.\\\" {MAN_PAGE_TITLE}\n", page_name(top));
+/// Returns the text of a page that only includes (`.so`) the page of `top`. A comment in it has
+/// `MAN_PAGE_TITLE`, by which `netpipe setup` recognises its own files.
+fn render_redirect_to(top: &Command) -> String {
+    format!(".so man1/{}.1\n.\\\" {MAN_PAGE_TITLE}\n", page_name(top))
+}
 
+/// Returns a file name with the text `redirect` for each subcommand of `command`, at any depth.
+fn render_subcommand_redirect_pages(command: &Command, redirect: &str) -> Vec<(String, String)> {
     let mut pages = Vec::new();
     for subcommand in command.get_subcommands() {
-        pages.push((page_file_name(subcommand), text.clone()));
+        pages.push((page_file_name(subcommand), redirect.to_owned()));
     }
     for subcommand in command.get_subcommands() {
-        pages.extend(render_subcommand_redirect_pages(subcommand, top));
+        pages.extend(render_subcommand_redirect_pages(subcommand, redirect));
     }
     pages
 }
@@ -132,13 +143,7 @@ fn render_subcommand_redirect_pages(command: &Command, top: &Command) -> Vec<(St
 /// Renders one manual page. `parents` has the page names of the command's ancestors, starting at
 /// `netpipe`. The page has no date, so that the output is reproducible.
 fn render_page(command: &Command, parents: &[&str]) -> Result<String> {
-    let mut page = format!(
-        ".ie \\n(.g .ds Aq \\(aq\n.el .ds Aq '\n\
-         .TH {} 1 \"\" \"netpipe {}\" {MAN_PAGE_TITLE}\n",
-        page_name(command).to_uppercase(),
-        env!("CARGO_PKG_VERSION")
-    );
-
+    let mut page = render_page_header(command);
     page.push_str(&render_clap_section(command, Page::render_name_section)?);
     page.push_str(&render_page_body(command)?);
     // The top-level page only lists the commands. Any other page describes its subcommands in full.
@@ -149,13 +154,39 @@ fn render_page(command: &Command, parents: &[&str]) -> Result<String> {
         append_subcommand_sections(command, &mut page)?;
     }
 
-    append_section_heading(&mut page, "SEE ALSO");
-    let pages = match parents {
-        [] => SEE_ALSO_PAGES.map(String::from).into(),
-        _ => Vec::from_iter(parents.iter().take(2).map(|name| format!("{name} (1)"))),
-    };
-    let _ = writeln!(page, ".BR {}", pages.join(" ,\n.BR "));
+    append_see_also_section(&mut page, parents);
     Ok(page)
+}
+
+/// Renders the title line. The two lines before it define `Aq`, the apostrophe that the sections
+/// from clap_mangen refer to.
+fn render_page_header(command: &Command) -> String {
+    format!(
+        ".ie \\n(.g .ds Aq \\(aq\n.el .ds Aq '\n\
+             .TH {} 1 \"\" \"netpipe {}\" {MAN_PAGE_TITLE}\n",
+        page_name(command).to_uppercase(),
+        env!("CARGO_PKG_VERSION")
+    )
+}
+
+/// Appends references to the pages of `parents`, or to related tools on the top-level page.
+fn append_see_also_section(page: &mut String, parents: &[&str]) {
+    // Only `netpipe` and its commands have pages. Those of deeper subcommands are redirects.
+    const LEVELS_WITH_PAGES: usize = 2;
+
+    let references: Vec<String> = if parents.is_empty() {
+        SEE_ALSO_PAGES.map(String::from).into()
+    } else {
+        parents
+            .iter()
+            .take(LEVELS_WITH_PAGES)
+            .map(|name| format!("{name} (1)"))
+            .collect()
+    };
+
+    // Each reference is a `.BR` line, and all but the last end with a comma.
+    append_section_heading(page, "SEE ALSO");
+    let _ = writeln!(page, ".BR {}", references.join(" ,\n.BR "));
 }
 
 /// Appends a section for each subcommand, omitting the options inherited from parent commands.
@@ -170,20 +201,29 @@ fn append_subcommand_sections(command: &Command, page: &mut String) -> Result<()
         });
 
         append_section_heading(page, subcommand.get_bin_name().unwrap_or_default());
+        // The description in the body omits the summary if there is a longer text, so print the
+        // summary here.
         if subcommand.get_long_about().is_some()
             && let Some(about) = subcommand.get_about()
         {
             page.push_str(&backquotes_to_bold(&escape_roff(&about.to_string())));
         }
 
-        // Demote the body's sections to subsections. The temporary leading newline lets the
-        // pattern match the first line too.
-        let body = format!("\n{}", render_page_body(&without_inherited)?);
-        page.push_str(&body.replace("\n.SH ", "\n.SS ")[1..]);
+        page.push_str(&demote_sections_to_subsections(&render_page_body(
+            &without_inherited,
+        )?));
 
         append_subcommand_sections(subcommand, page)?;
     }
     Ok(())
+}
+
+/// Replaces each `.SH` at the start of a line with `.SS`.
+fn demote_sections_to_subsections(body: &str) -> String {
+    // A temporary leading newline lets the pattern match the first line too.
+    let mut demoted = format!("\n{body}").replace("\n.SH ", "\n.SS ");
+    demoted.remove(0);
+    demoted
 }
 
 type RenderSectionFn = fn(&Page, &mut dyn std::io::Write) -> std::io::Result<()>;
@@ -217,9 +257,12 @@ fn render_page_body(command: &Command) -> Result<String> {
     let options = render_clap_section(command, Page::render_options_section)?;
     page.push_str(&backquotes_to_bold(&options));
 
-    let long = command.get_after_long_help();
-    let footer = long.or_else(|| command.get_after_help());
-    for text in footer.into_iter().chain(command.get_before_long_help()) {
+    let footer = command
+        .get_after_long_help()
+        .or_else(|| command.get_after_help());
+    // `help::with_help_layout` has moved the examples from the footer to `before_long_help`.
+    let examples = command.get_before_long_help();
+    for text in footer.into_iter().chain(examples) {
         page.push_str(&help_footer_to_roff(&text.to_string()));
     }
     Ok(page)
@@ -310,13 +353,13 @@ mod tests {
     use super::{escape_roff, help_footer_to_roff, line_backquotes_to_bold};
 
     #[test]
-    fn text_cannot_become_a_request() {
+    fn roff_control_characters_are_escaped() {
         assert_eq!(escape_roff(".so /etc/passwd"), "\\&.so /etc/passwd");
         assert_eq!(escape_roff("a\\b --x"), "a\\eb \\-\\-x");
     }
 
     #[test]
-    fn backquotes_become_bold_in_pairs_alone() {
+    fn only_paired_backquotes_become_bold() {
         assert_eq!(line_backquotes_to_bold("a `b` c"), "a \\fBb\\fR c");
         assert_eq!(line_backquotes_to_bold("a `b c"), "a `b c");
     }

@@ -1,9 +1,10 @@
 //! The command line. Most subcommands have one file with their arguments, help text and
 //! implementation. Start reading at `main`, then `Command::dispatch`.
 //!
-//! The store is the key-value database that holds netpipe's records. A sidecar is a netpipe
-//! container in a Docker Compose project, and a Compose hook is a netpipe command that Compose runs
-//! in the sidecar.
+//! The store is the key-value database that holds netpipe's records. A member is one server of a
+//! replicated store. A sidecar is a netpipe container in a Docker Compose project, and a Compose
+//! hook is a netpipe command that Compose runs in the sidecar. The module `hook` is unrelated: it
+//! has the OCI hook, which a container runtime calls when a container starts.
 
 mod agent;
 mod apply;
@@ -133,10 +134,137 @@ pub struct Cli {
     pub(crate) command: Command,
 }
 
+/// The program name under which netpipe acts as an OCI runtime, for engines without CDI support.
+/// Under this name, netpipe adds its hook to each new container, and then executes runc.
+const RUNC_WRAPPER_NAME: &str = "netpipe-runc";
+
+/// Runs netpipe in the role that the caller selects: shell completer, runc wrapper, CNI or netavark
+/// plugin, or ordinary command.
+pub fn main() -> ExitCode {
+    // A static build could crash in the host's name lookup (NSS) modules, so do not load them.
+    nss::restrict_to_builtin_sources();
+    let args: Vec<OsString> = args_with_pipework_verb_from_argv0().collect();
+    if completions::print_candidates_if_shell_asks(&args) {
+        return ExitCode::SUCCESS;
+    }
+
+    let program_name = args
+        .first()
+        .and_then(|program| Path::new(program).file_name());
+    if program_name == Some(RUNC_WRAPPER_NAME.as_ref()) {
+        // This call returns only if runc could not be executed.
+        let error = runc_wrapper::add_hook_and_exec_runc(&args[1..]);
+        text_printer().print_error(&error);
+        return ExitCode::FAILURE;
+    }
+
+    if let Some(exit_code) = run_if_cni_or_netavark_call(&args) {
+        return exit_code;
+    }
+
+    parse_args_and_run(args, |mut cli, out| {
+        sidecar::enter_host_mount_namespace(&mut cli.global.host)?;
+        cli.command.dispatch(&cli.global, out)
+    })
+}
+
+/// If a container engine called this program as a CNI or netavark plugin, handles the call and
+/// prints the reply. Otherwise returns `None`.
+fn run_if_cni_or_netavark_call(args: &[OsString]) -> Option<ExitCode> {
+    let reply = netpipe_plugins::handle_plugin_call(args, &|text| {
+        text_printer().print_warning(text);
+    })?;
+
+    let out = text_printer();
+    if let Some(text) = reply.text {
+        out.write_raw(format!("{text}\n").as_bytes());
+    }
+    Some(if out.take_write_error().is_ok() && !reply.is_error {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
+}
+
+/// Runs `netpipe-member`, the key-value server's program, which is built without the networking
+/// code.
+#[cfg(feature = "cluster")]
+pub fn kv_server_main() -> ExitCode {
+    nss::restrict_to_builtin_sources();
+    parse_args_and_run(
+        args_with_pipework_verb_from_argv0().collect(),
+        |cli, out| match cli.command {
+            Command::Kv(kv) => {
+                kv.run_in_member_binary(&cli.global, out, &service::TenantServicePrinter)
+            }
+            _ => Err(netpipe_base::Error::usage(
+                "this program only runs members of the store; use netpipe instead",
+            )),
+        },
+    )
+}
+
+/// Parses `args`, sets up logging and output, and calls `command`. Prints any error, and returns
+/// the process's exit code.
+fn parse_args_and_run(
+    args: Vec<OsString>,
+    command: impl FnOnce(Cli, &ConsolePrinter) -> Result<()>,
+) -> ExitCode {
+    #[cfg(feature = "cluster")]
+    let args = netpipe_kv_cli::member::normalize_etcd_args(args);
+    let (args, called_by_compose) = compose::strip_empty_provider_options(args);
+    if let Some(text) = help_overview::format_version_or_help_topic(&args) {
+        text_printer().write_raw(text.as_bytes());
+        return ExitCode::SUCCESS;
+    }
+
+    // Try the fast parser first, which avoids building clap's definition of every subcommand.
+    let parsed = match fast_parse::try_parse_args(&args) {
+        Some(cli) => Ok(cli),
+        None => Cli::try_parse_from(&args),
+    };
+    let cli = match parsed {
+        Ok(cli) => cli,
+        Err(error) => return report_parse_error(&args, error, called_by_compose),
+    };
+
+    logging::init_cli_log(cli.global.verbose);
+    wait_notice::set_print_callback(ConsolePrinter::print_notice);
+    let out = ConsolePrinter::new(cli.global.json);
+
+    let outcome = command(cli, &out);
+    match outcome.and_then(|()| out.take_write_error()) {
+        Ok(()) => ExitCode::from(out.exit_status()),
+        Err(error) => {
+            out.print_error(&error);
+            let status = u8::try_from(error.exit_code()).unwrap_or(1);
+            // The OCI hook can be told to ignore errors. It then logs the error and succeeds.
+            hook::log_if_ignorable_and_get_exit_code(&args, &error, status)
+        }
+    }
+}
+
+/// Prints clap's usage error, help or version text, and returns the exit code.
+fn report_parse_error(args: &[OsString], error: clap::Error, called_by_compose: bool) -> ExitCode {
+    let error = help::rerender_help_or_usage_error(args, error);
+    let error = escape_user_input_in_clap_error(error);
+    let error = suggest::add_corrected_command_hint(args, error);
+
+    if called_by_compose && error.use_stderr() {
+        compose::print_usage_error_for_compose(&text_printer(), &error);
+    }
+    // Help and version go to stdout with status 0, errors to stderr with 2.
+    let _ = error.print();
+
+    let status = u8::try_from(error.exit_code()).unwrap_or(2);
+    hook::log_if_ignorable_and_get_exit_code(args, &error, status)
+}
+
 /// A subcommand that works with the records of this host.
 trait RunCommand: Sized {
     /// The default result of `store_access`, for commands whose mode does not depend on their
-    /// arguments.
+    /// arguments. `Claim` is the mode for taking addresses or names: every read is current, and an
+    /// outage of the store is an error.
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Claim;
 
     /// Returns the mode in which the store is opened for this command.
@@ -156,10 +284,17 @@ trait RunCommand: Sized {
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()>;
 }
 
-/// Defines the `Command` enum. The subcommands before the `;` implement [`RunCommand`]; the
-/// subcommands after it are run directly by `Command::dispatch`.
+/// Defines the `Command` enum from two lists of variants that a `;` separates.
+///
+/// The subcommands before the `;` implement [`RunCommand`], and the generated `impl` forwards each
+/// method to them. `Command::dispatch` runs the subcommands after the `;` directly, so they never
+/// reach the `_` arms of that `impl`.
 macro_rules! define_subcommands {
-    ($($(#[$attribute:meta])* $name:ident($($arguments:tt)*),)* ; $($others:tt)*) => {
+        (
+            $($(#[$attribute:meta])* $name:ident($($arguments:tt)*),)*
+            ;
+            $($others:tt)*
+        ) => {
         #[derive(Debug, Subcommand)]
         pub(crate) enum Command {
             $($(#[$attribute])* $name($($arguments)*),)*
@@ -240,7 +375,8 @@ define_subcommands! {
     Events(agent::FollowEventsCommand),
     #[command(subcommand)]
     Ip(ip::IpReservationCommand),
-    ;
+        ;
+        // The subcommands below do not implement `RunCommand`.
     #[cfg(feature = "cluster")]
     #[command(subcommand)]
     Fabric(fabric::FabricCommand),
@@ -261,44 +397,39 @@ define_subcommands! {
 }
 
 impl Command {
-    /// Runs the subcommand. A subcommand that implements `RunCommand` runs as a Compose hook or
-    /// with a new `Context`.
+    /// Runs the subcommand. Those that need no `Context`, or build their own, are run directly.
     fn dispatch(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
-        // Run the commands that need no `Context` or build their own. For the others, choose the
-        // signal handling.
-        let interrupt = match self {
+        match self {
             Self::Wait(_) if sidecar::is_sidecar_entrypoint() => {
-                return sidecar::wait_for_hooks_then_prune(global, out);
+                sidecar::wait_for_hooks_then_prune(global, out)
             }
-            Self::Completions(command) => return command.run(out),
-            Self::Man(command) => return command.run(out),
             // `wait` runs inside a container, where there is no netpipe state to build a context
             // from.
-            Self::Wait(command) => return command.run(out),
+            Self::Wait(command) => command.run(out),
+            Self::Completions(command) => command.run(out),
+            Self::Man(command) => command.run(out),
             #[cfg(feature = "cluster")]
-            Self::Fabric(command) => return command.run(global, out),
-            Self::Status(command) => return command.run(global, out),
-            Self::Doctor(command) => return command.run(global, out),
-            Self::Setup(command) => return command.run(global, out),
-            Self::Hook(command) => return command.run(global, out),
-            Self::Agent(command) => return command.run(global, out),
-            Self::DnsServer(command) => return command.run(global),
-            Self::Pipework(command) => return command.run(global, out),
+            Self::Fabric(command) => command.run(global, out),
+            Self::Status(command) => command.run(global, out),
+            Self::Doctor(command) => command.run(global, out),
+            Self::Setup(command) => command.run(global, out),
+            Self::Hook(command) => command.run(global, out),
+            Self::Agent(command) => command.run(global, out),
+            Self::DnsServer(command) => command.run(global),
+            Self::Pipework(command) => command.run(global, out),
             // `kv` and `service` work on the store instead of this host's links, and handle signals
             // themselves.
             #[cfg(feature = "etcd")]
-            Self::Kv(command) => return command.run(global, out, &service::TenantServicePrinter),
+            Self::Kv(command) => command.run(global, out, &service::TenantServicePrinter),
             #[cfg(feature = "etcd")]
-            Self::Service(command) => {
-                return command.run(global, out, &service::TenantServicePrinter);
-            }
-            // These commands have nothing to roll back, so they keep the default signal handling.
-            Self::Events(_) | Self::Exec(_) | Self::Route(_) | Self::Rule(_) | Self::Tc(_) => {
-                Interrupt::default()
-            }
-            _ => Interrupt::install_handlers()?,
-        };
+            Self::Service(command) => command.run(global, out, &service::TenantServicePrinter),
+            _ => self.run_with_context(global, out),
+        }
+    }
 
+    /// Runs a subcommand that implements `RunCommand`, as a Compose hook or with a new `Context`.
+    fn run_with_context(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
+        let interrupt = self.set_up_signal_handling()?;
         if sidecar::is_compose_hook() {
             return sidecar::run_compose_hook(self, global, interrupt, out);
         }
@@ -307,14 +438,31 @@ impl Command {
         run_and_print_warnings(ctx, out, |ctx| {
             let request = self.requested_objects(ctx);
             self.run(ctx, out)?;
-            match request {
-                Some(request) => {
-                    hooks::exempt_objects_from_hook_cleanup(ctx, &request.list_objects())
-                }
-                None => Ok(()),
+
+            // Objects that were requested outside a Compose hook must survive the hooks' cleanup.
+            if let Some(request) = request {
+                hooks::exempt_objects_from_hook_cleanup(ctx, &request.list_objects())?;
             }
+            Ok(())
         })
     }
+
+    /// Catches the termination signals, so that an interrupted subcommand can roll back.
+    fn set_up_signal_handling(&self) -> Result<Interrupt> {
+        match self {
+            // These commands have nothing to roll back, so they keep the default signal handling.
+            Self::Events(_) | Self::Exec(_) | Self::Route(_) | Self::Rule(_) | Self::Tc(_) => {
+                Ok(Interrupt::default())
+            }
+            _ => Interrupt::install_handlers(),
+        }
+    }
+}
+
+/// Returns a printer for text rather than JSON, for use where `--json` has not been parsed.
+fn text_printer() -> ConsolePrinter {
+    let json = false;
+    ConsolePrinter::new(json)
 }
 
 pub fn build_clap_command() -> clap::Command {
@@ -354,131 +502,4 @@ fn args_with_pipework_verb_from_argv0() -> impl Iterator<Item = OsString> {
         Path::new(&program).file_name() == Some(pipework::PROGRAM_NAME.as_ref());
     let subcommand = invoked_as_pipework.then(|| pipework::PROGRAM_NAME.into());
     std::iter::once(program).chain(subcommand).chain(args)
-}
-
-/// The program name under which netpipe acts as an OCI runtime, for engines without CDI support.
-/// Under this name, netpipe adds its hook to each new container, and then executes runc.
-const RUNC_WRAPPER_NAME: &str = "netpipe-runc";
-
-/// Runs netpipe in the role that the caller selects: shell completer, runc wrapper, CNI or netavark
-/// plugin, or ordinary command.
-pub fn main() -> ExitCode {
-    nss::restrict_to_builtin_sources();
-    let args: Vec<OsString> = args_with_pipework_verb_from_argv0().collect();
-    if completions::print_candidates_if_shell_asks(&args) {
-        return ExitCode::SUCCESS;
-    }
-
-    let program_name = args
-        .first()
-        .and_then(|program| Path::new(program).file_name());
-    if program_name == Some(RUNC_WRAPPER_NAME.as_ref()) {
-        // This call returns only if runc could not be executed.
-        let error = runc_wrapper::add_hook_and_exec_runc(&args[1..]);
-        ConsolePrinter::new(false).print_error(&error);
-        return ExitCode::FAILURE;
-    }
-
-    if let Some(exit_code) = run_if_cni_or_netavark_call(&args) {
-        return exit_code;
-    }
-
-    parse_args_and_run(args, |mut cli, out| {
-        sidecar::enter_host_mount_namespace(&mut cli.global.host)?;
-        cli.command.dispatch(&cli.global, out)
-    })
-}
-
-/// If a container engine called this program as a CNI or netavark plugin, handles the call and
-/// prints the reply. Otherwise returns `None`.
-fn run_if_cni_or_netavark_call(args: &[OsString]) -> Option<ExitCode> {
-    let reply = netpipe_plugins::handle_plugin_call(args, &|text| {
-        ConsolePrinter::new(false).print_warning(text);
-    })?;
-
-    let out = ConsolePrinter::new(false);
-    if let Some(text) = reply.text {
-        out.write_raw(format!("{text}\n").as_bytes());
-    }
-    Some(if out.take_write_error().is_ok() && !reply.is_error {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
-}
-
-/// Runs `netpipe-member`, the key-value server's program, which is built without the networking
-/// code.
-#[cfg(feature = "cluster")]
-pub fn kv_server_main() -> ExitCode {
-    nss::restrict_to_builtin_sources();
-    parse_args_and_run(
-        args_with_pipework_verb_from_argv0().collect(),
-        |cli, out| match cli.command {
-            Command::Kv(kv) => {
-                kv.run_in_member_binary(&cli.global, out, &service::TenantServicePrinter)
-            }
-            _ => Err(netpipe_base::Error::usage(
-                "this program only runs members of the store; use netpipe instead",
-            )),
-        },
-    )
-}
-
-/// Prints clap's usage error, help or version text, and returns the exit code.
-fn report_parse_error(args: &[OsString], error: clap::Error, called_by_compose: bool) -> ExitCode {
-    let error = help::rerender_help_or_usage_error(args, error);
-    let error = escape_user_input_in_clap_error(error);
-    let error = suggest::add_corrected_command_hint(args, error);
-
-    if called_by_compose && error.use_stderr() {
-        compose::print_usage_error_for_compose(&ConsolePrinter::new(false), &error);
-    }
-    // Help and version go to stdout with status 0, errors to stderr with 2.
-    let _ = error.print();
-
-    let status = u8::try_from(error.exit_code()).unwrap_or(2);
-    hook::log_if_ignorable_and_get_exit_code(args, &error, status)
-}
-
-/// Parses `args`, sets up logging and output, and calls `command`. Prints any error, and returns
-/// the process's exit code.
-fn parse_args_and_run(
-    args: Vec<OsString>,
-    command: impl FnOnce(Cli, &ConsolePrinter) -> Result<()>,
-) -> ExitCode {
-    #[cfg(feature = "cluster")]
-    let args = netpipe_kv_cli::member::normalize_etcd_args(args);
-    let (args, called_by_compose) = compose::strip_empty_provider_options(args);
-    if let Some(text) = help_overview::format_version_or_help_topic(&args) {
-        ConsolePrinter::new(false).write_raw(text.as_bytes());
-        return ExitCode::SUCCESS;
-    }
-
-    // Try the fast parser first, which avoids building clap's definition of every subcommand.
-    let parsed = match fast_parse::try_parse_args(&args) {
-        Some(cli) => Ok(cli),
-        None => Cli::try_parse_from(&args),
-    };
-    let cli = match parsed {
-        Ok(cli) => cli,
-        Err(error) => return report_parse_error(&args, error, called_by_compose),
-    };
-
-    logging::init_cli_log(cli.global.verbose);
-    wait_notice::set_print_callback(ConsolePrinter::print_notice);
-    let out = ConsolePrinter::new(cli.global.json);
-
-    let outcome = command(cli, &out);
-    match outcome.and_then(|()| out.take_write_error()) {
-        Ok(()) => ExitCode::from(out.exit_status()),
-        Err(error) => {
-            out.print_error(&error);
-            hook::log_if_ignorable_and_get_exit_code(
-                &args,
-                &error,
-                u8::try_from(error.exit_code()).unwrap_or(1),
-            )
-        }
-    }
 }

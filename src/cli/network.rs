@@ -2,7 +2,9 @@
 //!
 //! A tenant is an isolated group of networks with its own router. A tenant's exit is the address or
 //! link through which its outbound traffic leaves. A managed network is one whose gateway netpipe
-//! provides, for a tenant or with `--nat`.
+//! provides, for a tenant or with `--nat`; a Docker network of the same name mirrors it.
+//!
+//! Start reading at `NetworkCommand::run`, then `NetworkAddArgs::run`.
 
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -15,6 +17,7 @@ use netpipe_base::{Error, Result};
 use netpipe_console::output::{ConsolePrinter, split_column_names};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_plugins::docker::mirrored_network;
+use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{
     AccessLists, NetworkAddOptions, NetworkName, NetworkRequest, NetworkSpec, TenantName,
     comma_list_or_dash,
@@ -104,7 +107,8 @@ pub struct NetworkAddArgs {
 }
 
 define_json_view! {
-    pub NetworkView of network: (NetworkName, NetworkSpec) {
+        /// A network's name and settings.
+        pub NetworkView of network: (NetworkName, NetworkSpec) {
         name: &'a NetworkName = &network.0,
         #[serde(flatten)]
         spec: &'a NetworkSpec = &network.1,
@@ -133,16 +137,7 @@ impl RunCommand for NetworkCommand {
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::Add(add) => add.run(ctx, out)?,
-            Self::Del(NetworkNameArg { name }) => {
-                stray_links::refuse_network_removal_if_strays(ctx, |other, _| *other == name)?;
-                let was_managed = network::find(ctx, &name)
-                    .is_ok_and(|spec| spec.is_some_and(|spec| spec.is_managed()));
-                let removed = network::delete(ctx, &name)?;
-                if was_managed {
-                    mirrored_network::sync_changed_networks(ctx, std::slice::from_ref(&name));
-                }
-                out.print_named_change("removed", removed, "network", name.as_str());
-            }
+            Self::Del(NetworkNameArg { name }) => delete_network(ctx, &name, out)?,
             Self::List => {
                 let networks = network::list(ctx)?;
                 let show_tenant_columns = networks.iter().any(|(_, spec)| spec.is_managed());
@@ -158,7 +153,134 @@ impl RunCommand for NetworkCommand {
     }
 }
 
+/// Runs `network del`.
+fn delete_network(ctx: &Context, name: &NetworkName, out: &ConsolePrinter) -> Result<()> {
+    // A stray link is attached to the network but has no record. The removal would cut it off.
+    let is_being_removed = |candidate: &NetworkName, _: &NetworkSpec| candidate == name;
+    stray_links::refuse_network_removal_if_strays(ctx, is_being_removed)?;
+
+    let was_managed = matches!(network::find(ctx, name), Ok(Some(spec)) if spec.is_managed());
+    let removed = network::delete(ctx, name)?;
+    if was_managed {
+        mirrored_network::sync_changed_networks(ctx, std::slice::from_ref(name));
+    }
+
+    out.print_named_change("removed", removed, "network", name.as_str());
+    Ok(())
+}
+
+/// What `network add` did to the network.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NetworkChange {
+    Created,
+    Updated,
+    Unchanged,
+}
+
+impl NetworkChange {
+    fn from_exact_action(action: Option<ChangeAction>) -> Self {
+        match action {
+            Some(ChangeAction::Add) => Self::Created,
+            Some(ChangeAction::Change) => Self::Updated,
+            Some(ChangeAction::Remove) | None => Self::Unchanged,
+        }
+    }
+
+    fn verb(self) -> &'static str {
+        match self {
+            Self::Created => "registered",
+            Self::Updated => "updated",
+            Self::Unchanged => "there already",
+        }
+    }
+}
+
+/// The result of applying `network add`.
+struct NetworkAddOutcome {
+    change: NetworkChange,
+    /// The differences that `--exact` has corrected. Empty without `--exact`.
+    differences: Vec<String>,
+}
+
 impl NetworkAddArgs {
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
+        let request = self.options.clone().into_request()?;
+        let auto_vlan = request.auto_vlan;
+        let requested_spec = request.spec.clone();
+
+        let outcome = if self.exact {
+            let exact_request = self.build_exact_request(ctx, request)?;
+            if self.dry_run {
+                return exact_output::print_dry_run(ctx, &exact_request, out);
+            }
+            let result = exact_request.apply(ctx)?;
+            NetworkAddOutcome {
+                change: NetworkChange::from_exact_action(result.action),
+                differences: result.differences,
+            }
+        } else {
+            NetworkAddOutcome {
+                change: self.update_or_create(ctx, request, out)?,
+                differences: Vec::new(),
+            }
+        };
+
+        // Update the Docker network that mirrors this network.
+        let stored_spec = network::find(ctx, &self.name)?;
+        let is_managed = stored_spec.as_ref().is_some_and(NetworkSpec::is_managed);
+        if outcome.change == NetworkChange::Updated || is_managed {
+            mirrored_network::sync_changed_networks(ctx, std::slice::from_ref(&self.name));
+        }
+
+        // Warn if the network keeps access lists or an exit that the command did not mention.
+        if let Some(stored_spec) = &stored_spec
+            && outcome.change != NetworkChange::Created
+            && !self.is_partial_update(&requested_spec)
+        {
+            network_defaults::warn_of_kept_access_lists_and_exit(
+                ctx,
+                &self.name,
+                &requested_spec,
+                stored_spec,
+            )?;
+        }
+
+        // Show the network's settings only if netpipe may have chosen some of them.
+        let shown_spec = if auto_vlan || is_managed {
+            stored_spec
+        } else {
+            None
+        };
+        self.print_outcome(&outcome, shown_spec, out);
+        Ok(())
+    }
+
+    /// Builds the request of `--exact`, which makes the network match the command.
+    fn build_exact_request(
+        &self,
+        ctx: &Context,
+        mut request: NetworkRequest,
+    ) -> Result<ExactObjectRequest> {
+        request.spec.tenant = self.effective_tenant()?;
+        if self.no_exit {
+            network_defaults::reject_removing_shared_exit(ctx, &self.name, &request.spec)?;
+        }
+        ExactObjectRequest::for_network(ctx, self.name.clone(), request)
+    }
+
+    /// Applies the command without `--exact`.
+    fn update_or_create(
+        &self,
+        ctx: &Context,
+        request: NetworkRequest,
+        out: &ConsolePrinter,
+    ) -> Result<NetworkChange> {
+        match self.find_network_to_update_in_place(ctx, &request)? {
+            Some(existing) => self.update_in_place(ctx, &request, &existing),
+            None => self.create_network(ctx, request, out),
+        }
+    }
+
     /// Returns the tenant that the network belongs to, if any. If none of `--tenant`, `--nat` and
     /// `--subnet` is given, the tenant is named after the network, and `--bridge` is rejected.
     fn effective_tenant(&self) -> Result<Option<TenantName>> {
@@ -188,24 +310,35 @@ impl NetworkAddArgs {
             || self.options.ipv6
     }
 
-    /// Updates an existing network's default access lists, its `--exit` setting (the route to the
-    /// outside) or its IPv6 setting, and returns whether anything changed. Returns `None` if the
-    /// command specifies none of these settings, or does not match an existing network.
-    fn update_existing_network(
+    /// Returns whether the command names only settings to update in place, and is therefore meant to
+    /// keep all other settings.
+    fn is_partial_update(&self, requested: &NetworkSpec) -> bool {
+        // Compared with an empty spec, only the access lists and the exit are set.
+        let omits_other_settings = requested.eq_ignoring_access_and_exit(&NetworkSpec::default());
+        self.requests_in_place_update(requested) && !self.exact && omits_other_settings
+    }
+
+    /// Returns the existing network if the command asks for an in-place update, and the network
+    /// matches the command's other settings.
+    fn find_network_to_update_in_place(
         &self,
         ctx: &Context,
         request: &NetworkRequest,
-    ) -> Result<Option<bool>> {
+    ) -> Result<Option<NetworkRecord>> {
         if !self.requests_in_place_update(&request.spec) {
             return Ok(None);
         }
-
         let existing = ctx.registry()?.network_record(&self.name)?;
-        let Some(existing) = existing.filter(|existing| request.is_satisfied_by(&existing.spec))
-        else {
-            return Ok(None);
-        };
+        Ok(existing.filter(|existing| request.is_satisfied_by(&existing.spec)))
+    }
 
+    /// Updates the default access lists, the exit and the IPv6 setting of an existing network.
+    fn update_in_place(
+        &self,
+        ctx: &Context,
+        request: &NetworkRequest,
+        existing: &NetworkRecord,
+    ) -> Result<NetworkChange> {
         // Keep each existing setting, unless a `--no-…` option removes it.
         let stored = &existing.spec;
         let kept_lists = AccessLists {
@@ -231,138 +364,92 @@ impl NetworkAddArgs {
             .with_defaults(kept_lists);
         let exit = request.spec.exit.clone().or(kept_exit);
 
-        network_change::set_access_lists_exit_and_ipv6(
+        let changed = network_change::set_access_lists_exit_and_ipv6(
             ctx,
             &self.name,
-            &existing,
+            existing,
             lists,
             exit,
             self.options.ipv6,
-        )
-        .map(Some)
+        )?;
+        Ok(if changed {
+            NetworkChange::Updated
+        } else {
+            NetworkChange::Unchanged
+        })
     }
 
-    /// Adds the network, and returns whether it is new.
+    /// Adds the network, unless it exists already.
     fn create_network(
         &self,
         ctx: &Context,
         mut request: NetworkRequest,
         out: &ConsolePrinter,
-    ) -> Result<bool> {
+    ) -> Result<NetworkChange> {
         request.spec.tenant = self.effective_tenant()?;
+        // An exit applies to all networks of a tenant, so `--no-exit` fails if the tenant has one.
         if self.no_exit
             && let Some(tenant) = &request.spec.tenant
         {
-            exit::validate::reject_conflicting_exit(ctx, tenant, None)?;
+            let requested_exit = None;
+            exit::validate::reject_conflicting_exit(ctx, tenant, requested_exit)?;
         }
 
-        let has_no_link = !request.spec.is_managed() && request.spec.bridge.is_none();
+        let only_manages_addresses = !request.spec.is_managed() && request.spec.bridge.is_none();
         let subnets = comma_list_or_dash(&request.spec.subnets);
         let is_new = network::add(ctx, &self.name, request)?;
         if !is_new {
-            claim_for_topology_or_command(
-                ctx,
-                &[NetworkBridgeOrTunnelName::Network(self.name.clone())],
-            )?;
+            // Record who uses the network: the topology file that is being applied, or else a
+            // command.
+            let network_name = NetworkBridgeOrTunnelName::Network(self.name.clone());
+            claim_for_topology_or_command(ctx, &[network_name])?;
+            return Ok(NetworkChange::Unchanged);
         }
 
-        // Warn if the new network has no link, unless the network is named after one. Such a
-        // network is useful, because attachments to a link use the network of the same name.
+        // A network that only manages addresses is useful if it is named after a link, because
+        // attachments to a link use the network of the same name.
         let name = self.name.as_str();
-        let is_named_after_link =
-            || name.starts_with("br") || std::path::Path::new("/sys/class/net").join(name).exists();
-        if is_new && has_no_link && !is_named_after_link() {
+        if only_manages_addresses && !is_named_after_link(name) {
             out.print_warning(&format!(
                 "a network with only --subnet just manages addresses, and Docker cannot use it; \
-                 for `docker run --network`, run: netpipe network add {name} --tenant {name} \
-                 --subnet {subnets} --exact"
+                     for `docker run --network`, run: netpipe network add {name} --tenant {name} \
+                     --subnet {subnets} --exact"
             ));
         }
-        Ok(is_new)
+        Ok(NetworkChange::Created)
     }
 
-    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let mut request = self.options.clone().into_request()?;
-        let auto_vlan = request.auto_vlan;
-        let requested_spec = request.spec.clone();
-        let mut differences = Vec::new();
-
-        // Apply the request in one of three ways: make the network match exactly (`--exact`),
-        // update an existing network in place, or create the network.
-        let action = if self.exact {
-            request.spec.tenant = self.effective_tenant()?;
-            if self.no_exit {
-                network_defaults::reject_removing_shared_exit(ctx, &self.name, &request.spec)?;
-            }
-            let exact_request = ExactObjectRequest::for_network(ctx, self.name.clone(), request)?;
-            if self.dry_run {
-                return exact_output::print_dry_run(ctx, &exact_request, out);
-            }
-            let result = exact_request.apply(ctx)?;
-            differences = result.differences;
-            result.action
-        } else if let Some(is_updated) = self.update_existing_network(ctx, &request)? {
-            is_updated.then_some(ChangeAction::Change)
-        } else {
-            self.create_network(ctx, request, out)?
-                .then_some(ChangeAction::Add)
-        };
-        let created = action == Some(ChangeAction::Add);
-        let updated = action == Some(ChangeAction::Change);
-
-        // Update the Docker network that mirrors this network.
-        let spec = network::find(ctx, &self.name)?;
-        if updated || spec.as_ref().is_some_and(NetworkSpec::is_managed) {
-            mirrored_network::sync_changed_networks(ctx, std::slice::from_ref(&self.name));
-        }
-
-        // Warn if the network keeps access lists or an `--exit` setting that the command did not
-        // mention. Skip the warning for a partial update, which is meant to keep the other
-        // settings.
-        let is_partial = self.requests_in_place_update(&requested_spec)
-            && !self.exact
-            && requested_spec.eq_ignoring_access_and_exit(&NetworkSpec::default());
-        if let Some(stored_spec) = &spec
-            && !created
-            && !is_partial
-        {
-            network_defaults::warn_of_kept_access_lists_and_exit(
-                ctx,
-                &self.name,
-                &requested_spec,
-                stored_spec,
-            )?;
-        }
-
-        // Print the outcome, with the network's settings if netpipe may have chosen some of them.
-        let verb = if created {
-            "registered"
-        } else if updated {
-            "updated"
-        } else {
-            "there already"
-        };
+    /// Prints what happened to the network, with the settings in `shown_spec` if there are any.
+    fn print_outcome(
+        &self,
+        outcome: &NetworkAddOutcome,
+        shown_spec: Option<NetworkSpec>,
+        out: &ConsolePrinter,
+    ) {
+        let verb = outcome.change.verb();
         let mut line = format!("{verb}: network {}", self.name);
         let mut view = json!({ "name": self.name });
-        if let Some(spec) = spec
-            && (auto_vlan || spec.is_managed())
-        {
+        if let Some(spec) = shown_spec {
             line.push_str(&describe_settings(&spec));
-            view = json!(NetworkView::from(&(self.name, spec)));
+            view = json!(NetworkView::from(&(self.name.clone(), spec)));
         }
 
-        view["made"] = created.into();
-        if updated {
+        view["made"] = (outcome.change == NetworkChange::Created).into();
+        if outcome.change == NetworkChange::Updated {
             view["updated"] = true.into();
         }
         if self.exact {
-            view["changes"] = json!(differences);
+            view["changes"] = json!(outcome.differences);
         }
 
         out.print_json_or_line(&view, &line);
-        exact_output::print_corrected_differences(&differences, out);
-        Ok(())
+        exact_output::print_corrected_differences(&outcome.differences, out);
     }
+}
+
+/// Returns whether a link called `name` exists, or is a bridge that `attach` would create.
+fn is_named_after_link(name: &str) -> bool {
+    name.starts_with("br") || std::path::Path::new("/sys/class/net").join(name).exists()
 }
 
 /// Returns the text that follows the network's name in the output of `network add`.

@@ -1,5 +1,9 @@
 //! The `netpipe setup` command, which installs or removes the host's settings, engine hooks and
-//! systemd units.
+//! systemd units. Start reading at `SetupCommand::run`.
+//!
+//! The store is the database of netpipe's records, and a member is one server of a shared store.
+//! A plan lists the files to write or remove, each as one step. "Man files" are the manual pages
+//! and the shell completions.
 
 use std::path::PathBuf;
 
@@ -101,60 +105,89 @@ impl SetupCommand {
 
         let paths = SetupPaths::under_root(&self.root);
         let interrupt = Interrupt::install_handlers()?;
-        let manages_units = paths.is_host && !self.no_start && !self.dry_run;
-        // With `--undo`, this guard stops netpipe from mirroring its networks into Docker until the
-        // function returns.
-        let mut _mirroring_suspension = None;
-
-        // Plan the installation or, with `--undo`, its removal.
-        let plan = if self.undo {
-            let plan_undo = || SetupPlan::plan_undo(global, paths.clone(), interrupt.clone());
-            if manages_units && systemd::is_init_system() {
-                // Ignore Docker's errors here: they must not prevent the undo, which reports the
-                // networks that remain.
-                _mirroring_suspension =
-                    mirrored_network::suspend_and_remove_unused(&plan_undo()?.ctx).ok();
-            }
-            plan_undo()?
-        } else {
-            self.plan_install(global, &paths, interrupt)?
-        };
         if self.undo {
-            warn_if_engine_dns_returns(&plan.ctx, out);
+            self.undo_setup(global, &paths, &interrupt, out)
+        } else {
+            self.install(global, &paths, interrupt, out)
         }
+    }
 
-        // Change the files and units. Print the warnings even if that fails.
-        let units = if self.dry_run {
+    /// Runs `setup` without `--undo`: writes the files and starts the units.
+    fn install(
+        &self,
+        global: &GlobalOptions,
+        paths: &SetupPaths,
+        interrupt: Interrupt,
+        out: &ConsolePrinter,
+    ) -> Result<()> {
+        let plan = self.plan_install(global, paths, interrupt)?;
+        let started_units = self.apply_plan(&plan, paths, out)?;
+        let man_files = render_man_and_completions(paths);
+        let man_steps = sync_man_and_completion_files(man_files, paths, self.dry_run, out);
+
+        self.print_file_changes(&plan.steps, &man_steps, out);
+        self.converge_if_store_moved(&plan, out);
+        print_units("running", &started_units, out);
+        self.print_advice_after_install(&plan, paths, out);
+        Ok(())
+    }
+
+    /// Runs `setup --undo` without `--all`: stops the units and removes the files.
+    fn undo_setup(
+        &self,
+        global: &GlobalOptions,
+        paths: &SetupPaths,
+        interrupt: &Interrupt,
+        out: &ConsolePrinter,
+    ) -> Result<()> {
+        // netpipe mirrors its networks as Docker networks, which Docker can remove only while the
+        // agent runs. Remove the unused ones first. The guard stops the agent from recreating them.
+        let _mirroring_suspension = if self.manages_units(paths) && systemd::is_init_system() {
+            // This preliminary plan only supplies a context.
+            let preliminary_plan = SetupPlan::plan_undo(global, paths.clone(), interrupt.clone())?;
+            // Ignore Docker's errors here: they must not prevent the undo, which reports the
+            // networks that remain.
+            mirrored_network::suspend_and_remove_unused(&preliminary_plan.ctx).ok()
+        } else {
+            None
+        };
+
+        let plan = SetupPlan::plan_undo(global, paths.clone(), interrupt.clone())?;
+        warn_if_engine_dns_returns(&plan.ctx, out);
+        let stopped_units = self.apply_plan(&plan, paths, out)?;
+        let man_steps = remove_man_files(paths, self.dry_run, out);
+
+        self.print_file_changes(&plan.steps, &man_steps, out);
+        print_units("stopped", &stopped_units, out);
+        if !self.dry_run {
+            print_next_steps(out, &plan.steps);
+        }
+        Ok(())
+    }
+
+    /// Returns whether this command should start or stop units, provided that the host has systemd.
+    fn manages_units(&self, paths: &SetupPaths) -> bool {
+        paths.is_host && !self.no_start && !self.dry_run
+    }
+
+    /// Changes the files and units, except in a dry run, and returns the units that were started or
+    /// stopped. Prints the pending warnings even if that fails.
+    fn apply_plan(
+        &self,
+        plan: &SetupPlan,
+        paths: &SetupPaths,
+        out: &ConsolePrinter,
+    ) -> Result<Vec<&'static str>> {
+        let result = if self.dry_run {
             Ok(Vec::new())
         } else {
-            plan.run(manages_units && systemd::is_init_system())
+            let use_systemd = self.manages_units(paths) && systemd::is_init_system();
+            plan.run(use_systemd)
         };
         for warning in plan.ctx.take_warnings() {
             out.print_warning(&warning);
         }
-        let units = units?;
-
-        // Install or remove the manual pages and completions, and print everything that changed.
-        let manual_files = if self.undo {
-            Ok(ManPagesAndCompletions::default())
-        } else {
-            render_man_and_completions(&paths)
-        };
-        let manual_steps = sync_man_and_completion_files(manual_files, &paths, self.dry_run, out);
-
-        let all_steps = || plan.steps.iter().chain(&manual_steps);
-        out.print_json(&all_steps().collect::<Vec<_>>());
-        for step in all_steps() {
-            self.print_file_change(out, step);
-        }
-        self.converge_if_store_moved(&plan, out);
-
-        if !units.is_empty() {
-            let state = if self.undo { "stopped" } else { "running" };
-            out.print_line(&format!("{state}: {}", units.join(" ")));
-        }
-        self.print_advice(&plan, manages_units, out);
-        Ok(())
+        result
     }
 
     fn plan_install(
@@ -182,8 +215,13 @@ impl SetupCommand {
     }
 
     /// Prints what the user should know or do after the setup.
-    fn print_advice(&self, plan: &SetupPlan, manages_units: bool, out: &ConsolePrinter) {
-        let installs_units = manages_units && !self.undo;
+    fn print_advice_after_install(
+        &self,
+        plan: &SetupPlan,
+        paths: &SetupPaths,
+        out: &ConsolePrinter,
+    ) {
+        let installs_units = self.manages_units(paths);
         if installs_units && !systemd::is_init_system() {
             let member = if plan.has_member {
                 "`netpipe kv serve` and "
@@ -202,7 +240,7 @@ impl SetupCommand {
         }
         // Do not print the engine's CDI support with `--json`, whose output has no field for it. A
         // missing engine is not an error, because packages are built without an engine.
-        if !self.undo && !out.is_json() {
+        if !out.is_json() {
             print_engine_cdi_support(&plan.ctx, out);
         }
 
@@ -230,8 +268,8 @@ impl SetupCommand {
             "moved: this host's records ({count}), to the new store"
         ));
 
-        // Update the host's networks from the new store, in which tenants may have different
-        // numbers.
+        // The store gives each tenant a number, and the new store may have chosen other numbers. So
+        // bring the host's networks in line with the new records.
         let records = RecordStore::open(plan.ctx.records.config().clone(), StoreAccessMode::Claim);
         let ctx = plan.ctx.with_record_store(records, Interrupt::default());
         let converge_result = netpipe_tenants::converge(&ctx, ConvergeScope::Host);
@@ -255,12 +293,10 @@ impl SetupCommand {
         };
         let uninstaller = Uninstaller::new(global, paths.clone())?;
 
-        // List what will be removed. The `true` makes the sync a dry run.
+        // List what will be removed.
         let mut removals = uninstaller.describe_removals(&warn)?;
-        let no_manual_files = || Ok(ManPagesAndCompletions::default());
-        let planned_manual_steps =
-            sync_man_and_completion_files(no_manual_files(), &paths, true, out);
-        if !planned_manual_steps.is_empty() {
+        let list_only = true;
+        if !remove_man_files(&paths, list_only, out).is_empty() {
             removals.push("the manual pages and completions".into());
         }
 
@@ -278,7 +314,7 @@ impl SetupCommand {
 
         // Remove everything, and print the steps that are left for the user.
         let steps = uninstaller.run(&Interrupt::install_handlers()?, &warn)?;
-        sync_man_and_completion_files(no_manual_files(), &paths, false, out);
+        remove_man_files(&paths, self.dry_run, out);
         let report = json!({ "done": removals, "would": [] });
         out.print_json_or_line(&report, "removed: everything but netpipe's programs");
 
@@ -289,6 +325,19 @@ impl SetupCommand {
             out.print_line(&format!("next: rm {0} {0}-member", program.display()));
         }
         Ok(())
+    }
+
+    fn print_file_changes(
+        &self,
+        plan_steps: &[SetupFileStep],
+        man_steps: &[SetupFileStep],
+        out: &ConsolePrinter,
+    ) {
+        let steps: Vec<_> = plan_steps.iter().chain(man_steps).collect();
+        out.print_json(&steps);
+        for step in steps {
+            self.print_file_change(out, step);
+        }
     }
 
     fn print_file_change(&self, out: &ConsolePrinter, step: &SetupFileStep) {
@@ -303,17 +352,25 @@ impl SetupCommand {
         let path = step.path.display();
         out.print_line(&format!("{verb}: {path}"));
 
-        let is_unit = step.path.iter().any(|part| part == "systemd");
-        if step.change == SetupFileChangeKind::Kept
-            && is_unit
-            && !self.undo
-            && !step.path.is_symlink()
-        {
+        if !self.undo && is_edited_unit_file(step) {
             out.print_warning(&format!(
                 "`{path}` was edited, so it was not updated: move the changes into `systemctl \
                  edit`, delete the file, and run `netpipe setup` again"
             ));
         }
+    }
+}
+
+/// Returns whether the step leaves a systemd unit's file alone because the user has edited it.
+fn is_edited_unit_file(step: &SetupFileStep) -> bool {
+    let is_unit = step.path.iter().any(|part| part == "systemd");
+    step.change == SetupFileChangeKind::Kept && is_unit && !step.path.is_symlink()
+}
+
+/// Prints the units that are now in `state`, if there are any.
+fn print_units(state: &str, units: &[&str], out: &ConsolePrinter) {
+    if !units.is_empty() {
+        out.print_line(&format!("{state}: {}", units.join(" ")));
     }
 }
 
@@ -335,7 +392,9 @@ fn confirm_uninstall(out: &ConsolePrinter) -> Result<()> {
 /// servers.
 fn warn_if_engine_dns_returns(ctx: &Context, out: &ConsolePrinter) {
     let blocks = netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir::new(&ctx.state_dir);
-    if !blocks.tracked_netns_cookies().is_empty() {
+    // Each block is tracked under the kernel's cookie for the container's network namespace.
+    let has_blocked_containers = !blocks.tracked_netns_cookies().is_empty();
+    if has_blocked_containers {
         out.print_warning(
             "running containers get their engines' DNS back, which asks public servers for \
              netpipe's names",
@@ -363,16 +422,23 @@ pub(super) fn render_man_and_completions(paths: &SetupPaths) -> Result<ManPagesA
 /// Installs the manual pages and completions, and removes obsolete ones. A failure is only a
 /// warning, because the host works without these files.
 pub(super) fn sync_man_and_completion_files(
-    manual_files: Result<ManPagesAndCompletions>,
+    man_files: Result<ManPagesAndCompletions>,
     paths: &SetupPaths,
     dry_run: bool,
     out: &ConsolePrinter,
 ) -> Vec<SetupFileStep> {
-    let result = manual_files.and_then(|files| files.install(paths, dry_run));
+    let result = man_files.and_then(|files| files.install(paths, dry_run));
     result.unwrap_or_else(|error| {
         out.print_warning(&format!("{error}; `netpipe man` shows the manual pages"));
         Vec::new()
     })
+}
+
+/// Removes the installed man files, and returns a step for each of them.
+fn remove_man_files(paths: &SetupPaths, dry_run: bool, out: &ConsolePrinter) -> Vec<SetupFileStep> {
+    // Installing an empty set makes every installed file obsolete.
+    let no_files = ManPagesAndCompletions::default();
+    sync_man_and_completion_files(Ok(no_files), paths, dry_run, out)
 }
 
 /// Converts options of `netpipe kv serve` into the store member's settings, making paths absolute.
@@ -415,8 +481,9 @@ fn require_runc_wrapper_file_exists() -> Result<()> {
 /// Prints whether this host's container engine supports CDI (Container Device Interface) devices.
 /// Prints nothing if the engine cannot be queried.
 fn print_engine_cdi_support(ctx: &Context, out: &ConsolePrinter) {
-    let engine = ctx.connect_engine();
-    let Ok(engine_info) = engine.and_then(|mut engine_info| engine_info.query_info(&ctx.interrupt))
+    let Ok(engine_info) = ctx
+        .connect_engine()
+        .and_then(|mut engine| engine.query_info(&ctx.interrupt))
     else {
         return;
     };

@@ -1,4 +1,6 @@
 //! The `netpipe shape` command, which limits bandwidth or adds delay and loss on an interface.
+//!
+//! A Compose hook is a netpipe command that a Compose file runs for one of its containers.
 
 use clap::Args;
 
@@ -77,28 +79,18 @@ impl RunCommand for ShapeCommand {
     }
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let is_change = self.is_change();
         let target = match &self.target {
-            Some(arg) => Some(ctx.resolve_single_local_target(&ctx.resolve_target_arg(arg)?)?),
+            Some(arg) => {
+                let named_target = ctx.resolve_target_arg(arg)?;
+                Some(ctx.resolve_single_local_target(&named_target)?)
+            }
             None => None,
         };
 
-        match (&target, &self.ifname) {
-            (Some(target), ifname) if is_change => {
-                let shape = self.validated_shape()?;
-                let ifname = match ifname {
-                    Some(ifname) => ifname.clone(),
-                    None => shape::require_only_ifname_of_target(ctx, target)?,
-                };
-                self.apply_shaping(ctx, out, target, &ifname, shape)
-            }
-            _ if is_change => Err(Error::usage("no target is specified").with_hint(
-                "specify a target: netpipe shape TARGET …; `netpipe list` shows the targets",
-            )),
-            _ if self.dry_run => Err(Error::usage("--dry-run requires a change to show")
-                .with_hint("add an option such as --rate 10mbit, or --clear")),
-            (Some(target), Some(ifname)) => print_interface_shaping(ctx, out, target, ifname),
-            (target, _) => print_shaping_table(ctx, out, target.as_ref()),
+        if self.is_change() {
+            self.change_shaping(ctx, out, target.as_ref())
+        } else {
+            self.show_shaping(ctx, out, target.as_ref())
         }
     }
 }
@@ -133,22 +125,48 @@ impl ShapeCommand {
         })))
     }
 
-    fn apply_shaping(
+    /// Sets or clears the shaping of one interface, or prints the commands for `--dry-run`.
+    fn change_shaping(
         &self,
         ctx: &Context,
         out: &ConsolePrinter,
-        target: &Target,
-        ifname: &IfName,
-        shape: Option<TrafficShape>,
+        target: Option<&Target>,
+    ) -> Result<()> {
+        let Some(target) = target else {
+            return Err(Error::usage("no target is specified").with_hint(
+                "specify a target: netpipe shape TARGET …; `netpipe list` shows the targets",
+            ));
+        };
+        let settings = self.validated_shape()?;
+        let ifname = match &self.ifname {
+            Some(ifname) => ifname.clone(),
+            None => shape::require_only_ifname_of_target(ctx, target)?,
+        };
+
+        if self.dry_run {
+            return out
+                .print_dry_run_commands(shape::dry_run_shaping(ctx, target, &ifname, settings));
+        }
+        let outcome = shape::set_or_clear_shaping(ctx, target, &ifname, settings)?;
+        print_outcome(&outcome, out);
+        Ok(())
+    }
+
+    /// Prints the shaping of one interface, of one target, or of the whole host.
+    fn show_shaping(
+        &self,
+        ctx: &Context,
+        out: &ConsolePrinter,
+        target: Option<&Target>,
     ) -> Result<()> {
         if self.dry_run {
-            return out.print_dry_run_commands(shape::dry_run_shaping(ctx, target, ifname, shape));
+            return Err(Error::usage("--dry-run requires a change to show")
+                .with_hint("add an option such as --rate 10mbit, or --clear"));
         }
-        print_outcome(
-            &shape::set_or_clear_shaping(ctx, target, ifname, shape)?,
-            out,
-        );
-        Ok(())
+        match (target, &self.ifname) {
+            (Some(target), Some(ifname)) => print_interface_shaping(ctx, out, target, ifname),
+            _ => print_shaping_table(ctx, out, target),
+        }
     }
 }
 

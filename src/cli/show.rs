@@ -1,5 +1,9 @@
 //! The `netpipe show` command, which prints the details of attachments, and their drift: the
 //! differences between an attachment's record and the kernel.
+//!
+//! An attachment is an interface that netpipe has given to a target, such as a container. A search
+//! term is any other name that `netpipe ls` prints, such as a network or an address. Start reading
+//! at `ShowAttachmentsCommand::run`.
 
 use clap::Args;
 
@@ -36,16 +40,6 @@ pub struct ShowAttachmentsCommand {
     ifname: Option<AttachmentSearchTerm>,
 }
 
-fn attachment_to_json(
-    attachment: &AttachmentDrift,
-    lookup: &NetworkAclAndServiceStatusLookup,
-) -> serde_json::Value {
-    let mut view = lookup.attachment_to_json(&attachment.record);
-    let drift: Vec<_> = attachment.drift.iter().map(ToString::to_string).collect();
-    view["drift"] = drift.into();
-    view
-}
-
 impl RunCommand for ShowAttachmentsCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
@@ -79,39 +73,42 @@ impl ShowAttachmentsCommand {
     /// Returns the attachments that `target` refers to, each with the differences between its
     /// record and the kernel's state.
     fn find_by_target(&self, ctx: &Context, target: &Target) -> Result<Vec<AttachmentDrift>> {
-        // First try the target as an alias, and then as another name that `netpipe ls` prints.
-        let mut matches = ctx.find_attachments_by_alias(target)?;
-        if !matches.is_empty() && ctx.resolve_target(target, None).is_ok() {
-            // The alias is also the name of a local container, so drop most alias matches. Keep
-            // only local attachments whose link the container engine may not have moved into its
-            // container yet: their records get the container's name only shortly after the
-            // container starts.
-            matches.retain(|record| record.owner.host == ctx.host && record.awaits_engine_move());
+        let alias_matches = find_alias_matches(ctx, target)?;
+        if !alias_matches.is_empty() {
+            return self.check_selected_for_drift(ctx, target, alias_matches);
         }
 
-        if matches.is_empty()
-            && let Some(name) = ctx.unknown_target_as_listed_name(target)?
-        {
-            matches = find_attachments_by_name(ctx, &name)?;
-        }
-        if !matches.is_empty() {
-            return self.check_selected_for_drift(ctx, target, matches);
+        // Any bare word parses as a target. If the word names neither a container nor a target with
+        // attachments, try it as a search term.
+        if let Some(term) = ctx.unknown_target_as_listed_name(target)? {
+            let matches = find_attachments_by_name(ctx, &term)?;
+            if !matches.is_empty() {
+                return self.check_selected_for_drift(ctx, target, matches);
+            }
         }
 
-        // Otherwise show the target's own interfaces.
-        let Some(name) = &self.ifname else {
-            return check::list_attachments_with_drift(ctx, target, None);
+        self.find_own_interfaces(ctx, target)
+    }
+
+    /// Returns the target's own attachments that the `IFNAME` argument selects, with their drift.
+    fn find_own_interfaces(&self, ctx: &Context, target: &Target) -> Result<Vec<AttachmentDrift>> {
+        let Some(term) = &self.ifname else {
+            let any_ifname = None;
+            return check::list_attachments_with_drift(ctx, target, any_ifname);
         };
         let mut records = ctx.list_target_interfaces(target)?;
-        filter_by_ifname_else_other_fields(&mut records, name);
-        match name.to_ifname() {
-            // If no interface other than `ifname` matches, look that interface up by name. Unlike
-            // the listing above, this lookup also reports an unreadable record.
-            Some(ifname) if records.iter().all(|record| record.owner.ifname == ifname) => {
-                check::list_attachments_with_drift(ctx, target, Some(&ifname))
+        filter_by_ifname_else_other_fields(&mut records, term);
+
+        // If the term has selected nothing, or only the interface of that name, look that interface
+        // up by name. Unlike the listing above, this lookup also reports an unreadable record.
+        if let Some(ifname) = term.to_ifname() {
+            let selects_other_interface =
+                records.iter().any(|record| record.owner.ifname != ifname);
+            if !selects_other_interface {
+                return check::list_attachments_with_drift(ctx, target, Some(&ifname));
             }
-            _ => self.check_selected_for_drift(ctx, target, records),
         }
+        self.check_selected_for_drift(ctx, target, records)
     }
 
     /// Filters `records` by the `IFNAME` argument, and compares this host's attachments among them
@@ -134,23 +131,54 @@ impl ShowAttachmentsCommand {
             );
         }
 
-        let mut checker = DriftChecker::new(ctx);
-        let mut attachments = Vec::new();
-        for record in records {
-            let mut drift = Vec::new();
-            if record.owner.host == ctx.host {
-                // Only one end of a veth pair has a stored record, so use that record to compare
-                // both ends.
-                let other_end = match &record.peer {
-                    Some(peer) => ctx.registry()?.attachment(&peer.attachment_id(&ctx.host))?,
-                    None => None,
-                };
-                drift = checker.find_drift(other_end.as_ref().unwrap_or(&record))?;
-            }
-            attachments.push(AttachmentDrift { record, drift });
-        }
-        Ok(attachments)
+        check_local_records_for_drift(ctx, records)
     }
+}
+
+/// Pairs each record with its drift. An attachment on another host cannot be compared, and gets none.
+fn check_local_records_for_drift(
+    ctx: &Context,
+    records: Vec<AttachmentRecord>,
+) -> Result<Vec<AttachmentDrift>> {
+    let mut checker = DriftChecker::new(ctx);
+    let mut attachments = Vec::new();
+    for record in records {
+        let drift = if record.owner.host != ctx.host {
+            Vec::new()
+        } else if let Some(pair_record) = read_record_of_other_end(ctx, &record)? {
+            checker.find_drift(&pair_record)?
+        } else {
+            checker.find_drift(&record)?
+        };
+        attachments.push(AttachmentDrift { record, drift });
+    }
+    Ok(attachments)
+}
+
+/// Returns the stored record of the other end, if `record` is one end of a veth pair. Only one end
+/// of a pair has a stored record, and that record serves to compare both ends.
+fn read_record_of_other_end(
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<Option<AttachmentRecord>> {
+    let Some(peer) = &record.peer else {
+        return Ok(None);
+    };
+    ctx.registry()?.attachment(&peer.attachment_id(&ctx.host))
+}
+
+/// Returns the attachments that have the name of `target` as an alias.
+///
+/// A local container of that name takes precedence over the alias. The exception is a local link
+/// that the engine has yet to move into its container: its record gets the container's name only
+/// shortly after the container starts.
+fn find_alias_matches(ctx: &Context, target: &Target) -> Result<Vec<AttachmentRecord>> {
+    let mut matches = ctx.find_attachments_by_alias(target)?;
+    let no_wait = None;
+    if !matches.is_empty() && ctx.resolve_target(target, no_wait).is_ok() {
+        matches.retain(|record| record.owner.host == ctx.host && record.awaits_engine_move());
+    }
+    Ok(matches)
 }
 
 /// Returns the attachments on all hosts that match a search term. For an address that belongs to
@@ -175,97 +203,14 @@ fn find_attachments_by_name(
     Ok(records)
 }
 
-fn print_lease_fields(record: &AttachmentRecord, print_field: &dyn Fn(&str, String)) {
-    print_field("asks", comma_list_or_dash(&record.leasing.requested_kinds));
-
-    let now = unix_now_secs();
-    for lease in &record.leasing.leases {
-        let time_left = match lease.remaining_secs(now) {
-            INFINITE_LEASE_SECS => "forever".to_owned(),
-            seconds => format!("{seconds} s left"),
-        };
-        let server_text = lease.server.map(|ip| format!(" from {ip}"));
-        let text = format!(
-            "{}{}, {time_left}",
-            lease.address,
-            server_text.unwrap_or_default()
-        );
-
-        print_field(lease.kind.as_str(), text);
-        print_field("routers", comma_list_or_dash(&lease.routers));
-        print_field("given", comma_list_or_dash(&lease.routes));
-        print_field("mtu given", comma_list_or_dash(lease.mtu));
-        print_field("dns", comma_list_or_dash(&lease.dns));
-        print_field("search", comma_list_or_dash(&lease.search));
-        print_field("domain", comma_list_or_dash(&lease.domain));
-        print_field("client id", lease.client.clone());
-    }
-}
-
-/// Prints the fields that describe an attachment's link on the host, which depend on the kind of
-/// link.
-fn print_host_link_fields(record: &AttachmentRecord, print_field: &dyn Fn(&str, String)) {
-    if let Some(peer) = &record.peer {
-        let addresses = comma_list_or_dash(&peer.addresses);
-        let peer_text = format!("{} {} {}", peer.target, peer.ifname, peer.mac);
-        print_field("other end", format!("{peer_text} {addresses}"));
-        print_field("far shape", comma_list_or_dash(peer.shape));
-    }
-
-    print_field("partition", comma_list_or_dash(record.ipoib.pkey));
-    print_field("mode", comma_list_or_dash(record.ipoib.mode));
-    if let Some(original) = &record.original_nic_state {
-        let original_state = if original.up { "up" } else { "down" };
-        let addresses = comma_list_or_dash(original.addresses.iter().map(|address| address.ip));
-        let link = &record.link;
-        let mac = &original.mac;
-        print_field(
-            "at home",
-            format!("{link} {mac} {original_state} {addresses}"),
-        );
-    }
-
-    print_field("vlan", comma_list_or_dash(&record.vlan));
-    let format_security = |on| format!("port security {}", if on { "on" } else { "off" });
-    print_field(
-        "security",
-        comma_list_or_dash(record.port_security.map(format_security)),
-    );
-
-    if let Some(nic) = &record.nic {
-        print_field("svlan", comma_list_or_dash(nic.svlan));
-        print_field("on", nic.parent.to_string());
-        print_field("mode", nic.mode.to_string());
-        print_field("accepts", comma_list_or_dash(&nic.sources));
-        print_field("host shim", comma_list_or_dash(host_shim_name(record)));
-    }
-
-    if let Ok((name, mac)) = record.host_end() {
-        print_field("host end", format!("{name} {mac}"));
-    }
-    print_field("router port", comma_list_or_dash(&record.router_port));
-}
-
-/// Prints the attachment's own access lists, and the defaults that it inherits from its network.
-fn print_access_list_fields(
-    record: &AttachmentRecord,
+fn attachment_to_json(
+    attachment: &AttachmentDrift,
     lookup: &NetworkAclAndServiceStatusLookup,
-    print_field: &dyn Fn(&str, String),
-) {
-    let narrowed = record
-        .own_access_lists()
-        .narrowed_by_defaults(lookup.network_access_lists(record));
-    for (direction, own_list) in record.own_access_lists().text_by_direction() {
-        let text = match narrowed.iter().find(|(key, _)| *key == direction) {
-            Some((_, effective)) => format!("{effective} ({IMAGE_LABEL_NARROWS_HINT})"),
-            None => comma_list_or_dash(own_list),
-        };
-        print_field(direction, text);
-    }
-
-    for (direction, text) in lookup.inherited_access_lists(record) {
-        print_field(direction, format!("{text} (the network's default)"));
-    }
+) -> serde_json::Value {
+    let mut view = lookup.attachment_to_json(&attachment.record);
+    let drift: Vec<_> = attachment.drift.iter().map(ToString::to_string).collect();
+    view["drift"] = drift.into();
+    view
 }
 
 /// Prints all non-empty fields of an attachment, and then its drift. `host` is this host's name.
@@ -277,9 +222,8 @@ fn print_attachment(
 ) {
     let record = &attachment.record;
     out.print_line(&format!("{} {}", record.owner.target, record.owner.ifname));
-    // Omit empty fields, which are formatted as a dash.
     let print_field = |name: &str, value: String| {
-        if value != "-" {
+        if value != EMPTY_FIELD {
             out.print_field(name, value);
         }
     };
@@ -344,3 +288,106 @@ fn print_attachment(
         );
     }
 }
+
+/// Prints the kinds of lease that the attachment requests (`asks`), and then each lease. `given` are
+/// the routes that the lease provides.
+fn print_lease_fields(record: &AttachmentRecord, print_field: &dyn Fn(&str, String)) {
+    print_field("asks", comma_list_or_dash(&record.leasing.requested_kinds));
+
+    let now = unix_now_secs();
+    for lease in &record.leasing.leases {
+        let time_left = match lease.remaining_secs(now) {
+            INFINITE_LEASE_SECS => "forever".to_owned(),
+            seconds => format!("{seconds} s left"),
+        };
+        let server_text = lease.server.map(|ip| format!(" from {ip}"));
+        let text = format!(
+            "{}{}, {time_left}",
+            lease.address,
+            server_text.unwrap_or_default()
+        );
+
+        print_field(lease.kind.as_str(), text);
+        print_field("routers", comma_list_or_dash(&lease.routers));
+        print_field("given", comma_list_or_dash(&lease.routes));
+        print_field("mtu given", comma_list_or_dash(lease.mtu));
+        print_field("dns", comma_list_or_dash(&lease.dns));
+        print_field("search", comma_list_or_dash(&lease.search));
+        print_field("domain", comma_list_or_dash(&lease.domain));
+        print_field("client id", lease.client.clone());
+    }
+}
+
+/// Prints the fields that describe an attachment's link on the host, which depend on the kind of
+/// link.
+fn print_host_link_fields(record: &AttachmentRecord, print_field: &dyn Fn(&str, String)) {
+    if let Some(peer) = &record.peer {
+        let addresses = comma_list_or_dash(&peer.addresses);
+        let peer_text = format!("{} {} {}", peer.target, peer.ifname, peer.mac);
+        print_field("other end", format!("{peer_text} {addresses}"));
+        // The traffic shaping of the other end.
+        print_field("far shape", comma_list_or_dash(peer.shape));
+    }
+
+    print_field("partition", comma_list_or_dash(record.ipoib.pkey));
+    print_field("mode", comma_list_or_dash(record.ipoib.mode));
+    // The state that a NIC had on the host, before it was moved into the container.
+    if let Some(original) = &record.original_nic_state {
+        let original_state = if original.up { "up" } else { "down" };
+        let addresses = comma_list_or_dash(original.addresses.iter().map(|address| address.ip));
+        let link = &record.link;
+        let mac = &original.mac;
+        print_field(
+            "at home",
+            format!("{link} {mac} {original_state} {addresses}"),
+        );
+    }
+
+    print_field("vlan", comma_list_or_dash(&record.vlan));
+    let format_security = |on| format!("port security {}", if on { "on" } else { "off" });
+    print_field(
+        "security",
+        comma_list_or_dash(record.port_security.map(format_security)),
+    );
+
+    if let Some(nic) = &record.nic {
+        print_field("svlan", comma_list_or_dash(nic.svlan));
+        // The host's interface that the macvlan or ipvlan is on.
+        print_field("on", nic.parent.to_string());
+        print_field("mode", nic.mode.to_string());
+        print_field("accepts", comma_list_or_dash(&nic.sources));
+        print_field("host shim", comma_list_or_dash(host_shim_name(record)));
+    }
+
+    if let Ok((name, mac)) = record.host_end() {
+        print_field("host end", format!("{name} {mac}"));
+    }
+    print_field("router port", comma_list_or_dash(&record.router_port));
+}
+
+/// Prints the attachment's own access lists, and the defaults that it inherits from its network.
+fn print_access_list_fields(
+    record: &AttachmentRecord,
+    lookup: &NetworkAclAndServiceStatusLookup,
+    print_field: &dyn Fn(&str, String),
+) {
+    // A list from a label of the container's image may only narrow the network's default. If the
+    // default cuts such a list down, show what remains of it, with an explanation.
+    let narrowed = record
+        .own_access_lists()
+        .narrowed_by_defaults(lookup.network_access_lists(record));
+    for (direction, own_list) in record.own_access_lists().text_by_direction() {
+        let text = match narrowed.iter().find(|(key, _)| *key == direction) {
+            Some((_, effective)) => format!("{effective} ({IMAGE_LABEL_NARROWS_HINT})"),
+            None => comma_list_or_dash(own_list),
+        };
+        print_field(direction, text);
+    }
+
+    for (direction, text) in lookup.inherited_access_lists(record) {
+        print_field(direction, format!("{text} (the network's default)"));
+    }
+}
+
+/// The text that `comma_list_or_dash` returns for no values. Such a field is not printed.
+const EMPTY_FIELD: &str = "-";

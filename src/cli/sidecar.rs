@@ -2,10 +2,10 @@
 //!
 //! Each hook is a netpipe command that Compose runs in the sidecar to declare a part of the
 //! project's network. netpipe records the hooks, so that it can restore their objects and later
-//! remove them.
+//! remove them. Start reading at `run_compose_hook`.
 
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use clap::parser::ValueSource;
@@ -23,9 +23,11 @@ use netpipe_sys::host_mount_namespace;
 use netpipe_sys::signal::Interrupt;
 use netpipe_topology::hooks::{HostObjectRequest, OwnComposeSidecarContext};
 
-/// The value of `NETPIPE_SIDECAR`, which the sidecar's Compose file sets to `hook`, `main` or
-/// `command`. The Compose files of netpipe 0.5.0 do not set the variable, so their hooks run as
-/// plain commands. [`enter_host_mount_namespace`] reads the variable before any thread starts.
+/// The value of `NETPIPE_SIDECAR`, which the sidecar's Compose file sets: `hook` for a hook, `main`
+/// for the sidecar's main process, and `command` for any other command in the sidecar, which only
+/// needs the host's files. The Compose files of netpipe 0.5.0 do not set the variable, so their
+/// hooks run as plain commands. [`enter_host_mount_namespace`] reads the variable before any thread
+/// starts.
 static SIDECAR_ROLE: LazyLock<Option<OsString>> =
     LazyLock::new(|| host_mount_namespace::read_and_unset_env_var("NETPIPE_SIDECAR"));
 
@@ -53,36 +55,18 @@ pub fn enter_host_mount_namespace(options: &mut HostGlobalOptions) -> Result<()>
     // Collect the paths that must still be reachable after the switch.
     let engine = engine_socket::find(options.engine.as_deref()).ok();
     let state_dir = options.state_dir_or_default();
-    let remote = &mut options.remote;
-    let credentials = [
-        &mut remote.kv_cacert,
-        &mut remote.kv_cert,
-        &mut remote.kv_key,
-        &mut remote.kv_password_file,
-    ];
+    let option_paths = credential_and_ovsdb_paths(options);
+    let mut files: Vec<PathBuf> = option_paths.iter().map(|path| path.to_path_buf()).collect();
+    files.extend(engine.clone());
+    files.push(state_dir.clone());
 
-    let mut option_paths = Vec::from_iter(credentials.into_iter().flatten());
-    if let Some(OvsdbRemote::Unix(socket)) = &mut options.ovs_db {
-        option_paths.push(socket);
-    }
-
-    let files = option_paths
-        .iter()
-        .map(|path| &**path)
-        .chain(&engine)
-        .chain([&state_dir]);
-    let host_paths = host_mount_namespace::enter_host_mount_namespace(
-        Path::new("/etc/netpipe"),
-        files.cloned().collect(),
-    )
-    .map_err(|error| {
-        Error::failed("the sidecar cannot use the host's files")
-            .with_cause(error)
-            .with_hint(
-                "extend /etc/netpipe/compose.yaml, and do not override `cap_add`, `pid` or `user`",
-            )
+    let shared_dir = Path::new("/etc/netpipe");
+    let host_paths = host_mount_namespace::enter_host_mount_namespace(shared_dir, files).map_err(|error| {
+    Error::failed("the sidecar cannot use the host's files").with_cause(error).with_hint("extend /etc/netpipe/compose.yaml, and do not override `cap_add`, `pid` or `user`")
     })?;
     let Some(host_paths) = host_paths else {
+        // PID 1 sees another `shared_dir`, so it does not belong to the sidecar's host. This
+        // process has stayed in the container's namespace, where the paths are still valid.
         return Ok(());
     };
 
@@ -104,22 +88,36 @@ pub fn enter_host_mount_namespace(options: &mut HostGlobalOptions) -> Result<()>
     Ok(())
 }
 
+/// Returns the paths of the store's credentials and of the Open vSwitch socket, for rewriting.
+fn credential_and_ovsdb_paths(options: &mut HostGlobalOptions) -> Vec<&mut PathBuf> {
+    let remote = &mut options.remote;
+    let mut paths = Vec::new();
+    paths.extend(remote.kv_cacert.as_mut());
+    paths.extend(remote.kv_cert.as_mut());
+    paths.extend(remote.kv_key.as_mut());
+    paths.extend(remote.kv_password_file.as_mut());
+    if let Some(OvsdbRemote::Unix(socket)) = &mut options.ovs_db {
+        paths.push(socket);
+    }
+    paths
+}
+
 /// Runs the main process of the Compose sidecar container, which waits until the project's last
 /// hook has run. If this run included all of the project's hooks, then removes the objects that no
 /// hook requested.
 pub fn wait_for_hooks_then_prune(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
     let ctx = global.build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
-    let Some(session) = OwnComposeSidecarContext::find_for_own_container(&ctx)? else {
+    let Some(sidecar) = OwnComposeSidecarContext::find_for_own_container(&ctx)? else {
         return Ok(());
     };
-    if !session.wait_for_last_hook(&ctx)? {
+    if !sidecar.wait_for_last_hook(&ctx)? {
         return run_and_print_warnings(ctx, out, |_| Ok(()));
     }
 
     // Build a new context, because the settings may have changed during the wait.
     let ctx = global.build_context(StoreAccessMode::RESTORE, ctx.interrupt)?;
     run_and_print_warnings(ctx, out, |ctx| {
-        let report = session.finish_run_and_prune(ctx)?;
+        let report = sidecar.finish_run_and_prune(ctx)?;
         for change in &report.changes {
             out.print_line(change);
         }
@@ -138,10 +136,10 @@ pub fn with_compose_service_lookup_if_hook(
     ctx: Context,
 ) -> Result<Context> {
     if is_compose_hook()
-        && let Some(session) = OwnComposeSidecarContext::find_for_own_container(&ctx)?
+        && let Some(sidecar) = OwnComposeSidecarContext::find_for_own_container(&ctx)?
     {
         let read_ctx = global.build_context(StoreAccessMode::Report, ctx.interrupt.clone())?;
-        return context_with_compose_services(&session, &read_ctx, &ctx);
+        return context_with_compose_services(&sidecar, &read_ctx, &ctx);
     }
     Ok(ctx)
 }
@@ -149,16 +147,19 @@ pub fn with_compose_service_lookup_if_hook(
 /// Returns a copy of `ctx` that resolves the project's Compose services as targets. The services
 /// are read through `read_ctx`.
 fn context_with_compose_services(
-    session: &OwnComposeSidecarContext,
+    sidecar: &OwnComposeSidecarContext,
     read_ctx: &Context,
     ctx: &Context,
 ) -> Result<Context> {
-    let mut services = session.list_services(read_ctx)?;
+    let mut services = sidecar.list_services(read_ctx)?;
     // An argument `docker:NAME` means a container, so hide any service with that name.
-    services.retain(|name, _| {
-        args_with_pipework_verb_from_argv0().all(|arg| arg != *format!("docker:{name}"))
-    });
+    services.retain(|name, _| !command_line_contains(&format!("docker:{name}")));
     Ok(ctx.with_compose_services(services))
+}
+
+/// Returns whether `word` is one of this process's arguments.
+fn command_line_contains(word: &str) -> bool {
+    args_with_pipework_verb_from_argv0().any(|arg| arg == word)
 }
 
 /// Runs `command` in a Compose hook, and records the command if it attaches, shapes, or adds a host
@@ -169,62 +170,76 @@ pub fn run_compose_hook(
     interrupt: Interrupt,
     out: &ConsolePrinter,
 ) -> Result<()> {
-    let ctx = global.build_context(command.store_access(), interrupt.clone())?;
-    let Some(session) = OwnComposeSidecarContext::find_for_own_container(&ctx)? else {
-        return run_and_print_warnings(ctx, out, |ctx| command.run(ctx, out));
+    let command_ctx = global.build_context(command.store_access(), interrupt.clone())?;
+    let Some(sidecar) = OwnComposeSidecarContext::find_for_own_container(&command_ctx)? else {
+        return run_and_print_warnings(command_ctx, out, |ctx| command.run(ctx, out));
     };
 
-    // First check whether this hook is already recorded, using a context that tolerates an outage
-    // of the shared store. A recorded hook only restores its objects, which must also work during
-    // an outage.
-    let is_read_only = command.store_access().is_read_only();
-    let restore_mode = if is_read_only {
-        StoreAccessMode::Report
-    } else {
-        StoreAccessMode::RESTORE
-    };
-    let restore_ctx = global.build_context(restore_mode, interrupt)?;
-    let restore_ctx = context_with_compose_services(&session, &restore_ctx, &restore_ctx)?;
-
+    // Look the hook up through a second context, which tolerates an outage of the shared store.
+    let read_ctx = global.build_context(outage_tolerant_access(&command), interrupt)?;
+    let restore_ctx = context_with_compose_services(&sidecar, &read_ctx, &read_ctx)?;
     let objects = command.requested_objects(&restore_ctx);
-    let hook = if is_read_only {
-        None
-    } else {
-        command_to_recordable_hook(&command, objects.as_ref(), &session, &restore_ctx)?
-    };
-
+    let hook = command_to_recordable_hook(&command, objects.as_ref(), &sidecar, &restore_ctx)?;
     let is_recorded = match &hook {
-        Some(hook) => session.is_hook_recorded(&restore_ctx, hook)?,
+        Some(hook) => sidecar.is_hook_recorded(&restore_ctx, hook)?,
         None => false,
     };
+
+    // A recorded hook only restores its objects, which must also work during an outage. Any other
+    // command accesses the store as it normally does.
     let ctx = if is_recorded {
         restore_ctx
     } else {
-        context_with_compose_services(&session, &restore_ctx, &ctx)?
+        context_with_compose_services(&sidecar, &restore_ctx, &command_ctx)?
     };
+    run_and_print_warnings(ctx, out, |ctx| match hook {
+        Some(hook) => run_and_record_hook(command, hook, objects.as_ref(), &sidecar, ctx, out),
+        None => run_unrecorded_command(command, &sidecar, ctx, out),
+    })
+}
 
-    run_and_print_warnings(ctx, out, |ctx| match (command, hook, objects) {
-        (Command::Attach(attach), Some(hook), _) => {
-            let outcomes = session.apply_and_record_link_hook(ctx, hook)?;
+/// Returns a mode for `command` that falls back to the local copy of the records during an outage.
+fn outage_tolerant_access(command: &Command) -> StoreAccessMode {
+    if command.store_access().is_read_only() {
+        StoreAccessMode::Report
+    } else {
+        StoreAccessMode::RESTORE
+    }
+}
+
+/// Runs `command` and records it as `hook`. `objects` are the host objects that it requests.
+fn run_and_record_hook(
+    command: Command,
+    hook: HookCommand,
+    objects: Option<&HostObjectRequest>,
+    sidecar: &OwnComposeSidecarContext,
+    ctx: &Context,
+    out: &ConsolePrinter,
+) -> Result<()> {
+    match command {
+        Command::Attach(attach) => {
+            let outcomes = sidecar.apply_and_record_link_hook(ctx, hook)?;
             attach.print_hook_and_renew_leases(ctx, &outcomes, out)
         }
-        (Command::Shape(_), Some(hook), _) => {
-            let outcomes = session.apply_and_record_link_hook(ctx, hook)?;
+        Command::Shape(_) => {
+            let outcomes = sidecar.apply_and_record_link_hook(ctx, hook)?;
             super::shape::print_compose_hook_outcomes(&outcomes, out);
             Ok(())
         }
-        (command, Some(hook), Some(objects)) => {
-            session.apply_and_record_object_hook(ctx, hook, &objects, |ctx| command.run(ctx, out))
+        _ => {
+            let Some(objects) = objects else {
+                return run_unrecorded_command(command, sidecar, ctx, out);
+            };
+            sidecar.apply_and_record_object_hook(ctx, hook, objects, |ctx| command.run(ctx, out))
         }
-        (command, ..) => run_unrecorded_command(command, &session, ctx, out),
-    })
+    }
 }
 
 /// Runs a command in the Compose sidecar without recording it as a hook. If the command may have
 /// removed objects that earlier hooks created, also deletes the records of the undone hooks.
 fn run_unrecorded_command(
     command: Command,
-    session: &OwnComposeSidecarContext,
+    sidecar: &OwnComposeSidecarContext,
     ctx: &Context,
     out: &ConsolePrinter,
 ) -> Result<()> {
@@ -241,7 +256,7 @@ fn run_unrecorded_command(
 
     command.run(ctx, out)?;
     if may_undo_hooks && !is_read_only {
-        session.delete_undone_hook_records(ctx)?;
+        sidecar.delete_undone_hook_records(ctx)?;
     }
     Ok(())
 }
@@ -251,38 +266,47 @@ fn run_unrecorded_command(
 fn command_to_recordable_hook(
     command: &Command,
     objects: Option<&HostObjectRequest>,
-    session: &OwnComposeSidecarContext,
+    sidecar: &OwnComposeSidecarContext,
     ctx: &Context,
 ) -> Result<Option<HookCommand>> {
+    if command.store_access().is_read_only() {
+        return Ok(None);
+    }
+
     let resolve_target = |arg: &TargetArg| {
         let target = arg.clone().into_target_as_container();
         if ctx.compose_service_containers(&target).is_some() {
             return Ok(HookTarget::Service(target.to_string().parse()?));
         }
         let target = ctx.resolve_target_arg(arg)?;
-        session.reject_container_id_prefix(ctx, &target)?;
+        sidecar.reject_container_id_prefix(ctx, &target)?;
         Ok(HookTarget::Single(target))
     };
 
-    match (command, objects) {
-        (Command::Attach(attach), _) => {
+    // A hook is recorded as its arguments. `command` no longer has their text, so the command line
+    // is parsed again.
+    let reparse = || parse_innermost_subcommand(args_with_pipework_verb_from_argv0());
+    match command {
+        Command::Attach(attach) => {
+            // Only the arguments that describe the link are recorded as text.
             let definition = AttachLinkArgs::augment_args(clap::Command::new("attach"));
-            let (_, matches) = parse_innermost_subcommand(args_with_pipework_verb_from_argv0())?;
+            let (_, matches) = reparse()?;
             let args = clap_matches_to_canonical_argv(&definition, &matches);
             attach
                 .build_hook_request(ctx, args, resolve_target)
                 .map(Some)
         }
-        (Command::Shape(shape), _) => shape.build_hook_request(resolve_target),
-        (_, Some(objects)) => {
-            let (definition, matches) =
-                parse_innermost_subcommand(args_with_pipework_verb_from_argv0())?;
+        Command::Shape(shape) => shape.build_hook_request(resolve_target),
+        _ => {
+            let Some(objects) = objects else {
+                return Ok(None);
+            };
+            let (definition, matches) = reparse()?;
             Ok(Some(HookCommand::Host {
                 args: clap_matches_to_canonical_argv(&definition, &matches),
                 objects: objects.list_objects(),
             }))
         }
-        _ => Ok(None),
     }
 }
 

@@ -192,12 +192,10 @@ fn print_host_cpu_memory_disk_and_links(host: &HostStats, out: &ConsolePrinter) 
         out.print_field("disk", format!("{} {free} of {total} free", disk.mount));
     }
 
-    let rows = host.interfaces.iter().map(|interface| {
-        let mut cells = format_interface_row("", interface, out);
-        // The host's table has no CONTAINER column.
-        cells.remove(0);
-        cells
-    });
+    let rows = host
+        .interfaces
+        .iter()
+        .map(|interface| format_interface_cells(interface, out));
     print_table_if_nonempty(
         out,
         &format_interface_header(host.interfaces.iter()),
@@ -256,11 +254,19 @@ fn truncate_command(command: &str) -> String {
     }
 }
 
+/// Returns a row of the containers' interface table, which starts with the CONTAINER column.
 fn format_interface_row(
     target: &str,
     interface: &InterfaceStats,
     out: &ConsolePrinter,
 ) -> Vec<String> {
+    let mut cells = vec![target.to_owned()];
+    cells.extend(format_interface_cells(interface, out));
+    cells
+}
+
+/// Returns the cells for the columns of `format_interface_header`.
+fn format_interface_cells(interface: &InterfaceStats, out: &ConsolePrinter) -> Vec<String> {
     let format_rate = |traffic: &OneWayTrafficStats| {
         format!("{}/s", format_bytes(traffic.bytes_per_second as u64))
     };
@@ -271,7 +277,6 @@ fn format_interface_row(
     let text_or_empty = |value: &Option<String>| value.clone().unwrap_or_default();
 
     let mut cells = vec![
-        target.to_owned(),
         interface.ifname.clone(),
         text_or_empty(&interface.link),
         text_or_empty(&interface.vlan),

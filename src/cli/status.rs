@@ -121,13 +121,21 @@ fn format_host_row(
 ) -> Vec<String> {
     // While the store is unreachable, only this host is examined, so other hosts' containers are
     // unknown.
-    let are_containers_known = summary.store.answers || host.reachable.is_none();
-    let state = match host.problems {
-        _ if host.reachable == Some(false) => out.colourize(StatusColour::Bad, "unreachable"),
-        0 if !are_containers_known => "reachable".into(),
-        0 if host.drained => out.colourize(StatusColour::Warn, "drained"),
-        0 => out.colourize(StatusColour::Good, "ok"),
-        count => out.colourize(StatusColour::Bad, &format_count_with_noun(count, "problem")),
+    let was_probed = host.reachable.is_some();
+    let are_containers_known = summary.store.answers || !was_probed;
+    let state = if host.reachable == Some(false) {
+        out.colourize(StatusColour::Bad, "unreachable")
+    } else if host.problems > 0 {
+        out.colourize(
+            StatusColour::Bad,
+            &format_count_with_noun(host.problems, "problem"),
+        )
+    } else if !are_containers_known {
+        "reachable".into()
+    } else if host.drained {
+        out.colourize(StatusColour::Warn, "drained")
+    } else {
+        out.colourize(StatusColour::Good, "ok")
     };
 
     let role = if host.manager { "manager" } else { "host" };

@@ -1,7 +1,8 @@
 //! The `netpipe tenant` commands, which list, show, change and remove tenants.
 //!
 //! A tenant is an isolated group of networks with its own router. Its exit is the address or link
-//! through which its outbound traffic leaves.
+//! through which its outbound traffic leaves. An overview is a tenant's state on this host. Start
+//! reading at `TenantCommand::run`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +19,8 @@ use netpipe_observe::remote_attachments::{self, RemoteHostAttachments};
 use netpipe_plugins::docker::mirrored_network;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{
-    IfName, NetworkName, PortMapping, TenantExitSelector, TenantName, comma_list_or_dash,
+    AccessLists, IfName, NetworkName, PortMapping, TenantExitSelector, TenantName,
+    comma_list_or_dash,
 };
 use netpipe_tenants::ipam::tenant;
 
@@ -71,29 +73,81 @@ pub struct TenantSetArgs {
     no_exit: bool,
 }
 
+impl RunCommand for TenantCommand {
+    fn store_access(&self) -> StoreAccessMode {
+        StoreAccessMode::from_read_only_flag(!matches!(self, Self::Set(_) | Self::Del(_)))
+    }
+
+    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
+        match self {
+            Self::List => {
+                let tenants = TenantAcrossHosts::read(ctx, tenant::list_local_overviews(ctx)?)?;
+                out.print_json(&Vec::from_iter(tenants.iter().map(TenantView::from)));
+                print_tenant_table(&tenants, out);
+            }
+            Self::Show(TenantNameArg { tenant: name }) => {
+                let overview = tenant::require_local_overview(ctx, &name)?;
+                for tenant in TenantAcrossHosts::read(ctx, vec![overview])? {
+                    print_tenant_details(&tenant, out);
+                }
+            }
+            Self::Set(set) => set.run(ctx, out)?,
+            Self::Del(TenantNameArg { tenant: name }) => delete_tenant(ctx, &name, out)?,
+        }
+        Ok(())
+    }
+}
+
 impl TenantSetArgs {
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let name = &self.tenant;
+        // clap requires exactly one option of the group `change`. With `--no-exit`, `self.exit` is
+        // empty, and merging it gives no exit.
         match self.max_connections {
             Some(ConnectionLimitArg(limit)) => tenant::set_connection_limit(ctx, name, limit)?,
             None => tenant::set_exit(ctx, name, TenantExitSelector::merge_all(self.exit)?)?,
         }
 
-        let tenant = tenant::require_local_overview(ctx, name)?;
-        let limit = tenant.max_connections;
-        let change = match (self.max_connections, &tenant.exit) {
+        let overview = tenant::require_local_overview(ctx, name)?;
+        let limit = overview.max_connections;
+        let change = match (self.max_connections, &overview.exit) {
             (Some(_), _) => format!("at most {limit} connections"),
             (None, Some(exit)) => format!("exit {exit}"),
             (None, None) => "no exit".into(),
         };
 
         let mut view = json!({ "name": name, "max_connections": limit });
-        if let Some(exit) = &tenant.exit {
+        if let Some(exit) = &overview.exit {
             view["exit"] = json!(exit);
         }
         out.print_json_or_line(&view, &format!("set: tenant {name}, {change}"));
         Ok(())
     }
+}
+
+fn delete_tenant(ctx: &Context, tenant: &TenantName, out: &ConsolePrinter) -> Result<()> {
+    // A stray link is attached to a network but has no record. The removal would cut it off.
+    stray_links::refuse_network_removal_if_strays(ctx, |_, spec| {
+        spec.tenant.as_ref() == Some(tenant)
+    })?;
+    let networks: Vec<NetworkName> = tenant::delete_with_all_networks(ctx, tenant)?;
+    // Remove the Docker networks that mirror the removed networks.
+    mirrored_network::sync_changed_networks(ctx, &networks);
+
+    let removed = !networks.is_empty();
+    let line = if removed {
+        format!(
+            "removed: tenant {tenant}, with {}",
+            netpipe_spec::join_with_commas(&networks)
+        )
+    } else {
+        format!("not there: tenant {tenant}")
+    };
+    out.print_json_or_line(
+        &json!({ "name": tenant, "removed": removed, "networks": networks }),
+        &line,
+    );
+    Ok(())
 }
 
 /// The value of `--max-connections`. `None` selects the default limit.
@@ -159,66 +213,82 @@ impl TenantAcrossHosts {
 }
 
 define_json_view! {
-    TenantView of overview: TenantAcrossHosts where
-        tenant = &overview.local;
+    TenantView of tenant: TenantAcrossHosts where
+        local = &tenant.local;
     {
-        name: &'a TenantName = &tenant.name,
+        name: &'a TenantName = &local.name,
         /// The name of the router's network namespace.
-        router: &'a str = &tenant.router,
+        router: &'a str = &local.router,
         /// The state of the tenant's router on this host: `up`, `missing` or `idle`.
-        state: &'static str = router_state_label(tenant),
+        state: &'static str = router_state_label(local),
         /// The link that connects the router to the host.
-        uplink: Option<&'a IfName> = tenant.uplink.as_ref(),
-        max_connections: u32 = tenant.max_connections,
+        uplink: Option<&'a IfName> = local.uplink.as_ref(),
+        max_connections: u32 = local.max_connections,
         #[serde(skip_serializing_if = "Option::is_none")]
-        exit: Option<&'a TenantExitSelector> = tenant.exit.as_ref(),
-        networks: Vec<network::NetworkView<'a>> = tenant.networks.iter().map(network::NetworkView::from).collect(),
-        attachments: Vec<AttachmentView<'a>> = tenant.attachments.iter().map(AttachmentView::from).collect(),
-        ports: Vec<&'a PortMapping> = tenant.attachments.iter().flat_map(|record| &record.publish).collect(),
+        exit: Option<&'a TenantExitSelector> = local.exit.as_ref(),
+        networks: Vec<network::NetworkView<'a>> = views_of(&local.networks),
+        attachments: Vec<AttachmentView<'a>> = views_of(&local.attachments),
+        ports: Vec<&'a PortMapping> = published_ports(&local.attachments),
         #[serde(skip_serializing_if = "Vec::is_empty")]
-        other_hosts: Vec<RemoteHostAttachmentsView<'a>> = overview.remote_hosts.iter().map(RemoteHostAttachmentsView::from).collect(),
+        other_hosts: Vec<RemoteHostAttachmentsView<'a>> = views_of(&tenant.remote_hosts),
     }
 }
 
 define_json_view! {
-    RemoteHostAttachmentsView of remote_host: RemoteHostAttachments {
-        host: &'a str = &remote_host.name,
-        /// Whether the host's agent is running.
-        agent: bool = remote_host.has_agent,
-        attachments: Vec<AttachmentView<'a>> = remote_host.attachments.iter().map(AttachmentView::from).collect(),
-        ports: Vec<&'a PortMapping> = remote_host.attachments.iter().flat_map(|record| &record.publish).collect(),
+RemoteHostAttachmentsView of remote_host: RemoteHostAttachments {
+    host: &'a str = &remote_host.name,
+    /// Whether the host's agent is running.
+    agent: bool = remote_host.has_agent,
+            attachments: Vec<AttachmentView<'a>> = views_of(&remote_host.attachments),
+            ports: Vec<&'a PortMapping> = published_ports(&remote_host.attachments),
+        }
+    }
+
+/// Converts each value into its view, the struct that defines its `--json` output.
+fn views_of<'a, T, View: From<&'a T>>(values: &'a [T]) -> Vec<View> {
+    values.iter().map(View::from).collect()
+}
+
+fn published_ports(attachments: &[AttachmentRecord]) -> Vec<&PortMapping> {
+    attachments
+        .iter()
+        .flat_map(|record| &record.publish)
+        .collect()
+}
+
+/// Returns the state of the tenant's router on this host. In a fabric, a host usually needs the router
+/// only while it runs the tenant's containers.
+fn router_state_label(overview: &tenant::LocalTenantOverview) -> &'static str {
+    if overview.is_up {
+        "up"
+    } else if overview.is_needed {
+        "missing"
+    } else {
+        "idle"
     }
 }
 
-fn router_state_label(tenant: &tenant::LocalTenantOverview) -> &'static str {
-    match (tenant.is_up, tenant.is_needed) {
-        (true, _) => "up",
-        (false, true) => "missing",
-        (false, false) => "idle",
-    }
-}
-
-fn format_table_row(overview: &TenantAcrossHosts) -> Vec<String> {
-    let tenant = &overview.local;
-    let ports: usize = overview
+fn format_table_row(tenant: &TenantAcrossHosts) -> Vec<String> {
+    let local = &tenant.local;
+    let ports: usize = tenant
         .attachments()
         .flat_map(|record| &record.publish)
         .map(|mapping| usize::from(mapping.count))
         .sum();
-    let is_elsewhere = !tenant.is_up && !tenant.is_needed && !overview.remote_hosts.is_empty();
+    let is_elsewhere = !local.is_up && !local.is_needed && !tenant.remote_hosts.is_empty();
     let state = if is_elsewhere {
         "elsewhere"
     } else {
-        router_state_label(tenant)
+        router_state_label(local)
     };
 
     vec![
-        tenant.name.to_string(),
-        comma_list_or_dash(tenant.networks.iter().map(|(name, _)| name)),
-        overview.attachments().count().to_string(),
+        local.name.to_string(),
+        comma_list_or_dash(local.networks.iter().map(|(name, _)| name)),
+        tenant.attachments().count().to_string(),
         ports.to_string(),
-        comma_list_or_dash(&tenant.uplink),
-        tenant.router.clone(),
+        comma_list_or_dash(&local.uplink),
+        local.router.clone(),
         state.to_owned(),
     ]
 }
@@ -253,63 +323,12 @@ fn print_tenant_table(tenants: &[TenantAcrossHosts], out: &ConsolePrinter) {
     out.print_table_to_fit(&header, &["ROUTER", "UPLINK"], rows);
 }
 
-impl RunCommand for TenantCommand {
-    fn store_access(&self) -> StoreAccessMode {
-        StoreAccessMode::from_read_only_flag(!matches!(self, Self::Set(_) | Self::Del(_)))
-    }
-
-    fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        match self {
-            Self::List => {
-                let tenants = TenantAcrossHosts::read(ctx, tenant::list_local_overviews(ctx)?)?;
-                out.print_json(&Vec::from_iter(tenants.iter().map(TenantView::from)));
-                print_tenant_table(&tenants, out);
-            }
-            Self::Show(TenantNameArg { tenant }) => {
-                let overviews = TenantAcrossHosts::read(
-                    ctx,
-                    vec![tenant::require_local_overview(ctx, &tenant)?],
-                )?;
-                for overview in &overviews {
-                    print_tenant_details(overview, out);
-                }
-            }
-            Self::Set(set) => set.run(ctx, out)?,
-            Self::Del(TenantNameArg { tenant }) => delete_tenant(ctx, &tenant, out)?,
-        }
-        Ok(())
-    }
-}
-
-fn delete_tenant(ctx: &Context, tenant: &TenantName, out: &ConsolePrinter) -> Result<()> {
-    stray_links::refuse_network_removal_if_strays(ctx, |_, spec| {
-        spec.tenant.as_ref() == Some(tenant)
-    })?;
-    let networks: Vec<NetworkName> = tenant::delete_with_all_networks(ctx, tenant)?;
-    mirrored_network::sync_changed_networks(ctx, &networks);
-
-    let removed = !networks.is_empty();
-    let line = if removed {
-        format!(
-            "removed: tenant {tenant}, with {}",
-            netpipe_spec::join_with_commas(&networks)
-        )
-    } else {
-        format!("not there: tenant {tenant}")
-    };
-    out.print_json_or_line(
-        &json!({ "name": tenant, "removed": removed, "networks": networks }),
-        &line,
-    );
-    Ok(())
-}
-
-fn print_tenant_details(overview: &TenantAcrossHosts, out: &ConsolePrinter) {
-    out.print_json(&TenantView::from(overview));
-    print_tenant_table(std::slice::from_ref(overview), out);
+fn print_tenant_details(tenant: &TenantAcrossHosts, out: &ConsolePrinter) {
+    out.print_json(&TenantView::from(tenant));
+    print_tenant_table(std::slice::from_ref(tenant), out);
     out.print_line("");
 
-    let rows = overview.local.networks.iter().map(|(name, spec)| {
+    let rows = tenant.local.networks.iter().map(|(name, spec)| {
         vec![
             name.to_string(),
             spec.bridge
@@ -326,37 +345,31 @@ fn print_tenant_details(overview: &TenantAcrossHosts, out: &ConsolePrinter) {
         rows,
     );
 
-    if overview.attachments().next().is_some() {
-        print_tenant_attachment_table(overview, out);
+    if tenant.attachments().next().is_some() {
+        print_tenant_attachment_table(tenant, out);
     }
-    print_access_lists(overview, out);
+    print_access_lists(tenant, out);
 }
 
 /// Prints a row for each access list of the tenant's networks and containers. The entries are the
 /// last column, because they contain spaces.
-fn print_access_lists(overview: &TenantAcrossHosts, out: &ConsolePrinter) {
-    let default_lists = overview.local.networks.iter().map(|(name, spec)| {
-        (
-            "(default)".to_owned(),
-            name.to_string(),
-            spec.default_access_lists(),
-        )
-    });
-    let container_lists = overview.attachments().map(|record| {
-        (
-            record.owner.target.to_string(),
-            comma_list_or_dash(&record.network),
-            record.own_access_lists(),
-        )
-    });
-
+fn print_access_lists(tenant: &TenantAcrossHosts, out: &ConsolePrinter) {
     let mut rows = Vec::new();
-    for (target, network, lists) in default_lists.chain(container_lists) {
-        for (key, text) in lists.text_by_direction() {
-            if let Some(text) = text {
-                rows.push(vec![target.clone(), network.clone(), key.into(), text]);
-            }
-        }
+    for (name, spec) in &tenant.local.networks {
+        rows.extend(access_list_rows(
+            "(default)",
+            &name.to_string(),
+            &spec.default_access_lists(),
+        ));
+    }
+    for record in tenant.attachments() {
+        let target = record.owner.target.to_string();
+        let network = comma_list_or_dash(&record.network);
+        rows.extend(access_list_rows(
+            &target,
+            &network,
+            &record.own_access_lists(),
+        ));
     }
 
     if !rows.is_empty() {
@@ -365,10 +378,26 @@ fn print_access_lists(overview: &TenantAcrossHosts, out: &ConsolePrinter) {
     }
 }
 
-fn print_tenant_attachment_table(overview: &TenantAcrossHosts, out: &ConsolePrinter) {
+/// Returns a row for each of the inbound and outbound `lists` that is set.
+fn access_list_rows(target: &str, network: &str, lists: &AccessLists) -> Vec<Vec<String>> {
+    let mut rows = Vec::new();
+    for (direction, entries) in lists.text_by_direction() {
+        if let Some(entries) = entries {
+            rows.push(vec![
+                target.into(),
+                network.into(),
+                direction.into(),
+                entries,
+            ]);
+        }
+    }
+    rows
+}
+
+fn print_tenant_attachment_table(tenant: &TenantAcrossHosts, out: &ConsolePrinter) {
     out.print_line("");
-    let has_remote_hosts = !overview.remote_hosts.is_empty();
-    let rows = overview.attachments().map(|record| {
+    let has_remote_hosts = !tenant.remote_hosts.is_empty();
+    let rows = tenant.attachments().map(|record| {
         let mut row = vec![
             record.owner.target.to_string(),
             record.owner.ifname.to_string(),
@@ -387,7 +416,7 @@ fn print_tenant_attachment_table(overview: &TenantAcrossHosts, out: &ConsolePrin
         header.push("HOST");
     }
     let mut hideable = vec!["IFNAME"];
-    if overview.local.networks.len() == 1 {
+    if tenant.local.networks.len() == 1 {
         hideable.push("NETWORK");
     }
     out.print_table_to_fit(&header, &hideable, rows);

@@ -1,4 +1,8 @@
-//! The `netpipe trace` command, which finds where packets stop on a path.
+//! The `netpipe trace` command, which finds where packets stop on a path. Start reading at
+//! `TracePathCommand::run`.
+//!
+//! A destination can have several addresses: those of a DNS name, or the backends of a
+//! load-balanced service. A `TraceResult` is for one address, and its `others` are for the rest.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -53,72 +57,6 @@ pub struct TracePathCommand {
     named_port: Option<u16>,
 }
 
-/// The possible interpretations of a destination that may end with `:PORT`. At least one field is
-/// `Some`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct DestinationArg {
-    /// The whole argument parsed as an endpoint, without a port.
-    without_port: Option<TraceEndpointArg>,
-    /// The argument split at its last colon into an endpoint and a port.
-    with_port: Option<(TraceEndpointArg, u16)>,
-}
-
-impl FromStr for DestinationArg {
-    type Err = Error;
-
-    /// Parses a destination. An IPv6 address needs brackets before a port. `pid:80` is a target
-    /// without a port, and `netns:vrf:80` can be read both ways.
-    fn from_str(text: &str) -> Result<Self> {
-        let without_port = text.parse::<TraceEndpointArg>();
-
-        // Try to split off a port if the whole text is not a valid endpoint, or if the text looks
-        // like `KIND:NAME:PORT`.
-        let has_target_prefix = text.matches(':').count() >= 2 && text.parse::<IpAddr>().is_err();
-        let with_port = if without_port.is_err() || has_target_prefix {
-            split_endpoint_and_port(text)
-        } else {
-            None
-        };
-
-        let without_port = match with_port {
-            Some(_) => without_port.ok(),
-            None => Some(without_port?),
-        };
-        Ok(Self {
-            without_port,
-            with_port,
-        })
-    }
-}
-
-/// Parses `ENDPOINT:PORT` or `[ENDPOINT]:PORT`.
-fn split_endpoint_and_port(text: &str) -> Option<(TraceEndpointArg, u16)> {
-    let (prefix, port) = text.rsplit_once(':')?;
-    let port = port.parse::<u16>().ok().filter(|port| *port > 0)?;
-    let unbracketed = prefix
-        .strip_prefix('[')
-        .and_then(|rest| rest.strip_suffix(']'));
-    let endpoint = unbracketed.unwrap_or(prefix).parse().ok()?;
-    Some((endpoint, port))
-}
-
-impl DestinationArg {
-    /// Splits the destination argument into an endpoint and an optional port. If the argument is
-    /// valid both with and without a port, it is taken as a whole only if `exists` confirms that
-    /// such an endpoint exists.
-    fn into_endpoint_and_port(
-        self,
-        exists: impl Fn(&TraceEndpointArg) -> bool,
-    ) -> Option<(TraceEndpointArg, Option<u16>)> {
-        match (self.without_port, self.with_port) {
-            (Some(endpoint), None) => Some((endpoint, None)),
-            (Some(endpoint), Some(_)) if exists(&endpoint) => Some((endpoint, None)),
-            (_, Some((endpoint, port))) => Some((endpoint, Some(port))),
-            (None, None) => None,
-        }
-    }
-}
-
 impl RunCommand for TracePathCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
@@ -146,49 +84,83 @@ impl RunCommand for TracePathCommand {
     }
 }
 
+/// The possible interpretations of a destination that may end with `:PORT`. At least one field is
+/// `Some`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct DestinationArg {
+    /// The whole argument parsed as an endpoint, without a port.
+    without_port: Option<TraceEndpointArg>,
+    /// The argument split at its last colon into an endpoint and a port.
+    with_port: Option<(TraceEndpointArg, u16)>,
+}
+
+impl FromStr for DestinationArg {
+    type Err = Error;
+
+    /// Parses a destination. An IPv6 address needs brackets before a port. `pid:80` is a target
+    /// without a port, and `netns:vrf:80` can be read both ways.
+    fn from_str(text: &str) -> Result<Self> {
+        let whole_endpoint = text.parse::<TraceEndpointArg>();
+
+        // Try to split off a port if the whole text is not a valid endpoint, or if the text looks
+        // like `KIND:NAME:PORT`.
+        let has_target_prefix = text.matches(':').count() >= 2 && text.parse::<IpAddr>().is_err();
+        if (whole_endpoint.is_err() || has_target_prefix)
+            && let Some(endpoint_and_port) = split_endpoint_and_port(text)
+        {
+            return Ok(Self {
+                without_port: whole_endpoint.ok(),
+                with_port: Some(endpoint_and_port),
+            });
+        }
+
+        Ok(Self {
+            without_port: Some(whole_endpoint?),
+            with_port: None,
+        })
+    }
+}
+
+/// Parses `ENDPOINT:PORT` or `[ENDPOINT]:PORT`.
+fn split_endpoint_and_port(text: &str) -> Option<(TraceEndpointArg, u16)> {
+    let (prefix, port) = text.rsplit_once(':')?;
+    let port = port.parse::<u16>().ok().filter(|port| *port > 0)?;
+    let unbracketed = prefix
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'));
+    let endpoint = unbracketed.unwrap_or(prefix).parse().ok()?;
+    Some((endpoint, port))
+}
+
+impl DestinationArg {
+    /// Splits the destination argument into an endpoint and an optional port. If the argument is
+    /// valid both with and without a port, it is taken as a whole only if `exists` confirms that
+    /// such an endpoint exists.
+    fn into_endpoint_and_port(
+        self,
+        exists: impl Fn(&TraceEndpointArg) -> bool,
+    ) -> Option<(TraceEndpointArg, Option<u16>)> {
+        let Some((endpoint, port)) = self.with_port else {
+            return Some((self.without_port?, None));
+        };
+        if let Some(whole_endpoint) = self.without_port
+            && exists(&whole_endpoint)
+        {
+            return Some((whole_endpoint, None));
+        }
+        Some((endpoint, Some(port)))
+    }
+}
+
 /// Prints the hops, the result for each tested address, and the notes.
 fn print_report(trace_result: &trace::TraceResult, port: Option<u16>, out: &ConsolePrinter) {
     out.print_json(trace_result);
-    if !trace_result.hops.is_empty() {
-        let rows = trace_result
-            .hops
-            .iter()
-            .map(|hop| vec![hop.at.clone(), hop.link.clone(), hop.detail.clone()]);
-        out.print_table(&split_column_names("AT LINK DETAIL"), rows);
-    }
+    print_hop_table(trace_result, out);
 
-    // Name each result's host only if the results are from several hosts.
-    let port_text = port
-        .map(|port_text| format!(" port {port_text}"))
-        .unwrap_or_default();
-    let results: Vec<_> = std::iter::once(trace_result)
-        .chain(&trace_result.others)
-        .collect();
-    let hosts = BTreeSet::from_iter(results.iter().filter_map(|result| result.host.as_ref()));
-    for result in &results {
-        let host = match &result.host {
-            Some(host) if hosts.len() > 1 => format!(" on {}", escape_and_truncate(host)),
-            _ => String::new(),
-        };
-        let endpoints = format!(
-            "{} to {} ({}{port_text}){host}",
-            result.from, result.to, result.address
-        );
-        print_trace_result(result, &endpoints, results.len() > 1, out);
-    }
-
-    // List the service's backends that were not tested because they are not healthy.
-    let backends = trace_result
-        .service
-        .iter()
-        .flat_map(|service| &service.backends);
-    for backend in backends.filter(|backend| !backend.is_healthy()) {
-        let state = colourize_backend_state(backend.state, out);
-        out.print_line(&format!(
-            "left out: {} on {} is {state}",
-            backend.target, backend.host
-        ));
-    }
+    let mut results = vec![trace_result];
+    results.extend(&trace_result.others);
+    print_verdicts(&results, port, out);
+    print_untested_backends(trace_result, out);
 
     let notes = BTreeSet::from_iter(results.iter().flat_map(|result| &result.notes));
     for note in notes {
@@ -205,9 +177,57 @@ fn print_report(trace_result: &trace::TraceResult, port: Option<u16>, out: &Cons
     }
 }
 
-/// Prints whether one address was reached, or where and why the packets stopped. `endpoints`
-/// describes the source and the destination.
-fn print_trace_result(
+fn print_hop_table(result: &trace::TraceResult, out: &ConsolePrinter) {
+    if result.hops.is_empty() {
+        return;
+    }
+    let rows = result
+        .hops
+        .iter()
+        .map(|hop| vec![hop.at.clone(), hop.link.clone(), hop.detail.clone()]);
+    out.print_table(&split_column_names("AT LINK DETAIL"), rows);
+}
+
+/// Lists the service's backends that were not tested because they are not healthy.
+fn print_untested_backends(result: &trace::TraceResult, out: &ConsolePrinter) {
+    let Some(service) = &result.service else {
+        return;
+    };
+    for backend in service
+        .backends
+        .iter()
+        .filter(|backend| !backend.is_healthy())
+    {
+        let state = colourize_backend_state(backend.state, out);
+        out.print_line(&format!(
+            "left out: {} on {} is {state}",
+            backend.target, backend.host
+        ));
+    }
+}
+
+/// Prints for each tested address whether it was reached, or where and why the packets stopped.
+fn print_verdicts(results: &[&trace::TraceResult], port: Option<u16>, out: &ConsolePrinter) {
+    let port_text = port.map(|port| format!(" port {port}")).unwrap_or_default();
+    let hosts = BTreeSet::from_iter(results.iter().filter_map(|result| result.host.as_ref()));
+    let is_one_of_several = results.len() > 1;
+
+    for result in results {
+        // Name the host only if the results are from several hosts.
+        let host = match &result.host {
+            Some(host) if hosts.len() > 1 => format!(" on {}", escape_and_truncate(host)),
+            _ => String::new(),
+        };
+        let endpoints = format!(
+            "{} to {} ({}{port_text}){host}",
+            result.from, result.to, result.address
+        );
+        print_verdict_for_address(result, &endpoints, is_one_of_several, out);
+    }
+}
+
+/// Prints the verdict for one address. `endpoints` describes the source and the destination.
+fn print_verdict_for_address(
     result: &trace::TraceResult,
     endpoints: &str,
     is_one_of_several: bool,
@@ -244,7 +264,7 @@ mod tests {
     use super::DestinationArg;
 
     #[test]
-    fn a_port_is_told_from_the_colons_of_targets_and_addresses() {
+    fn trailing_port_is_split_off_but_other_colons_are_kept() {
         for (text, endpoint, port) in [
             ("db:5432", "db", Some(5432)),
             ("host:80", "host", Some(80)),

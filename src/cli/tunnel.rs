@@ -1,4 +1,8 @@
 //! The `netpipe tunnel` commands, which manage GRE, VXLAN and Geneve tunnels and their peers.
+//! Start reading at `TunnelCommand::run`.
+//!
+//! A peer is a remote host of a tunnel. A recorded tunnel is in netpipe's store. A foreign tunnel
+//! exists in the kernel or in Open vSwitch (OVS), but netpipe has no record of it.
 
 use std::net::IpAddr;
 
@@ -13,6 +17,7 @@ use netpipe_console::output::ConsolePrinter;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_host::tunnel::{self, TunnelListEntry};
 use netpipe_registry::compose_hooks::HookHostObjectId;
+use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::options::clap_parser_from;
 use netpipe_spec::{
     IfName, Mac, Trunk, TunnelBridgeAndIpOptions, TunnelEncapOptions, TunnelEncapParams,
@@ -73,6 +78,7 @@ impl RunCommand for TunnelCommand {
         match self {
             Self::Add(add) => Some(HostObjectRequest::Tunnel(Box::new(add.to_spec()))),
             Self::Peer(TunnelPeerCommand::Add(peer)) => {
+                // A peer is not an object of its own, but a part of its tunnel.
                 Some(HostObjectRequest::Part(HookHostObjectId::Peer {
                     tunnel: peer.name.clone(),
                     address: peer.host,
@@ -163,9 +169,9 @@ pub struct TunnelAddArgs {
 
 impl TunnelAddArgs {
     fn to_spec(&self) -> TunnelSpec {
-        self.link
-            .clone()
-            .merge_into_spec(self.ends.clone().into_spec(self.kind, self.name.clone()))
+        let encap_options = self.ends.clone();
+        let bridge_and_ip_options = self.link.clone();
+        bridge_and_ip_options.merge_into_spec(encap_options.into_spec(self.kind, self.name.clone()))
     }
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
@@ -183,29 +189,22 @@ impl TunnelAddArgs {
             ));
         }
 
-        let existed = ctx
+        let was_recorded = ctx
             .registry()?
             .tunnel(&spec.name)
             .is_ok_and(|record| record.is_some());
         let added =
             netpipe_tenants::guarded_host_tunnel::add_with_container_drop_rules(ctx, &spec)?;
-        if existed {
+        if was_recorded {
+            // Without `--exact`, the tunnel keeps the options that this command omits.
             tunnel::exact::warn_of_kept_options(ctx, &added.record, &spec)?;
         }
-        claim_for_topology_or_command(
-            ctx,
-            &[NetworkBridgeOrTunnelName::Tunnel(spec.name.clone())],
-        )?;
 
-        // Build the output from the new record, without reading the tunnel back from the kernel. An
-        // entry without kernel data would show the state `missing`, so set the state to `active`.
-        let entry = TunnelListEntry {
-            record: Some(added.record),
-            kernel_tunnel: None,
-            ovs_port: None,
-        };
-        let mut view = json!(TunnelView::from(&entry));
-        view["state"] = "active".into();
+        // Record who uses the tunnel: the topology file that is being applied, or else a command.
+        let tunnel_name = NetworkBridgeOrTunnelName::Tunnel(spec.name.clone());
+        claim_for_topology_or_command(ctx, &[tunnel_name])?;
+
+        let view = json_of_added_tunnel(added.record);
         let description = format!("tunnel {}, MTU {}", spec.name, view["mtu"]);
         out.print_change("made", added.changed, view, &description);
         Ok(())
@@ -227,6 +226,20 @@ impl TunnelAddArgs {
         exact_output::print_bridge_or_tunnel_outcome(&result, view, &description, out);
         Ok(())
     }
+}
+
+/// Builds the JSON of a tunnel that was just added from its record, without reading the tunnel back
+/// from the kernel.
+fn json_of_added_tunnel(record: TunnelRecord) -> serde_json::Value {
+    let entry = TunnelListEntry {
+        record: Some(record),
+        kernel_tunnel: None,
+        ovs_port: None,
+    };
+    let mut view = json!(TunnelView::from(&entry));
+    // An entry without kernel data would show the state `missing`.
+    view["state"] = "active".into();
+    view
 }
 
 /// Manage the remote hosts of a tunnel
@@ -274,88 +287,113 @@ impl TunnelPeerCommand {
                 let peer = json!({ "name": name, "peer": host });
                 out.print_change("removed", removed, peer, &format!("peer {host} of {name}"));
             }
-            Self::List(TunnelNameArg { name }) => {
-                let peers = tunnel::list_peers(ctx, &name)?;
-                let views = peers.iter().map(|peer| {
-                    json!({
-                        "peer": peer.host, "remote": peer.is_default, "there": peer.is_live
-                    })
-                });
-                out.print_json(&views.collect::<Vec<_>>());
-
-                let rows = peers.iter().map(|peer| {
-                    vec![
-                        peer.host.to_string(),
-                        if peer.is_default { "remote" } else { "peer" }.to_owned(),
-                        if peer.is_live { "active" } else { "missing" }.to_owned(),
-                    ]
-                });
-                out.print_table(&["PEER", "KIND", "STATE"], rows);
-            }
+            Self::List(TunnelNameArg { name }) => print_peers(ctx, &name, out)?,
         }
         Ok(())
     }
 }
 
+/// Runs `tunnel peer list`.
+fn print_peers(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Result<()> {
+    let peers = tunnel::list_peers(ctx, name)?;
+
+    // `remote` says whether the peer is the tunnel's `--remote` or `--group`. `there` says whether
+    // the kernel or OVS currently sends to the peer.
+    let views = peers
+        .iter()
+        .map(|peer| json!({ "peer": peer.host, "remote": peer.is_default, "there": peer.is_live }));
+    out.print_json(&views.collect::<Vec<_>>());
+
+    let rows = peers.iter().map(|peer| {
+        let kind = if peer.is_default { "remote" } else { "peer" };
+        let state = if peer.is_live { "active" } else { "missing" };
+        vec![peer.host.to_string(), kind.to_owned(), state.to_owned()]
+    });
+    out.print_table(&["PEER", "KIND", "STATE"], rows);
+    Ok(())
+}
+
 define_json_view! {
-    TunnelView of listed: TunnelListEntry where
-        port = listed.ovs_port.as_ref(),
-        record = listed.record.as_ref(),
-        link = listed.kernel_tunnel.as_ref().map(|tunnel| &tunnel.link),
-        encap = encap_params_of_list_entry(listed),
-        gre = encap.kind.is_gre();
-    {
-        name: &'a str = listed.name(),
-        kind: TunnelKind = encap.kind,
-        local: Option<IpAddr> = encap.local,
-        remote: Option<IpAddr> = encap.remote,
-        key: Option<u32> = encap.id.filter(|_| gre),
-        vni: Option<u32> = encap.id.filter(|_| !gre),
-        port: Option<u16> = encap.port,
-        dev: Option<&'a str> = record.and_then(|record| record.dev.as_ref().map(|dev| dev.as_str())),
-        ttl: u8 = encap.ttl,
-        tos: u8 = encap.tos,
-        learning: bool = encap.learning,
-        mtu: u32 = record
-            .map(|record| record.mtu)
-            .or(link.map(|link| link.mtu))
-            .or(port.and_then(|port| port.mtu))
-            .unwrap_or_default(),
-        mac: Option<Mac> = match record {
-            Some(record) => record.mac,
-            None => link.and_then(|link| link.mac),
-        },
-        bridge: Option<&'a str> = record
-            .and_then(|record| record.bridge.as_ref().map(|name| name.as_str()))
-            .or(port.map(|port| port.bridge.as_str())),
-        vlan: Option<VlanId> =
-            record.and_then(|record| record.vlan).or(port.and_then(|port| port.vlan)),
-        trunk: Option<Trunk> = record.and_then(|record| record.port_vlans()?.as_trunk()),
-        addresses: &'a [IpNetwork] = record.map(|record| &*record.addresses).unwrap_or_default(),
-        routes: &'a [IpNetwork] = record.map(|record| &*record.routes).unwrap_or_default(),
-        peers: &'a [IpAddr] = record.map(|record| &*record.peers).unwrap_or_default(),
-        /// For a recorded tunnel: `active`, `pending`, `removing`, or `missing` if its link does
-        /// not exist. For a foreign or Open vSwitch tunnel: `up` or `down`.
-        state: &'static str = match (record, link) {
-            (Some(record), _) if link.is_some() || record.is_unfinished() => record.state_label(),
-            (Some(_), _) if port.is_none() => "missing",
-            (_, Some(link)) if link.up => "up",
-            _ if port.is_some_and(|port| port.error.is_none()) => "up",
-            _ => "down",
-        },
-        owned: bool = record.is_some() || port.is_some_and(|port| port.owned),
-        switch: bool = port.is_some() || record.is_some_and(|record| record.ovs),
+TunnelView of listed: TunnelListEntry where
+    ovs_port = listed.ovs_port.as_ref(),
+    record = listed.record.as_ref(),
+    link = listed.kernel_tunnel.as_ref().map(|tunnel| &tunnel.link),
+    encap = encap_params_of_list_entry(listed),
+    is_gre = encap.kind.is_gre();
+{
+    name: &'a str = listed.name(),
+    kind: TunnelKind = encap.kind,
+    local: Option<IpAddr> = encap.local,
+    remote: Option<IpAddr> = encap.remote,
+    key: Option<u32> = encap.id.filter(|_| is_gre),
+    vni: Option<u32> = encap.id.filter(|_| !is_gre),
+    port: Option<u16> = encap.port,
+    dev: Option<&'a str> = record.and_then(|record| record.dev.as_ref().map(|dev| dev.as_str())),
+    ttl: u8 = encap.ttl,
+    tos: u8 = encap.tos,
+    learning: bool = encap.learning,
+    mtu: u32 = record
+        .map(|record| record.mtu)
+        .or(link.map(|link| link.mtu))
+        .or(ovs_port.and_then(|port| port.mtu))
+        .unwrap_or_default(),
+    mac: Option<Mac> = match record {
+        Some(record) => record.mac,
+        None => link.and_then(|link| link.mac),
+    },
+    bridge: Option<&'a str> = record
+        .and_then(|record| record.bridge.as_ref().map(|name| name.as_str()))
+        .or(ovs_port.map(|port| port.bridge.as_str())),
+    vlan: Option<VlanId> =
+        record.and_then(|record| record.vlan).or(ovs_port.and_then(|port| port.vlan)),
+    trunk: Option<Trunk> = record.and_then(|record| record.port_vlans()?.as_trunk()),
+    addresses: &'a [IpNetwork] = record.map(|record| &*record.addresses).unwrap_or_default(),
+    routes: &'a [IpNetwork] = record.map(|record| &*record.routes).unwrap_or_default(),
+    peers: &'a [IpAddr] = record.map(|record| &*record.peers).unwrap_or_default(),
+    /// For a recorded tunnel: `active`, `pending`, `removing`, or `missing` if its link does
+    /// not exist. For a foreign or Open vSwitch tunnel: `up` or `down`.
+            state: &'static str = state_label(listed),
+            /// Whether netpipe created the tunnel.
+            owned: bool = record.is_some() || ovs_port.is_some_and(|port| port.owned),
+            /// Whether the tunnel is a port of Open vSwitch.
+            switch: bool = ovs_port.is_some() || record.is_some_and(|record| record.ovs),
+        }
+    }
+
+/// Returns the value of `TunnelView::state`.
+fn state_label(entry: &TunnelListEntry) -> &'static str {
+    let link = entry.kernel_tunnel.as_ref().map(|tunnel| &tunnel.link);
+    let ovs_port = entry.ovs_port.as_ref();
+
+    if let Some(record) = &entry.record {
+        if link.is_some() || record.is_unfinished() {
+            return record.state_label();
+        }
+        if ovs_port.is_none() {
+            return "missing";
+        }
+    }
+
+    let link_is_up = link.is_some_and(|link| link.up);
+    let ovs_port_works = ovs_port.is_some_and(|port| port.error.is_none());
+    if link_is_up || ovs_port_works {
+        "up"
+    } else {
+        "down"
     }
 }
 
 /// Returns a listed tunnel's encapsulation settings: from its Open vSwitch port, else from its
 /// record, else from its kernel link.
 fn encap_params_of_list_entry(entry: &TunnelListEntry) -> &TunnelEncapParams {
-    match (&entry.record, &entry.kernel_tunnel, &entry.ovs_port) {
-        (.., Some(port)) => &port.encap,
-        (Some(record), ..) => &record.encap,
-        (None, Some(kernel_tunnel), _) => &kernel_tunnel.encap,
-        (None, None, None) => &PLACEHOLDER_ENCAP,
+    if let Some(ovs_port) = &entry.ovs_port {
+        &ovs_port.encap
+    } else if let Some(record) = &entry.record {
+        &record.encap
+    } else if let Some(kernel_tunnel) = &entry.kernel_tunnel {
+        &kernel_tunnel.encap
+    } else {
+        &PLACEHOLDER_ENCAP
     }
 }
 
@@ -411,6 +449,8 @@ impl TunnelView<'_> {
     }
 }
 
+/// Returns the cells under `TABLE_HEADER`. The peers of a VXLAN tunnel appear only in `tunnel show`
+/// and `tunnel peer list`.
 fn format_table_row(view: &TunnelView<'_>) -> Vec<String> {
     let mut remotes = Vec::from_iter(view.remote);
     if view.kind != TunnelKind::Vxlan {

@@ -1,8 +1,9 @@
 //! The `netpipe fabric` commands, which create and manage a fabric: a cluster of hosts that share a
 //! store and are joined by tunnels.
 //!
-//! The underlay is the network between the hosts. Enrolment means making this host part of a
-//! fabric, by creating, joining or restoring the fabric.
+//! The underlay is the network between the hosts. A manager is a host that keeps a copy of the
+//! store and admits other hosts. Enrolment means making this host part of a fabric, by creating,
+//! joining or restoring the fabric. Start reading at `FabricCommand::run`.
 
 pub(super) mod credentials;
 mod deploy;
@@ -21,12 +22,14 @@ use super::setup;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_console::output::ConsolePrinter;
 use netpipe_console::{GlobalOptions, logging, seconds_parser};
+use netpipe_context::records::membership::FabricMembership;
 use netpipe_context::{Context, StoreAccessMode, agent};
 use netpipe_fabric::{
     EnrolmentOutcome, FabricAdminClient, FabricInitOptions, FabricPreflightConfig, JoinToken,
     UnderlayOptions, not_in_fabric_error,
 };
 use netpipe_host::firewall_check;
+use netpipe_host::setup::man_pages::ManPagesAndCompletions;
 use netpipe_host::setup::{SetupPaths, systemd};
 use netpipe_observe::{fabric as fabric_view, finding::Finding};
 use netpipe_spec::{FabricTransport, join_with_commas};
@@ -34,6 +37,8 @@ use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::drain::{self, DrainWaitOptions};
 
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
+/// The longest wait for a drain that can be requested: one year.
+const MAX_DRAIN_SECS: u32 = 365 * 24 * 60 * 60;
 
 /// The maximum number of other hosts that a newly joined host probes.
 const JOIN_PROBE_COUNT: usize = 16;
@@ -148,7 +153,7 @@ Example:
         yes: bool,
         /// The maximum time to wait for connections to this host's backends to close before leaving
         /// [default: 60]
-        #[arg(long, value_name = "SECONDS", value_parser = seconds_parser::<u64>(0..=31_536_000), conflicts_with = "force")]
+        #[arg(long, value_name = "SECONDS", value_parser = seconds_parser::<u64>(0..=MAX_DRAIN_SECS), conflicts_with = "force")]
         timeout: Option<u64>,
     },
     /// Replace the fabric's certificate authority (CA) and all certificates (run on a manager)
@@ -261,15 +266,11 @@ impl FabricCommand {
                 own: underlay,
                 port,
             } => {
-                let token = read_join_token_from_arg_or_stdin(&token)?;
                 let underlay = UnderlayOptions {
                     port,
                     ..underlay.into()
                 };
-                let enrolment = enrol_and_install_man_pages(out, |interrupt| {
-                    netpipe_fabric::join(global, &token, underlay, interrupt)
-                })?;
-                probe_and_print_join_result(out, &enrolment, "joined", None)
+                join_fabric(global, out, &token, underlay)
             }
             Self::Leave {
                 force,
@@ -302,32 +303,63 @@ fn init_fabric(
 ) -> Result<()> {
     let recover = init_options.recover;
     let changes_mtu = underlay.mtu.is_some();
-    let mut enrolment = enrol_and_install_man_pages(out, |interrupt| {
+    let enrolment = enrol_and_install_man_pages(out, |interrupt| {
         netpipe_fabric::init(global, init_options, underlay.into(), interrupt)
     })?;
     if enrolment.is_new {
         warn_if_unencrypted_or_firewalled(&enrolment.ctx);
     }
 
-    // Report a recovered fabric like a newly created one, including the join token.
-    if recover {
-        enrolment.is_new = true;
-    }
+    // A recovered fabric is reported like a newly created one, including the join token.
+    let change = if recover {
+        EnrolmentChange::Recovered
+    } else if enrolment.is_new {
+        EnrolmentChange::Created
+    } else {
+        EnrolmentChange::Unchanged
+    };
 
     // Omit the secret join token if the command only changes the MTU of an existing fabric and
     // prints text. `fabric status` suggests that command, and users paste its output into bug
     // reports.
-    let wants_token = enrolment.is_new || !changes_mtu || out.is_json();
-    let token = if wants_token
-        && let Ok(admin) = FabricAdminClient::open_for_command(&enrolment.ctx, "create a token")
-    {
-        Some(admin.create_token(SECONDS_PER_DAY, None)?)
-    } else {
+    let only_changes_mtu = change == EnrolmentChange::Unchanged && changes_mtu;
+    let token = if only_changes_mtu && !out.is_json() {
         None
+    } else {
+        create_token_if_manager(&enrolment.ctx)?
     };
 
-    let verb = if recover { "recovered" } else { "created" };
-    probe_and_print_join_result(out, &enrolment, verb, token.as_ref())
+    probe_and_print_enrolment(out, &enrolment, change, token.as_ref())
+}
+
+/// Creates a join token for one day. Returns `None` if this host cannot act as a manager.
+fn create_token_if_manager(ctx: &Context) -> Result<Option<JoinToken>> {
+    let Ok(admin) = FabricAdminClient::open_for_command(ctx, "create a token") else {
+        return Ok(None);
+    };
+    let unlimited_uses = None;
+    Ok(Some(admin.create_token(SECONDS_PER_DAY, unlimited_uses)?))
+}
+
+/// Runs `fabric join`.
+fn join_fabric(
+    global: &GlobalOptions,
+    out: &ConsolePrinter,
+    token_arg: &str,
+    underlay: UnderlayOptions,
+) -> Result<()> {
+    let token = read_join_token_from_arg_or_stdin(token_arg)?;
+    let enrolment = enrol_and_install_man_pages(out, |interrupt| {
+        netpipe_fabric::join(global, &token, underlay, interrupt)
+    })?;
+
+    let change = if enrolment.is_new {
+        EnrolmentChange::Joined
+    } else {
+        EnrolmentChange::Unchanged
+    };
+    let token_for_other_hosts = None;
+    probe_and_print_enrolment(out, &enrolment, change, token_for_other_hosts)
 }
 
 fn leave_fabric(
@@ -393,25 +425,42 @@ fn warn_if_unencrypted_or_firewalled(ctx: &Context) {
     }
 }
 
-/// Calls `enrol`, which creates, joins or restores a fabric. Renders the manual pages in a thread
-/// meanwhile, and installs the pages if `enrol` installed the systemd units.
+/// Calls `enrol`, which creates or joins a fabric, and renders the manual pages meanwhile.
 fn enrol_and_install_man_pages(
     out: &ConsolePrinter,
     enrol: impl FnOnce(&Interrupt) -> Result<EnrolmentOutcome>,
 ) -> Result<EnrolmentOutcome> {
     let interrupt = Interrupt::install_handlers()?;
-    let host_paths = SetupPaths::for_this_host;
-    let render_thread = systemd::is_init_system()
-        .then(|| std::thread::spawn(move || setup::render_man_and_completions(&host_paths())));
-
+    let man_pages = PendingManPages::start_rendering();
     let enrolment = enrol(&interrupt)?;
-    if enrolment.has_units
-        && let Some(render_thread) = render_thread
-        && let Ok(manual_files) = JoinHandle::join(render_thread)
-    {
-        setup::sync_man_and_completion_files(manual_files, &host_paths(), false, out);
-    }
+    man_pages.install_after(&enrolment, out);
     Ok(enrolment)
+}
+
+/// The manual pages and completions, which a thread renders during an enrolment.
+struct PendingManPages {
+    /// `None` on a host without systemd, where the enrolment installs nothing.
+    render_thread: Option<JoinHandle<Result<ManPagesAndCompletions>>>,
+}
+
+impl PendingManPages {
+    fn start_rendering() -> Self {
+        let render = || setup::render_man_and_completions(&SetupPaths::for_this_host());
+        Self {
+            render_thread: systemd::is_init_system().then(|| std::thread::spawn(render)),
+        }
+    }
+
+    /// Installs the files if `enrolment` has installed the systemd units.
+    fn install_after(self, enrolment: &EnrolmentOutcome, out: &ConsolePrinter) {
+        if enrolment.has_units
+            && let Some(render_thread) = self.render_thread
+            && let Ok(files) = JoinHandle::join(render_thread)
+        {
+            let dry_run = false;
+            setup::sync_man_and_completion_files(files, &SetupPaths::for_this_host(), dry_run, out);
+        }
+    }
 }
 
 fn save_backup(global: &GlobalOptions, out: &ConsolePrinter, file: &Path) -> Result<()> {
@@ -442,14 +491,13 @@ fn restore_from_backup(
     file: &Path,
     underlay: UnderlayOptions,
 ) -> Result<()> {
-    let mut backup_at = 0;
-    let mut missing_hosts = Vec::new();
-    let EnrolmentOutcome { ctx, has_units, .. } = enrol_and_install_man_pages(out, |interrupt| {
-        let restored = netpipe_fabric::backup::restore(global, file, underlay, interrupt)?;
-        (backup_at, missing_hosts) = (restored.backup_at, restored.missing);
-        Ok(restored.enrolment)
-    })?;
+    let interrupt = Interrupt::install_handlers()?;
+    let man_pages = PendingManPages::start_rendering();
+    let restored = netpipe_fabric::backup::restore(global, file, underlay, &interrupt)?;
+    man_pages.install_after(&restored.enrolment, out);
 
+    let ctx = &restored.enrolment.ctx;
+    let missing_hosts = &restored.missing;
     let membership = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
     for warning in ctx.take_warnings() {
         out.print_warning(&warning);
@@ -457,7 +505,7 @@ fn restore_from_backup(
     let view = json!({
     "host": membership.name,
     "address": membership.address,
-    "backup_at": backup_at,
+    "backup_at": restored.backup_at,
     "missing": missing_hosts,
     });
     let line = format!(
@@ -472,12 +520,10 @@ fn restore_from_backup(
              agent is running; a host that is behind NAT or has a new address may need `netpipe \
              fabric join TOKEN` again. Remove a permanently lost host with `netpipe host del \
              HOST`",
-            join_with_commas(&missing_hosts)
+            join_with_commas(missing_hosts)
         ));
     }
-    if !has_units && agent::running_pid(&ctx.state_dir).is_none() {
-        out.print_line("next: keep `netpipe agent` running on this host");
-    }
+    print_agent_reminder_if_needed(&restored.enrolment, out);
     Ok(())
 }
 
@@ -508,33 +554,38 @@ fn read_join_token_from_arg_or_stdin(arg: &str) -> Result<JoinToken> {
     text.parse()
 }
 
-/// Probes other hosts after `init` or `join`, and prints the outcome and the next steps. `verb` is
-/// the status word for a new enrolment. With a `token`, also prints the join command.
-fn probe_and_print_join_result(
+/// What `fabric init` or `fabric join` did.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EnrolmentChange {
+    Created,
+    Joined,
+    Recovered,
+    /// This host was already in the fabric.
+    Unchanged,
+}
+
+impl EnrolmentChange {
+    fn verb(self) -> &'static str {
+        match self {
+            Self::Created => "created",
+            Self::Joined => "joined",
+            Self::Recovered => "recovered",
+            Self::Unchanged => "there already",
+        }
+    }
+}
+
+/// Probes other hosts after `init` or `join`, and prints the outcome and the next steps. With a
+/// `token`, also prints the join command.
+fn probe_and_print_enrolment(
     out: &ConsolePrinter,
     enrolment: &EnrolmentOutcome,
-    verb: &str,
+    change: EnrolmentChange,
     token: Option<&JoinToken>,
 ) -> Result<()> {
-    let EnrolmentOutcome {
-        ctx,
-        is_new,
-        imported_count,
-        has_units,
-    } = enrolment;
+    let ctx = &enrolment.ctx;
     let membership = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
-
-    // The host has already joined, so a failed probe is not an error.
-    let probe_result = fabric_view::probe_hosts_and_collect_status(
-        ctx,
-        membership,
-        Some(JOIN_PROBE_COUNT),
-        JOIN_PROBE_TIMEOUT,
-    );
-    let mut faults = probe_result.map(|status| status.faults).unwrap_or_default();
-    // Drop the faults that are attributed to this host. The remaining faults are printed as
-    // warnings.
-    faults.retain(|fault| fault.host.as_ref() != Some(&membership.name));
+    let faults = probe_for_faults_of_other_hosts(ctx, membership);
 
     for warning in ctx.take_warnings() {
         out.print_warning(&warning);
@@ -547,51 +598,83 @@ fn probe_and_print_join_result(
         ));
     }
 
-    // Print the outcome as JSON or as text.
-    let faults = Vec::from_iter(faults.iter().map(Finding::to_brief_json));
-    let transport = membership.fabric.transport;
-    let mtu = membership.overlay_config().inner_mtu();
     out.print_json(&json!({
-    "host": membership.name,
-    "address": membership.address,
-    "transport": transport,
-    "port": membership.overlay_config().port,
-    "mtu": mtu,
-    "changed": is_new,
-    "brought": imported_count,
-    "token": token.map(JoinToken::to_string),
-    "faults": faults,
+        "host": membership.name,
+        "address": membership.address,
+        "transport": membership.fabric.transport,
+        "port": membership.overlay_config().port,
+        "mtu": membership.overlay_config().inner_mtu(),
+        "changed": change != EnrolmentChange::Unchanged,
+        "brought": enrolment.imported_count,
+        "token": token.map(JoinToken::to_string),
+        "faults": Vec::from_iter(faults.iter().map(Finding::to_brief_json)),
     }));
 
-    let verb = if *is_new { verb } else { "there already" };
+    print_enrolment_summary(change, membership, enrolment.imported_count, out);
+    print_agent_reminder_if_needed(enrolment, out);
+    if let Some(token) = token {
+        print_join_command(change, token, out);
+    }
+    Ok(())
+}
+
+/// Probes some of the other hosts, and returns the faults that are not attributed to this host. The
+/// host has already joined, so a probe that fails yields no faults rather than an error.
+fn probe_for_faults_of_other_hosts(ctx: &Context, membership: &FabricMembership) -> Vec<Finding> {
+    let probe_result = fabric_view::probe_hosts_and_collect_status(
+        ctx,
+        membership,
+        Some(JOIN_PROBE_COUNT),
+        JOIN_PROBE_TIMEOUT,
+    );
+    let mut faults = probe_result.map(|status| status.faults).unwrap_or_default();
+    faults.retain(|fault| fault.host.as_ref() != Some(&membership.name));
+    faults
+}
+
+fn print_enrolment_summary(
+    change: EnrolmentChange,
+    membership: &FabricMembership,
+    imported_count: usize,
+    out: &ConsolePrinter,
+) {
+    let verb = change.verb();
+    let transport = membership.fabric.transport;
+    let mtu = membership.overlay_config().inner_mtu();
     out.print_line(&format!(
         "{verb}: fabric over {transport}, with {} at {} and MTU {mtu}",
         membership.name, membership.address
     ));
+
+    // `fixed` has the settings that are pinned for this host, such as a port of its own.
     if let Some(port) = membership.fixed.port {
         out.print_line(&format!(
             "port: this host has UDP port {port} for WireGuard"
         ));
     }
-    if *imported_count > 0 {
+    if imported_count > 0 {
         out.print_line(&format!(
             "imported: {imported_count} of this host's networks and attachments"
         ));
     }
+}
 
-    if !has_units && agent::running_pid(&ctx.state_dir).is_none() {
+/// Tells the user to run the agent, unless systemd does so or the agent is already running.
+fn print_agent_reminder_if_needed(enrolment: &EnrolmentOutcome, out: &ConsolePrinter) {
+    if !enrolment.has_units && agent::running_pid(&enrolment.ctx.state_dir).is_none() {
         out.print_line("next: keep `netpipe agent` running on this host");
     }
-    if let Some(token) = token {
-        let instruction = if verb == "recovered" {
-            "next: the other hosts reconnect automatically; remove a lost host with `netpipe \
-             host del HOST`\non a host that has a new address"
-        } else {
-            "on each other host"
-        };
-        out.print_line(&format!(
-            "{instruction}, within 24 hours:\nnetpipe fabric join {token}"
-        ));
-    }
-    Ok(())
+}
+
+/// Prints the command with which other hosts join.
+fn print_join_command(change: EnrolmentChange, token: &JoinToken, out: &ConsolePrinter) {
+    let instruction = if change == EnrolmentChange::Recovered {
+        "next: the other hosts reconnect automatically; remove a lost host with `netpipe \
+         host del HOST`\non a host that has a new address"
+    } else {
+        "on each other host"
+    };
+    out.print_line(&format!(
+        "{instruction}, within 24 hours:\nnetpipe fabric join {token}"
+    ));
 }

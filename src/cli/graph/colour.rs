@@ -36,6 +36,11 @@ impl<'a> NetworkPalette<'a> {
         }
     }
 
+    /// Returns the grey for things that belong to no network.
+    pub fn neutral_colour(&self) -> String {
+        self.colour_for(None)
+    }
+
     pub fn networks(&self) -> &[&'a str] {
         &self.networks
     }

@@ -5,7 +5,7 @@
 //! uplink, a service, or a NIC without segments.
 //!
 //! The ports are at the inner edge, which faces the other hosts. That edge is on the right; hosts
-//! in the right-hand column of the image are mirrored afterwards.
+//! in the right-hand column of the image are mirrored afterwards. Start reading at `draw_host`.
 
 use std::collections::HashMap;
 
@@ -14,10 +14,12 @@ use super::container_box::{
     ContainerBox, ROW_HEIGHT_PX, build_container_box_text_labels, build_container_boxes,
     edge_ifname_and_addresses,
 };
-use super::shapes::{
-    ConnectorLine, Diagram, DiagramBox, DiagramBoxKind, Rect, TextLabel, new_text_label,
+use super::parent_box::{
+    ParentDeviceBox, collect_parent_devices, format_kind_and_first_address, format_segment_labels,
+    node_kind_label,
 };
-use super::text_metrics::{FontStyle, compare_natural_order};
+use super::shapes::{ConnectorLine, Diagram, DiagramBox, DiagramBoxKind, Rect, TextLabel};
+use super::text_metrics::FontStyle;
 use super::{compare_by_y_then_name, edges_of_kind, format_node_title};
 use netpipe_observe::graph::model::{
     EdgeKind, GraphEdge, GraphElementState, GraphNode, NetworkGraph, NodeKind,
@@ -30,19 +32,42 @@ const PARENT_GAP_PX: i32 = 20;
 const COLUMN_GAP_PX: i32 = 72;
 const MIN_SEGMENT_HEIGHT_PX: i32 = 46;
 const MIN_HOST_WIDTH_PX: i32 = 200;
+/// The height below the header of a host that has no boxes.
+const MIN_BODY_HEIGHT_PX: i32 = 20;
+/// The room that a host's header leaves for the caption after the name.
+const CAPTION_ROOM_PX: i32 = 60;
 
 const PARENT_HEADER_HEIGHT_PX: i32 = 38;
 const MIN_PARENT_HEIGHT_PX: i32 = 44;
+const PARENT_TEXT_INDENT_PX: i32 = 10;
 /// The horizontal margin between a device's box and the boxes inside it, such as a bridge's VLANs.
 const SEGMENT_INSET_PX: i32 = 7;
+/// The width of a segment's or port's box that its text cannot use.
+const TEXT_MARGINS_PX: i32 = 16;
 
 const PORT_HEIGHT_PX: i32 = 40;
 const MIN_PORT_WIDTH_PX: i32 = 84;
 const MAX_PORT_WIDTH_PX: i32 = 200;
 const PORT_COLUMN_GAP_PX: i32 = 44;
+const PORT_TEXT_INDENT_PX: i32 = 9;
 /// The preferred y coordinate of a tunnel, uplink, service or NIC that connects to no other box.
 /// The large value sorts such a node last in its column.
 const NO_PREFERRED_Y: i32 = i32::MAX / 2;
+
+/// How much further left each veth pair's arc reaches than the previous arc.
+const ARC_STEP_PX: i32 = 10;
+/// The least distance between a line and the corner of a box, or the host's left edge.
+const LINE_CLEARANCE_PX: i32 = 8;
+
+/// The x and y coordinates of a point.
+type Point = (i32, i32);
+
+/// How far a line curves to the right at its start and at its end. Negative is to the left.
+type Curve = (i32, i32);
+
+const ATTACHMENT_CURVE: Curve = (30, -30);
+const PORT_CURVE: Curve = (18, -18);
+const ROUTER_VLAN_CURVE: Curve = (28, 28);
 
 /// The horizontal extent of a column of boxes.
 #[derive(Clone, Copy)]
@@ -57,11 +82,17 @@ impl Column {
     }
 }
 
+/// The right and bottom coordinates of the port column.
+struct PortColumnExtent {
+    right: i32,
+    bottom: i32,
+}
+
 pub struct HostDrawing {
     pub diagram: Diagram,
     /// The point at which a tunnel's line meets the host's drawing, keyed by the node ID of the
     /// port.
-    pub tunnel_anchors: HashMap<String, (i32, i32)>,
+    pub tunnel_anchors: HashMap<String, Point>,
 }
 
 struct HostDrawingBuilder<'g> {
@@ -70,10 +101,10 @@ struct HostDrawingBuilder<'g> {
     diagram: Diagram,
     /// The point on a container box's left edge beside each interface's row, by container ID and
     /// interface name.
-    interface_anchors: HashMap<(&'g str, String), (i32, i32)>,
+    interface_anchors: HashMap<(&'g str, String), Point>,
     /// The rectangle of each box that lines can lead to, by node ID.
     node_areas: HashMap<&'g str, Rect>,
-    tunnel_anchors: HashMap<String, (i32, i32)>,
+    tunnel_anchors: HashMap<String, Point>,
 }
 
 /// Draws the host called `name`, with its top left corner at the origin.
@@ -92,29 +123,27 @@ pub fn draw_host<'g>(
     };
 
     let containers = build_container_boxes(graph, name);
-    let parents = collect_bridges_routers_and_nics(graph, name);
+    let parents = collect_parent_devices(graph, name);
     let (container_column, parent_column) = lay_out_columns(graph, &containers, &parents);
 
     let bottom =
         builder.draw_parents_and_containers(&containers, &parents, container_column, parent_column);
-    let (ports_end, ports_bottom) = builder.draw_port_column(name, parent_column.right());
-    builder.draw_attachment_lines(&containers, container_column.x);
+    let ports = builder.draw_port_column(name, parent_column.right());
+    builder.draw_interface_lines(&containers, container_column.x);
     builder.draw_router_vlan_links();
 
-    let title_width = FontStyle::Name.text_width(name) + 2 * PADDING_PX + 60;
-    let height = bottom.max(ports_bottom).max(HEADER_HEIGHT_PX + 20) + PADDING_PX;
-    builder.draw_host_frame(
-        name,
-        (ports_end + PADDING_PX)
-            .max(title_width)
-            .max(MIN_HOST_WIDTH_PX),
-        height,
-    );
+    let title_width = FontStyle::Name.text_width(name) + 2 * PADDING_PX + CAPTION_ROOM_PX;
+    let width = (ports.right + PADDING_PX)
+        .max(title_width)
+        .max(MIN_HOST_WIDTH_PX);
+    let min_bottom = HEADER_HEIGHT_PX + MIN_BODY_HEIGHT_PX;
+    let height = bottom.max(ports.bottom).max(min_bottom) + PADDING_PX;
+    builder.draw_host_frame(name, width, height);
 
     // Move each tunnel anchor to the right edge of the port column, so that no tunnel line crosses
     // the host's boxes.
     for (x, _) in builder.tunnel_anchors.values_mut() {
-        *x = (*x).max(ports_end);
+        *x = (*x).max(ports.right);
     }
     HostDrawing {
         diagram: builder.diagram,
@@ -128,17 +157,8 @@ fn lay_out_columns(
     containers: &[ContainerBox<'_>],
     parents: &[ParentDeviceBox<'_>],
 ) -> (Column, Column) {
-    // Veth pairs are drawn as nested arcs to the left of the containers, so leave a margin.
-    let is_container = |id: &str| containers.iter().any(|container| container.node.id == id);
-    let veth_count = edges_of_kind(graph, EdgeKind::VethPair)
-        .filter(|edge| is_container(&edge.from))
-        .count();
-    let arc_margin = match i32::try_from(veth_count.min(6)).unwrap_or(6) {
-        0 => 0,
-        arc_count => 22 + 10 * arc_count,
-    };
     let container_column = Column {
-        x: PADDING_PX + arc_margin,
+        x: PADDING_PX + veth_arc_margin(graph, containers),
         width: containers
             .iter()
             .map(ContainerBox::width)
@@ -152,11 +172,41 @@ fn lay_out_columns(
         x: container_column.right() + gap,
         width: parents
             .iter()
-            .map(parent_device_box_width)
+            .map(ParentDeviceBox::width)
             .max()
             .unwrap_or(0),
     };
     (container_column, parent_column)
+}
+
+/// Returns the margin to the left of the containers, in which veth pairs are drawn as nested arcs.
+fn veth_arc_margin(graph: &NetworkGraph, containers: &[ContainerBox<'_>]) -> i32 {
+    const BASE_MARGIN_PX: i32 = 22;
+    /// Any further arcs overlap.
+    const MAX_NESTED_ARCS: i32 = 6;
+
+    let is_container = |id: &str| containers.iter().any(|container| container.node.id == id);
+    let veth_count = edges_of_kind(graph, EdgeKind::VethPair)
+        .filter(|edge| is_container(&edge.from))
+        .count();
+    if veth_count == 0 {
+        return 0;
+    }
+    let arc_count = i32::try_from(veth_count)
+        .unwrap_or(MAX_NESTED_ARCS)
+        .min(MAX_NESTED_ARCS);
+    BASE_MARGIN_PX + ARC_STEP_PX * arc_count
+}
+
+/// Returns the curve of the arc with `arc_number`, counted from 1. Each arc reaches further left than
+/// the previous one, as far as the margin before `column_x` allows.
+fn veth_arc_curve(arc_number: i32, column_x: i32) -> Curve {
+    const BASE_REACH_PX: i32 = 20;
+
+    let reach = (BASE_REACH_PX + ARC_STEP_PX * arc_number).min(column_x - LINE_CLEARANCE_PX);
+    // A cubic Bézier arc reaches only 3/4 of the way to its control points.
+    let offset = -reach * 4 / 3;
+    (offset, offset)
 }
 
 /// Mirrors a host's drawing left to right. Labels keep their offset from the left edge of their
@@ -171,10 +221,12 @@ pub fn mirror_horizontally(host: &mut HostDrawing) {
         }
     }
 
+    let mirror = |(x, y): Point| (width - x, y);
     for line in &mut host.diagram.lines {
-        line.from.0 = width - line.from.0;
-        line.to.0 = width - line.to.0;
-        line.curve = (-line.curve.0, -line.curve.1);
+        line.from = mirror(line.from);
+        line.to = mirror(line.to);
+        let (start_curve, end_curve) = line.curve;
+        line.curve = (-start_curve, -end_curve);
     }
     for (x, _) in host.tunnel_anchors.values_mut() {
         *x = width - *x;
@@ -183,9 +235,9 @@ pub fn mirror_horizontally(host: &mut HostDrawing) {
 
 /// Returns the point on a box's left edge that is nearest to the vertical position `y`, keeping
 /// clear of the corners.
-fn left_edge_anchor(target_area: &Rect, y: i32) -> (i32, i32) {
-    let min_y = target_area.y + 8;
-    let max_y = target_area.bottom() - 8;
+fn left_edge_anchor(target_area: &Rect, y: i32) -> Point {
+    let min_y = target_area.y + LINE_CLEARANCE_PX;
+    let max_y = target_area.bottom() - LINE_CLEARANCE_PX;
     (target_area.x, y.clamp(min_y, max_y.max(min_y)))
 }
 
@@ -197,19 +249,15 @@ fn build_box_name_and_subtitle_labels(
     name: &str,
     subtitle: &str,
 ) -> Vec<TextLabel> {
+    const NAME_BASELINE_PX: i32 = 17;
+    const SUBTITLE_BASELINE_PX: i32 = 31;
+
     let x = area.x + indent;
-    let label = |y: i32, font: FontStyle, label: &str, faint| {
-        new_text_label(
-            x,
-            area.y + y,
-            font,
-            font.truncate_to_width(label, max_width),
-            faint,
-        )
-    };
+    let name = FontStyle::Name.truncate_to_width(name, max_width);
+    let subtitle = FontStyle::Small.truncate_to_width(subtitle, max_width);
     vec![
-        label(17, FontStyle::Name, name, false),
-        label(31, FontStyle::Small, subtitle, true),
+        TextLabel::normal(x, area.y + NAME_BASELINE_PX, FontStyle::Name, name),
+        TextLabel::faint(x, area.y + SUBTITLE_BASELINE_PX, FontStyle::Small, subtitle),
     ]
 }
 
@@ -225,38 +273,14 @@ impl<'g> HostDrawingBuilder<'g> {
     ) -> i32 {
         let mut y = HEADER_HEIGHT_PX;
         for parent in parents {
-            let top = y;
-            let parent_box_index = self.diagram.boxes.len();
-            y += PARENT_HEADER_HEIGHT_PX;
-            for segment in &parent.segments {
-                let attached = containers
-                    .iter()
-                    .filter(|container| container.parent_id == Some(segment.id.as_str()));
-                let containers_bottom = self.draw_container_column(attached, container_column, y);
-                let area = Rect::new(
-                    parent_column.x + SEGMENT_INSET_PX,
-                    y,
-                    parent_column.width - 2 * SEGMENT_INSET_PX,
-                    (containers_bottom - y).max(MIN_SEGMENT_HEIGHT_PX),
-                );
-                self.draw_segment_box(parent, segment, area);
-                y = area.bottom() + BOX_GAP_PX;
-            }
-
-            // Shrink the gap below the last inner box (segment), so that the bottom margin equals
-            // the side margins.
-            let excess_gap = if parent.segments.is_empty() {
-                0
-            } else {
-                BOX_GAP_PX - SEGMENT_INSET_PX
-            };
-            let height = (y - top - excess_gap).max(MIN_PARENT_HEIGHT_PX);
-            let area = Rect::new(parent_column.x, top, parent_column.width, height);
-            let diagram_box = self.lay_out_parent_box(parent.node, area);
-            // Insert the parent's box before the boxes of its segments, so that the parent is drawn
-            // behind the segments.
-            self.diagram.boxes.insert(parent_box_index, diagram_box);
-            y = area.bottom() + PARENT_GAP_PX;
+            let bottom = self.draw_parent_and_its_containers(
+                parent,
+                containers,
+                container_column,
+                parent_column,
+                y,
+            );
+            y = bottom + PARENT_GAP_PX;
         }
 
         // Draw the containers that are attached to none of the drawn segments.
@@ -271,6 +295,45 @@ impl<'g> HostDrawingBuilder<'g> {
         } else {
             y - PARENT_GAP_PX
         }
+    }
+
+    /// Draws one parent device at `top`, with the containers of each segment beside that segment.
+    /// Returns the y coordinate of the bottom of the parent's box.
+    fn draw_parent_and_its_containers(
+        &mut self,
+        parent: &ParentDeviceBox<'g>,
+        containers: &[ContainerBox<'g>],
+        container_column: Column,
+        parent_column: Column,
+        top: i32,
+    ) -> i32 {
+        let first_box_index = self.diagram.boxes.len();
+        let mut segment_top = top + PARENT_HEADER_HEIGHT_PX;
+        let mut bottom = segment_top;
+        for segment in &parent.segments {
+            let attached = containers
+                .iter()
+                .filter(|container| container.parent_id == Some(segment.id.as_str()));
+            let containers_bottom =
+                self.draw_container_column(attached, container_column, segment_top);
+            let area = Rect::new(
+                parent_column.x + SEGMENT_INSET_PX,
+                segment_top,
+                parent_column.width - 2 * SEGMENT_INSET_PX,
+                (containers_bottom - segment_top).max(MIN_SEGMENT_HEIGHT_PX),
+            );
+            self.draw_segment_box(parent, segment, area);
+            segment_top = area.bottom() + BOX_GAP_PX;
+            bottom = area.bottom() + SEGMENT_INSET_PX;
+        }
+
+        // The parent's height is known only now, but its box must be drawn behind the segments. So
+        // insert the box before theirs.
+        let height = (bottom - top).max(MIN_PARENT_HEIGHT_PX);
+        let area = Rect::new(parent_column.x, top, parent_column.width, height);
+        let diagram_box = self.lay_out_parent_box(parent.node, area);
+        self.diagram.boxes.insert(first_box_index, diagram_box);
+        area.bottom()
     }
 
     /// Draws containers one below the other, and returns the y coordinate of the bottom.
@@ -293,59 +356,50 @@ impl<'g> HostDrawingBuilder<'g> {
     }
 
     /// Draws a line from each interface to the box that it is attached to, and an arc for each veth
-    /// pair. `left` is the x coordinate of the container column.
-    fn draw_attachment_lines(&mut self, containers: &[ContainerBox<'g>], left: i32) {
-        let mut veth_count = 0;
-        for row in containers.iter().flat_map(|container| &container.edge_rows) {
+    /// pair. `column_x` is the x coordinate of the container column.
+    fn draw_interface_lines(&mut self, containers: &[ContainerBox<'g>], column_x: i32) {
+        let mut arc_count = 0;
+        // A veth pair has a row at each end. Draw its arc only once.
+        let rows = containers.iter().flat_map(|container| &container.edge_rows);
+        for row in rows.filter(|row| !row.is_peer_end) {
             let edge = row.edge;
-            let Some(to) = edge.to.as_deref() else {
-                continue;
-            };
-            // A veth pair has a row at each end. Draw its line only once.
-            if row.is_peer_end {
-                continue;
-            }
-
-            let find_anchor = |id: &'g str, name: &Option<String>| {
-                let key = (id, name.clone().unwrap_or_default());
-                self.interface_anchors.get(&key).copied()
-            };
-            let (Some(from), Some(target_area)) = (
-                find_anchor(&edge.from, &edge.ifname),
-                self.node_areas.get(to),
-            ) else {
-                continue;
-            };
-
-            if edge.kind == EdgeKind::VethPair {
-                let Some(peer_anchor) = find_anchor(to, &edge.peer_ifname) else {
-                    continue;
-                };
-                // Make each veth pair's arc bulge further left than the previous arc, up to the
-                // width of the left margin.
-                veth_count += 1;
-                let bulge = -(20 + 10 * veth_count).min(left - 8) * 4 / 3;
-                self.draw_edge_line(edge, from, peer_anchor, (bulge, bulge));
-            } else {
-                let container_area = self
-                    .node_areas
-                    .get(edge.from.as_str())
-                    .copied()
-                    .unwrap_or_default();
-                let (_, y) = from;
-                let end = left_edge_anchor(target_area, y);
-                self.draw_edge_line(edge, (container_area.right(), y), end, (30, -30));
+            if edge.kind != EdgeKind::VethPair {
+                if let Some([from, to]) = self.find_attachment_line_ends(edge) {
+                    self.draw_edge_line(edge, from, to, ATTACHMENT_CURVE);
+                }
+            } else if let Some([from, to]) = self.find_veth_arc_ends(edge) {
+                arc_count += 1;
+                self.draw_edge_line(edge, from, to, veth_arc_curve(arc_count, column_x));
             }
         }
     }
 
-    fn draw_edge_line(
-        &mut self,
-        edge: &GraphEdge,
-        from: (i32, i32),
-        to: (i32, i32),
-        curve: (i32, i32),
-    ) {
+    /// Returns the ends of the line from a container's right edge to the box that its interface is
+    /// attached to. Returns `None` if either is not drawn.
+    fn find_attachment_line_ends(&self, edge: &'g GraphEdge) -> Option<[Point; 2]> {
+        let (_, y) = self.find_interface_anchor(&edge.from, edge.ifname.as_deref())?;
+        let container_area = self.node_areas.get(edge.from.as_str())?;
+        let target_area = self.node_areas.get(edge.to.as_deref()?)?;
+        Some([
+            (container_area.right(), y),
+            left_edge_anchor(target_area, y),
+        ])
+    }
+
+    /// Returns the anchors of both interfaces of a veth pair, or `None` if either is not drawn.
+    fn find_veth_arc_ends(&self, edge: &'g GraphEdge) -> Option<[Point; 2]> {
+        let from = self.find_interface_anchor(&edge.from, edge.ifname.as_deref())?;
+        let to = self.find_interface_anchor(edge.to.as_deref()?, edge.peer_ifname.as_deref())?;
+        Some([from, to])
+    }
+
+    fn find_interface_anchor(&self, container_id: &'g str, ifname: Option<&str>) -> Option<Point> {
+        let key = (container_id, ifname.unwrap_or_default().to_owned());
+        self.interface_anchors.get(&key).copied()
+    }
+
+    fn draw_edge_line(&mut self, edge: &GraphEdge, from: Point, to: Point, curve: Curve) {
+        let is_peer_end = false;
         self.diagram.lines.push(ConnectorLine {
             from,
             to,
@@ -353,7 +407,7 @@ impl<'g> HostDrawingBuilder<'g> {
             thick: false,
             colour: self.palette.colour_for(edge.network.as_deref()),
             state: edge.state,
-            tooltip: format_edge_tooltip(edge, false),
+            tooltip: format_edge_tooltip(edge, is_peer_end),
         });
     }
 
@@ -361,26 +415,31 @@ impl<'g> HostDrawingBuilder<'g> {
     /// arcs are on the right of the boxes, away from the containers.
     fn draw_router_vlan_links(&mut self) {
         for edge in edges_of_kind(self.graph, EdgeKind::RouterVlanLink) {
-            let right_anchor = |id: &str| {
-                self.node_areas
-                    .get(id)
-                    .map(|area| (area.right(), area.center_y()))
-            };
-            let (Some(from), Some(to)) = (
-                right_anchor(&edge.from),
-                edge.to.as_deref().and_then(right_anchor),
-            ) else {
-                continue;
-            };
-            self.draw_edge_line(edge, from, to, (28, 28));
+            if let Some(from) = self.find_right_edge_middle(&edge.from)
+                && let Some(to_id) = &edge.to
+                && let Some(to) = self.find_right_edge_middle(to_id)
+            {
+                self.draw_edge_line(edge, from, to, ROUTER_VLAN_CURVE);
+            }
         }
     }
 
+    fn find_right_edge_middle(&self, node_id: &str) -> Option<Point> {
+        let area = self.node_areas.get(node_id)?;
+        Some((area.right(), area.center_y()))
+    }
+
     fn draw_host_frame(&mut self, name: &str, width: i32, height: i32) {
+        const BASELINE_PX: i32 = 23;
+        const CAPTION_GAP_PX: i32 = 8;
+        const MIN_CAPTION_ROOM_PX: i32 = 50;
+
         let node = self.graph.nodes_on_host(name, NodeKind::Host).next();
         let state = node.map(|node| node.state).unwrap_or_default();
-        let text = FontStyle::Name.truncate_to_width(name, width - 2 * PADDING_PX - 50);
+        let text =
+            FontStyle::Name.truncate_to_width(name, width - 2 * PADDING_PX - MIN_CAPTION_ROOM_PX);
         let caption = match state {
+            // Other hosts are known only from the records, so they are never `Up`.
             GraphElementState::Up => "this host",
             GraphElementState::Down => "down",
             _ => node
@@ -388,16 +447,16 @@ impl<'g> HostDrawingBuilder<'g> {
                 .unwrap_or("host"),
         };
 
-        let x = PADDING_PX + FontStyle::Name.text_width(&text) + 8;
+        let x = PADDING_PX + FontStyle::Name.text_width(&text) + CAPTION_GAP_PX;
         let diagram_box = DiagramBox {
             kind: DiagramBoxKind::Host,
             area: Rect::new(0, 0, width, height),
-            colour: self.palette.colour_for(None),
+            colour: self.palette.neutral_colour(),
             state,
             tooltip: format!("host {name}"),
             labels: vec![
-                new_text_label(PADDING_PX, 23, FontStyle::Name, text, false),
-                new_text_label(x, 23, FontStyle::Small, caption.into(), true),
+                TextLabel::normal(PADDING_PX, BASELINE_PX, FontStyle::Name, text),
+                TextLabel::faint(x, BASELINE_PX, FontStyle::Small, caption.into()),
             ],
         };
 
@@ -405,29 +464,15 @@ impl<'g> HostDrawingBuilder<'g> {
         self.diagram.boxes.insert(0, diagram_box);
     }
 
-    /// Draws a segment's box with one or two lines of text, centred vertically.
+    /// Draws a segment's box.
     fn draw_segment_box(
         &mut self,
         parent: &ParentDeviceBox<'g>,
         segment: &'g GraphNode,
         area: Rect,
     ) {
-        let (label, network_label) = format_vlan_or_network_labels(parent, segment);
-        let extra_lines = i32::from(!network_label.is_empty());
-        let x = area.x + 10;
-        let y = area.center_y() + 4 - 7 * extra_lines;
-        let text = FontStyle::Plain.truncate_to_width(&label, area.w - 16);
-        let mut labels = vec![new_text_label(x, y, FontStyle::Plain, text, false)];
-        if !network_label.is_empty() {
-            let network_label = FontStyle::Small.truncate_to_width(&network_label, area.w - 16);
-            labels.push(new_text_label(
-                x,
-                y + 14,
-                FontStyle::Small,
-                network_label,
-                false,
-            ));
-        }
+        let (label, network_label) = format_segment_labels(parent, segment);
+        let labels = build_segment_labels(area, &label, &network_label);
 
         self.node_areas.insert(&segment.id, area);
         let tooltip = match segment.kind {
@@ -456,7 +501,7 @@ impl<'g> HostDrawingBuilder<'g> {
         DiagramBox {
             kind: DiagramBoxKind::Parent,
             area,
-            colour: self.palette.colour_for(None),
+            colour: self.palette.neutral_colour(),
             state: node.state,
             tooltip: format!(
                 "{} {}\n{}{}",
@@ -467,8 +512,8 @@ impl<'g> HostDrawingBuilder<'g> {
             ),
             labels: build_box_name_and_subtitle_labels(
                 area,
-                10,
-                area.w - 20,
+                PARENT_TEXT_INDENT_PX,
+                area.w - 2 * PARENT_TEXT_INDENT_PX,
                 &node.name,
                 &format_kind_and_first_address(node),
             ),
@@ -476,18 +521,22 @@ impl<'g> HostDrawingBuilder<'g> {
     }
 
     /// Draws the rightmost column of a host: its tunnels, uplinks, services and remaining NICs.
-    /// Each box is placed level with the box that it connects to, if there is room. Returns the
-    /// column's right and bottom coordinates.
-    fn draw_port_column(&mut self, host: &'g str, parents_right: i32) -> (i32, i32) {
+    /// Each box is placed level with the box that it connects to, if there is room.
+    fn draw_port_column(&mut self, host: &'g str, parents_right: i32) -> PortColumnExtent {
         let ports = self.list_ports_top_to_bottom(host);
         let Some(widest) = ports.iter().map(|(_, node)| port_box_width(node)).max() else {
-            return (parents_right, 0);
+            return PortColumnExtent {
+                right: parents_right,
+                bottom: 0,
+            };
         };
         let width = widest.clamp(MIN_PORT_WIDTH_PX, MAX_PORT_WIDTH_PX);
-        let gap = if parents_right > PADDING_PX {
-            PORT_COLUMN_GAP_PX
-        } else {
+        // Without containers and parents, the earlier columns end where they start.
+        let is_first_column = parents_right <= PADDING_PX;
+        let gap = if is_first_column {
             0
+        } else {
+            PORT_COLUMN_GAP_PX
         };
         let left = parents_right + gap;
 
@@ -500,7 +549,10 @@ impl<'g> HostDrawingBuilder<'g> {
             self.draw_port_box(node, area);
             y = area.bottom() + BOX_GAP_PX;
         }
-        (left + width, y - BOX_GAP_PX)
+        PortColumnExtent {
+            right: left + width,
+            bottom: y - BOX_GAP_PX,
+        }
     }
 
     /// Returns the nodes of the port column, each with the preferred y coordinate of its centre.
@@ -525,42 +577,50 @@ impl<'g> HostDrawingBuilder<'g> {
     }
 
     fn preferred_port_y(&self, node: &GraphNode) -> i32 {
-        let edge = edges_of_kind(self.graph, EdgeKind::Port).find(|edge| edge.from == node.id);
-        match edge.and_then(|edge| self.node_areas.get(edge.to.as_deref()?)) {
-            Some(target_area) => self.port_line_start_y(target_area, edge),
+        let Some(edge) =
+            edges_of_kind(self.graph, EdgeKind::Port).find(|edge| edge.from == node.id)
+        else {
+            return NO_PREFERRED_Y;
+        };
+        match self.find_port_line_start(edge) {
+            Some((_, y)) => y,
             None => NO_PREFERRED_Y,
         }
     }
 
-    /// Returns the y coordinate at which the line to a port leaves the box `target_area`: at the
-    /// header if the box is a router or a tall bridge, and otherwise in the middle.
-    fn port_line_start_y(&self, target_area: &Rect, edge: Option<&GraphEdge>) -> i32 {
-        let to = edge
-            .and_then(|edge| edge.to.as_deref())
-            .and_then(|id| self.graph.find_node(id));
-        match to {
-            Some(node) if node.kind == NodeKind::Bridge && target_area.h > 90 => target_area.y + 20,
-            Some(node) if node.kind == NodeKind::Router => target_area.y + 20,
-            _ => target_area.center_y(),
-        }
+    /// Returns the point at which the line of `edge` leaves the box that the port connects to: at the
+    /// header if the box is a router or a tall bridge, and otherwise in the middle. Returns `None` if
+    /// that box is not drawn.
+    fn find_port_line_start(&self, edge: &GraphEdge) -> Option<Point> {
+        const TALL_BRIDGE_PX: i32 = 90;
+        const HEADER_MIDDLE_PX: i32 = 20;
+
+        let target_id = edge.to.as_deref()?;
+        let area = self.node_areas.get(target_id)?;
+        let leaves_at_header = match self.graph.find_node(target_id).map(|node| node.kind) {
+            Some(NodeKind::Router) => true,
+            Some(NodeKind::Bridge) => area.h > TALL_BRIDGE_PX,
+            _ => false,
+        };
+        let y = if leaves_at_header {
+            area.y + HEADER_MIDDLE_PX
+        } else {
+            area.center_y()
+        };
+        Some((area.right(), y))
     }
 
     /// Draws a port's box, and the lines from the boxes that the port connects to.
     fn draw_port_box(&mut self, node: &'g GraphNode, area: Rect) {
         let colour = self.palette.colour_for(node.network.as_deref());
         for edge in edges_of_kind(self.graph, EdgeKind::Port).filter(|edge| edge.from == node.id) {
-            let Some(&target_area) = edge.to.as_deref().and_then(|to| self.node_areas.get(to))
-            else {
+            let Some(from) = self.find_port_line_start(edge) else {
                 continue;
             };
-            let from = (
-                target_area.right(),
-                self.port_line_start_y(&target_area, Some(edge)),
-            );
             self.diagram.lines.push(ConnectorLine {
                 from,
                 to: (area.x, area.center_y()),
-                curve: (18, -18),
+                curve: PORT_CURVE,
                 thick: false,
                 colour: colour.clone(),
                 state: edge.state,
@@ -585,8 +645,8 @@ impl<'g> HostDrawingBuilder<'g> {
             tooltip: format!("{kind} {}\n{about}\n{}", node.name, node.state.as_str()),
             labels: build_box_name_and_subtitle_labels(
                 area,
-                9,
-                area.w - 16,
+                PORT_TEXT_INDENT_PX,
+                area.w - TEXT_MARGINS_PX,
                 &format_node_title(node),
                 &format_port_address_and_kind(node),
             ),
@@ -594,11 +654,16 @@ impl<'g> HostDrawingBuilder<'g> {
     }
 
     fn draw_container_box(&mut self, container: &ContainerBox<'g>, area: Rect) {
+        /// The distance from the top of the box to the middle of its first row.
+        const FIRST_ROW_MIDDLE_PX: i32 = 29;
+
         let mut tooltip_lines = vec![container.node.name.clone()];
         let mut networks = Vec::new();
         for row in &container.edge_rows {
             let edge = row.edge;
-            let y = area.y + 29 + ROW_HEIGHT_PX * i32::try_from(row.index).unwrap_or(0);
+            let y = area.y
+                + FIRST_ROW_MIDDLE_PX
+                + ROW_HEIGHT_PX * i32::try_from(row.index).unwrap_or(0);
             let (name, _) = edge_ifname_and_addresses(edge, row.is_peer_end);
             let key = (
                 container.node.id.as_str(),
@@ -627,118 +692,40 @@ impl<'g> HostDrawingBuilder<'g> {
     }
 }
 
-/// The box of a bridge, NIC or router, with the segments drawn inside it.
-struct ParentDeviceBox<'g> {
-    node: &'g GraphNode,
-    /// The boxes inside the device's box. For a router, these are its networks. For a bridge or
-    /// NIC, these are the device itself (if it has untagged attachments), and then its VLANs.
-    segments: Vec<&'g GraphNode>,
-}
+/// Builds a segment's title and, unless it is empty, its subtitle. The text is centred vertically.
+fn build_segment_labels(area: Rect, title: &str, subtitle: &str) -> Vec<TextLabel> {
+    const INDENT_PX: i32 = 10;
+    const LINE_HEIGHT_PX: i32 = 14;
+    /// The distance from the middle of a line of text to its baseline.
+    const BASELINE_DROP_PX: i32 = 4;
 
-/// Returns the parent devices of `host` with their segments: bridges first, then routers, then
-/// NICs.
-fn collect_bridges_routers_and_nics<'g>(
-    graph: &'g NetworkGraph,
-    host: &'g str,
-) -> Vec<ParentDeviceBox<'g>> {
-    let has_attachments = |id: &str| {
-        edges_of_kind(graph, EdgeKind::Attachment).any(|edge| edge.to.as_deref() == Some(id))
-    };
-
-    let mut parents = Vec::new();
-    for kind in [NodeKind::Bridge, NodeKind::Router, NodeKind::Nic] {
-        let segment_kind = match kind {
-            NodeKind::Router => NodeKind::Network,
-            _ => NodeKind::Vlan,
-        };
-        for node in graph.nodes_on_host(host, kind) {
-            let mut child_segments: Vec<&GraphNode> = graph
-                .nodes_on_host(host, segment_kind)
-                .filter(|segment| segment.parent.as_ref() == Some(&node.id))
-                .collect();
-            child_segments.sort_by(|a, b| compare_natural_order(&a.name, &b.name));
-
-            let mut segments: Vec<&GraphNode> = Vec::new();
-            if has_attachments(&node.id) {
-                segments.push(node);
-            }
-            segments.extend(child_segments);
-            // Keep a router or a NIC only if it has segments. A NIC without segments is drawn in
-            // the port column instead.
-            if kind == NodeKind::Bridge || !segments.is_empty() {
-                parents.push(ParentDeviceBox { node, segments });
-            }
-        }
-    }
-    parents
-}
-
-/// Returns the title and subtitle of a box inside a router, bridge or NIC. A router's network shows
-/// its name and description. Any other box shows a label such as "VLAN 10" or "untagged", and its
-/// network's name unless the parent device has the same name.
-fn format_vlan_or_network_labels(
-    parent: &ParentDeviceBox<'_>,
-    segment: &GraphNode,
-) -> (String, String) {
-    if segment.kind == NodeKind::Network {
-        return (
-            segment.name.clone(),
-            segment.about.clone().unwrap_or_default(),
-        );
+    let x = area.x + INDENT_PX;
+    let centred_baseline = area.center_y() + BASELINE_DROP_PX;
+    let max_width = area.w - TEXT_MARGINS_PX;
+    let title = FontStyle::Plain.truncate_to_width(title, max_width);
+    if subtitle.is_empty() {
+        return vec![TextLabel::normal(
+            x,
+            centred_baseline,
+            FontStyle::Plain,
+            title,
+        )];
     }
 
-    let has_vlans = parent
-        .segments
-        .iter()
-        .any(|segment| segment.kind == NodeKind::Vlan);
-    let label = match segment.kind {
-        NodeKind::Vlan => format!("VLAN {}", segment.name),
-        _ if has_vlans => "untagged".into(),
-        _ => "no VLANs".into(),
-    };
-    let network = segment
-        .network
-        .clone()
-        .filter(|network| *network != parent.node.name);
-    (label, network.unwrap_or_default())
-}
-
-fn parent_device_box_width(parent: &ParentDeviceBox<'_>) -> i32 {
-    let subtitle_width = FontStyle::Small.text_width(&format_kind_and_first_address(parent.node));
-    let header_width = FontStyle::Name
-        .text_width(&parent.node.name)
-        .max(subtitle_width)
-        + 24;
-    let segment_widths = parent.segments.iter().map(|segment| {
-        let (label, subtitle) = format_vlan_or_network_labels(parent, segment);
-        FontStyle::Plain
-            .text_width(&label)
-            .max(FontStyle::Small.text_width(&subtitle))
-            + 34
-    });
-    segment_widths
-        .chain([header_width])
-        .max()
-        .unwrap_or(0)
-        .clamp(112, 200)
+    let y = centred_baseline - LINE_HEIGHT_PX / 2;
+    let subtitle = FontStyle::Small.truncate_to_width(subtitle, max_width);
+    vec![
+        TextLabel::normal(x, y, FontStyle::Plain, title),
+        TextLabel::normal(x, y + LINE_HEIGHT_PX, FontStyle::Small, subtitle),
+    ]
 }
 
 fn port_box_width(node: &GraphNode) -> i32 {
+    const SIDE_PADDING_PX: i32 = 11;
+
     let title_width = FontStyle::Name.text_width(&format_node_title(node));
     let subtitle_width = FontStyle::Small.text_width(&format_port_address_and_kind(node));
-    title_width.max(subtitle_width) + 22
-}
-
-fn node_kind_label(node: &GraphNode) -> &str {
-    node.about.as_deref().unwrap_or_else(|| node.kind.label())
-}
-
-/// Returns the subtitle of a parent device's box.
-fn format_kind_and_first_address(node: &GraphNode) -> String {
-    match node.addresses.first() {
-        Some(first) => format!("{} {first}", node_kind_label(node)),
-        None => node_kind_label(node).into(),
-    }
+    title_width.max(subtitle_width) + 2 * SIDE_PADDING_PX
 }
 
 /// Returns the subtitle of a port's box.

@@ -2,15 +2,13 @@
 //! between the columns, and the title and legend at the top.
 //!
 //! A peer is a tunnel's remote endpoint that is not drawn as a host. An anchor is the point at
-//! which a tunnel's line meets a host.
+//! which a tunnel's line meets a host. Start reading at `lay_out_hosts_and_tunnels`.
 
 use std::collections::{BTreeMap, HashMap};
 
 use super::colour::NetworkPalette;
 use super::host_layout::{self, HostDrawing};
-use super::shapes::{
-    ConnectorLine, Diagram, DiagramBox, DiagramBoxKind, Rect, TextLabel, new_text_label,
-};
+use super::shapes::{ConnectorLine, Diagram, DiagramBox, DiagramBoxKind, Rect, TextLabel};
 use super::text_metrics::{FontStyle, compare_natural_order};
 use super::{compare_by_y_then_name, edges_of_kind, nodes_of_kind};
 use crate::cli::status::format_count_with_noun;
@@ -19,11 +17,66 @@ use netpipe_observe::graph::model::{
 };
 
 const MARGIN_PX: i32 = 20;
-const TUNNEL_LANE_WIDTH_PX: i32 = 150;
 const HOST_ROW_GAP_PX: i32 = 24;
 const MIN_DIAGRAM_WIDTH_PX: i32 = 460;
+
+const TUNNEL_LANE_WIDTH_PX: i32 = 150;
+/// The width of a lane without tunnels, which only separates the columns.
+const EMPTY_LANE_WIDTH_PX: i32 = 40;
+/// How far a tunnel's line runs outwards from a host before it turns.
+const HOST_CURVE_PX: i32 = 60;
+/// How far a tunnel's line runs outwards from a peer's box before it turns.
+const PEER_CURVE_PX: i32 = 30;
+
 const PEER_HEIGHT_PX: i32 = 38;
+/// The vertical gap between the boxes of two peers.
 const PEER_GAP_PX: i32 = 10;
+/// The room for lines between a peer's box and a column of hosts.
+const PEER_CLEARANCE_PX: i32 = 60;
+const PEER_TEXT_INDENT_PX: i32 = 12;
+
+/// Lays out the diagram of `graph`, which is just large enough for its contents.
+pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<'_>) -> Diagram {
+    let hosts = draw_hosts(graph, palette);
+    let peers: Vec<&GraphNode> = nodes_of_kind(graph, NodeKind::Peer).collect();
+
+    // Hosts alternate between the left and the right column.
+    let left_width = max_width(hosts.iter().step_by(2));
+    let right_width = max_width(hosts.iter().skip(1).step_by(2));
+    let lane = TunnelLane {
+        x: MARGIN_PX + left_width,
+        width: tunnel_lane_width(graph, hosts.len(), &peers),
+    };
+    let width = (lane.right() + right_width + MARGIN_PX).max(MIN_DIAGRAM_WIDTH_PX);
+
+    let mut diagram = draw_title_and_legend(graph, palette, width);
+    let legend_bottom = diagram.height;
+    let placed_hosts = place_hosts(&mut diagram, hosts, lane, legend_bottom);
+    let placed_peers = place_peers(graph, &peers, &placed_hosts.anchors, lane, legend_bottom);
+
+    for edge in edges_of_kind(graph, EdgeKind::Tunnel) {
+        let line = build_tunnel_line(
+            graph,
+            palette,
+            edge,
+            &placed_hosts.anchors,
+            &placed_peers.areas,
+        );
+        diagram.lines.extend(line);
+    }
+    for peer in peers {
+        if let Some(area) = placed_peers.areas.get(peer.id.as_str()) {
+            diagram.boxes.push(build_peer_box(peer, *area, palette));
+        }
+    }
+
+    diagram.width = width;
+    diagram.height = legend_bottom
+        .max(placed_hosts.bottom)
+        .max(placed_peers.bottom)
+        + MARGIN_PX;
+    diagram
+}
 
 /// Draws all hosts, sorted by name.
 fn draw_hosts(graph: &NetworkGraph, palette: &NetworkPalette<'_>) -> Vec<HostDrawing> {
@@ -37,164 +90,177 @@ fn draw_hosts(graph: &NetworkGraph, palette: &NetworkPalette<'_>) -> Vec<HostDra
         .collect()
 }
 
-pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<'_>) -> Diagram {
-    let hosts = draw_hosts(graph, palette);
-    let peers: Vec<&GraphNode> = nodes_of_kind(graph, NodeKind::Peer).collect();
-    let lane_width = tunnel_lane_width(graph, hosts.len(), &peers);
-    // Hosts alternate between the left and the right column.
-    let column_width = |side: usize| {
-        hosts
-            .iter()
-            .skip(side)
-            .step_by(2)
-            .map(|host| host.diagram.width)
-            .max()
-            .unwrap_or(0)
-    };
-    let left_width = column_width(0);
-    let right_width = column_width(1);
-    let width = (left_width + lane_width + right_width + 2 * MARGIN_PX).max(MIN_DIAGRAM_WIDTH_PX);
+fn max_width<'h>(hosts: impl Iterator<Item = &'h HostDrawing>) -> i32 {
+    hosts.map(|host| host.diagram.width).max().unwrap_or(0)
+}
 
-    // Place the hosts below the legend, two in each row, and collect their anchors.
-    let mut diagram = draw_title_and_legend(graph, palette, width);
-    let mut y = diagram.height;
-    let mut anchors = HashMap::new();
-    let mut row_height = 0;
-    for (index, mut host) in hosts.into_iter().enumerate() {
-        let is_left = index % 2 == 0;
-        let x = if is_left {
-            MARGIN_PX + left_width - host.diagram.width
-        } else {
-            host_layout::mirror_horizontally(&mut host);
-            MARGIN_PX + left_width + lane_width
-        };
+/// The horizontal extent of the lane between the two columns of hosts.
+#[derive(Clone, Copy)]
+struct TunnelLane {
+    x: i32,
+    width: i32,
+}
 
-        host.diagram.shift_by(x, y);
-        for (id, (anchor_x, anchor_y)) in host.tunnel_anchors {
-            anchors.insert(
-                id,
-                TunnelAnchor {
-                    x: anchor_x + x,
-                    y: anchor_y + y,
-                    opens_right: is_left,
-                },
-            );
-        }
-        row_height = row_height.max(host.diagram.height);
-        diagram.boxes.extend(host.diagram.boxes);
-        diagram.lines.extend(host.diagram.lines);
-
-        if !is_left {
-            y += row_height + HOST_ROW_GAP_PX;
-            row_height = 0;
-        }
+impl TunnelLane {
+    fn right(self) -> i32 {
+        self.x + self.width
     }
-
-    // Draw the tunnels and their remote endpoints in the lane between the host columns. Then size
-    // the diagram to fit everything.
-    let has_half_filled_row = row_height > 0;
-    let bottom = if has_half_filled_row {
-        y + row_height
-    } else {
-        y - HOST_ROW_GAP_PX
-    };
-    let lane_x = MARGIN_PX + left_width;
-    let tunnels_bottom = draw_tunnels_and_peers(
-        graph,
-        palette,
-        &mut diagram,
-        &anchors,
-        &peers,
-        lane_x,
-        lane_width,
-    );
-
-    diagram.width = width;
-    diagram.height = bottom.max(tunnels_bottom).max(diagram.height) + MARGIN_PX;
-    diagram
 }
 
 /// Returns the width of the lane between the host columns, which must fit the widest peer's box.
 fn tunnel_lane_width(graph: &NetworkGraph, host_count: usize, peers: &[&GraphNode]) -> i32 {
-    let widest = peers.iter().map(|peer| peer_box_width(peer)).max();
+    if let Some(widest) = peers.iter().map(|peer| peer_box_width(peer)).max() {
+        return if host_count == 1 {
+            widest + PEER_CLEARANCE_PX
+        } else {
+            (widest + 2 * PEER_CLEARANCE_PX).max(TUNNEL_LANE_WIDTH_PX)
+        };
+    }
+
     let has_tunnels = graph.edges.iter().any(|edge| edge.kind == EdgeKind::Tunnel);
-    match (widest, host_count) {
-        (Some(widest), 1) => widest + 60,
-        (Some(widest), _) => (widest + 120).max(TUNNEL_LANE_WIDTH_PX),
-        (None, 0 | 1) => 0,
-        (None, _) if has_tunnels => TUNNEL_LANE_WIDTH_PX,
-        (None, _) => 40,
+    if host_count <= 1 {
+        0
+    } else if has_tunnels {
+        TUNNEL_LANE_WIDTH_PX
+    } else {
+        EMPTY_LANE_WIDTH_PX
     }
 }
 
-fn peer_box_width(peer: &GraphNode) -> i32 {
-    let caption_width = FontStyle::Small.text_width(remote_tunnel_endpoint_caption(peer));
-    caption_width.max(FontStyle::Code.text_width(&peer.name)) + 24
+/// The side of the lane that a host is on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Side {
+    Left,
+    Right,
 }
 
-fn remote_tunnel_endpoint_caption(peer: &GraphNode) -> &str {
-    peer.about.as_deref().unwrap_or("another host")
-}
-
-/// The point at which a tunnel's line starts.
+/// The point at which a tunnel's line meets a host.
 struct TunnelAnchor {
     x: i32,
     y: i32,
-    /// Whether the line leaves to the right, as it does for hosts in the left column.
-    opens_right: bool,
+    side: Side,
+}
+
+impl TunnelAnchor {
+    /// Returns the curve with which a line leaves the host towards the lane. Positive is to the right.
+    fn curve(&self) -> i32 {
+        match self.side {
+            Side::Left => HOST_CURVE_PX,
+            Side::Right => -HOST_CURVE_PX,
+        }
+    }
 }
 
 /// The anchor of each tunnel, by node ID.
 type TunnelAnchorPoints = HashMap<String, TunnelAnchor>;
 
-/// Draws the tunnel lines and the peers' boxes. Returns the y coordinate below the last peer's box,
-/// or the diagram's current height if there is no peer.
-fn draw_tunnels_and_peers<'g>(
-    graph: &'g NetworkGraph,
-    palette: &NetworkPalette<'_>,
-    diagram: &mut Diagram,
-    anchors: &TunnelAnchorPoints,
-    peers: &[&'g GraphNode],
-    lane_x: i32,
-    lane_width: i32,
-) -> i32 {
-    let with_preferred_y =
-        |peer: &&'g GraphNode| (mean_tunnel_anchor_y(graph, peer, anchors), *peer);
-    let mut sorted_peers: Vec<(i32, &GraphNode)> = peers.iter().map(with_preferred_y).collect();
-    sorted_peers.sort_by(compare_by_y_then_name);
-
-    // Stack the boxes of the remote tunnel endpoints from top to bottom. Place each box as close to
-    // the height of its tunnels as it can be without overlapping the previous box.
-    let mut peer_areas: BTreeMap<&str, Rect> = BTreeMap::new();
-    let mut y = diagram.height;
-    for (preferred_y, peer) in sorted_peers {
-        let box_width = peer_box_width(peer);
-        let has_one_column = anchors.values().all(|anchor| anchor.opens_right);
-        let indent = if has_one_column {
-            lane_width - box_width
-        } else {
-            (lane_width - box_width) / 2
-        };
-        let top = y.max(preferred_y - PEER_HEIGHT_PX / 2);
-        let area = Rect::new(lane_x + indent, top, box_width, PEER_HEIGHT_PX);
-        y = area.bottom() + PEER_GAP_PX;
-        peer_areas.insert(&peer.id, area);
-    }
-
-    for edge in edges_of_kind(graph, EdgeKind::Tunnel) {
-        if let Some(line) = build_tunnel_line(graph, palette, edge, anchors, &peer_areas) {
-            diagram.lines.push(line);
-        }
-    }
-    for peer in peers {
-        if let Some(area) = peer_areas.get(peer.id.as_str()) {
-            diagram.boxes.push(build_peer_box(peer, *area, palette));
-        }
-    }
-    y
+struct PlacedHosts {
+    anchors: TunnelAnchorPoints,
+    /// The y coordinate of the bottom of the last row.
+    bottom: i32,
 }
 
-/// Returns the mean y coordinate at which the tunnels to a remote endpoint start.
+/// Adds the hosts to `diagram` from `top` downwards, two in each row.
+fn place_hosts(
+    diagram: &mut Diagram,
+    hosts: Vec<HostDrawing>,
+    lane: TunnelLane,
+    top: i32,
+) -> PlacedHosts {
+    let mut placed = PlacedHosts {
+        anchors: HashMap::new(),
+        bottom: top,
+    };
+    let mut row_top = top;
+    for (mut host, side) in hosts
+        .into_iter()
+        .zip([Side::Left, Side::Right].into_iter().cycle())
+    {
+        let x = match side {
+            Side::Left => lane.x - host.diagram.width,
+            Side::Right => {
+                host_layout::mirror_horizontally(&mut host);
+                lane.right()
+            }
+        };
+
+        host.diagram.shift_by(x, row_top);
+        for (id, (anchor_x, anchor_y)) in host.tunnel_anchors {
+            placed.anchors.insert(
+                id,
+                TunnelAnchor {
+                    x: anchor_x + x,
+                    y: anchor_y + row_top,
+                    side,
+                },
+            );
+        }
+        placed.bottom = placed.bottom.max(row_top + host.diagram.height);
+        diagram.boxes.extend(host.diagram.boxes);
+        diagram.lines.extend(host.diagram.lines);
+
+        if side == Side::Right {
+            row_top = placed.bottom + HOST_ROW_GAP_PX;
+        }
+    }
+    placed
+}
+
+struct PlacedPeers<'g> {
+    /// The rectangle of each peer's box, by node ID.
+    areas: BTreeMap<&'g str, Rect>,
+    /// The y coordinate below the last box and its gap.
+    bottom: i32,
+}
+
+/// Stacks the peers' boxes in the lane from `top` downwards. Each box is as close to the height of
+/// its tunnels as it can be without overlapping the previous box.
+fn place_peers<'g>(
+    graph: &NetworkGraph,
+    peers: &[&'g GraphNode],
+    anchors: &TunnelAnchorPoints,
+    lane: TunnelLane,
+    top: i32,
+) -> PlacedPeers<'g> {
+    let mut sorted_peers = Vec::new();
+    for &peer in peers {
+        sorted_peers.push((mean_tunnel_anchor_y(graph, peer, anchors), peer));
+    }
+    sorted_peers.sort_by(compare_by_y_then_name);
+
+    // If all tunnels come from the left, the boxes are at the lane's right edge. Otherwise they are
+    // centred.
+    let all_from_left = anchors.values().all(|anchor| anchor.side == Side::Left);
+    let mut placed = PlacedPeers {
+        areas: BTreeMap::new(),
+        bottom: top,
+    };
+    for (preferred_y, peer) in sorted_peers {
+        let box_width = peer_box_width(peer);
+        let spare_width = lane.width - box_width;
+        let indent = if all_from_left {
+            spare_width
+        } else {
+            spare_width / 2
+        };
+        let y = placed.bottom.max(preferred_y - PEER_HEIGHT_PX / 2);
+        let area = Rect::new(lane.x + indent, y, box_width, PEER_HEIGHT_PX);
+        placed.bottom = area.bottom() + PEER_GAP_PX;
+        placed.areas.insert(&peer.id, area);
+    }
+    placed
+}
+
+fn peer_box_width(peer: &GraphNode) -> i32 {
+    let caption_width = FontStyle::Small.text_width(peer_caption(peer));
+    caption_width.max(FontStyle::Code.text_width(&peer.name)) + 2 * PEER_TEXT_INDENT_PX
+}
+
+fn peer_caption(peer: &GraphNode) -> &str {
+    peer.about.as_deref().unwrap_or("another host")
+}
+
+/// Returns the mean y coordinate at which the tunnels to a peer start.
 fn mean_tunnel_anchor_y(
     graph: &NetworkGraph,
     peer: &GraphNode,
@@ -210,22 +276,29 @@ fn mean_tunnel_anchor_y(
 }
 
 fn build_peer_box(peer: &GraphNode, area: Rect, palette: &NetworkPalette<'_>) -> DiagramBox {
-    let label = |font: FontStyle, y: i32, label: &str, faint| {
-        new_text_label(area.x + 12, area.y + y, font, label.to_owned(), faint)
-    };
+    const NAME_BASELINE_PX: i32 = 16;
+    const CAPTION_BASELINE_PX: i32 = 30;
+
+    let x = area.x + PEER_TEXT_INDENT_PX;
+    let caption = peer_caption(peer);
     DiagramBox {
         kind: DiagramBoxKind::Peer,
         area,
-        colour: palette.colour_for(None),
+        colour: palette.neutral_colour(),
         state: GraphElementState::Recorded,
-        tooltip: format!("{} {}", remote_tunnel_endpoint_caption(peer), peer.name),
+        tooltip: format!("{} {}", caption, peer.name),
         labels: vec![
-            label(FontStyle::Code, 16, &peer.name, false),
-            label(
+            TextLabel::normal(
+                x,
+                area.y + NAME_BASELINE_PX,
+                FontStyle::Code,
+                peer.name.clone(),
+            ),
+            TextLabel::faint(
+                x,
+                area.y + CAPTION_BASELINE_PX,
                 FontStyle::Small,
-                30,
-                remote_tunnel_endpoint_caption(peer),
-                true,
+                caption.to_owned(),
             ),
         ],
     }
@@ -240,24 +313,28 @@ fn build_tunnel_line(
     anchors: &TunnelAnchorPoints,
     peer_areas: &BTreeMap<&str, Rect>,
 ) -> Option<ConnectorLine> {
-    let TunnelAnchor { x, y, opens_right } = *anchors.get(&edge.from)?;
-    let curve_for = |opens_right: bool| if opens_right { 60 } else { -60 };
+    let start = anchors.get(&edge.from)?;
     let to = edge.to.as_deref()?;
-    let (end_point, end_curve) = match (anchors.get(to), peer_areas.get(to)) {
-        (Some(end), _) => ((end.x, end.y), curve_for(end.opens_right)),
-        (None, Some(area)) if opens_right => ((area.x, area.center_y()), -30),
-        (None, Some(area)) => ((area.right(), area.center_y()), 30),
-        (None, None) => return None,
+    let (end_point, end_curve) = if let Some(end) = anchors.get(to) {
+        ((end.x, end.y), end.curve())
+    } else {
+        // The line meets the peer's box at the edge that faces the host.
+        let area = peer_areas.get(to)?;
+        match start.side {
+            Side::Left => ((area.x, area.center_y()), -PEER_CURVE_PX),
+            Side::Right => ((area.right(), area.center_y()), PEER_CURVE_PX),
+        }
     };
 
     let node = graph.find_node(&edge.from)?;
     let about = node.about.as_deref().unwrap_or_default();
-    let remote = edge.to.as_deref().and_then(|to| graph.find_node(to));
-    let remote_name = remote.map_or("", |remote_name| remote_name.name.as_str());
+    let remote_name = graph
+        .find_node(to)
+        .map_or("", |remote| remote.name.as_str());
     Some(ConnectorLine {
-        from: (x, y),
+        from: (start.x, start.y),
         to: end_point,
-        curve: (curve_for(opens_right), end_curve),
+        curve: (start.curve(), end_curve),
         thick: true,
         colour: palette.colour_for(node.network.as_deref()),
         state: edge.state,
@@ -287,59 +364,85 @@ fn draw_title_and_legend(
     palette: &NetworkPalette<'_>,
     width: i32,
 ) -> Diagram {
-    let counts = format_object_counts(graph, palette.networks().len());
+    const LEGEND_TOP_PX: i32 = 42;
+    const LINE_HEIGHT_PX: i32 = 22;
+    const LAST_LINE_HEIGHT_PX: i32 = 30;
+    /// An entry's width apart from its text: the swatch and the space around the text.
+    const ENTRY_BASE_WIDTH_PX: i32 = 26;
+    const ENTRY_GAP_PX: i32 = 16;
+
     let mut diagram = Diagram::default();
+    diagram.boxes.push(build_title_box(graph, palette));
 
-    // The title is a box of size zero, so that only its labels are drawn.
-    let x = MARGIN_PX + FontStyle::Name.text_width("netpipe") + 10;
-    diagram.boxes.push(DiagramBox {
-        kind: DiagramBoxKind::Key,
-        area: Rect::new(MARGIN_PX, 16, 0, 0),
-        colour: palette.colour_for(None),
-        state: GraphElementState::Recorded,
-        tooltip: String::new(),
-        labels: vec![
-            new_text_label(MARGIN_PX, 30, FontStyle::Name, "netpipe".into(), false),
-            new_text_label(x, 30, FontStyle::Plain, counts, true),
-        ],
-    });
-
-    // Each legend entry is a colour swatch with a label. Entries wrap like words.
+    // The legend's entries wrap like words.
     let mut x = MARGIN_PX;
-    let mut y = 42;
-    for LegendEntry {
-        text,
-        colour,
-        state,
-    } in legend_entries(graph, palette, width)
-    {
-        let entry_width = 26 + FontStyle::Plain.text_width(&text);
+    let mut y = LEGEND_TOP_PX;
+    for entry in legend_entries(graph, palette, width) {
+        let entry_width = ENTRY_BASE_WIDTH_PX + FontStyle::Plain.text_width(&entry.text);
         let overflows = x + entry_width > width - MARGIN_PX;
         if overflows && x > MARGIN_PX {
             x = MARGIN_PX;
-            y += 22;
+            y += LINE_HEIGHT_PX;
         }
-
-        let label: TextLabel = new_text_label(x + 22, y + 13, FontStyle::Plain, text, false);
-        diagram.boxes.push(DiagramBox {
-            kind: DiagramBoxKind::Key,
-            area: Rect::new(x, y + 3, 16, 11),
-            colour,
-            state,
-            tooltip: String::new(),
-            labels: vec![label],
-        });
-        x += entry_width + 16;
+        diagram.boxes.push(entry.into_box(x, y));
+        x += entry_width + ENTRY_GAP_PX;
     }
 
-    diagram.height = y + 30;
+    diagram.height = y + LAST_LINE_HEIGHT_PX;
     diagram
+}
+
+/// Builds the title as a box of size zero, so that only its labels are drawn.
+fn build_title_box(graph: &NetworkGraph, palette: &NetworkPalette<'_>) -> DiagramBox {
+    const TOP_PX: i32 = 16;
+    const BASELINE_PX: i32 = 30;
+    const COUNTS_GAP_PX: i32 = 10;
+
+    let counts = format_object_counts(graph, palette.networks().len());
+    let counts_x = MARGIN_PX + FontStyle::Name.text_width("netpipe") + COUNTS_GAP_PX;
+    DiagramBox {
+        kind: DiagramBoxKind::Key,
+        area: Rect::new(MARGIN_PX, TOP_PX, 0, 0),
+        colour: palette.neutral_colour(),
+        state: GraphElementState::Recorded,
+        tooltip: String::new(),
+        labels: vec![
+            TextLabel::normal(MARGIN_PX, BASELINE_PX, FontStyle::Name, "netpipe".into()),
+            TextLabel::faint(counts_x, BASELINE_PX, FontStyle::Plain, counts),
+        ],
+    }
 }
 
 struct LegendEntry {
     text: String,
     colour: String,
     state: GraphElementState,
+}
+
+impl LegendEntry {
+    /// Builds the entry's colour swatch and label. `x` and `y` are the entry's top left corner.
+    fn into_box(self, x: i32, y: i32) -> DiagramBox {
+        const SWATCH_TOP_PX: i32 = 3;
+        const SWATCH_WIDTH_PX: i32 = 16;
+        const SWATCH_HEIGHT_PX: i32 = 11;
+        const TEXT_INDENT_PX: i32 = 22;
+        const BASELINE_PX: i32 = 13;
+
+        let label = TextLabel::normal(
+            x + TEXT_INDENT_PX,
+            y + BASELINE_PX,
+            FontStyle::Plain,
+            self.text,
+        );
+        DiagramBox {
+            kind: DiagramBoxKind::Key,
+            area: Rect::new(x, y + SWATCH_TOP_PX, SWATCH_WIDTH_PX, SWATCH_HEIGHT_PX),
+            colour: self.colour,
+            state: self.state,
+            tooltip: String::new(),
+            labels: vec![label],
+        }
+    }
 }
 
 /// Returns an entry for each network, and one each for the states "missing" and "down" if the graph
@@ -349,10 +452,13 @@ fn legend_entries(
     palette: &NetworkPalette<'_>,
     width: i32,
 ) -> Vec<LegendEntry> {
+    /// The part of a line that is left for the swatch, if a name fills the line.
+    const SWATCH_ROOM_PX: i32 = 30;
+
     let mut entries = Vec::new();
     for name in palette.networks() {
         entries.push(LegendEntry {
-            text: FontStyle::Plain.truncate_to_width(name, width - 2 * MARGIN_PX - 30),
+            text: FontStyle::Plain.truncate_to_width(name, width - 2 * MARGIN_PX - SWATCH_ROOM_PX),
             colour: palette.colour_for(Some(name)),
             state: GraphElementState::Recorded,
         });
@@ -367,7 +473,7 @@ fn legend_entries(
         if is_used {
             entries.push(LegendEntry {
                 text: text.to_owned(),
-                colour: palette.colour_for(None),
+                colour: palette.neutral_colour(),
                 state,
             });
         }

@@ -7,6 +7,7 @@ mod dot;
 mod host_layout;
 mod layout;
 mod mermaid;
+mod parent_box;
 mod shapes;
 mod svg;
 #[cfg(test)]

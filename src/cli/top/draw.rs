@@ -1,4 +1,8 @@
-//! Draws the screen of `netpipe top`, adapting the columns to the terminal's width.
+//! Draws the screen of `netpipe top`, adapting the columns to the terminal's width. Start reading
+//! at `draw_screen`.
+//!
+//! A service is a load-balanced address, and its backends are the containers behind it.
+//! `screen.services` has all services, and `screen.backends` has the service names by container.
 
 use indicatif::HumanBytes;
 use ratatui::Frame;
@@ -11,41 +15,78 @@ use super::screen_state::{
     CPU_HISTORY_SAMPLES, ContainerSortKey, NetworkHeadingOrContainerRow, ScreenState,
     container_network_labels, total_traffic_rate,
 };
+use netpipe_observe::service::ServiceView;
 use netpipe_observe::stats::{ContainerResourceUsage, ContainerStats, HostStats, InterfaceStats};
 
-const TENANT_COLUMN: &str = "TENANT";
-const SERVICE_COLUMN: &str = "SERVICE";
+/// The number of lines that `format_host_summary` returns.
+const HOST_SUMMARY_LINES: u16 = 2;
+const MIN_TABLE_LINES: u16 = 3;
+/// The number of bars in a CPU sparkline.
+const SPARKLINE_BARS: u16 = 12;
 
-struct TableColumn {
-    /// The column is hidden in terminals narrower than this.
-    min_terminal_width: u16,
-    header: &'static str,
-    width: Constraint,
+/// What a column of the table shows.
+#[derive(Clone, Copy)]
+enum Field {
+    Name,
+    Address,
+    Tenants,
+    Services,
+    Cpu,
+    CpuHistory,
+    Memory,
+    Received,
+    Sent,
+    Disk,
+    State,
+    Image,
+    Networks,
 }
 
-const fn column(min_terminal_width: u16, header: &'static str, width: Constraint) -> TableColumn {
-    TableColumn {
-        min_terminal_width,
-        header,
-        width,
+struct TableColumn {
+    field: Field,
+    header: &'static str,
+    width: Constraint,
+    /// The column is hidden in terminals narrower than this.
+    min_terminal_width: u16,
+}
+
+impl TableColumn {
+    const fn new(field: Field, header: &'static str, width: Constraint) -> Self {
+        Self {
+            field,
+            header,
+            width,
+            min_terminal_width: 0,
+        }
+    }
+
+    const fn shown_from(self, min_terminal_width: u16) -> Self {
+        Self {
+            min_terminal_width,
+            ..self
+        }
     }
 }
 
-/// All columns, in the order of the cells that `format_container_row` returns.
 const TABLE_COLUMNS: [TableColumn; 13] = [
-    column(0, "CONTAINER", Constraint::Fill(2)),
-    column(50, "ADDRESS", Constraint::Length(15)),
-    column(80, TENANT_COLUMN, Constraint::Fill(1)),
-    column(100, SERVICE_COLUMN, Constraint::Fill(2)),
-    column(0, "CPU", Constraint::Length(6)),
-    column(100, "LAST MINUTE", Constraint::Length(12)),
-    column(0, "MEMORY", Constraint::Length(8)),
-    column(70, "RECEIVES", Constraint::Length(10)),
-    column(70, "SENDS", Constraint::Length(10)),
-    column(120, "DISK", Constraint::Length(10)),
-    column(120, "STATE", Constraint::Length(9)),
-    column(140, "IMAGE", Constraint::Fill(2)),
-    column(160, "NETWORKS", Constraint::Fill(1)),
+    TableColumn::new(Field::Name, "CONTAINER", Constraint::Fill(2)),
+    TableColumn::new(Field::Address, "ADDRESS", Constraint::Length(15)).shown_from(50),
+    TableColumn::new(Field::Tenants, "TENANT", Constraint::Fill(1)).shown_from(80),
+    TableColumn::new(Field::Services, "SERVICE", Constraint::Fill(2)).shown_from(100),
+    TableColumn::new(Field::Cpu, "CPU", Constraint::Length(6)),
+    TableColumn::new(
+        Field::CpuHistory,
+        "LAST MINUTE",
+        Constraint::Length(SPARKLINE_BARS),
+    )
+    .shown_from(100),
+    TableColumn::new(Field::Memory, "MEMORY", Constraint::Length(8)),
+    TableColumn::new(Field::Received, "RECEIVES", Constraint::Length(10)).shown_from(70),
+    TableColumn::new(Field::Sent, "SENDS", Constraint::Length(10)).shown_from(70),
+    TableColumn::new(Field::Disk, "DISK", Constraint::Length(10)).shown_from(120),
+    TableColumn::new(Field::State, "STATE", Constraint::Length(9)).shown_from(120),
+    TableColumn::new(Field::Image, "IMAGE", Constraint::Fill(2)).shown_from(140),
+    TableColumn::new(Field::Networks, "NETWORKS", Constraint::Fill(1)).shown_from(160),
 ];
 
 pub(super) fn draw_screen(screen: &mut ScreenState, frame: &mut Frame<'_>) {
@@ -54,9 +95,11 @@ pub(super) fn draw_screen(screen: &mut ScreenState, frame: &mut Frame<'_>) {
         .as_deref()
         .map(|text| Text::raw(text.replace(char::is_control, " ")));
     let services = format_healthy_backend_counts(screen);
+    let header_lines =
+        HOST_SUMMARY_LINES + u16::from(health.is_some()) + u16::from(services.is_some());
     let areas = Layout::vertical([
-        Constraint::Length(2 + u16::from(health.is_some()) + u16::from(services.is_some())),
-        Constraint::Min(3),
+        Constraint::Length(header_lines),
+        Constraint::Min(MIN_TABLE_LINES),
         Constraint::Length(1),
     ]);
     let [header, body, footer] = areas.areas(frame.area());
@@ -96,27 +139,48 @@ fn format_host_summary(host: &HostStats, warning: Option<&str>) -> Vec<Text<'sta
 /// Formats the number of healthy backends of each service, or returns `None` if there are no
 /// services. Services with unhealthy backends come first, because the line may be truncated.
 fn format_healthy_backend_counts(screen: &ScreenState) -> Option<Text<'static>> {
-    let mut services = Vec::from_iter(
-        screen
-            .services
-            .iter()
-            .map(|service| (service.healthy_backends().count(), service)),
-    );
-    services.sort_by_key(|(healthy, service)| (*healthy > 0, *healthy == service.backends.len()));
+    if screen.services.is_empty() {
+        return None;
+    }
+    let mut services = Vec::from_iter(&screen.services);
+    services.sort_by_key(|service| ServiceHealth::of(service));
 
-    let texts = services
-        .iter()
-        .map(|(healthy, service)| {
-            format!(
-                "{}.{} {healthy}/{}",
-                service.name,
-                service.tenant,
-                service.backends.len()
-            )
-        })
-        .collect::<Vec<_>>()
-        .join(", ");
-    (!services.is_empty()).then(|| Text::raw(format!("healthy backends: {texts}")))
+    let mut counts = Vec::new();
+    for service in services {
+        let healthy = service.healthy_backends().count();
+        counts.push(format!(
+            "{}.{} {healthy}/{}",
+            service.name,
+            service.tenant,
+            service.backends.len()
+        ));
+    }
+    let texts = counts.join(", ");
+    Some(Text::raw(format!("healthy backends: {texts}")))
+}
+
+/// How many of a service's backends are healthy, in the order in which services are listed.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum ServiceHealth {
+    AllUnhealthy,
+    NoBackends,
+    SomeUnhealthy,
+    AllHealthy,
+}
+
+impl ServiceHealth {
+    fn of(service: &ServiceView) -> Self {
+        let healthy = service.healthy_backends().count();
+        if service.backends.is_empty() {
+            Self::NoBackends
+        } else if healthy == 0 {
+            Self::AllUnhealthy
+        } else if healthy < service.backends.len() {
+            Self::SomeUnhealthy
+        } else {
+            Self::AllHealthy
+        }
+    }
 }
 
 fn format_shortcut_footer(screen: &ScreenState) -> String {
@@ -138,48 +202,56 @@ fn format_shortcut_footer(screen: &ScreenState) -> String {
 }
 
 fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect) {
-    let (table_rows, selected) = screen.visible_rows(usize::from(area.height.saturating_sub(1)));
+    let lines_below_header = usize::from(area.height.saturating_sub(1));
+    let (table_rows, selected) = screen.visible_rows(lines_below_header);
+    let columns = visible_columns(screen, area.width);
+
+    let rows = table_rows.iter().map(|table_row| match table_row {
+        // Leave an empty row for each group heading, which is drawn afterwards.
+        NetworkHeadingOrContainerRow::Group(..) => Row::default().height(1),
+        NetworkHeadingOrContainerRow::Container(index) => {
+            build_container_row(screen, &screen.containers()[*index], &columns)
+        }
+    });
+    let header = Row::new(columns.iter().map(|column| column.header));
+    let widths = columns.iter().map(|column| column.width);
+    let table = Table::new(rows, widths)
+        .header(header.style(Style::new().add_modifier(Modifier::BOLD)))
+        .row_highlight_style(Style::new().add_modifier(Modifier::REVERSED));
+
+    let mut state = TableState::new().with_selected(selected);
+    frame.render_stateful_widget(table, area, &mut state);
+    draw_group_headings(screen, &table_rows, frame, area);
+}
+
+/// Returns the columns that fit the terminal, without those that would be empty.
+fn visible_columns(screen: &ScreenState, terminal_width: u16) -> Vec<TableColumn> {
     let has_tenants = screen
         .containers()
         .iter()
         .any(|container| !container_tenant_names(container).is_empty());
-    let is_shown = |column: &TableColumn| match column.header {
-        _ if area.width < column.min_terminal_width => false,
-        TENANT_COLUMN => has_tenants,
-        SERVICE_COLUMN => !screen.backends.is_empty(),
-        _ => true,
-    };
-    let all_columns = &TABLE_COLUMNS;
-    let columns = || {
-        all_columns
-            .iter()
-            .enumerate()
-            .filter(|(_, column)| is_shown(column))
-    };
 
-    // Leave an empty row for each group heading, which is drawn afterwards.
-    let rows = table_rows.iter().map(|table_row| match table_row {
-        NetworkHeadingOrContainerRow::Group(..) => Row::default().height(1),
-        NetworkHeadingOrContainerRow::Container(index) => {
-            let container = &screen.containers()[*index];
-            let cells = format_container_row(screen, container);
-            let row_area = Row::new(columns().map(|(index, _)| cells[index].clone()));
-            row_area.style(match container.state.as_str() {
-                "running" => Style::new(),
-                _ => Style::new().add_modifier(Modifier::DIM),
-            })
+    let mut columns = Vec::new();
+    for column in TABLE_COLUMNS {
+        let has_values = match column.field {
+            Field::Tenants => has_tenants,
+            Field::Services => !screen.backends.is_empty(),
+            _ => true,
+        };
+        if has_values && terminal_width >= column.min_terminal_width {
+            columns.push(column);
         }
-    });
+    }
+    columns
+}
 
-    let header = Row::new(columns().map(|(_, column)| column.header));
-    let widths = columns().map(|(_, column)| column.width);
-    let table = Table::new(rows, widths)
-        .header(header.style(Style::new().add_modifier(Modifier::BOLD)))
-        .row_highlight_style(Style::new().add_modifier(Modifier::REVERSED));
-    let mut state = TableState::new().with_selected(selected);
-    frame.render_stateful_widget(table, area, &mut state);
-
-    // Draw the group headings separately, because each spans the whole line.
+/// Draws the group headings over their empty rows in the table, because each spans the whole line.
+fn draw_group_headings(
+    screen: &ScreenState,
+    table_rows: &[NetworkHeadingOrContainerRow],
+    frame: &mut Frame<'_>,
+    area: Rect,
+) {
     for (table_row, row_area) in table_rows.iter().zip(area.rows().skip(1)) {
         if let NetworkHeadingOrContainerRow::Group(name, count) = table_row {
             let bold = colour_style_if_enabled(screen, Color::Cyan).add_modifier(Modifier::BOLD);
@@ -199,48 +271,66 @@ fn colour_style_if_enabled(screen: &ScreenState, colour: Color) -> Style {
     }
 }
 
-/// Returns the cells of all columns for a container, including hidden columns.
-fn format_container_row(screen: &ScreenState, container: &ContainerStats) -> [String; 13] {
-    let usage = container.usage.as_ref();
-    let usage_cell =
-        |format: &dyn Fn(&ContainerResourceUsage) -> String| usage.map(format).unwrap_or_default();
-    let sum = |rate: fn(&InterfaceStats) -> f64| container.interfaces.iter().map(rate).sum::<f64>();
-    let name = if screen.grouped {
-        format!("  {}", container.target)
-    } else {
-        container.target.clone()
+/// Builds a container's row, which is dimmed unless the container is running.
+fn build_container_row(
+    screen: &ScreenState,
+    container: &ContainerStats,
+    columns: &[TableColumn],
+) -> Row<'static> {
+    let cells = columns
+        .iter()
+        .map(|column| format_cell(column.field, screen, container));
+    let style = match container.state.as_str() {
+        "running" => Style::new(),
+        _ => Style::new().add_modifier(Modifier::DIM),
     };
-    let is_idle = total_traffic_rate(container) <= 0.0;
-    let format_rate = |rate: f64| {
-        if is_idle {
-            String::new()
-        } else {
-            format!("{}/s", format_bytes(rate as u64))
-        }
-    };
+    Row::new(cells).style(style)
+}
 
-    [
-        name,
-        format_primary_address(container),
-        container_tenant_names(container).join(" "),
-        screen
-            .backends
-            .get(&container.target)
-            .map(|services| services.join(" "))
+fn format_cell(field: Field, screen: &ScreenState, container: &ContainerStats) -> String {
+    let usage = container.usage.as_ref();
+    match field {
+        Field::Name if screen.grouped => format!("  {}", container.target),
+        Field::Name => container.target.clone(),
+        Field::Address => format_primary_address(container),
+        Field::Tenants => container_tenant_names(container).join(" "),
+        Field::Services => match screen.backends.get(&container.target) {
+            Some(services) => services.join(" "),
+            None => String::new(),
+        },
+        Field::Cpu => usage
+            .map(|usage| format!("{:.1}%", usage.cpu_percent))
             .unwrap_or_default(),
-        usage_cell(&|usage| format!("{:.1}%", usage.cpu_percent)),
-        format_cpu_sparkline(screen.cpu_history(&container.target)),
-        usage_cell(&|usage| format_bytes(usage.memory_bytes)),
-        format_rate(sum(|interface| interface.received.bytes_per_second)),
-        format_rate(sum(|interface| interface.sent.bytes_per_second)),
-        usage_cell(&|usage| match usage.disk_bytes_per_second as u64 {
-            0 => String::new(),
-            bytes => format!("{}/s", format_bytes(bytes)),
-        }),
-        container.state.clone(),
-        container.image.clone(),
-        container_network_labels(container).join(" "),
-    ]
+        Field::CpuHistory => format_cpu_sparkline(screen.cpu_history(&container.target)),
+        Field::Memory => usage
+            .map(|usage| format_bytes(usage.memory_bytes))
+            .unwrap_or_default(),
+        Field::Received => {
+            format_traffic_rate(container, |interface| interface.received.bytes_per_second)
+        }
+        Field::Sent => format_traffic_rate(container, |interface| interface.sent.bytes_per_second),
+        Field::Disk => usage.map(format_disk_rate).unwrap_or_default(),
+        Field::State => container.state.clone(),
+        Field::Image => container.image.clone(),
+        Field::Networks => container_network_labels(container).join(" "),
+    }
+}
+
+/// Formats the sum of `rate_of` over the container's interfaces. The cell is empty if the container
+/// has no traffic in either direction.
+fn format_traffic_rate(container: &ContainerStats, rate_of: fn(&InterfaceStats) -> f64) -> String {
+    if total_traffic_rate(container) <= 0.0 {
+        return String::new();
+    }
+    let rate: f64 = container.interfaces.iter().map(rate_of).sum();
+    format!("{}/s", format_bytes(rate as u64))
+}
+
+fn format_disk_rate(usage: &ContainerResourceUsage) -> String {
+    match usage.disk_bytes_per_second as u64 {
+        0 => String::new(),
+        bytes => format!("{}/s", format_bytes(bytes)),
+    }
 }
 
 /// Returns a container's first IPv4 address, or else its first IPv6 address.
@@ -266,7 +356,7 @@ fn container_tenant_names(container: &ContainerStats) -> Vec<&str> {
 }
 
 /// The number of CPU samples that one bar of the sparkline covers.
-const SAMPLES_PER_BAR: usize = CPU_HISTORY_SAMPLES / 12;
+const SAMPLES_PER_BAR: usize = CPU_HISTORY_SAMPLES / SPARKLINE_BARS as usize;
 
 /// Formats the CPU history as a sparkline. Each bar shows the peak of its samples; a full bar is
 /// 100%, or the highest sample if that is more.
@@ -288,7 +378,10 @@ fn format_cpu_sparkline(history: impl Iterator<Item = f64>) -> String {
 
 /// Draws the result of a trace in a bordered box on top of the table.
 fn draw_trace_popup(lines: &[String], frame: &mut Frame<'_>, area: Rect) {
-    let height = u16::try_from(lines.len() + 4)
+    /// Two lines for the border, and two for text that wraps.
+    const EXTRA_LINES: usize = 4;
+
+    let height = u16::try_from(lines.len() + EXTRA_LINES)
         .unwrap_or(u16::MAX)
         .min(area.height);
     let box_area = Rect { height, ..area };
@@ -373,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_has_one_name() {
+    fn engine_network_is_not_listed_beside_its_netpipe_network() {
         let mut container = sample_container("web", 0.0, "10");
         container.engine_networks = vec!["lan".into()];
         assert_eq!(
@@ -396,6 +489,7 @@ mod tests {
             images: Vec::new(),
             containers: vec![
                 sample_container("db", 5.0, "20"),
+                // The escape sequence in this name would clear the screen, so it must not be drawn.
                 sample_container("web\u{1b}[2J", 50.0, "10"),
             ],
         });
@@ -409,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn the_choice_stays_on_its_container() {
+    fn selection_follows_its_container_after_an_update() {
         let mut screen = sample_screen();
         screen.handle_key(KeyEvent::from(KeyCode::Down));
 
@@ -486,7 +580,7 @@ mod tests {
     }
 
     #[test]
-    fn the_graph_is_as_high_as_the_use() {
+    fn sparkline_bars_are_proportional_to_cpu_usage() {
         let sparkline_of = |bars: &[f64]| {
             format_cpu_sparkline(bars.iter().flat_map(|value| [*value; SAMPLES_PER_BAR]))
         };

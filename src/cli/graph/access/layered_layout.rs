@@ -1,5 +1,6 @@
 //! Places boxes in columns, so that arrows lead from left to right (Sugiyama, Tagawa and Toda,
-//! 1981).
+//! 1981). Start reading at `compute_layout`. Its input is nodes and edges. Its output has a box for
+//! each node, and an arrow for each edge.
 //!
 //! A slot is a vertical space in one column. Boxes are in the even columns, and labels in the odd
 //! ones. Each arrow gets a slot in every column between its two boxes, and one of these slots holds
@@ -29,6 +30,9 @@ const PROVISIONAL_Y_SCALE: i32 = 10_000;
 
 /// The number of passes that refine the order and the y positions of the boxes and arrows.
 const REFINEMENT_PASSES: usize = 24;
+
+/// An index into `ColumnGrid::slots`. A node's slot has the same index as the node.
+type SlotId = usize;
 
 pub struct LayoutNode {
     pub w: i32,
@@ -64,6 +68,48 @@ pub struct LayeredLayout {
     pub height: i32,
 }
 
+/// Lays out the nodes and the arrows between them. The boxes and arrows of the result are in the
+/// order of the input.
+pub fn compute_layout(nodes: &[LayoutNode], edges: &[LayoutEdge]) -> LayeredLayout {
+    // Choose each node's column, and give each edge a chain of slots between its nodes.
+    let oriented_edges = orient_edges_acyclic(nodes.len(), edges);
+    let ranks = compute_node_ranks(nodes, &oriented_edges);
+    let mut grid = ColumnGrid::with_node_slots(nodes, &ranks);
+    let mut chains = Vec::new();
+    for (edge, ends) in edges.iter().zip(&oriented_edges) {
+        chains.push(grid.add_arrow_slots(*ends, edge.label_width));
+    }
+
+    // Order the slots within each column.
+    grid.assign_slots_to_columns();
+    grid.sort_to_reduce_crossings();
+    grid.swap_to_reduce_crossings(nodes.len());
+
+    // Assign coordinates.
+    grid.assign_y_positions();
+    for chain in &chains {
+        let slots_between_nodes = &chain[1..chain.len() - 1];
+        grid.straighten_arrow(slots_between_nodes);
+    }
+    grid.move_top_to_zero();
+    let spans = grid.column_spans();
+
+    let box_area = |slot: &ColumnSlot| {
+        let ColumnSpan { left, right } = spans[slot.column];
+        Rect::new(left, slot.top(), right - left, slot.h)
+    };
+    LayeredLayout {
+        boxes: grid.slots[..nodes.len()].iter().map(box_area).collect(),
+        arrows: chains
+            .iter()
+            .zip(edges)
+            .map(|(chain, edge)| grid.compute_arrow_geometry(chain, edge, &spans))
+            .collect(),
+        width: spans.last().map_or(0, |span| span.right),
+        height: grid.slots.iter().map(ColumnSlot::bottom).max().unwrap_or(0),
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Side {
     Left,
@@ -97,6 +143,56 @@ impl SlotGroup {
     }
 }
 
+/// Returns shifts that never decrease from top to bottom. Slots whose preferred shifts would make
+/// them overlap form a group, and all get the group's mean shift.
+fn average_conflicting_shifts(preferred_shifts: &[i32]) -> Vec<i32> {
+    let mut groups: Vec<SlotGroup> = Vec::new();
+    for &shift in preferred_shifts {
+        // Start a group with this slot. While the group above prefers a larger downward shift, the
+        // two groups would overlap, so merge them.
+        let mut group = SlotGroup {
+            shift_sum: shift,
+            slot_count: 1,
+        };
+        while let Some(above) = groups.pop_if(|above| above.mean_shift() > group.mean_shift()) {
+            group.shift_sum += above.shift_sum;
+            group.slot_count += above.slot_count;
+        }
+        groups.push(group);
+    }
+
+    let mut shifts = Vec::new();
+    for group in &groups {
+        shifts.extend(std::iter::repeat_n(group.mean_shift(), group.slot_count));
+    }
+    shifts
+}
+
+/// A range of y coordinates that includes both ends.
+#[derive(Clone, Copy)]
+struct YRange {
+    min: i32,
+    max: i32,
+}
+
+impl YRange {
+    fn is_empty(self) -> bool {
+        self.min > self.max
+    }
+
+    fn intersect(self, other: Self) -> Self {
+        Self {
+            min: self.min.max(other.min),
+            max: self.max.min(other.max),
+        }
+    }
+
+    /// Returns the value in the range that is nearest to `y`, or `max` if the range is empty.
+    fn nearest_to(self, y: i32) -> i32 {
+        y.max(self.min).min(self.max)
+    }
+}
+
 /// The space that a node, or an arrow passing through, occupies in one column.
 #[derive(Default)]
 struct ColumnSlot {
@@ -105,15 +201,17 @@ struct ColumnSlot {
     h: i32,
     /// The free space above and below the slot, in pixels.
     margin: i32,
+    /// The y coordinate of the centre. Until `assign_y_positions`, it is a provisional value that
+    /// only expresses the slot's position in the order of its column.
     center_y: i32,
-    /// The indices of the connected slots in the column to the left.
-    left_neighbours: Vec<usize>,
-    /// The indices of the connected slots in the column to the right.
-    right_neighbours: Vec<usize>,
+    /// The connected slots in the column to the left.
+    left_neighbours: Vec<SlotId>,
+    /// The connected slots in the column to the right.
+    right_neighbours: Vec<SlotId>,
 }
 
 impl ColumnSlot {
-    fn neighbours(&self, side: Side) -> &[usize] {
+    fn neighbours(&self, side: Side) -> &[SlotId] {
         match side {
             Side::Left => &self.left_neighbours,
             Side::Right => &self.right_neighbours,
@@ -137,57 +235,16 @@ impl ColumnSlot {
 struct ColumnGrid {
     /// All slots: first one for each node, then the arrows' slots.
     slots: Vec<ColumnSlot>,
-    /// The slot indices of each column, from top to bottom.
-    columns: Vec<Vec<usize>>,
-}
-
-/// Lays out the nodes and the arrows between them. The boxes and arrows of the result are in the
-/// order of the input.
-pub fn compute_layout(nodes: &[LayoutNode], arrows: &[LayoutEdge]) -> LayeredLayout {
-    // Choose each node's column, and give each arrow a chain of slots between its nodes.
-    let edges = orient_edges_acyclic(nodes.len(), arrows);
-    let mut grid = ColumnGrid::with_node_slots(nodes, &compute_node_ranks(nodes, &edges));
-    let mut chains = Vec::new();
-    for (arrow, ends) in arrows.iter().zip(&edges) {
-        chains.push(grid.add_arrow_slots(*ends, arrow.label_width));
-    }
-
-    // Order the slots within each column.
-    grid.assign_slots_to_columns();
-    grid.sort_to_reduce_crossings();
-    grid.swap_to_reduce_crossings(nodes.len());
-
-    // Assign coordinates.
-    grid.assign_y_positions();
-    for chain in &chains {
-        let slots_between_nodes = &chain[1..chain.len() - 1];
-        grid.straighten_arrow(slots_between_nodes);
-    }
-    grid.move_top_to_zero();
-    let spans = grid.column_spans();
-
-    let box_area = |slot: &ColumnSlot| {
-        let ColumnSpan { left, right } = spans[slot.column];
-        Rect::new(left, slot.top(), right - left, slot.h)
-    };
-    LayeredLayout {
-        boxes: grid.slots[..nodes.len()].iter().map(box_area).collect(),
-        arrows: chains
-            .iter()
-            .zip(arrows)
-            .map(|(chain, arrow)| grid.compute_arrow_geometry(chain, arrow, &spans))
-            .collect(),
-        width: spans.last().map_or(0, |span| span.right),
-        height: grid.slots.iter().map(ColumnSlot::bottom).max().unwrap_or(0),
-    }
+    /// The slots of each column, from top to bottom.
+    columns: Vec<Vec<SlotId>>,
 }
 
 /// Returns the left and right node of each edge. An edge that would close a cycle is reversed.
-fn orient_edges_acyclic(node_count: usize, arrows: &[LayoutEdge]) -> Vec<EdgeEnds> {
+fn orient_edges_acyclic(node_count: usize, edges: &[LayoutEdge]) -> Vec<EdgeEnds> {
     let mut successors = vec![Vec::new(); node_count];
     let mut oriented = Vec::new();
 
-    for &LayoutEdge { from, to, .. } in arrows {
+    for &LayoutEdge { from, to, .. } in edges {
         let closes_cycle = has_path(&successors, to, from);
         let (left, right) = if closes_cycle { (to, from) } else { (from, to) };
         successors[left].push(right);
@@ -212,8 +269,11 @@ fn has_path(successors: &[Vec<usize>], start: usize, goal: usize) -> bool {
 fn compute_node_ranks(nodes: &[LayoutNode], edges: &[EdgeEnds]) -> Vec<usize> {
     // Reserve rank 0 for the nodes that must come first, if there are any.
     let has_first_nodes = nodes.iter().any(|node| node.is_first);
-    let initial_rank = |node: &LayoutNode| usize::from(has_first_nodes && !node.is_first);
-    let mut ranks: Vec<usize> = nodes.iter().map(initial_rank).collect();
+    let mut ranks = Vec::new();
+    for node in nodes {
+        let must_skip_first_rank = has_first_nodes && !node.is_first;
+        ranks.push(if must_skip_first_rank { 1 } else { 0 });
+    }
 
     // Push nodes to the right until every edge leads to a higher rank.
     while let Some(edge) = edges
@@ -223,12 +283,18 @@ fn compute_node_ranks(nodes: &[LayoutNode], edges: &[EdgeEnds]) -> Vec<usize> {
         ranks[edge.right] = ranks[edge.left] + 1;
     }
 
-    // If a node has more outgoing than incoming edges, move it to the column just left of its
-    // nearest successor. This shortens its arrows.
+    pull_nodes_towards_successors(&mut ranks, nodes, edges);
+    ranks
+}
+
+/// Moves each node that has more outgoing than incoming edges to the rank just before its nearest
+/// successor. This shortens its arrows.
+fn pull_nodes_towards_successors(ranks: &mut [usize], nodes: &[LayoutNode], edges: &[EdgeEnds]) {
     let mut movable: Vec<usize> = (0..nodes.len())
-        .filter(|index| !nodes[*index].is_first)
+        .filter(|node| !nodes[*node].is_first)
         .collect();
-    movable.sort_by_key(|index| std::cmp::Reverse(ranks[*index]));
+    movable.sort_by_key(|node| std::cmp::Reverse(ranks[*node]));
+
     for node in movable {
         let successor_ranks: Vec<usize> = edges
             .iter()
@@ -242,7 +308,6 @@ fn compute_node_ranks(nodes: &[LayoutNode], edges: &[EdgeEnds]) -> Vec<usize> {
             ranks[node] = nearest - 1;
         }
     }
-    ranks
 }
 
 fn count_to_i32(count: usize) -> i32 {
@@ -267,7 +332,7 @@ impl ColumnGrid {
 
     /// Adds a slot for an arrow in each column between its nodes, and returns the chain of slot
     /// indices, including both nodes. The label is in the slot next to the right node.
-    fn add_arrow_slots(&mut self, ends: EdgeEnds, label_width: i32) -> Vec<usize> {
+    fn add_arrow_slots(&mut self, ends: EdgeEnds, label_width: i32) -> Vec<SlotId> {
         let mut chain = vec![ends.left];
         let right_column = self.slots[ends.right].column;
         for column in self.slots[ends.left].column + 1..right_column {
@@ -300,14 +365,14 @@ impl ColumnGrid {
     fn assign_slots_to_columns(&mut self) {
         let columns = self.slots.iter().map(|slot| slot.column + 1).max();
         self.columns = vec![Vec::new(); columns.unwrap_or(0)];
-        for (index, slot) in self.slots.iter_mut().enumerate() {
+        for (slot_id, slot) in self.slots.iter_mut().enumerate() {
             let arrow_end_count = slot.left_neighbours.len().max(slot.right_neighbours.len());
             if arrow_end_count > 1 {
                 slot.h = slot
                     .h
                     .max(ARROW_END_SPACING_PX * (count_to_i32(arrow_end_count) + 1));
             }
-            self.columns[slot.column].push(index);
+            self.columns[slot.column].push(slot_id);
         }
     }
 
@@ -350,7 +415,7 @@ impl ColumnGrid {
             if reverse_ties {
                 order.reverse();
             }
-            order.sort_by_key(|index| self.mean_neighbour_y(*index, &[start_side]));
+            order.sort_by_key(|slot_id| self.mean_neighbour_y(*slot_id, &[start_side]));
             self.columns[column] = order;
             self.set_provisional_y_in_column(column);
         }
@@ -362,10 +427,10 @@ impl ColumnGrid {
         self.set_provisional_y();
         for column in (1..self.columns.len()).step_by(2) {
             let mut order = std::mem::take(&mut self.columns[column]);
-            order.sort_by_key(|index| {
+            order.sort_by_key(|slot_id| {
                 (
-                    self.mean_neighbour_y(*index, &[Side::Right]),
-                    self.mean_neighbour_y(*index, &[Side::Left]),
+                    self.mean_neighbour_y(*slot_id, &[Side::Right]),
+                    self.mean_neighbour_y(*slot_id, &[Side::Left]),
                 )
             });
             self.columns[column] = order;
@@ -381,7 +446,7 @@ impl ColumnGrid {
         for column in (0..self.columns.len()).step_by(2) {
             for position in 1..self.columns[column].len() {
                 let pair = &self.columns[column][position - 1..=position];
-                let has_box = pair.iter().any(|index| *index < node_count);
+                let has_box = pair.iter().any(|slot_id| *slot_id < node_count);
                 if fewest_crossings == 0 || !has_box {
                     continue;
                 }
@@ -408,15 +473,15 @@ impl ColumnGrid {
     /// Spreads a column's slots evenly over provisional y positions, in their current order.
     fn set_provisional_y_in_column(&mut self, column: usize) {
         let total = count_to_i32(self.columns[column].len());
-        for (position, index) in (0..).zip(&self.columns[column]) {
-            self.slots[*index].center_y = PROVISIONAL_Y_SCALE * (2 * position + 1) / total;
+        for (position, slot_id) in (0..).zip(&self.columns[column]) {
+            self.slots[*slot_id].center_y = PROVISIONAL_Y_SCALE * (2 * position + 1) / total;
         }
     }
 
     /// Returns the mean y of a slot's neighbours on the given sides, or the slot's own y if it has
     /// no neighbours.
-    fn mean_neighbour_y(&self, index: usize, sides: &[Side]) -> i32 {
-        let slot = &self.slots[index];
+    fn mean_neighbour_y(&self, slot_id: SlotId, sides: &[Side]) -> i32 {
+        let slot = &self.slots[slot_id];
         let neighbours = || sides.iter().flat_map(|side| slot.neighbours(*side));
         let sum: i32 = neighbours()
             .map(|neighbour| self.slots[*neighbour].center_y)
@@ -425,20 +490,21 @@ impl ColumnGrid {
             .unwrap_or(slot.center_y)
     }
 
+    /// Counts the crossings in the current order. The provisional y positions must be up to date.
     fn count_crossings(&self) -> usize {
         self.columns
             .iter()
-            .map(|column| self.count_crossings_right_of(column))
+            .map(|column_slots| self.count_crossings_right_of(column_slots))
             .sum()
     }
 
     /// Counts the crossings between a column and the next. Two arrows cross if the one that starts
     /// higher ends lower.
-    fn count_crossings_right_of(&self, column: &[usize]) -> usize {
+    fn count_crossings_right_of(&self, column_slots: &[SlotId]) -> usize {
         let mut earlier_end_ys: Vec<i32> = Vec::new();
         let mut crossings = 0;
-        for index in column {
-            let end_ys: Vec<i32> = self.slots[*index]
+        for slot_id in column_slots {
+            let end_ys: Vec<i32> = self.slots[*slot_id]
                 .right_neighbours
                 .iter()
                 .map(|neighbour| self.slots[*neighbour].center_y)
@@ -481,86 +547,84 @@ impl ColumnGrid {
     }
 
     /// Aligns an arrow's slots at the same y, across as many consecutive columns as have room.
-    fn straighten_arrow(&mut self, mut slots: &[usize]) {
-        while let Some(last) = slots.last() {
-            // Starting at the arrow's last slot and going left, count the consecutive slots that
-            // can all move to the same y without overlapping other slots.
-            let mut min_y = i32::MIN;
-            let mut max_y = i32::MAX;
-            let mut run_length = 0;
-            for index in slots.iter().rev() {
-                let (top, bottom) = self.free_y_range(*index);
-                let has_common_y = min_y.max(top) <= max_y.min(bottom);
-                if run_length > 0 && !has_common_y {
-                    break;
-                }
-                min_y = min_y.max(top);
-                max_y = max_y.min(bottom);
-                run_length += 1;
+    fn straighten_arrow(&mut self, mut slot_ids: &[SlotId]) {
+        while let Some(&last) = slot_ids.last() {
+            let (run_start, common_range) = self.find_alignable_tail(slot_ids);
+            let center_y = common_range.nearest_to(self.slots[last].center_y);
+            for &slot_id in &slot_ids[run_start..] {
+                self.slots[slot_id].center_y = center_y;
             }
-
-            let center_y = self.slots[*last].center_y.max(min_y).min(max_y);
-            let (rest, run) = slots.split_at(slots.len() - run_length);
-            for index in run {
-                self.slots[*index].center_y = center_y;
-            }
-            slots = rest;
+            slot_ids = &slot_ids[..run_start];
         }
     }
 
-    /// Returns the smallest and largest centre y that a slot can have without overlapping another
-    /// slot of its column.
-    fn free_y_range(&self, index: usize) -> (i32, i32) {
-        let slot = &self.slots[index];
-        let mut min_y = i32::MIN;
-        let mut max_y = i32::MAX;
+    /// Finds the longest run at the end of `slot_ids` whose slots can all move to the same y without
+    /// overlapping other slots. Returns where the run starts, and the y values that suit all its slots.
+    /// `slot_ids` must not be empty, and its last slot is always in the run.
+    fn find_alignable_tail(&self, slot_ids: &[SlotId]) -> (usize, YRange) {
+        let mut run_start = slot_ids.len() - 1;
+        let mut common_range = self.free_y_range(slot_ids[run_start]);
+        while run_start > 0 {
+            let narrowed = common_range.intersect(self.free_y_range(slot_ids[run_start - 1]));
+            if narrowed.is_empty() {
+                break;
+            }
+            common_range = narrowed;
+            run_start -= 1;
+        }
+        (run_start, common_range)
+    }
 
-        for other_index in &self.columns[slot.column] {
-            let other = &self.slots[*other_index];
+    /// Returns the centre y values that a slot can have without overlapping another slot of its column.
+    fn free_y_range(&self, slot_id: SlotId) -> YRange {
+        let slot = &self.slots[slot_id];
+        let mut range = YRange {
+            min: i32::MIN,
+            max: i32::MAX,
+        };
+
+        for &other_id in &self.columns[slot.column] {
+            let other = &self.slots[other_id];
             let distance = slot.half_height_with_margin() + other.half_height_with_margin();
             if other.center_y < slot.center_y {
-                min_y = min_y.max(other.center_y + distance);
+                range.min = range.min.max(other.center_y + distance);
             } else if other.center_y > slot.center_y {
-                max_y = max_y.min(other.center_y - distance);
+                range.max = range.max.min(other.center_y - distance);
             }
         }
-        (min_y, max_y)
+        range
     }
 
-    /// Moves a column's slots to their preferred y. Slots that would overlap are merged into a
-    /// group, which is placed at the mean of their preferred positions.
+    /// Moves a column's slots as close to the mean y of their neighbours as they get without overlapping.
+    ///
+    /// Positions are measured as shifts from a tightly packed column. Then no slots overlap as long as no
+    /// slot is shifted further down than the slot below it.
     fn assign_y_in_column(&mut self, column: usize) {
-        // Each slot's centre if the column were packed tightly from y = 0.
+        let slot_ids = &self.columns[column];
+        let packed_ys = self.tightly_packed_ys(slot_ids);
+
+        let mut preferred_shifts = Vec::new();
+        for (&slot_id, packed_y) in slot_ids.iter().zip(&packed_ys) {
+            let preferred_y = self.mean_neighbour_y(slot_id, &[Side::Left, Side::Right]);
+            preferred_shifts.push(preferred_y - packed_y);
+        }
+
+        let shifts = average_conflicting_shifts(&preferred_shifts);
+        for (position, &slot_id) in slot_ids.iter().enumerate() {
+            self.slots[slot_id].center_y = packed_ys[position] + shifts[position];
+        }
+    }
+
+    /// Returns the centre that each slot would have if its column were packed tightly from y = 0.
+    fn tightly_packed_ys(&self, column_slots: &[SlotId]) -> Vec<i32> {
         let mut packed_ys = Vec::new();
-        let mut packed_bottom = 0;
-        let mut groups: Vec<SlotGroup> = Vec::new();
-
-        for index in &self.columns[column] {
-            let half_height = self.slots[*index].half_height_with_margin();
-            let packed_y = packed_bottom + half_height;
-            packed_ys.push(packed_y);
-            packed_bottom += 2 * half_height;
-
-            // Start a group with this slot. While the group above prefers a larger downward shift,
-            // the two groups would overlap, so merge them.
-            let preferred_y = self.mean_neighbour_y(*index, &[Side::Left, Side::Right]);
-            let mut group = SlotGroup {
-                shift_sum: preferred_y - packed_y,
-                slot_count: 1,
-            };
-            while let Some(above) = groups.pop_if(|above| above.mean_shift() > group.mean_shift()) {
-                group.shift_sum += above.shift_sum;
-                group.slot_count += above.slot_count;
-            }
-            groups.push(group);
+        let mut bottom = 0;
+        for &slot_id in column_slots {
+            let half_height = self.slots[slot_id].half_height_with_margin();
+            packed_ys.push(bottom + half_height);
+            bottom += 2 * half_height;
         }
-
-        let shifts = groups
-            .iter()
-            .flat_map(|group| std::iter::repeat_n(group.mean_shift(), group.slot_count));
-        for ((index, packed_y), shift) in self.columns[column].iter().zip(packed_ys).zip(shifts) {
-            self.slots[*index].center_y = packed_y + shift;
-        }
+        packed_ys
     }
 
     /// Returns the horizontal extent of each column. The gap after a column is wider if its arrows
@@ -568,22 +632,26 @@ impl ColumnGrid {
     fn column_spans(&self) -> Vec<ColumnSpan> {
         let mut spans = Vec::new();
         let mut left = 0;
-        for column in &self.columns {
-            let width = column.iter().map(|index| self.slots[*index].w).max();
+        for column_slots in &self.columns {
+            let width = column_slots
+                .iter()
+                .map(|slot_id| self.slots[*slot_id].w)
+                .max();
             let right = left + width.unwrap_or(0);
             spans.push(ColumnSpan { left, right });
 
-            let gap = self.steepest_rise_right_of(column) * 2 / 3;
+            // Make the gap two thirds of the steepest rise, so that the curves stay smooth.
+            let gap = self.steepest_rise_right_of(column_slots) * 2 / 3;
             left = right + gap.clamp(MIN_COLUMN_GAP_PX, MAX_COLUMN_GAP_PX);
         }
         spans
     }
 
     /// Returns the largest vertical distance that an arrow covers between a column and the next.
-    fn steepest_rise_right_of(&self, column: &[usize]) -> i32 {
+    fn steepest_rise_right_of(&self, column_slots: &[SlotId]) -> i32 {
         let mut steepest = 0;
-        for index in column {
-            let slot = &self.slots[*index];
+        for slot_id in column_slots {
+            let slot = &self.slots[*slot_id];
             for neighbour in &slot.right_neighbours {
                 let rise = (self.slots[*neighbour].center_y - slot.center_y).abs();
                 steepest = rise.max(steepest);
@@ -594,7 +662,7 @@ impl ColumnGrid {
 
     /// Returns the y coordinate at which an arrow meets a box. The arrows on one side of the box
     /// are spread out vertically, in the order of the slots that they lead to.
-    fn arrow_end_y(&self, node: usize, side: Side, next_slot: usize) -> i32 {
+    fn arrow_end_y(&self, node: SlotId, side: Side, next_slot: SlotId) -> i32 {
         let slot = &self.slots[node];
         let next_y = self.slots[next_slot].center_y;
         let neighbours = slot.neighbours(side);
@@ -603,6 +671,8 @@ impl ColumnGrid {
             .filter(|neighbour| self.slots[**neighbour].center_y < next_y)
             .count();
 
+        // The ends are one step apart and centred on the box. Count in half steps, because with an
+        // even number of ends none is at the centre.
         let half_steps_from_center =
             2 * count_to_i32(count_above) + 1 - count_to_i32(neighbours.len());
         slot.center_y + ARROW_END_SPACING_PX * half_steps_from_center / 2
@@ -612,15 +682,15 @@ impl ColumnGrid {
     /// left to right, including both boxes.
     fn compute_arrow_geometry(
         &self,
-        chain: &[usize],
-        arrow: &LayoutEdge,
+        chain: &[SlotId],
+        edge: &LayoutEdge,
         spans: &[ColumnSpan],
     ) -> ArrowGeometry {
         let last = chain.len() - 1;
         let left_node = chain[0];
         let right_node = chain[last];
         let label_slot = chain[last - 1];
-        let span_of = |slot: usize| spans[self.slots[slot].column];
+        let span_of = |slot: SlotId| spans[self.slots[slot].column];
 
         // Leave the left box, pass straight through each slot, and enter the right box.
         let start_y = self.arrow_end_y(left_node, Side::Right, chain[1]);
@@ -635,12 +705,12 @@ impl ColumnGrid {
 
         // Centre the label in its slot.
         let ColumnSpan { left, right } = span_of(label_slot);
-        let label_x = (left + right - arrow.label_width) / 2;
+        let label_x = (left + right - edge.label_width) / 2;
         let label_y = self.slots[label_slot].center_y - LABEL_HEIGHT_PX / 2;
         ArrowGeometry {
             points,
-            is_backwards: left_node != arrow.from,
-            label: Rect::new(label_x, label_y, arrow.label_width, LABEL_HEIGHT_PX),
+            is_backwards: left_node != edge.from,
+            label: Rect::new(label_x, label_y, edge.label_width, LABEL_HEIGHT_PX),
         }
     }
 }

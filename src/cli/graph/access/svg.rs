@@ -1,4 +1,7 @@
 //! Renders access graphs as SVG: a legend, and below it a frame for each tenant.
+//!
+//! A tenant is an isolated group of networks. Its access graph has an arrow for each connection
+//! that its access lists allow, or that was observed. Start reading at `render_svg`.
 
 use std::fmt::Write as _;
 
@@ -33,68 +36,122 @@ const BOX_PADDING_PX: i32 = 12;
 /// The horizontal distance between the text of an arrow's label and the label's edge.
 const LABEL_PADDING_PX: i32 = 6;
 
+/// The distance from the middle of a line of text to its baseline.
+const BASELINE_DROP_PX: i32 = 4;
+
+// The CSS classes of the stylesheet, for each style of text.
+const NAME_CLASS: &str = "n";
+const PLAIN_CLASS: &str = "p";
+const FAINT_PLAIN_CLASS: &str = "p f";
+const FAINT_SMALL_CLASS: &str = "s f";
+const CODE_CLASS: &str = "c";
+
+/// Returns the SVG document for the graphs of all tenants.
 pub fn render_svg(graphs: &[AccessGraph]) -> String {
+    const FIRST_FRAME_TOP_PX: i32 = 74;
+
     let mut body = String::new();
-    draw_text(&mut body, (MARGIN_PX, 30), "n", "netpipe");
-    let subtitle = if graphs.is_empty() {
-        "no container has an access list"
-    } else {
-        "who may connect to whom; \"in: any\" and \"out: any\" allow everything, and have no arrows"
-    };
-    let left = MARGIN_PX + FontStyle::Name.text_width("netpipe") + 10;
-    draw_text(&mut body, (left, 30), "p f", subtitle);
+    let title_right = draw_title(&mut body, graphs);
     let legend_right = draw_legend(&mut body, graphs);
-    let mut width = legend_right.max(left + FontStyle::Plain.text_width(subtitle));
 
-    let mut top = 74;
+    let mut width = legend_right.max(title_right);
+    let mut top = FIRST_FRAME_TOP_PX;
     for graph in graphs {
-        let layout = lay_out_tenant_access_graph(graph);
-        let title = format!("tenant {}", graph.tenant);
-        let w = layout.width.max(FontStyle::Name.text_width(&title)) + 2 * MARGIN_PX;
-        let h = layout.height + 2 * MARGIN_PX + 22;
-        let frame = Rect::new(MARGIN_PX, top, w, h);
-
-        draw_rect(&mut body, frame, 10, "fill=\"#f6f8fa\" stroke=\"#d1d9e0\"");
-        draw_text(&mut body, (2 * MARGIN_PX, top + 24), "n", &title);
-        let x = 2 * MARGIN_PX;
-        let y = top + MARGIN_PX + 22;
-        let _ = writeln!(body, "<g transform=\"translate({x} {y})\">");
-        draw_tenant_graph(&mut body, graph, &layout);
-        body.push_str("</g>\n");
-
+        let frame = draw_tenant_frame(&mut body, graph, top);
         width = width.max(frame.right());
         top = frame.bottom() + MARGIN_PX;
     }
     wrap_in_svg_document((width + MARGIN_PX, top), &body)
 }
 
+/// Draws the title and the subtitle, and returns the x coordinate of their right edge.
+fn draw_title(out: &mut String, graphs: &[AccessGraph]) -> i32 {
+    const BASELINE_PX: i32 = 30;
+    const SUBTITLE_GAP_PX: i32 = 10;
+
+    draw_text(out, (MARGIN_PX, BASELINE_PX), NAME_CLASS, "netpipe");
+    let subtitle = if graphs.is_empty() {
+        "no container has an access list"
+    } else {
+        "who may connect to whom; \"in: any\" and \"out: any\" allow everything, and have no arrows"
+    };
+    let left = MARGIN_PX + FontStyle::Name.text_width("netpipe") + SUBTITLE_GAP_PX;
+    draw_text(out, (left, BASELINE_PX), FAINT_PLAIN_CLASS, subtitle);
+    left + FontStyle::Plain.text_width(subtitle)
+}
+
 /// Draws a legend entry for each verdict that occurs, and returns the x coordinate of the legend's
 /// right edge.
 fn draw_legend(out: &mut String, graphs: &[AccessGraph]) -> i32 {
     let mut left = MARGIN_PX;
-    for (state, meaning) in [
+    for (verdict, meaning) in [
         (AccessVerdict::Allowed, "an entry allows it"),
         (AccessVerdict::Watched, "seen, and only watched"),
         (AccessVerdict::Denied, "tried, and denied"),
     ] {
         let mut edges = graphs.iter().flat_map(|graph| &graph.edges);
-        if edges.any(|edge| edge.state == state) {
-            draw_line(out, &format!("M{left} 52h28"), state);
-            draw_arrowhead(
-                out,
-                (left + 28 + ARROWHEAD_LENGTH_PX, 52),
-                ARROWHEAD_LENGTH_PX,
-                state,
-            );
-            draw_text(out, (left + 44, 56), "p", meaning);
-            left += 60 + FontStyle::Plain.text_width(meaning);
+        if edges.any(|edge| edge.state == verdict) {
+            left = draw_legend_entry(out, left, verdict, meaning);
         }
     }
     left
 }
 
-/// Returns the edges between different nodes. Allowed edges come first, so that the layout prefers
-/// to direct them from left to right.
+/// Draws a sample arrow and its meaning at `left`, and returns where the next entry starts.
+fn draw_legend_entry(out: &mut String, left: i32, verdict: AccessVerdict, meaning: &str) -> i32 {
+    const MIDDLE_PX: i32 = 52;
+    const LINE_LENGTH_PX: i32 = 28;
+    const TEXT_GAP_PX: i32 = 8;
+    const ENTRY_GAP_PX: i32 = 16;
+
+    draw_line(
+        out,
+        &format!("M{left} {MIDDLE_PX}h{LINE_LENGTH_PX}"),
+        verdict,
+    );
+    let tip_x = left + LINE_LENGTH_PX + ARROWHEAD_LENGTH_PX;
+    draw_arrowhead(out, (tip_x, MIDDLE_PX), ARROWHEAD_LENGTH_PX, verdict);
+
+    let text_x = tip_x + TEXT_GAP_PX;
+    draw_text(
+        out,
+        (text_x, MIDDLE_PX + BASELINE_DROP_PX),
+        PLAIN_CLASS,
+        meaning,
+    );
+    text_x + FontStyle::Plain.text_width(meaning) + ENTRY_GAP_PX
+}
+
+/// Draws a tenant's graph in a titled frame at `top`, and returns the frame's rectangle.
+fn draw_tenant_frame(out: &mut String, graph: &AccessGraph, top: i32) -> Rect {
+    const TITLE_HEIGHT_PX: i32 = 22;
+    const TITLE_BASELINE_PX: i32 = 24;
+    const CORNER_RADIUS_PX: i32 = 10;
+
+    let layout = lay_out_tenant_access_graph(graph);
+    let title = format!("tenant {}", graph.tenant);
+    let w = layout.width.max(FontStyle::Name.text_width(&title)) + 2 * MARGIN_PX;
+    let h = layout.height + 2 * MARGIN_PX + TITLE_HEIGHT_PX;
+    let frame = Rect::new(MARGIN_PX, top, w, h);
+    draw_rect(
+        out,
+        frame,
+        CORNER_RADIUS_PX,
+        "fill=\"#f6f8fa\" stroke=\"#d1d9e0\"",
+    );
+
+    let x = frame.x + MARGIN_PX;
+    let y = top + MARGIN_PX + TITLE_HEIGHT_PX;
+    draw_text(out, (x, top + TITLE_BASELINE_PX), NAME_CLASS, &title);
+    let _ = writeln!(out, "<g transform=\"translate({x} {y})\">");
+    draw_tenant_graph(out, graph, &layout);
+    out.push_str("</g>\n");
+    frame
+}
+
+/// Returns the edges between different nodes, in the order of a layout's `arrows`. `Allowed` is the
+/// lowest verdict, so allowed edges come first, and the layout prefers to direct them from left to
+/// right.
 fn sorted_edges_without_self_loops(graph: &AccessGraph) -> Vec<&AllowedOrDeniedEdge> {
     let mut edges = Vec::from_iter(graph.edges.iter().filter(|edge| edge.from != edge.to));
     edges.sort_by_key(|edge| edge.state);
@@ -199,36 +256,55 @@ fn format_node_tooltip(node: &AccessNode) -> String {
 }
 
 fn draw_node(out: &mut String, node: &AccessNode, area: Rect, detail_lines: &[String]) {
+    const SERVICE_RADIUS_PX: i32 = 6;
+    const CLIENT_OR_DESTINATION_RADIUS_PX: i32 = 14;
+
     let (radius, fill) = match node.kind {
-        AccessNodeKind::Service => (6, "#ffffff"),
-        AccessNodeKind::Client | AccessNodeKind::Destination => (14, "#ddebf7"),
+        AccessNodeKind::Service => (SERVICE_RADIUS_PX, "#ffffff"),
+        AccessNodeKind::Client | AccessNodeKind::Destination => {
+            (CLIENT_OR_DESTINATION_RADIUS_PX, "#ddebf7")
+        }
     };
     let attributes = format!("fill=\"{fill}\" stroke=\"{NEUTRAL_GREY}\" stroke-width=\"1.25\"");
     draw_rect(out, area, radius, &attributes);
 
-    // Centre the text vertically.
+    // A name alone is centred vertically. The detail lines move it up by half of their height.
     let x = area.x + BOX_PADDING_PX;
-    let mut y = (2 * area.center_y() + 8 - detail_lines_height(detail_lines)) / 2;
-    draw_text(out, (x, y), "n", &truncated_node_name(node));
+    let centred_baseline = area.center_y() + BASELINE_DROP_PX;
+    let mut y = (2 * centred_baseline - detail_lines_height(detail_lines)) / 2;
+    draw_text(out, (x, y), NAME_CLASS, &truncated_node_name(node));
     for line in detail_lines {
         y += DETAIL_LINE_HEIGHT_PX;
-        draw_text(out, (x, y), "s f", line);
+        draw_text(out, (x, y), FAINT_SMALL_CLASS, line);
     }
 }
 
 fn draw_arrow(out: &mut String, edge: &AllowedOrDeniedEdge, geometry: &ArrowGeometry) {
-    // Shorten the line at the arrow's tip, to make room for the arrowhead.
     let mut points = geometry.points.clone();
-    let (tip_index, signed_head_length) = if geometry.is_backwards {
-        (0, -ARROWHEAD_LENGTH_PX)
+    let tip_index = if geometry.is_backwards {
+        0
     } else {
-        (points.len() - 1, ARROWHEAD_LENGTH_PX)
+        points.len() - 1
     };
-    let tip = points[tip_index];
-    points[tip_index].0 -= signed_head_length;
+    let head_length = if geometry.is_backwards {
+        -ARROWHEAD_LENGTH_PX
+    } else {
+        ARROWHEAD_LENGTH_PX
+    };
 
-    // Curves and horizontal lines alternate.
-    let mut path = format!("M{} {}", points[0].0, points[0].1);
+    // End the line at the base of the arrowhead.
+    let (tip_x, tip_y) = points[tip_index];
+    points[tip_index] = (tip_x - head_length, tip_y);
+
+    draw_line(out, &format_arrow_path(&points), edge.state);
+    draw_arrowhead(out, (tip_x, tip_y), head_length, edge.state);
+    draw_arrow_label(out, edge, geometry.label);
+}
+
+/// Returns the SVG path through `points`, in which curves and horizontal lines alternate.
+fn format_arrow_path(points: &[(i32, i32)]) -> String {
+    let (start_x, start_y) = points[0];
+    let mut path = format!("M{start_x} {start_y}");
     for (index, pair) in points.windows(2).enumerate() {
         let (x1, y1) = pair[0];
         let (x2, y2) = pair[1];
@@ -238,20 +314,21 @@ fn draw_arrow(out: &mut String, edge: &AllowedOrDeniedEdge, geometry: &ArrowGeom
             _ => write!(path, "H{x2}"),
         };
     }
-    draw_line(out, &path, edge.state);
-    draw_arrowhead(out, tip, signed_head_length, edge.state);
+    path
+}
 
-    // Draw the label in a rounded box.
-    let area = geometry.label;
+/// Draws the edge's label in a box with round ends.
+fn draw_arrow_label(out: &mut String, edge: &AllowedOrDeniedEdge, area: Rect) {
     let colour = edge_colour_for_verdict(edge.state);
     let attributes = format!("fill=\"#ffffff\" stroke=\"{colour}\"");
-    draw_rect(out, area, 9, &attributes);
-    draw_text(
-        out,
-        (area.x + LABEL_PADDING_PX, area.center_y() + 4),
-        "c",
-        &format_edge_label(edge),
+    let radius = layered_layout::LABEL_HEIGHT_PX / 2;
+    draw_rect(out, area, radius, &attributes);
+
+    let text_start = (
+        area.x + LABEL_PADDING_PX,
+        area.center_y() + BASELINE_DROP_PX,
     );
+    draw_text(out, text_start, CODE_CLASS, &format_edge_label(edge));
 }
 
 fn draw_line(out: &mut String, path: &str, state: AccessVerdict) {
@@ -269,6 +346,7 @@ fn draw_line(out: &mut String, path: &str, state: AccessVerdict) {
 fn draw_arrowhead(out: &mut String, (x, y): (i32, i32), length: i32, state: AccessVerdict) {
     let back = -length;
     let colour = edge_colour_for_verdict(state);
+    // From the tip, go back to the upper corner of the base, down the base, and close the triangle.
     let _ = write!(out, "<path d=\"M{x} {y}l{back} -4v8z\" fill=\"{colour}\"/>");
 }
 
@@ -279,8 +357,8 @@ fn draw_rect(out: &mut String, Rect { x, y, w, h }: Rect, radius: i32, attribute
     );
 }
 
-/// Draws text with CSS classes of the stylesheet: `n` name, `p` plain, `s` small, `c` code, `f`
-/// faint.
+/// Draws text that starts at `x`, with its baseline at `y`. `class` is one of the `_CLASS`
+/// constants.
 fn draw_text(out: &mut String, (x, y): (i32, i32), class: &str, text: &str) {
     let text = escape_xml(text);
     let _ = write!(
