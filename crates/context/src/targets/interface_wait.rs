@@ -7,7 +7,7 @@ use netpipe_base::{Error, Result, ResultExt};
 use netpipe_spec::IfName;
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::link_monitor::LinkMonitor;
-use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 use netpipe_sys::signal::Interrupt;
 
 /// The reason why an interface is not usable yet, ordered from the least to the most progress.
@@ -48,15 +48,11 @@ pub fn wait_until_any_ready<'n>(
 
     loop {
         interrupt.fail_if_interrupted()?;
-        // A timeout error names the interface that is closest to being ready.
-        let mut most_advanced = None;
-        for name in names {
-            let link = link::find(&mut netlink, name.as_str()).or_fail_with(error_message)?;
-            match find_not_ready_reason(link.as_ref()) {
-                None => return Ok(name),
-                Some(reason) => most_advanced = most_advanced.max(Some((reason, name))),
-            }
-        }
+        let most_advanced =
+            match check_interfaces(&mut netlink, names).or_fail_with(error_message)? {
+                Readiness::Ready(name) => return Ok(name),
+                Readiness::Waiting { most_advanced } => most_advanced,
+            };
 
         if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             return Err(not_ready_error(
@@ -70,6 +66,36 @@ pub fn wait_until_any_ready<'n>(
             .wait_for_change(interrupt, deadline)
             .or_fail_with(error_message)?;
     }
+}
+
+/// The result of one look at the awaited interfaces.
+enum Readiness<'n> {
+    /// The first interface that is usable.
+    Ready(&'n IfName),
+    Waiting {
+        /// The interface that is closest to being ready, which a timeout error names. It is `None`
+        /// only if no interface is awaited.
+        most_advanced: Option<(NotReadyReason, &'n IfName)>,
+    },
+}
+
+/// Looks up the interfaces in order, and stops at the first that is usable.
+fn check_interfaces<'n>(
+    netlink: &mut NetlinkSocket,
+    names: &'n [IfName],
+) -> KernelResult<Readiness<'n>> {
+    let mut not_ready = Vec::new();
+    for name in names {
+        let link = link::find(netlink, name.as_str())?;
+        match find_not_ready_reason(link.as_ref()) {
+            None => return Ok(Readiness::Ready(name)),
+            Some(reason) => not_ready.push((reason, name)),
+        }
+    }
+
+    // The reason with the most progress wins, and the name breaks a tie.
+    let most_advanced = not_ready.into_iter().max();
+    Ok(Readiness::Waiting { most_advanced })
 }
 
 fn find_not_ready_reason(link: Option<&Link>) -> Option<NotReadyReason> {
@@ -110,35 +136,48 @@ mod tests {
     use super::{NotReadyReason, find_not_ready_reason};
     use netpipe_sys::link::Link;
 
-    fn link_with_flags(up: bool, running: bool, carrier: bool) -> Link {
+    fn up_link_with_carrier() -> Link {
         Link {
-            up,
-            running,
-            carrier,
+            up: true,
+            running: true,
+            carrier: true,
             ..Link::default()
         }
     }
 
     #[test]
     fn only_a_link_with_carrier_is_ready() {
+        let ready = up_link_with_carrier();
+        let down = Link {
+            up: false,
+            running: false,
+            carrier: false,
+            ..Link::default()
+        };
+        let fresh = Link {
+            carrier: false,
+            ..up_link_with_carrier()
+        };
+        let dormant = Link {
+            running: false,
+            ..up_link_with_carrier()
+        };
+
         assert_eq!(find_not_ready_reason(None), Some(NotReadyReason::Missing));
         assert_eq!(
-            find_not_ready_reason(Some(&link_with_flags(false, false, false))),
+            find_not_ready_reason(Some(&down)),
             Some(NotReadyReason::Down)
         );
         assert_eq!(
-            find_not_ready_reason(Some(&link_with_flags(true, true, false))),
+            find_not_ready_reason(Some(&fresh)),
             Some(NotReadyReason::NoCarrier),
             "fresh links run without carrier"
         );
         assert_eq!(
-            find_not_ready_reason(Some(&link_with_flags(true, false, true))),
+            find_not_ready_reason(Some(&dormant)),
             Some(NotReadyReason::NoCarrier),
             "dormant links have carrier but do not run"
         );
-        assert_eq!(
-            find_not_ready_reason(Some(&link_with_flags(true, true, true))),
-            None
-        );
+        assert_eq!(find_not_ready_reason(Some(&ready)), None);
     }
 }

@@ -1,4 +1,5 @@
-//! Runs a host program in a target's namespace.
+//! Runs a host program in the network namespace of a target: a container, a process or a namespace.
+//! `netpipe exec` calls `enter_target_netns`, then `exec_program`.
 
 use std::ffi::OsString;
 use std::io;
@@ -7,6 +8,7 @@ use crate::Context;
 use crate::hints::spelling;
 use crate::messages::with_error_context;
 use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_lookup::ResolvedTarget;
 use netpipe_spec::Target;
 use netpipe_sys::netns::netns_exec;
 use netpipe_sys::process;
@@ -15,24 +17,34 @@ use netpipe_sys::process;
 /// warnings.
 pub fn enter_target_netns(ctx: &Context, target: &Target) -> Result<Vec<String>> {
     with_error_context(&format!("cannot run a program in `{target}`"), || {
-        // If the name is no target itself, it may stand for a single container on this host, such
-        // as a Compose service's replica.
-        let resolved_target = ctx.resolve_target(target, None).or_else(|error| {
-            match ctx.resolve_single_local_target(target)? {
-                replica if replica != *target => ctx.resolve_target(&replica, None),
-                _ => Err(error),
-            }
-        });
-        let resolved_target =
-            resolved_target.map_err(|error| add_start_or_spelling_hint(ctx, target, error))?;
+        let resolved_target = resolve_target_or_replica(ctx, target)
+            .map_err(|error| add_start_or_spelling_hint(ctx, target, error))?;
 
         let mut warnings = netns_exec::enter_netns_and_remount_sysfs(&resolved_target.netns)?;
+        // The open namespace outlives the target's process, so entering it succeeds even if that
+        // process has exited since the lookup.
         resolved_target.require_alive()?;
         if let Target::Netns(name) = &resolved_target.target {
             warnings.extend(netns_exec::bind_mount_etc_netns(name));
         }
         Ok(warnings)
     })
+}
+
+/// Looks up the target. If the name is no target itself, it may stand for a single container on
+/// this host, such as a Compose service's replica.
+fn resolve_target_or_replica(ctx: &Context, target: &Target) -> Result<ResolvedTarget> {
+    let no_wait = None;
+    let lookup_error = match ctx.resolve_target(target, no_wait) {
+        Ok(resolved_target) => return Ok(resolved_target),
+        Err(error) => error,
+    };
+
+    let replica = ctx.resolve_single_local_target(target)?;
+    if replica == *target {
+        return Err(lookup_error);
+    }
+    ctx.resolve_target(&replica, no_wait)
 }
 
 /// Improves the error of a failed target lookup: suggests a similar name, or replaces the hint to

@@ -1,5 +1,8 @@
-//! A target that is open for changes: its namespace, a snapshot of its contents, and the netlink
-//! sockets.
+//! A target (a container, process or namespace) that is open for changes: its namespace, a snapshot
+//! of its contents, and the netlink sockets. Start at `OpenTarget::open`.
+//!
+//! An attachment is an interface that netpipe gives a target, and a record describes it. While
+//! attachments are created, `OpenTarget` also carries what one attempt passes on to the next.
 
 use super::target_state::{self, TargetState};
 use crate::{Context, links};
@@ -22,8 +25,9 @@ pub struct OpenTarget<'a> {
     pub host_netlink: NetlinkSocket,
     /// The other target of a veth pair. The caller opens it if it is needed.
     pub peer: Option<OpenVethPeerTarget>,
-    /// The interfaces in this target that are peer ends of veth pairs, each with the ID of the
-    /// pair's recorded end. This field is filled only when creating attachments.
+    /// A veth pair between two targets is recorded for only one of its ends. This list has the
+    /// other ends that are in this target, each with the ID of the pair's record. It is filled only
+    /// when creating attachments.
     pub peer_veth_ends: Vec<(IfName, AttachmentId)>,
     /// The number of earlier attempts that hit an address conflict, usually because another process
     /// took the chosen `auto` address first.
@@ -121,10 +125,12 @@ impl OpenVethPeerTarget {
         addresses: &[StaticAddress],
     ) -> Result<Self> {
         let families = IpFamilySet::from_addresses(addresses.iter().map(|address| address.ip));
-        let placeholder_ifname = IfName::eth_numbered(0);
+        // The name does not matter, because a link that is yet to be created has the namespace's
+        // default sysctls.
+        let unused_ifname = IfName::eth_numbered(0);
         Self::open(resolved_target, |netns_state| {
             addressing::sysctl_keys_to_read(
-                &placeholder_ifname,
+                &unused_ifname,
                 families,
                 &[],
                 netns_state,
@@ -142,6 +148,7 @@ impl OpenVethPeerTarget {
 
         let target = &peer.owner.target;
         let resolved_target = match target_state::query_for_record(ctx, &peer)? {
+            // Whatever runs under the recorded name counts, even a new namespace or container.
             TargetState::Here(resolved_target)
             | TargetState::Renewed(resolved_target)
             | TargetState::Recreated(resolved_target) => resolved_target,
