@@ -56,14 +56,18 @@ impl PersistentLineSet {
         set
     }
 
-    /// Adds a line, or marks it as the newest. If the file cannot be written, the line is only kept
-    /// until the server exits.
+    /// Adds a line, which must end in a newline, or marks it as the newest. If the file cannot be
+    /// written, the line is only kept until the server exits.
     pub fn add(&mut self, line: String) {
-        let new_line = self.lines.get(&line).is_none().then(|| line.clone());
-        self.lines.insert(line, (), HARD_MAX_LINES);
-        if let Some(line) = new_line {
-            self.is_torn = self.append_or_compact_file(&line).is_err();
+        let is_known = self.lines.get(&line).is_some();
+        if is_known {
+            self.lines.insert(line, (), HARD_MAX_LINES);
+            return;
         }
+
+        self.lines.insert(line.clone(), (), HARD_MAX_LINES);
+        let write_result = self.append_or_compact_file(&line);
+        self.is_torn = write_result.is_err();
     }
 
     /// Evicts the oldest lines beyond `SOFT_MAX_LINES`. A line that is in use is marked as the
@@ -89,17 +93,27 @@ impl PersistentLineSet {
         self.lines_in_file += 1;
         let is_mostly_evicted = self.lines_in_file > 2 * self.lines.len().max(SOFT_MAX_LINES);
         if is_mostly_evicted && !self.is_unreadable {
-            let newest = Vec::from_iter(self.lines.iter().map(|(line, ())| line.as_str()));
-            let text: String = newest.into_iter().rev().collect();
-            self.lines_in_file = self.lines.len();
-            return file::write_atomically(
-                &self.file,
-                text.as_bytes(),
-                FileMode::Private,
-                Durability::Synced,
-            );
+            self.rewrite_file()
+        } else {
+            self.append_to_file(line)
         }
+    }
 
+    /// Replaces the file with the lines in memory, oldest first.
+    fn rewrite_file(&mut self) -> Result<()> {
+        let newest_first = Vec::from_iter(self.lines.iter().map(|(line, ())| line.as_str()));
+        let text: String = newest_first.into_iter().rev().collect();
+        self.lines_in_file = self.lines.len();
+        file::write_atomically(
+            &self.file,
+            text.as_bytes(),
+            FileMode::Private,
+            Durability::Synced,
+        )
+    }
+
+    /// Appends `line` to the file, after ending a torn last line.
+    fn append_to_file(&self, line: &str) -> Result<()> {
         let text = format!("{}{line}", if self.is_torn { "\n" } else { "" });
         private_open_options()
             .create(true)

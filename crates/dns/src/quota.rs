@@ -34,14 +34,16 @@ struct ActivePermits<K> {
 pub struct QuotaPermit<K: Hash + Eq + Copy> {
     active: Arc<Mutex<ActivePermits<K>>>,
     client: K,
+    /// The permit's sequence number; an older permit has a lower one.
     number: u64,
     /// Completes when the permit is evicted.
     evicted: oneshot::Receiver<()>,
     /// The permit's share of the total capacity. `None` while `acquire` waits for it.
-    permit: Option<OwnedSemaphorePermit>,
+    capacity_share: Option<OwnedSemaphorePermit>,
 }
 
 impl<K: Hash + Eq + Copy> ActivePermits<K> {
+    /// Removes a permit if it is still active. This drops its sender, which evicts the permit.
     fn remove(&mut self, client: K, number: u64) {
         if let Some(permits) = self.by_client.get_mut(&client) {
             let removed = permits.remove(&number);
@@ -54,10 +56,13 @@ impl<K: Hash + Eq + Copy> ActivePermits<K> {
         }
     }
 
+    /// Returns the client and the sequence number of its oldest permit.
     fn oldest_permit_of_client(&self, client: K) -> Option<(K, u64)> {
         Some((client, *self.by_client.get(&client)?.keys().next()?))
     }
 
+    /// Returns the client with the most permits, and the sequence number of its oldest permit. In a
+    /// tie, the client with the oldest permit is chosen.
     fn oldest_permit_of_busiest_client(&self) -> Option<(K, u64)> {
         let (client, _) = self
             .by_client
@@ -89,7 +94,7 @@ impl<K: Hash + Eq + Copy> PerClientQuota<K> {
     /// an evicted permit to be dropped.
     pub async fn acquire(&self, client: K) -> QuotaPermit<K> {
         let mut permit = self.add_permit_evicting_oldest(client);
-        permit.permit = Arc::clone(&self.free).acquire_owned().await.ok();
+        permit.capacity_share = Arc::clone(&self.free).acquire_owned().await.ok();
         permit
     }
 
@@ -118,7 +123,7 @@ impl<K: Hash + Eq + Copy> PerClientQuota<K> {
             client,
             number,
             evicted,
-            permit: None,
+            capacity_share: None,
         }
     }
 }
@@ -168,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_the_most_gives_way() {
+    fn the_busiest_client_loses_its_oldest_permit() {
         assert_eq!(simulate_evictions("aaaaa"), "--aaa");
         assert_eq!(simulate_evictions("baaaaa"), "b--aaa");
         assert_eq!(simulate_evictions("baaac"), "b-aac");

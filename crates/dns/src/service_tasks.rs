@@ -1,5 +1,8 @@
 //! Resolves `tasks.NAME` to the addresses of a service's healthy backends, for proxies that balance
-//! the load themselves.
+//! the load themselves. The answer leaves out the backends on `ExcludedBackendHosts`.
+//!
+//! A backend is a container that serves the service. A fabric is a set of hosts whose networks are
+//! joined by tunnels.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -15,6 +18,7 @@ pub struct ExcludedBackendHosts {
     /// This host's name if the host is in no fabric, and so reaches no other host's backends.
     /// `None` in a fabric.
     standalone_host: Option<String>,
+    /// The directory with the file that lists the currently unreachable hosts.
     state_dir: PathBuf,
 }
 
@@ -36,28 +40,28 @@ impl ExcludedBackendHosts {
         name: &str,
     ) -> Option<Vec<&'n NameRecord>> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
-        let rest = name.strip_prefix("tasks.")?;
-        if !names.find(rest, None)?.first()?.is_service {
+        let qualified_service = name.strip_prefix("tasks.")?;
+        let records = names.find(qualified_service, None)?;
+        let first_record = records.first()?;
+        if !first_record.is_service {
             return None;
         }
-        let service = rest.split('.').next()?;
+        let service = qualified_service.split('.').next()?;
 
         let unreachable = unreachable_hosts::read_from_state_file(&self.state_dir);
-        let is_reachable = |backend: &&NameRecord| {
-            let is_excluded =
-                self.drained.contains(&backend.host) || unreachable.contains(&backend.host);
-            !is_excluded
-                && self
-                    .standalone_host
-                    .as_ref()
-                    .is_none_or(|own_host| *own_host == backend.host)
-        };
-        Some(
-            names
-                .services
-                .healthy_backends(service)
-                .filter(is_reachable)
-                .collect(),
-        )
+        let backends = names.services.healthy_backends(service).filter(|backend| {
+            !self.excludes(&backend.host) && !unreachable.contains(&backend.host)
+        });
+        Some(backends.collect())
+    }
+
+    /// Returns whether `host` is drained, or is another host while this one is in no fabric.
+    fn excludes(&self, host: &str) -> bool {
+        if self.drained.contains(host) {
+            return true;
+        }
+        self.standalone_host
+            .as_deref()
+            .is_some_and(|own_host| own_host != host)
     }
 }

@@ -1,4 +1,6 @@
 //! The DNS names of one tenant's services, which take precedence over the names of its containers.
+//!
+//! A service has its own address, and its backends are the containers that answer there.
 
 use std::net::IpAddr;
 
@@ -13,14 +15,14 @@ pub(super) struct ServiceNameTable {
     by_address: MultiMap<IpAddr, NameRecord>,
     /// The network of each backend, by the name of its service. Unhealthy backends are included,
     /// because the service keeps its address regardless of health.
-    backends: MultiMap<String, String>,
+    backend_networks: MultiMap<String, String>,
     /// The addresses of the healthy backends, by the name of their service.
-    healthy: MultiMap<String, NameRecord>,
+    healthy_backend_records: MultiMap<String, NameRecord>,
 }
 
 impl ServiceNameTable {
     pub(super) fn is_empty(&self) -> bool {
-        self.by_name.0.is_empty() && self.backends.0.is_empty()
+        self.by_name.0.is_empty() && self.backend_networks.0.is_empty()
     }
 
     pub(super) fn add_or_remove_service(
@@ -43,31 +45,18 @@ impl ServiceNameTable {
         let Some(network) = &record.network else {
             return;
         };
-        let healthy_addresses: &[_] = if record.is_healthy_backend() {
-            &record.addresses
-        } else {
-            &[]
-        };
 
         for service in record.services() {
             let network = network.as_str().to_ascii_lowercase();
             let name = service.name.to_string();
-            for address in healthy_addresses {
-                let name_record = NameRecord {
-                    name: format!("tasks.{name}"),
-                    network: Some(network.clone()),
-                    address: address.ip(),
-                    host: record.owner.host.clone(),
-                    tenant: record.tenant.clone(),
-                    alias_of: Some(record.owner.target.to_string()),
-                    is_service: false,
-                    interface: InterfaceHashesAndMetric::default(),
-                    segment: None,
-                    original_case: None,
-                };
-                self.healthy.add_or_remove(edit, &name, name_record);
+            if record.is_healthy_backend() {
+                for address in &record.addresses {
+                    let name_record = tasks_name_record(record, &name, &network, address.ip());
+                    self.healthy_backend_records
+                        .add_or_remove(edit, &name, name_record);
+                }
             }
-            self.backends.add_or_remove(edit, &name, network);
+            self.backend_networks.add_or_remove(edit, &name, network);
         }
     }
 
@@ -75,7 +64,11 @@ impl ServiceNameTable {
         &self,
         name: &str,
     ) -> impl Iterator<Item = &NameRecord> + use<'_> {
-        self.healthy.0.get(name).into_iter().flatten()
+        self.healthy_backend_records
+            .0
+            .get(name)
+            .into_iter()
+            .flatten()
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
@@ -90,7 +83,10 @@ impl ServiceNameTable {
     /// the same name, because it may be left over from a label that the container no longer has.
     pub(super) fn find(&self, name: &str, is_container_name: bool) -> Option<&[NameRecord]> {
         let records = self.by_name.0.get(name)?;
-        (!is_container_name || self.backends.0.contains_key(name)).then_some(records.as_slice())
+        if is_container_name && !self.backend_networks.0.contains_key(name) {
+            return None;
+        }
+        Some(records.as_slice())
     }
 
     /// Returns whether the service `name` has its address, or a backend, in a network that
@@ -101,10 +97,31 @@ impl ServiceNameTable {
         network_matches: &dyn Fn(&String) -> bool,
     ) -> bool {
         let records = self.by_name.0.get(name).into_iter().flatten();
-        let backend_networks = self.backends.0.get(name).into_iter().flatten();
+        let backend_networks = self.backend_networks.0.get(name).into_iter().flatten();
         records
             .flat_map(|record| &record.network)
             .chain(backend_networks)
             .any(network_matches)
+    }
+}
+
+/// Builds the answer to `tasks.NAME` for one address of a backend of the service `name`.
+fn tasks_name_record(
+    backend: &AttachmentRecord,
+    name: &str,
+    network: &str,
+    address: IpAddr,
+) -> NameRecord {
+    NameRecord {
+        name: format!("tasks.{name}"),
+        network: Some(network.to_owned()),
+        address,
+        host: backend.owner.host.clone(),
+        tenant: backend.tenant.clone(),
+        alias_of: Some(backend.owner.target.to_string()),
+        is_service: false,
+        interface: InterfaceHashesAndMetric::default(),
+        segment: None,
+        original_case: None,
     }
 }

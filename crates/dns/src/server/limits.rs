@@ -1,5 +1,5 @@
-//! The DNS server's limits on queries and sockets, per client and in total. docs/dns.md states
-//! these numbers.
+//! The DNS server's limits on queries and sockets, per client and in total, and the queue that
+//! enforces them for received datagrams. docs/dns.md states these numbers.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -12,6 +12,11 @@ const MAX_QUERIES_PER_CLIENT: usize = 1024;
 const MAX_TOTAL_QUERIES: usize = 8192;
 const MAX_TCP_CONNECTIONS_PER_CLIENT: usize = 256;
 const MAX_TOTAL_TCP_CONNECTIONS: usize = 1024;
+
+/// TCP connections from clients may use an eighth of the limit on open files.
+const TCP_CONNECTION_FD_DIVISOR: u64 = 8;
+/// Sockets to upstream servers may use a quarter of the limit on open files.
+const UPSTREAM_SOCKET_FD_DIVISOR: u64 = 4;
 
 /// How many queries of one client are started before the other clients get their turn.
 const QUERIES_PER_CLIENT_BATCH: usize = 16;
@@ -26,7 +31,7 @@ pub fn new_query_quota() -> PerClientQuota<ClientQuotaKey> {
 }
 
 pub fn new_tcp_connection_quota() -> PerClientQuota<ClientQuotaKey> {
-    let total = raise_and_divide_fd_limit(8).min(MAX_TOTAL_TCP_CONNECTIONS);
+    let total = raise_and_divide_fd_limit(TCP_CONNECTION_FD_DIVISOR).min(MAX_TOTAL_TCP_CONNECTIONS);
     PerClientQuota::new(MAX_TCP_CONNECTIONS_PER_CLIENT, total)
 }
 
@@ -35,7 +40,7 @@ pub fn new_tcp_connection_quota() -> PerClientQuota<ClientQuotaKey> {
 pub fn new_upstream_socket_quota() -> PerClientQuota<ClientQuotaKey> {
     PerClientQuota::new(
         2 * MAX_QUERIES_PER_CLIENT,
-        raise_and_divide_fd_limit(4).min(MAX_TOTAL_QUERIES),
+        raise_and_divide_fd_limit(UPSTREAM_SOCKET_FD_DIVISOR).min(MAX_TOTAL_QUERIES),
     )
 }
 
@@ -60,14 +65,14 @@ impl<T> FairDatagramQueue<T> {
     }
 
     /// Queues a datagram, or drops it if the client's queue or the total is full. There is always
-    /// room for a client's next batch.
-    pub fn push(&mut self, client: ClientQuotaKey, datagram: impl FnOnce() -> T) {
+    /// room for a client's next batch. `build_datagram` is called only if there is room.
+    pub fn push(&mut self, client: ClientQuotaKey, build_datagram: impl FnOnce() -> T) {
         let queue = self.by_client.entry(client).or_default();
         let fits_in_next_batch = queue.len() < QUERIES_PER_CLIENT_BATCH;
         let is_within_limits =
             queue.len() < MAX_QUERIES_PER_CLIENT && self.count < MAX_TOTAL_QUERIES;
         if fits_in_next_batch || is_within_limits {
-            queue.push_back(datagram());
+            queue.push_back(build_datagram());
             self.count += 1;
         }
     }
@@ -75,14 +80,12 @@ impl<T> FairDatagramQueue<T> {
     /// Removes and returns the next batch of datagrams from each client's queue.
     pub fn pop_batch(&mut self) -> Vec<(ClientQuotaKey, T)> {
         let mut batch = Vec::new();
-        self.by_client.retain(|client, queue| {
-            batch.extend(
-                queue
-                    .drain(..QUERIES_PER_CLIENT_BATCH.min(queue.len()))
-                    .map(|datagram| (*client, datagram)),
-            );
-            !queue.is_empty()
-        });
+        for (client, queue) in &mut self.by_client {
+            let batch_len = QUERIES_PER_CLIENT_BATCH.min(queue.len());
+            batch.extend(queue.drain(..batch_len).map(|datagram| (*client, datagram)));
+        }
+
+        self.by_client.retain(|_, queue| !queue.is_empty());
         self.count -= batch.len();
         batch
     }
@@ -102,6 +105,7 @@ mod tests {
                 backlog.push(ClientQuotaKey::Container(flooder), || ());
             }
         }
+        // Eight full queues reach the total limit, so the last two flooders get one batch each.
         assert_eq!(
             backlog.count,
             8 * MAX_QUERIES_PER_CLIENT + 2 * QUERIES_PER_CLIENT_BATCH
