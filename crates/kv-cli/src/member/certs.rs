@@ -1,4 +1,5 @@
-//! The command `netpipe kv certs`, which creates a CA and TLS certificates for a store cluster.
+//! The command `netpipe kv certs`, which creates a CA and TLS certificates for a cluster of
+//! netpipe's etcd-compatible store. A member is one server of that cluster.
 
 use std::path::PathBuf;
 
@@ -62,6 +63,7 @@ impl CertsArgs {
             force: self.force,
         })?;
 
+        // The printer shows either the JSON or the table, depending on `--json`.
         out.print_json(&certificates);
         let header = ["FOR", "NAME", "CERTIFICATE", "KEY", "UNTIL", "HOSTS"];
         out.print_table(&header, certificates.iter().map(cert_to_table_row));
@@ -81,6 +83,7 @@ fn cert_to_table_row(certificate: &CertSummary) -> Vec<String> {
         certificate.name.clone(),
         certificate.cert.display().to_string(),
         certificate.key.display().to_string(),
+        // Only a CA that already existed has no date here: its validity is unchanged.
         certificate
             .until
             .clone()

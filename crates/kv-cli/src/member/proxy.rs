@@ -1,4 +1,5 @@
-//! The command `netpipe kv proxy`, which forwards local clients' requests to a store's members.
+//! The command `netpipe kv proxy`, which forwards local clients' requests to the members (servers)
+//! of an etcd-compatible store. Start at `KvProxyArgs::run`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -178,6 +179,9 @@ pub(super) fn normalize_go_bool_flag(arg: OsString) -> Option<OsString> {
 /// default.
 const DEFAULT_SYNC_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The subdirectory of `--data-dir` for the self-signed certificate.
+const SELF_SIGNED_CERT_SUBDIR: &str = "fixtures/proxy";
+
 impl KvProxyArgs {
     pub fn run(
         self,
@@ -209,13 +213,13 @@ impl KvProxyArgs {
             Error::usage("this host uses a local store, and no members are specified")
                 .with_hint("specify members with --endpoints")
         })?;
-        let (tls, tls_policy) = self.build_tls_settings()?;
-
-        let namespace = self.namespace.unwrap_or_default();
-        let prefix = self
-            .resolver_prefix
-            .map(|prefix| format!("{namespace}{prefix}"));
-        let resolver = prefix.zip(self.resolver_ttl);
+        let tls = self.tls_config();
+        let tls_policy = TlsVersionsAndCiphers::new(
+            &self.tls_min_version,
+            &self.tls_max_version,
+            &self.listen_cipher_suites,
+        )?;
+        let resolver = self.registrar();
         let sync_interval = self.endpoints_auto_sync_interval;
 
         Ok(ProxyConfig {
@@ -228,16 +232,13 @@ impl KvProxyArgs {
                 Some(text) => proxy::parse_listen_addresses("--metrics-addr", text, &tls)?,
                 None => Vec::new(),
             },
-            namespace,
-            name: global
-                .with_settings_file_defaults()?
-                .host_name
-                .map_or_else(boot::read_hostname, Ok)?,
-            resolver: resolver.map(|(prefix, ttl)| ProxyRegistrar { prefix, ttl }),
+            namespace: self.namespace.unwrap_or_default(),
+            name: configured_or_system_host_name(global)?,
+            resolver,
             advertise: self.advertise_client_url,
             tls,
             tls_policy,
-            directory: self.data_dir.join("fixtures/proxy"),
+            directory: self.data_dir.join(SELF_SIGNED_CERT_SUBDIR),
             insecure: self.insecure,
             max_request_bytes: self.max_send_bytes as usize,
             max_streams: self.max_concurrent_streams,
@@ -245,9 +246,20 @@ impl KvProxyArgs {
         })
     }
 
-    fn build_tls_settings(&self) -> Result<(MemberTlsConfig, TlsVersionsAndCiphers)> {
+    /// Returns how the proxy registers itself in the store, or `None` without `--resolver-prefix`.
+    fn registrar(&self) -> Option<ProxyRegistrar> {
+        let namespace = self.namespace.as_deref().unwrap_or_default();
+        let prefix = self.resolver_prefix.as_ref()?;
+        Some(ProxyRegistrar {
+            prefix: format!("{namespace}{prefix}"),
+            ttl: self.resolver_ttl?,
+        })
+    }
+
+    /// Collects the TLS settings of the proxy's own listeners.
+    fn tls_config(&self) -> MemberTlsConfig {
         let days = self.self_signed_cert_validity * 365;
-        let files = MemberTlsConfig {
+        MemberTlsConfig {
             cert: self.cert_file.clone(),
             key: self.key_file.clone(),
             client_auth: self.trusted_ca_file.is_some(),
@@ -255,12 +267,14 @@ impl KvProxyArgs {
             crl: self.client_crl_file.clone(),
             self_signed_days: self.auto_tls.then_some(days),
             ..MemberTlsConfig::default()
-        };
-        let min_version = &self.tls_min_version;
-        let max_version = &self.tls_max_version;
-        Ok((
-            files,
-            TlsVersionsAndCiphers::new(min_version, max_version, &self.listen_cipher_suites)?,
-        ))
+        }
+    }
+}
+
+/// Returns the host name from the options or the settings file, or else the system's.
+fn configured_or_system_host_name(global: &GlobalOptions) -> Result<String> {
+    match global.with_settings_file_defaults()?.host_name {
+        Some(host_name) => Ok(host_name),
+        None => boot::read_hostname(),
     }
 }

@@ -1,4 +1,7 @@
 //! The command `netpipe kv take-back`, which moves a stopped member's data into the embedded store.
+//!
+//! A member is one server of a store cluster. The embedded store needs no server; the help text
+//! calls it "this host's store".
 
 use std::path::PathBuf;
 
@@ -26,9 +29,9 @@ pub struct TakeBackToLocalStoreArgs {
 
 impl TakeBackToLocalStoreArgs {
     pub(super) fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
-        let file = global.read_settings_file()?;
+        let settings_file = global.read_settings_file()?;
         let state_dir = &global
-            .with_defaults_from(&file.options)
+            .with_defaults_from(&settings_file.options)
             .state_dir_or_default();
         let data_dir = self.data_dir.unwrap_or_else(|| state_dir.join("cluster"));
 
@@ -38,11 +41,17 @@ impl TakeBackToLocalStoreArgs {
 
         let message = format!("the store of this host is in {} again", state_dir.display());
         out.print_outcome("taken_back", &message);
-        if file.member.is_some() || file.options.remote.shared_store_config()?.is_some() {
+        let settings_refer_to_cluster = settings_file.member.is_some()
+            || settings_file
+                .options
+                .remote
+                .shared_store_config()?
+                .is_some();
+        if settings_refer_to_cluster {
             out.print_warning(&format!(
                 "`{}` still refers to the cluster: delete `[member]` there, and run `netpipe \
                  setup --kv embedded`, which also disables the member's service",
-                file.path.display()
+                settings_file.path.display()
             ));
         }
         Ok(())
