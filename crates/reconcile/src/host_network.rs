@@ -1,4 +1,6 @@
-//! Reconciles the host's own network: bridges, tunnels, NIC ports and direct routes.
+//! Reconciles the host's own network: bridges, tunnels, NIC ports and direct routes. To reconcile
+//! is to compare an object with its record, and to repair the differences. A direct route leads to
+//! the containers on another host, without a tunnel.
 
 use serde_json::{Value, json};
 
@@ -61,6 +63,7 @@ impl ReconciledObject for BridgeRecord {
     }
 
     fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
+        // A command holds these locks while it works, so taking and dropping them waits for it.
         drop(ctx.lock_link_changes()?);
         ctx.lock_bridge(&self.name).map(drop)
     }
@@ -78,6 +81,8 @@ impl ReconciledObject for BridgeRecord {
     }
 }
 
+/// Returns this host's tunnels. A record that cannot be read comes as its tunnel's name and an
+/// error, and becomes an `UnreadableRecord`.
 pub(super) fn list_tunnel_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let to_object = |result: std::result::Result<_, (String, Error)>| -> Box<dyn ReconciledObject> {
         match result {
@@ -116,6 +121,7 @@ macro_rules! impl_lifecycle_methods {
         }
 
         fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
+            // A command holds these locks while it works, so taking and dropping them waits for it.
             drop(ctx.lock_link_changes()?);
             self.lock(ctx).map(drop)
         }

@@ -1,5 +1,5 @@
-//! The `ReconciledObject` trait, through which `check`, `gc` and the agent handle every kind of
-//! recorded object.
+//! The `ReconciledObject` trait, through which `check`, `gc` and the agent (netpipe's daemon)
+//! handle every kind of recorded object. An object has drifted if the host differs from its record.
 
 use std::path::PathBuf;
 
@@ -63,6 +63,7 @@ pub trait ReconciledObject {
         None
     }
 
+    /// Returns the object's record if the object is an attachment, and `None` for any other kind.
     fn attachment_record(&self) -> Option<&AttachmentRecord> {
         None
     }

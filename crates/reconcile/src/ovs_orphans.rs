@@ -1,5 +1,6 @@
-//! Cleans up Open vSwitch: removes ports and bridges that have netpipe's owner mark but no record,
-//! and warns about other tools' ports whose containers no longer exist.
+//! Cleans up Open vSwitch: removes orphans, which are ports and bridges that have netpipe's owner
+//! mark but no record, and warns about other tools' ports whose containers no longer exist. An
+//! owner mark is the text by which netpipe recognises an object as its own.
 
 use std::collections::BTreeSet;
 
@@ -47,7 +48,7 @@ fn remove_orphans_in_ovsdb(
 ) -> Result<()> {
     let bridges = ovsdb::list_bridges(&mut OvsdbClient::connect(db, &ctx.interrupt)?)?;
     let mut netlink = ctx.open_host_netlink()?;
-    let links = list_all_kernel_link_names(&mut netlink)?;
+    let kernel_link_names = list_all_kernel_link_names(&mut netlink)?;
     let store = ctx.store_id()?;
     let recorded_links = RecordedLinks::read(ctx, store)?;
     let mark_prefix = format_owner_mark(Some(store), &format!("{}/", ctx.host));
@@ -56,14 +57,20 @@ fn remove_orphans_in_ovsdb(
         // Remove this host's ports that have no record.
         for port in bridge.ports_except_local() {
             ctx.interrupt.fail_if_interrupted()?;
-            let (Some(alias), Ok(name)) = (port.owner_mark(), port.name.parse::<IfName>()) else {
-                warn_of_stale_foreign_port(ctx, bridge, port, links.contains(&port.name));
+            // A port without netpipe's mark, or with an invalid name, is never removed.
+            let (Some(mark), Ok(name)) = (port.owner_mark(), port.name.parse::<IfName>()) else {
+                warn_of_stale_foreign_port(
+                    ctx,
+                    bridge,
+                    port,
+                    kernel_link_names.contains(&port.name),
+                );
                 continue;
             };
-            let Some(owner) = alias.strip_prefix(&mark_prefix) else {
+            let Some(owner) = mark.strip_prefix(&mark_prefix) else {
                 continue;
             };
-            if recorded_links.contains(&name, alias) {
+            if recorded_links.contains(&name, mark) {
                 continue;
             }
 
@@ -73,7 +80,7 @@ fn remove_orphans_in_ovsdb(
                 continue;
             }
 
-            let candidate = OrphanCandidate::new(ctx, &name, alias);
+            let candidate = OrphanCandidate::new(ctx, &name, mark);
             let removed = remove_port_if_unrecorded(&candidate, owner, &mut netlink, db, bridge);
             let bridge_name = escape_and_truncate(&bridge.name);
             let message = format!("port {name} of {bridge_name}: removed, it has no record");
@@ -81,11 +88,11 @@ fn remove_orphans_in_ovsdb(
         }
 
         // Then remove the bridge itself, if it was created automatically and is unused.
-        if let (Some(alias), Ok(name)) = (bridge.owner_mark(), bridge.name.parse::<IfName>())
-            && alias == auto_bridge_owner_mark(Some(store))
+        if let (Some(mark), Ok(name)) = (bridge.owner_mark(), bridge.name.parse::<IfName>())
+            && mark == auto_bridge_owner_mark(Some(store))
         {
             let removed = remove_auto_bridge_if_unused(
-                &OrphanCandidate::new(ctx, &name, alias),
+                &OrphanCandidate::new(ctx, &name, mark),
                 &mut netlink,
                 db,
             );
@@ -155,9 +162,9 @@ fn remove_auto_bridge_if_unused(
     };
     run_step_without_rollback(ctx, netlink, Step::Ovs(step))?;
 
-    let facts = ovsdb::query_bridge_and_datapaths(
+    let after_removal = ovsdb::query_bridge_and_datapaths(
         &mut OvsdbClient::connect(db, &ctx.interrupt)?,
         name.as_str(),
     )?;
-    Ok(facts.bridge.is_none())
+    Ok(after_removal.bridge.is_none())
 }
