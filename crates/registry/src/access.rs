@@ -1,5 +1,11 @@
-//! The access lists that apply to an attachment, and the names by which DNS and other containers'
-//! lists refer to the attachment.
+//! The names by which DNS and access lists refer to an attachment, and the access lists that apply
+//! to it. An attachment is an interface that netpipe has added to a target, such as a container.
+//!
+//! "Service" has two meanings here. The fields `service` and `dns.service` name the container's
+//! Compose service. `services()` are the load-balanced services of which it is a backend.
+//!
+//! While `awaits_engine_move()` holds, the engine has not yet moved the link into its container.
+//! The record's target is then only a placeholder.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -46,8 +52,10 @@ impl AttachmentRecord {
     /// have no name, and neither does a placeholder target whose container Docker has not reported
     /// yet.
     pub fn target_dns_name(&self) -> Option<&str> {
+        if self.awaits_engine_move() {
+            return None;
+        }
         match &self.owner.target {
-            _ if self.awaits_engine_move() => None,
             Target::Container(name) | Target::Netns(name) => Some(name.as_str()),
             Target::Cgroup(path) => path.rsplit('/').next(),
             Target::Pid(_) | Target::Path(_) | Target::Host => None,
@@ -57,9 +65,11 @@ impl AttachmentRecord {
     /// Returns each of the attachment's addresses paired with its tenant. Empty if the attachment
     /// is not in a tenant.
     pub fn tenant_addresses(&self) -> impl Iterator<Item = (&TenantName, IpAddr)> {
-        self.addresses
-            .iter()
-            .filter_map(|address| Some((self.tenant.as_ref()?, address.ip())))
+        self.tenant.iter().flat_map(move |tenant| {
+            self.addresses
+                .iter()
+                .map(move |address| (tenant, address.ip()))
+        })
     }
 
     /// Returns the container's Compose service, from the record itself or from the DNS settings of
@@ -78,8 +88,12 @@ impl AttachmentRecord {
         if let Some((project, service)) = self.dns.as_ref().and_then(|dns| dns.compose.as_ref()) {
             return Some((project.as_str(), service.as_str()));
         }
+        self.compose_project_and_service_from_name()
+    }
 
-        // Compose names a container `PROJECT-SERVICE-NUMBER`, or the same with underscores.
+    /// Finds the project in the name that Compose gives a container: `PROJECT-SERVICE-NUMBER`, or the
+    /// same with underscores. Returns it together with the service.
+    fn compose_project_and_service_from_name(&self) -> Option<(&str, &str)> {
         let (project_and_service, number) = self.target_dns_name()?.rsplit_once(['-', '_'])?;
         let service = self.compose_service()?;
         let project = project_and_service
@@ -114,10 +128,12 @@ impl AttachmentRecord {
     /// container's start, the name is taken from the record's DNS names, where it follows the
     /// container's short ID.
     pub fn container_name(&self) -> Option<&str> {
+        const INDEX_OF_CONTAINER_NAME: usize = 1;
+
         if !self.awaits_engine_move() {
             return self.target_dns_name();
         }
-        let name = self.dns.as_ref()?.names.get(1)?;
+        let name = self.dns.as_ref()?.names.get(INDEX_OF_CONTAINER_NAME)?;
         Some(name.as_str())
     }
 
@@ -133,9 +149,12 @@ impl AttachmentRecord {
     /// Returns the attachment's own DNS names, in lower case. The names of the load-balanced
     /// services that it is a backend of are not included.
     pub fn dns_names(&self) -> BTreeSet<String> {
-        let automatic = self.dns.iter().flat_map(|dns| &dns.names);
-        let aliases = self.aliases.iter().chain(&self.service).chain(automatic);
-        aliases
+        let user_aliases = self.aliases.iter();
+        let compose_service = self.service.iter();
+        let names_from_engine = self.dns.iter().flat_map(|dns| &dns.names);
+        user_aliases
+            .chain(compose_service)
+            .chain(names_from_engine)
             .map(|alias| alias.as_str())
             .chain(self.target_dns_name())
             .map(str::to_ascii_lowercase)

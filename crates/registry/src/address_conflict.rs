@@ -5,6 +5,9 @@
 //! when the first owner releases the address. The address is therefore never free while any owner
 //! still uses it.
 //!
+//! An owner of an address is one `AddressRecord`. It stands for an attachment, a link of a host, or
+//! a reservation. Only for an attachment is the record's field `owner` set, to the attachment's ID.
+//!
 //! A reservation is an address record with a note and no attachment. An attachment may borrow it,
 //! and returns it when detached. A segment is a layer 2 network, whose addresses may be recorded
 //! under several network names, called address spaces.
@@ -21,6 +24,9 @@ use netpipe_base::Result;
 use netpipe_spec::{IfName, LinkKind, NetworkName, OWNER_MARK_PREFIX, escape_and_truncate};
 use netpipe_store::{Compare, Op, RangeRequest, Txn};
 use netpipe_sys::link::Link;
+
+/// The revision at which etcd compares a key that does not exist.
+const REVISION_OF_MISSING_KEY: i64 = 0;
 
 impl AddressRecord {
     /// Returns one record per owner of the address, in order. An address that is claimed more than
@@ -109,29 +115,40 @@ impl AddressRecord {
             return link.to_string();
         }
 
-        let note = self.note.as_deref().unwrap_or_default();
-        match (&self.owner, ReservationNote::from(note)) {
-            (Some(owner), _) => format!(
+        if let Some(attachment) = &self.owner {
+            return format!(
                 "`{}` on `{}` of host `{}`",
-                owner.ifname,
-                owner.target,
-                escape_and_truncate(&owner.host)
-            ),
-            (None, ReservationNote::Docker(host, container)) => format!(
+                attachment.ifname,
+                attachment.target,
+                escape_and_truncate(&attachment.host)
+            );
+        }
+        self.describe_reservation()
+    }
+
+    /// Describes whom an unused reservation is for, going by its note. netpipe's own notes start with
+    /// `OWNER_MARK_PREFIX`; any other note is a user's.
+    fn describe_reservation(&self) -> String {
+        let note = self.note.as_deref().unwrap_or_default();
+        let parsed_note = ReservationNote::from(note);
+        if let ReservationNote::Docker(host, container) = &parsed_note {
+            return format!(
                 "the container `{}` of Docker on host `{}`",
                 escape_and_truncate(&container.name),
                 escape_and_truncate(host)
-            ),
-            (None, ReservationNote::Service(name)) => {
-                format!("the service `{}`", escape_and_truncate(name))
-            }
-            (None, _) => match note.strip_prefix(OWNER_MARK_PREFIX) {
-                Some(owner_name) if self.is_engine_reservation() => {
-                    format!("`{}` of CNI", escape_and_truncate(owner_name))
-                }
-                Some(owner_name) => format!("`{}`", escape_and_truncate(owner_name)),
-                None => "a reservation of `netpipe ip reserve`".into(),
-            },
+            );
+        }
+        if let ReservationNote::Service(name) = parsed_note {
+            return format!("the service `{}`", escape_and_truncate(name));
+        }
+
+        let Some(owner_name) = note.strip_prefix(OWNER_MARK_PREFIX) else {
+            return "a reservation of `netpipe ip reserve`".into();
+        };
+        if self.is_engine_reservation() {
+            format!("`{}` of CNI", escape_and_truncate(owner_name))
+        } else {
+            format!("`{}`", escape_and_truncate(owner_name))
         }
     }
 }
@@ -145,6 +162,7 @@ impl AttachmentRecord {
         link: &IfName,
         interface: &Link,
     ) -> Result<Self> {
+        // Decoding JSON lets serde fill in the defaults of the many other fields.
         let fields = serde_json::json!({
             "version": RECORD_VERSION, "state": RecordState::Active, "boot_id": "", "netns_cookie": 0,
             "host": owner.host, "target": owner.target, "ifname": owner.ifname,
@@ -193,7 +211,9 @@ impl Registry<'_> {
     ) -> Result<()> {
         for _ in 0..MAX_CAS_ATTEMPTS {
             let stored = self.read_versioned_address(key)?;
-            let revision = stored.as_ref().map_or(0, |stored| stored.revision);
+            let revision = stored
+                .as_ref()
+                .map_or(REVISION_OF_MISSING_KEY, |stored| stored.revision);
             let before = stored
                 .map(|stored| stored.record.into_owners())
                 .unwrap_or_default();
@@ -217,9 +237,10 @@ impl Registry<'_> {
     /// address was requested with `--reserved` and has an unused reservation, the attachment
     /// becomes the user of that reservation instead of a further owner.
     pub fn add_as_address_owner(&self, record: &AttachmentRecord) -> Result<()> {
-        let (Some(network), owner) = (&record.network, &record.owner) else {
+        let Some(network) = &record.network else {
             return Ok(());
         };
+        let owner = &record.owner;
 
         for ip in record.all_addresses().map(ipnetwork::IpNetwork::ip) {
             self.update_address_owners(&keys::address_key(network, ip), |owners| {
@@ -257,8 +278,8 @@ impl Registry<'_> {
         }
     }
 
-    /// Returns the disputed addresses among the addresses of `records` and the address keys in
-    /// `other_keys`.
+    /// Returns the disputed addresses among the addresses of `records`, and among `other_keys`. These
+    /// are the store keys of further address records to check.
     pub fn find_disputed_addresses(
         &self,
         records: &[AttachmentRecord],
@@ -269,51 +290,36 @@ impl Registry<'_> {
         for key in used_keys() {
             other_keys.remove(key);
         }
+        let stored = self.read_stored_addresses(used_keys().chain(&other_keys))?;
 
-        // Read all address records at once.
-        let keys_to_read = used_keys().chain(&other_keys);
-        let mut stored = BTreeMap::new();
-        for pair in self.read_ranges(keys_to_read.cloned().map(RangeRequest::for_key))? {
-            // Ignore an unreadable record here, because `gc` and `ip list` report it.
-            let address_record = decode::<AddressRecord>(&pair.key, &pair.value).ok();
-            stored.insert(pair.key, address_record);
-        }
-
-        // Compare each attachment with the recorded owners of its addresses.
         let mut disputes = Vec::new();
         for address in &used_addresses {
-            let entries = address
-                .keys
-                .iter()
-                .filter_map(|key| stored.get(key).cloned());
-            let Some(entries) = entries.collect::<Option<Vec<_>>>() else {
-                continue;
-            };
-            if let Some(dispute) =
-                detect_address_dispute(address.record, address.network, address.ip, entries)
+            if let Some(dispute) = stored.find_dispute_of_attachment(address)
                 && !disputes.contains(&dispute)
             {
                 disputes.push(dispute);
             }
         }
-
-        // Check the addresses in `other_keys`. Each is disputed if it has several owners and one of
-        // those owners is on this host.
         for key in &other_keys {
-            if let Some(Some(address_record)) = stored.remove(key)
-                && let Some((network, ip)) = keys::parse_network_and_ip(key)
-                && address_record.rival.is_some()
-                && address_record.has_owner_on_host(self.host)
-            {
-                disputes.push(DisputedAddress {
-                    network,
-                    ip,
-                    owners: address_record.into_owners(),
-                    unlisted_owner: None,
-                });
-            }
+            disputes.extend(stored.find_dispute_at_key(key, self.host));
         }
         Ok(disputes)
+    }
+
+    /// Reads the address records at `address_keys` all at once.
+    fn read_stored_addresses<'k>(
+        &self,
+        address_keys: impl Iterator<Item = &'k Vec<u8>>,
+    ) -> Result<StoredAddresses> {
+        let mut stored = StoredAddresses::default();
+        for pair in self.read_ranges(address_keys.cloned().map(RangeRequest::for_key))? {
+            let entry = match decode::<AddressRecord>(&pair.key, &pair.value) {
+                Ok(record) => StoredAddress::Readable(Box::new(record)),
+                Err(_) => StoredAddress::Unreadable,
+            };
+            stored.by_key.insert(pair.key, entry);
+        }
+        Ok(stored)
     }
 
     /// Returns the registered addresses of the attachments in `records`, skipping any attachment
@@ -333,7 +339,8 @@ impl Registry<'_> {
             }
             let spaces = &spaces_by_network[network];
 
-            // Skip leased addresses: an expired lease may belong to another attachment by now.
+            // `record.addresses` leaves out leased addresses. That is intended, because an expired
+            // lease may belong to another attachment by now.
             for ip in record.addresses.iter().map(ipnetwork::IpNetwork::ip) {
                 let keys = spaces
                     .iter()
@@ -348,6 +355,50 @@ impl Registry<'_> {
             }
         }
         Ok(addresses)
+    }
+}
+
+/// What the store has under an address's key.
+enum StoredAddress {
+    Readable(Box<AddressRecord>),
+    /// No dispute is reported for such an address, because `gc` and `ip list` report the record.
+    Unreadable,
+}
+
+#[derive(Default)]
+struct StoredAddresses {
+    by_key: BTreeMap<Vec<u8>, StoredAddress>,
+}
+
+impl StoredAddresses {
+    /// Compares an attachment's use of an address with the recorded owners of that address.
+    fn find_dispute_of_attachment(&self, address: &AddressInUse<'_>) -> Option<DisputedAddress> {
+        let mut entries = Vec::new();
+        for key in &address.keys {
+            match self.by_key.get(key) {
+                Some(StoredAddress::Readable(entry)) => entries.push(AddressRecord::clone(entry)),
+                Some(StoredAddress::Unreadable) => return None,
+                None => {}
+            }
+        }
+        detect_address_dispute(address.record, address.network, address.ip, entries)
+    }
+
+    /// Returns a dispute if the address at `key` has several owners, and one of them is on `host`.
+    fn find_dispute_at_key(&self, key: &[u8], host: &str) -> Option<DisputedAddress> {
+        let StoredAddress::Readable(entry) = self.by_key.get(key)? else {
+            return None;
+        };
+        let (network, ip) = keys::parse_network_and_ip(key)?;
+        if entry.rival.is_none() || !entry.has_owner_on_host(host) {
+            return None;
+        }
+        Some(DisputedAddress {
+            network,
+            ip,
+            owners: AddressRecord::clone(entry).into_owners(),
+            unlisted_owner: None,
+        })
     }
 }
 

@@ -1,4 +1,6 @@
-//! Tracks up to which store revision each host of a fabric has applied changes to its routers.
+//! Tracks up to which store revision each host of a fabric has applied changes to its routers. A
+//! fabric is a group of hosts that share a store. On each host, netpipe's daemon, the agent, keeps
+//! one router per tenant (group of networks) in line with that store.
 
 use std::collections::BTreeMap;
 
@@ -41,6 +43,7 @@ pub struct AppliedRevisionsByHost {
 impl AppliedRevisionsByHost {
     pub fn read(kv: &dyn Kv) -> Result<Self> {
         let mut applied = BTreeMap::new();
+        // The reports are among the hosts' bookkeeping keys.
         for pair in kv.get_prefix(&keys::all_hosts_marks_and_queries_prefix())? {
             let Some(host) = keys::parse_applied_key_host(&pair.key) else {
                 continue;
@@ -49,9 +52,10 @@ impl AppliedRevisionsByHost {
                 continue;
             };
 
-            // Accept a host's report only if the revisions in it are older than the report's own
-            // write. A higher revision must date from before the store was restored.
-            if report.members.max(report.networks) < pair.mod_revision {
+            // A host can only have applied revisions from before it wrote its report. A restore starts
+            // the revisions afresh, so a report with higher ones refers to the old store.
+            let is_from_before_restore = report.members.max(report.networks) >= pair.mod_revision;
+            if !is_from_before_restore {
                 applied.insert(host, AppliedRevisions::new(report.members, report.networks));
             }
         }

@@ -33,52 +33,11 @@ use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_sys::raw_ip_config::RawRoute;
 use netpipe_sys::route::RouteWithIfName;
 
-/// The target's state that an attachment has replaced, saved so that `detach` can restore it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SavedRoutesAndSysctls {
-    /// The default routes of the target's other links that the attachment replaced.
-    #[serde(default, with = "stored_format")]
-    pub routes: Vec<RouteWithIfName>,
-    /// The namespace-wide sysctls that the attachment changed, with their previous values.
-    #[serde(default, deserialize_with = "stored_format::deserialize_raw_sysctls")]
-    pub sysctls: Vec<Sysctl>,
-}
-
-/// A container's DNS names and settings, as reported by its engine.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ContainerDnsNamesAndServers {
-    /// The container's automatic DNS names: its short ID and its hostname. Before Docker has
-    /// reported the container's start, the short ID is followed by the container's name and
-    /// aliases.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub names: Vec<DnsAlias>,
-    /// On a Docker network, the network alias that is the container's Compose service.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub service: Option<DnsAlias>,
-    /// The Compose project and service from the container's labels. Also set for a container of
-    /// `docker compose run`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub compose: Option<(ComposeName, ComposeName)>,
-    /// The DNS servers that the user set for the container with `--dns`.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub servers: Vec<IpAddr>,
-    /// Whether the container opted out of netpipe's DNS with the label `netpipe.dns=false`.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub refused: bool,
-    /// The priority of this link among the container's links (`gw_priority`). `None` means 0.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub priority: Option<i64>,
-    /// The container's process ID. Set only if the container uses Docker's DNS server, and the
-    /// agent has no other way to find the container's namespace.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub process: Option<u32>,
-}
-
 /// The stored state of one attachment: an interface in a target, and everything needed to repair or
 /// remove it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachmentRecord {
+    // --- Identity and state ---
     /// The version of the record's format.
     pub version: u32,
     /// The attachment's ID: its host, its target and the interface's name in the target.
@@ -90,6 +49,8 @@ pub struct AttachmentRecord {
     pub state: RecordState,
     /// The kernel's ID of the boot in which the link was last created.
     pub boot_id: String,
+
+    // --- The container and its engine ---
     /// The engine's ID of the container, if netpipe looked the target up in an engine.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub container: Option<String>,
@@ -117,6 +78,8 @@ pub struct AttachmentRecord {
     /// if the container has its own DNS servers.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub dns: Option<Box<ContainerDnsNamesAndServers>>,
+
+    // --- The namespaces and the store that the link belongs to ---
     /// The cookie of the target's network namespace. Zero if unknown.
     pub netns_cookie: u64,
     /// The cookie of the host's network namespace, which holds the host side of the link. Zero if
@@ -127,6 +90,8 @@ pub struct AttachmentRecord {
     /// records written before stores had IDs.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub store: Option<StoreId>,
+
+    // --- The link: its kind, what it is plugged into, and its ends ---
     pub kind: LinkKind,
     /// The name of the host link that the user attached to, such as a bridge or a NIC. See also
     /// `parent_link`.
@@ -183,6 +148,8 @@ pub struct AttachmentRecord {
     /// bridge port with that MTU would make the bridge lose its IPv6 addresses.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub least_port_mtu: Option<u32>,
+
+    // --- The network, published ports, names, access lists and services ---
     /// The network in which the attachment's addresses are registered. `None` with `--no-register`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub network: Option<NetworkName>,
@@ -221,9 +188,11 @@ pub struct AttachmentRecord {
         default
     )]
     pub outbound: Option<OutboundList>,
-    /// The container's Compose service, which is automatically a DNS name.
+    /// The container's Compose service, which is automatically a DNS name. For load-balanced
+    /// services, see `backend`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub service: Option<DnsAlias>,
+    /// The container's Compose project and service, from its labels.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub compose: Option<Box<ComposeIdentity>>,
     /// The services for which the attachment is a backend, and the backend's health.
@@ -233,6 +202,8 @@ pub struct AttachmentRecord {
     /// that uses discovery.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub listing: Option<ContainerDiscoveryRecord>,
+
+    // --- Addresses ---
     /// The static and automatically allocated addresses. Leased addresses are in `leasing`.
     #[serde(default)]
     pub addresses: Vec<IpNetwork>,
@@ -252,6 +223,8 @@ pub struct AttachmentRecord {
     /// Whether another interface of the target may be in the same subnet.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub same_subnet: bool,
+
+    // --- Routes, sysctls, shaping and firewall ---
     /// The gateways of the attachment's default routes.
     #[serde(default)]
     pub gateways: Vec<IpAddr>,
@@ -278,6 +251,8 @@ pub struct AttachmentRecord {
     /// Whether the addresses are announced to neighbours, as by gratuitous ARP.
     #[serde(default)]
     pub announce: bool,
+
+    // --- Changes in progress, and the state to restore ---
     /// Set while a repair recreates the link. Crash recovery keeps the record.
     #[serde(default)]
     pub restoring: bool,
@@ -291,6 +266,8 @@ pub struct AttachmentRecord {
     pub replaces: Option<Box<AttachmentRecord>>,
     #[serde(default)]
     pub saved: SavedRoutesAndSysctls,
+
+    // --- What requested the attachment ---
     /// The topology file or Compose hooks that requested the attachment. `None` for other origins.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
@@ -306,6 +283,48 @@ pub struct AttachmentRecord {
     /// lists may be missing.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub labels_unknown: bool,
+}
+
+/// The target's state that an attachment has replaced, saved so that `detach` can restore it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedRoutesAndSysctls {
+    /// The default routes of the target's other links that the attachment replaced.
+    #[serde(default, with = "stored_format")]
+    pub routes: Vec<RouteWithIfName>,
+    /// The namespace-wide sysctls that the attachment changed, with their previous values.
+    #[serde(default, deserialize_with = "stored_format::deserialize_raw_sysctls")]
+    pub sysctls: Vec<Sysctl>,
+}
+
+/// A container's DNS names and settings, as reported by its engine.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ContainerDnsNamesAndServers {
+    /// The container's automatic DNS names: its short ID and its hostname. Before Docker has
+    /// reported the container's start, the short ID is followed by the container's name and
+    /// aliases.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<DnsAlias>,
+    /// On a Docker network, the network alias that is the container's Compose service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service: Option<DnsAlias>,
+    /// The Compose project and service from the container's labels. Also set for a container of
+    /// `docker compose run`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compose: Option<(ComposeName, ComposeName)>,
+    /// The DNS servers that the user set for the container with `--dns`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub servers: Vec<IpAddr>,
+    /// Whether the container opted out of netpipe's DNS with the label `netpipe.dns=false`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub refused: bool,
+    /// The priority of this link among the container's links (`gw_priority`). `None` means 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub priority: Option<i64>,
+    /// The container's process ID. Set only if the container uses Docker's DNS server, and the
+    /// agent has no other way to find the container's namespace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub process: Option<u32>,
 }
 
 /// The sysctl that disables IPv6 on the loopback interface. Unless it is 0, no link in the
@@ -337,6 +356,7 @@ impl AttachmentRecord {
         Self {
             named: Some(request.ifname.is_some()),
             link: request.link.name.clone(),
+            own_mtu: Some(request.mtu.is_some()),
             vlan: request.port_vlan(),
             bridge_flags: request.bridge_flags.clone(),
             port_security: request.wants_port_security(),
@@ -388,7 +408,6 @@ impl AttachmentRecord {
             host_ifname: None,
             host_mac: None,
             asked_mtu: None,
-            own_mtu: Some(request.mtu.is_some()),
             least_port_mtu: None,
             network: None,
             inherited: None,
@@ -543,8 +562,10 @@ impl AttachmentRecord {
 
     /// Returns the attachment's lifecycle phase, derived from its state and its progress fields.
     pub fn phase(&self) -> LifecyclePhase {
+        if self.detaching {
+            return LifecyclePhase::Leaving;
+        }
         match self.state {
-            _ if self.detaching => LifecyclePhase::Leaving,
             RecordState::Active if self.replaces.is_some() => LifecyclePhase::Updating,
             RecordState::Active => LifecyclePhase::Active,
             RecordState::Pending if self.replaces.is_some() => LifecyclePhase::Replacing,
@@ -579,7 +600,8 @@ impl AttachmentRecord {
 
     /// Returns the phase as shown to users: `active`, `pending` or `detaching`.
     pub fn state_label(&self) -> &'static str {
-        self.phase().label("detaching")
+        let word_for_leaving = "detaching";
+        self.phase().label(word_for_leaving)
     }
 
     /// Returns whether a change to the attachment is in progress, or was interrupted.

@@ -12,15 +12,6 @@ use netpipe_base::{Error, Result, lock_ignoring_poison};
 use netpipe_spec::Target;
 use netpipe_store::{KeyValue, RangeRequest};
 
-/// Decoded attachment records, keyed by their stored bytes, so that an entry can never be stale.
-static DECODE_CACHE: OnceLock<Mutex<BTreeMap<Vec<u8>, AttachmentRecord>>> = OnceLock::new();
-
-/// Makes this process decode each distinct attachment record only once. The cache never shrinks, so
-/// long-running servers must not call this function.
-pub fn enable_decode_cache() {
-    DECODE_CACHE.get_or_init(Mutex::default);
-}
-
 /// The attachment records in a range of keys, split into readable and unreadable records.
 #[derive(Debug, Default)]
 pub struct AttachmentList {
@@ -62,36 +53,6 @@ impl AttachmentList {
             }
         }
         list
-    }
-}
-
-/// Decodes an attachment record, and checks that the record belongs under `key`.
-pub fn decode_attachment(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
-    let record = decode_through_cache(key, value)?;
-    if keys::attachment_key(&record.owner) == key {
-        Ok(record)
-    } else {
-        // Reject a misplaced record: later updates would be written to the key that the record
-        // names, not to this key.
-        Err(Error::failed(format!(
-            "the record `{}` belongs to another attachment, `{}`",
-            netpipe_spec::escape_and_truncate(&String::from_utf8_lossy(key)),
-            record.owner
-        ))
-        .with_hint("another program wrote it; delete it if nothing needs it"))
-    }
-}
-
-/// Decodes an attachment record, using the cache if this process has enabled it.
-fn decode_through_cache(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
-    let Some(cache) = DECODE_CACHE.get() else {
-        return decode(key, value);
-    };
-
-    let mut cache = lock_ignoring_poison(cache);
-    match cache.entry(value.into()) {
-        Entry::Occupied(cached) => Ok(cached.get().clone()),
-        Entry::Vacant(vacant) => Ok(vacant.insert(decode(key, value)?).clone()),
     }
 }
 
@@ -137,20 +98,6 @@ pub struct AllHostsAttachmentsTunnelsPorts {
     pub unreadable: Vec<String>,
 }
 
-fn keep_readable_and_collect_errors<T>(
-    results: Vec<Result<T>>,
-    errors: &mut Vec<String>,
-) -> Vec<T> {
-    let mut readable = Vec::new();
-    for result in results {
-        match result {
-            Ok(record) => readable.push(record),
-            Err(error) => errors.push(error.to_string()),
-        }
-    }
-    readable
-}
-
 impl Registry<'_> {
     pub fn read_all_hosts_records(&self) -> Result<AllHostsAttachmentsTunnelsPorts> {
         let attachments = self.kv.get_prefix(&keys::all_attachments_prefix())?;
@@ -165,4 +112,57 @@ impl Registry<'_> {
             unreadable,
         })
     }
+}
+
+fn keep_readable_and_collect_errors<T>(
+    results: Vec<Result<T>>,
+    errors: &mut Vec<String>,
+) -> Vec<T> {
+    let mut readable = Vec::new();
+    for result in results {
+        match result {
+            Ok(record) => readable.push(record),
+            Err(error) => errors.push(error.to_string()),
+        }
+    }
+    readable
+}
+
+/// Decodes an attachment record, and checks that the record belongs under `key`.
+pub fn decode_attachment(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
+    let record = decode_through_cache(key, value)?;
+    if keys::attachment_key(&record.owner) == key {
+        Ok(record)
+    } else {
+        // Reject a misplaced record: later updates would be written to the key that the record
+        // names, not to this key.
+        Err(Error::failed(format!(
+            "the record `{}` belongs to another attachment, `{}`",
+            netpipe_spec::escape_and_truncate(&String::from_utf8_lossy(key)),
+            record.owner
+        ))
+        .with_hint("another program wrote it; delete it if nothing needs it"))
+    }
+}
+
+/// Decodes an attachment record, using the cache if this process has enabled it.
+fn decode_through_cache(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
+    let Some(cache) = DECODE_CACHE.get() else {
+        return decode(key, value);
+    };
+
+    let mut cache = lock_ignoring_poison(cache);
+    match cache.entry(value.into()) {
+        Entry::Occupied(cached) => Ok(cached.get().clone()),
+        Entry::Vacant(vacant) => Ok(vacant.insert(decode(key, value)?).clone()),
+    }
+}
+
+/// Decoded attachment records, keyed by their stored bytes, so that an entry can never be stale.
+static DECODE_CACHE: OnceLock<Mutex<BTreeMap<Vec<u8>, AttachmentRecord>>> = OnceLock::new();
+
+/// Makes this process decode each distinct attachment record only once. The cache never shrinks, so
+/// long-running servers must not call this function.
+pub fn enable_decode_cache() {
+    DECODE_CACHE.get_or_init(Mutex::default);
 }

@@ -1,6 +1,9 @@
 //! The records of bridges that netpipe was explicitly asked to create, and of the VLANs of any
 //! bridge's ports. An automatic bridge is one that `attach` created on demand, and a foreign bridge
 //! is one that netpipe did not create.
+//!
+//! A topology is a file that declares a host's objects. A repair makes the kernel match a record
+//! again, for example after a reboot.
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
@@ -12,6 +15,7 @@ use crate::record::RECORD_VERSION;
 use crate::sharing::SharedObjectOwnership;
 use netpipe_spec::{IfName, Mac, OvsDatapath, TopologyName, VlanEdits, VlanProtocol};
 
+/// What netpipe has recorded about one bridge on one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BridgeRecord {
     pub version: u32,
@@ -20,6 +24,7 @@ pub struct BridgeRecord {
     /// The topology that declares the bridge, if any.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
+    /// Who else uses the bridge besides its creator.
     #[serde(skip_serializing_if = "SharedObjectOwnership::is_empty", default)]
     pub sharing: SharedObjectOwnership,
     /// The settings with which a repair recreates the bridge. `None` for automatic and foreign
@@ -45,9 +50,9 @@ pub struct RecordedPortVlans {
 /// The requested settings of a bridge that netpipe created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedBridgeConfig {
-    /// The boot in which the bridge was last created. `host_cookie` identifies the network
-    /// namespace within that boot.
+    /// The boot in which the bridge was last created.
     pub boot_id: String,
+    /// The kernel's ID of the host's network namespace within that boot.
     #[serde(default)]
     pub host_cookie: u64,
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
@@ -83,7 +88,8 @@ pub struct RecordedBridgeConfig {
 pub struct BridgeSettingsPendingRemoval {
     pub addresses: Vec<IpNetwork>,
     pub ports: Vec<IfName>,
-    /// The old MTU that attachments inherited from the bridge, if the change may alter the MTU.
+    /// The bridge's MTU before the change, which attachments may have inherited. `None` if the
+    /// change cannot alter the MTU.
     pub mtu: Option<u32>,
     /// Whether the change removes a MAC that the user chose.
     pub mac: bool,

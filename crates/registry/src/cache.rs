@@ -1,6 +1,12 @@
-//! An in-memory cache of the records for long-running processes, with an index of the addresses in
-//! use. An address space holds the address records under one network name. A reservation is an
-//! address that no attachment uses, with a note that says whom it is kept for.
+//! An in-memory cache of the records for long-running processes (`RecordCache`), with an index of
+//! the addresses in use (`UsedIpsByNetwork`). `RecordCache` dereferences to the store's `KvCache`,
+//! which holds the raw keys and values.
+//!
+//! An address space holds the address records under one network name. A reservation is an address
+//! that no attachment uses, with a note that says whom it is kept for.
+//!
+//! Besides changes, subscribers get the events `Listed` (all keys have been read afresh), `Lost`
+//! (the watch has disconnected) and `Resumed` (it has reconnected).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,6 +21,10 @@ use crate::{Registry, keys};
 use netpipe_base::{Result, lock_ignoring_poison};
 use netpipe_spec::{NetworkName, OWNER_MARK_PREFIX};
 use netpipe_store::{CacheContents, KeyRange, KvCache, KvCacheEvent, StoreLocation};
+
+/// Stands in for this host's name where decoding does not use the name: for address keys, and for
+/// events that carry no key.
+const UNUSED_HOST_NAME: &str = "";
 
 /// A [`KvCache`] of the records of all hosts, without other hosts' index keys. Clones share the
 /// same cache.
@@ -32,37 +42,39 @@ type Subscriber = Box<dyn FnMut(&RecordCacheEvent<'_>, &CacheContents) + Send>;
 impl RecordCache {
     /// Starts to fill the cache from the store at `location`, and to watch the store for changes.
     pub fn start(location: StoreLocation, host: &str) -> Result<Self> {
-        let cache = KvCache::start(
-            location,
-            keys::agent_memory_cache_prefixes(host).map(KeyRange::from_prefix),
-        )?;
+        let ranges = keys::agent_memory_cache_prefixes(host).map(KeyRange::from_prefix);
+        let record_cache = Self {
+            cache: KvCache::start(location, ranges)?,
+            addresses: Arc::new(Mutex::new(UsedIpsByNetwork::new(host))),
+            is_unresponsive: Arc::default(),
+            subscribers: Arc::default(),
+        };
 
-        // Subscribe to the raw cache only once, and pass each decoded change to all subscribers.
+        record_cache.forward_raw_events(host);
+        record_cache.keep_address_index_current();
+        Ok(record_cache)
+    }
+
+    /// Subscribes to the raw cache, only once, and passes each decoded change to all subscribers.
+    fn forward_raw_events(&self, host: &str) {
         let own_host = host.to_owned();
-        let subscribers = Arc::<Mutex<Vec<Subscriber>>>::default();
-        let shared_subscribers = Arc::clone(&subscribers);
-        cache.subscribe(move |change, contents| {
+        let subscribers = Arc::clone(&self.subscribers);
+        self.cache.subscribe(move |change, contents| {
             notify_subscribers(
                 &own_host,
                 change,
                 contents,
-                &mut lock_ignoring_poison(&shared_subscribers),
+                &mut lock_ignoring_poison(&subscribers),
             );
         });
+    }
 
-        // The first subscriber keeps the address index up to date.
-        let addresses = Arc::new(Mutex::new(UsedIpsByNetwork::new(host)));
-        let cache = Self {
-            cache,
-            addresses: Arc::clone(&addresses),
-            is_unresponsive: Arc::default(),
-            subscribers,
-        };
-
-        cache.subscribe(move |event, contents| {
+    /// Adds the subscriber that updates the address index.
+    fn keep_address_index_current(&self) {
+        let addresses = Arc::clone(&self.addresses);
+        self.subscribe(move |event, contents| {
             lock_ignoring_poison(&addresses).apply_cache_event(event, contents);
         });
-        Ok(cache)
     }
 
     /// Subscribes to changes like [`KvCache::subscribe`], but with decoded records. Each change is
@@ -71,18 +83,24 @@ impl RecordCache {
         &self,
         subscriber: impl FnMut(&RecordCacheEvent<'_>, &CacheContents) + Send + 'static,
     ) {
-        let new_subscribers: [Subscriber; 1] = [Box::new(subscriber)];
-        // Pass `""` as the host name. The name is needed only for per-key events, and the initial
-        // replay to a new subscriber has none.
-        let replay = |new_subscribers: &mut [Subscriber; 1],
-                      change: KvCacheEvent<'_>,
-                      contents: &CacheContents| {
-            notify_subscribers("", change, contents, new_subscribers);
+        // The raw cache first replays its current state to the new subscriber alone, without per-key
+        // events. Then it lets the subscriber join the others.
+        let replay_state =
+            |subscriber: &mut Subscriber, event: KvCacheEvent<'_>, contents: &CacheContents| {
+                notify_subscribers(
+                    UNUSED_HOST_NAME,
+                    event,
+                    contents,
+                    std::slice::from_mut(subscriber),
+                );
+            };
+        let join_others = |subscriber: Subscriber| {
+            lock_ignoring_poison(&self.subscribers).push(subscriber);
         };
+
+        let subscriber: Subscriber = Box::new(subscriber);
         self.cache
-            .add_late_subscriber(new_subscribers, replay, |new_subscribers| {
-                lock_ignoring_poison(&self.subscribers).extend(new_subscribers);
-            });
+            .add_late_subscriber(subscriber, replay_state, join_others);
     }
 
     /// Records whether a request to the store has timed out. A timeout reveals an outage long
@@ -97,7 +115,7 @@ impl RecordCache {
 
     /// Returns whether the store is unresponsive or the watch is disconnected.
     pub fn is_store_unavailable(&self) -> bool {
-        self.is_store_unresponsive() || self.is_disconnected()
+        self.is_store_unresponsive() || self.cache.is_disconnected()
     }
 
     /// Calls `read` with the address index. Returns `None` if the index was built for another host,
@@ -107,7 +125,7 @@ impl RecordCache {
         host: &str,
         read: impl FnOnce(&UsedIpsByNetwork) -> T,
     ) -> Option<T> {
-        let is_listed = self.has_initial_list();
+        let is_listed = self.cache.has_initial_list();
         let index = lock_ignoring_poison(&self.addresses);
         let is_for_host = index.note_prefix == reservation_comment_prefix_for_host(host);
         if !is_listed || !is_for_host {
@@ -117,6 +135,7 @@ impl RecordCache {
     }
 }
 
+/// Decodes an event of the raw cache, and passes it to each of `subscribers`.
 fn notify_subscribers(
     own_host: &str,
     change: KvCacheEvent<'_>,
@@ -168,6 +187,7 @@ struct AddressSpaceIndex {
     own_reservations: BTreeMap<IpAddr, String>,
 }
 
+/// Returns the start of the reservation notes that the container engines of `host` write.
 pub(super) fn reservation_comment_prefix_for_host(host: &str) -> String {
     format!("{OWNER_MARK_PREFIX}{host}/")
 }
@@ -186,12 +206,21 @@ impl UsedIpsByNetwork {
             RecordCacheEvent::Listed => {
                 self.spaces.clear();
                 for (key, value) in contents.iter_prefix(&keys::all_addresses_prefix()) {
-                    // The host name is `""` because decoding an address key does not use it.
-                    self.apply_change(&RecordChange::new("", key, None, Some(&value)));
+                    self.add_existing_address(key, &value);
                 }
             }
             RecordCacheEvent::Lost | RecordCacheEvent::Resumed => {}
         }
+    }
+
+    fn add_existing_address(&mut self, key: &[u8], value: &[u8]) {
+        let before = None;
+        self.apply_change(&RecordChange::new(
+            UNUSED_HOST_NAME,
+            key,
+            before,
+            Some(value),
+        ));
     }
 
     fn apply_change(&mut self, change: &RecordChange<'_>) {
@@ -269,7 +298,7 @@ impl Registry<'_> {
     pub fn build_address_index(&self) -> Result<UsedIpsByNetwork> {
         let mut index = UsedIpsByNetwork::new(self.host);
         for pair in self.kv.get_prefix(&keys::all_addresses_prefix())? {
-            index.apply_change(&RecordChange::new("", &pair.key, None, Some(&pair.value)));
+            index.add_existing_address(&pair.key, &pair.value);
         }
         Ok(index)
     }
@@ -303,6 +332,8 @@ mod tests {
         )
         .unwrap();
 
+        // Returns the used addresses, this host's notes, and the number of address spaces that use
+        // each of two subnets.
         let state = || {
             cache.wait_until_current().unwrap();
             let state = cache.with_address_index("h", |index| {

@@ -1,6 +1,9 @@
 //! The records of Compose provider services. Such a service has netpipe as its `provider` and runs
 //! no container. It declares a bridge, a network, a tunnel and reserved addresses. A claim records
 //! that the service uses one of these objects, whether or not it was created for the service.
+//!
+//! An address space holds the address records under one network name, and a layer 2 segment can
+//! have several. Start reading at `ComposeServiceRecord`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,43 +22,6 @@ use netpipe_spec::{
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, Op, Txn};
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BridgeClaim {
-    pub name: IfName,
-    #[serde(default)]
-    pub ovs: bool,
-    /// Whether the bridge was created for this service.
-    #[serde(rename = "made", default)]
-    pub created: bool,
-    /// The bridge's interface index, which identifies the bridge within one boot. Zero while
-    /// unknown.
-    #[serde(default)]
-    pub index: u32,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NetworkClaim {
-    pub name: NetworkName,
-    /// The network's settings. A network with this name but other settings does not belong to this
-    /// service.
-    pub spec: NetworkSpec,
-    /// Whether the network was created for this service.
-    #[serde(rename = "made", default)]
-    pub created: bool,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TunnelClaim {
-    pub name: IfName,
-    /// Whether the tunnel was created for this service.
-    #[serde(rename = "made", default)]
-    pub created: bool,
-    /// The tunnel's encapsulation, or `None` while unknown. A tunnel with this name but another
-    /// encapsulation does not belong to this service.
-    #[serde(rename = "wire", skip_serializing_if = "Option::is_none", default)]
-    pub encap: Option<TunnelEncapParams>,
-}
-
 /// The stored state of one Compose provider service on one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComposeServiceRecord {
@@ -70,7 +36,8 @@ pub struct ComposeServiceRecord {
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub leaving: bool,
     pub boot_id: String,
-    /// The cookie of the host's network namespace. Zero if unknown.
+    /// The cookie of the host's network namespace, which is the kernel's ID for it within one boot.
+    /// Zero if unknown.
     #[serde(default)]
     pub host_cookie: u64,
     /// The service's options as written, as sorted `option=value` strings.
@@ -85,6 +52,46 @@ pub struct ComposeServiceRecord {
     pub network: Option<NetworkClaim>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub tunnel: Option<TunnelClaim>,
+}
+
+/// A service's use of a bridge.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BridgeClaim {
+    pub name: IfName,
+    #[serde(default)]
+    pub ovs: bool,
+    /// Whether the bridge was created for this service.
+    #[serde(rename = "made", default)]
+    pub created: bool,
+    /// The bridge's interface index, which identifies the bridge within one boot. Zero while
+    /// unknown.
+    #[serde(default)]
+    pub index: u32,
+}
+
+/// A service's use of a network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkClaim {
+    pub name: NetworkName,
+    /// The network's settings. A network with this name but other settings does not belong to this
+    /// service.
+    pub spec: NetworkSpec,
+    /// Whether the network was created for this service.
+    #[serde(rename = "made", default)]
+    pub created: bool,
+}
+
+/// A service's use of a tunnel.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TunnelClaim {
+    pub name: IfName,
+    /// Whether the tunnel was created for this service.
+    #[serde(rename = "made", default)]
+    pub created: bool,
+    /// The tunnel's encapsulation, or `None` while unknown. A tunnel with this name but another
+    /// encapsulation does not belong to this service.
+    #[serde(rename = "wire", skip_serializing_if = "Option::is_none", default)]
+    pub encap: Option<TunnelEncapParams>,
 }
 
 impl KeyedRecord for ComposeServiceRecord {
@@ -135,6 +142,11 @@ impl ComposeServiceRecord {
             rest => rest.strip_prefix(' ').map(Some),
         }
     }
+
+    /// Returns whether the address has a reservation note of this service.
+    fn has_reserved(&self, address_record: &AddressRecord) -> bool {
+        self.reservation_label(address_record).is_some()
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -162,6 +174,8 @@ impl std::fmt::Display for NetworkAndIp {
     }
 }
 
+type IpsByNetwork<'n> = BTreeMap<&'n NetworkName, Vec<IpAddr>>;
+
 impl Registry<'_> {
     /// Returns the Compose provider services on this host, with a separate error for each
     /// unreadable record.
@@ -178,18 +192,18 @@ impl Registry<'_> {
     /// Returns the addresses that the service has reserved in `network`, each with its label.
     pub fn compose_reservations(
         &self,
-        record: &ComposeServiceRecord,
+        service: &ComposeServiceRecord,
         network: &NetworkName,
     ) -> Result<Vec<(IpAddr, Option<String>)>> {
-        let used_addresses = self.used_addresses(Some(network))?;
-        let reservations = used_addresses
-            .iter()
-            .filter(|(_, _, address_record)| address_record.is_reservation())
-            .filter_map(|(_, ip, address_record)| {
-                let label = record.reservation_label(address_record)?;
-                Some((*ip, label.map(Into::into)))
-            });
-        Ok(reservations.collect())
+        let mut reservations = Vec::new();
+        for (_network, ip, address_record) in self.used_addresses(Some(network))? {
+            if address_record.is_reservation()
+                && let Some(label) = service.reservation_label(&address_record)
+            {
+                reservations.push((ip, label.map(str::to_owned)));
+            }
+        }
+        Ok(reservations)
     }
 
     /// Frees an address that the service reserved, and returns the address's record, or `None` if
@@ -197,13 +211,13 @@ impl Registry<'_> {
     /// and is freed when that attachment is detached.
     pub fn free_compose_reservation(
         &self,
-        record: &ComposeServiceRecord,
+        service: &ComposeServiceRecord,
         network: &NetworkName,
         ip: IpAddr,
     ) -> Result<Option<AddressRecord>> {
         let key = keys::address_key(network, ip);
         let is_own_reservation = |address_record: &AddressRecord| {
-            address_record.is_reservation() && record.reservation_label(address_record).is_some()
+            address_record.is_reservation() && service.has_reserved(address_record)
         };
         self.update_address_if(
             &key,
@@ -227,49 +241,12 @@ impl Registry<'_> {
         to_free: &[NetworkAndIp],
     ) -> Result<bool> {
         let guard = RecordGuard::new(before.key(), before)?;
-        let mut compares = Vec::new();
-        let mut unreserved_ips = BTreeMap::<_, Vec<_>>::new();
-        let mut ops = vec![Op::put(after.key(), encode(after)?)];
+        let mut txn = Txn::unconditional([Op::put(after.key(), encode(after)?)]);
+        let new_ips = self.add_compose_reserve_ops(after, to_reserve, &mut txn)?;
+        self.add_compose_free_ops(after, to_free, &mut txn)?;
+        self.require_free_on_segments(new_ips, &mut txn)?;
 
-        // Reserve each address. An address that this service has already reserved is rewritten with
-        // its new note, and any other address must be free.
-        for (address, note) in to_reserve {
-            let key = address.key();
-            let existing = self.read_compose_reservation(after, &key)?;
-            ops.push(Op::put(
-                key.clone(),
-                encode(&build_ip_reservation_record(note, existing.as_ref()))?,
-            ));
-            if let Some(existing) = existing {
-                compares.push(existing.unchanged_guard());
-            } else {
-                compares.push(Compare::key_missing(key));
-                let ips = unreserved_ips.entry(&address.network).or_default();
-                ips.push(address.ip);
-            }
-        }
-
-        for address in to_free {
-            if let Some(existing) = self.read_compose_reservation(after, &address.key())? {
-                compares.push(existing.unchanged_guard());
-                ops.push(existing.into_end_reservation_op()?);
-            }
-        }
-
-        // A newly reserved address must also be free in the other address spaces on the same layer
-        // 2 segment.
-        for (network, ips) in unreserved_ips {
-            // Leave room for two more comparisons. One is `guard`. The store client adds the other,
-            // so that a request whose response was lost cannot be applied later.
-            let spare_compares = (MAX_TXN_OPS - 2).saturating_sub(compares.len());
-            compares.extend(self.build_absence_guards(
-                &self.sibling_address_spaces(network)?,
-                &ips,
-                spare_compares,
-            )?);
-        }
-
-        if self.commit_if_unchanged(&[guard], Txn::when(compares).then(ops), DiskSyncMode::Now)? {
+        if self.commit_if_unchanged(&[guard], txn, DiskSyncMode::Now)? {
             return Ok(true);
         }
 
@@ -281,15 +258,79 @@ impl Registry<'_> {
         }
     }
 
+    /// Extends `txn` to reserve each address with its note. An address that `service` has already
+    /// reserved gets the new note, and any other address must be free. Returns those other addresses.
+    fn add_compose_reserve_ops<'n>(
+        &self,
+        service: &ComposeServiceRecord,
+        to_reserve: &'n [(NetworkAndIp, String)],
+        txn: &mut Txn,
+    ) -> Result<IpsByNetwork<'n>> {
+        let mut new_ips = IpsByNetwork::new();
+        for (address, note) in to_reserve {
+            let key = address.key();
+            let existing = self.read_compose_reservation(service, &key)?;
+            let reservation = build_ip_reservation_record(note, existing.as_ref());
+            txn.success
+                .push(Op::put(key.clone(), encode(&reservation)?));
+
+            if let Some(existing) = existing {
+                txn.compares.push(existing.unchanged_guard());
+            } else {
+                txn.compares.push(Compare::key_missing(key));
+                new_ips
+                    .entry(&address.network)
+                    .or_default()
+                    .push(address.ip);
+            }
+        }
+        Ok(new_ips)
+    }
+
+    /// Extends `txn` to end those reservations in `to_free` that `service` still has.
+    fn add_compose_free_ops(
+        &self,
+        service: &ComposeServiceRecord,
+        to_free: &[NetworkAndIp],
+        txn: &mut Txn,
+    ) -> Result<()> {
+        for address in to_free {
+            if let Some(existing) = self.read_compose_reservation(service, &address.key())? {
+                txn.compares.push(existing.unchanged_guard());
+                txn.success.push(existing.into_end_reservation_op()?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes `txn` require that `new_ips` are also free in the other address spaces of their
+    /// segments.
+    fn require_free_on_segments(&self, new_ips: IpsByNetwork<'_>, txn: &mut Txn) -> Result<()> {
+        // One later comparison guards the service's record. The store client adds the other, so that a
+        // request whose response was lost cannot be applied later.
+        const COMPARES_ADDED_LATER: usize = 2;
+
+        for (network, ips) in new_ips {
+            let spare_compares =
+                (MAX_TXN_OPS - COMPARES_ADDED_LATER).saturating_sub(txn.compares.len());
+            txn.compares.extend(self.build_absence_guards(
+                &self.sibling_address_spaces(network)?,
+                &ips,
+                spare_compares,
+            )?);
+        }
+        Ok(())
+    }
+
     /// Reads the address record at `key`. Returns `None` if it is missing or does not have the
-    /// reservation note of the service `record`.
+    /// reservation note of `service`.
     fn read_compose_reservation(
         &self,
-        record: &ComposeServiceRecord,
+        service: &ComposeServiceRecord,
         key: &[u8],
     ) -> Result<Option<VersionedAddressRecord>> {
-        let existing = self.read_versioned_address(key)?;
-        Ok(existing.filter(|existing| record.reservation_label(&existing.record).is_some()))
+        let stored = self.read_versioned_address(key)?;
+        Ok(stored.filter(|address| service.has_reserved(&address.record)))
     }
 
     pub fn address_record(

@@ -13,6 +13,7 @@ use crate::{Registry, keys};
 use netpipe_base::Result;
 use netpipe_spec::{ComposeName, IfName, NetworkName, Target, TopologyName, TrafficShape, VlanSet};
 
+/// The hooks of one Compose project on one host, with the host objects that they use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProjectHooksRecord {
     version: u32,
@@ -44,7 +45,9 @@ pub struct ProjectHooksRecord {
 pub struct RecordedHook {
     /// The most recent sidecar run that included this hook.
     pub run: SidecarRun,
+    /// The command that the hook runs.
     pub request: HookCommand,
+    /// The interfaces that the hook has been applied to.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub links: Vec<HookedInterface>,
     /// Whether a later run has replaced this hook, or has ended without it.
@@ -123,17 +126,21 @@ pub struct HookedInterface {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HookHostObjectId {
+    /// The route to another host's containers in this subnet.
     DirectRoute(IpNetwork),
     Tunnel(IfName),
+    /// One remote host of a tunnel.
     Peer {
         tunnel: IfName,
         address: IpAddr,
     },
+    /// VLANs of a bridge port.
     Vlans {
         bridge: IfName,
         port: IfName,
         ids: VlanSet,
     },
+    /// A NIC that is a port of a bridge.
     Port {
         bridge: IfName,
         nic: IfName,

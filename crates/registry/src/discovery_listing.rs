@@ -16,6 +16,7 @@ use netpipe_base::Result;
 use netpipe_spec::BackendHealth;
 use netpipe_spec::labels::{COMPOSE_PROJECT_LABEL, COMPOSE_SERVICE_LABEL};
 
+/// A container's listing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerDiscoveryRecord {
     pub container: Arc<ContainerDescription>,
@@ -71,6 +72,9 @@ impl ContainerDescription {
     /// The maximum size of a description's JSON, in bytes.
     pub const MAX_JSON_BYTES: usize = 64 << 10;
 
+    /// The length to which the name of an oversized description is cut.
+    const MAX_STRIPPED_NAME_CHARS: usize = 255;
+
     /// Reduces an oversized description to its ID and name. All labels are dropped rather than
     /// some, because a missing label might be the one that protects the container.
     #[must_use]
@@ -80,7 +84,11 @@ impl ContainerDescription {
         }
         Self {
             id: self.id,
-            name: self.name.chars().take(255).collect(),
+            name: self
+                .name
+                .chars()
+                .take(Self::MAX_STRIPPED_NAME_CHARS)
+                .collect(),
             is_too_large: true,
             ..Self::default()
         }
@@ -90,14 +98,16 @@ impl ContainerDescription {
     /// Compose project, or in none. They must also have the same Compose service; without a
     /// service, their image names are compared, ignoring the tag.
     pub fn is_replica_of(&self, other: &Self) -> bool {
-        fn replica_group_key(description: &ContainerDescription) -> (Option<&String>, &str) {
-            let service = description
-                .labels
-                .get(COMPOSE_SERVICE_LABEL)
-                .map_or(description.image_repository(), String::as_str);
-            (description.labels.get(COMPOSE_PROJECT_LABEL), service)
+        let is_same_project =
+            self.labels.get(COMPOSE_PROJECT_LABEL) == other.labels.get(COMPOSE_PROJECT_LABEL);
+        is_same_project && self.service_or_image() == other.service_or_image()
+    }
+
+    fn service_or_image(&self) -> &str {
+        match self.labels.get(COMPOSE_SERVICE_LABEL) {
+            Some(service) => service,
+            None => self.image_repository(),
         }
-        replica_group_key(self) == replica_group_key(other)
     }
 
     /// Returns the container's image name without its tag or digest.
@@ -125,8 +135,9 @@ impl AttachmentRecord {
         self.network.is_some() && self.short_container_id().is_some()
     }
 
-    /// Returns whether the record allows discovery clients to see the container. The container's
-    /// host may still be drained or unreachable.
+    /// Returns whether the record allows discovery clients to see the container. The record does
+    /// not show whether the container's host is unreachable, or drained (taken out of service for
+    /// maintenance).
     pub fn is_discoverable(&self) -> bool {
         let is_ready = |listing: &ContainerDiscoveryRecord| {
             listing.health == BackendHealth::Healthy && !listing.container.is_too_large

@@ -1,5 +1,9 @@
 //! The records of Docker networks that use netpipe's driver. Docker passes a network's options only
 //! once, at creation, so they must be stored.
+//!
+//! A tenant is an isolated group of netpipe networks with its own router. A Docker network with the
+//! option `tenant` declares such a network, the tenant network. That network's record lists
+//! everyone who declared it in `users`.
 
 use std::net::IpAddr;
 
@@ -18,6 +22,9 @@ use netpipe_spec::{
 
 /// The prefix that identifies a Docker network in the `users` list of a tenant network's record.
 const NETWORK_USER_PREFIX: &str = "docker:";
+
+/// The length of the short form in which Docker shows a container's ID.
+const SHORT_ID_DIGITS: usize = 12;
 
 /// The placeholder for a tenant network's name, used until Docker has reported the real name.
 pub const PLACEHOLDER_NETWORK_NAME: &str = "@";
@@ -74,79 +81,22 @@ pub struct DockerNetworkRecord {
     /// forgets the network.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub unfinished: bool,
+    /// The tenant network that this Docker network declares, if it has the option `tenant`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub declaration: Option<TenantNetworkDeclaration>,
-}
-
-/// The tenant network that a Docker network with the option `tenant` declares.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TenantNetworkDeclaration {
-    pub tenant: TenantName,
-    /// Whether the network needs an IPv4 subnet, which netpipe allocates if `subnets` has none.
-    pub ipv4: bool,
-    /// Whether the network needs an IPv6 subnet, which netpipe allocates if `subnets` has none.
-    pub ipv6: bool,
-    /// The subnets that the user specified. `gateways` and `exclude` hold the gateways and
-    /// auxiliary addresses of these subnets.
-    pub subnets: Vec<IpNetwork>,
-    pub gateways: Vec<IpAddr>,
-    pub exclude: Vec<AddressRange>,
-    /// The subnets that Docker's built-in IPAM driver allocated.
-    pub pools: Vec<IpNetwork>,
-    /// The tokens that identify the pools from netpipe's IPAM driver.
-    pub tokens: Vec<String>,
-    /// The network's default access lists.
-    #[serde(skip_serializing_if = "AccessLists::is_empty", default)]
-    pub lists: AccessLists,
-    /// The host link or source addresses through which the tenant's outbound traffic leaves, if the
-    /// Docker network specifies them.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub exit: Option<TenantExitSelector>,
-    /// Whether `lists` and `exit` have been applied to the network once. From then on,
-    /// `network add` may change them.
-    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
-    pub has_had_lists: bool,
-}
-
-impl NetworkRecord {
-    /// Returns whether a Docker network with the option `tenant` is among the users that declared
-    /// this network.
-    pub fn is_declared_by_docker(&self) -> bool {
-        self.users
-            .iter()
-            .any(|user| user.starts_with(NETWORK_USER_PREFIX))
-    }
-}
-
-impl TenantNetworkDeclaration {
-    pub fn to_network_request(&self, internal: bool) -> NetworkRequest {
-        let spec = NetworkSpec {
-            tenant: Some(self.tenant.clone()),
-            internal,
-            subnets: self.subnets.clone(),
-            gateways: self.gateways.clone(),
-            exclude: self.exclude.clone(),
-            exit: self.exit.clone(),
-            ..NetworkSpec::default()
-        };
-        NetworkRequest {
-            ipv6: self.ipv6,
-            ipv4: self.ipv4,
-            ..spec.with_access_lists(self.lists.clone()).into()
-        }
-    }
 }
 
 impl DockerNetworkRecord {
     /// Returns the name of the tenant network that the option `tenant` declared, or `None` while
     /// that name is unknown.
     pub fn tenant_network_name(&self) -> Option<NetworkName> {
-        match self.link_arg() {
-            Ok(LinkArg::Network(name)) if name.as_str() != PLACEHOLDER_NETWORK_NAME => {
-                self.declaration.is_some().then_some(name)
-            }
-            _ => None,
+        let Ok(LinkArg::Network(name)) = self.link_arg() else {
+            return None;
+        };
+        if self.declaration.is_none() || name.as_str() == PLACEHOLDER_NETWORK_NAME {
+            return None;
         }
+        Some(name)
     }
 
     /// Returns this Docker network's entry for the `users` of a tenant's network.
@@ -179,6 +129,66 @@ impl KeyedRecord for DockerNetworkRecord {
     }
 }
 
+/// The tenant network that a Docker network with the option `tenant` declares.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TenantNetworkDeclaration {
+    pub tenant: TenantName,
+    /// Whether the network needs an IPv4 subnet, which netpipe allocates if `subnets` has none.
+    pub ipv4: bool,
+    /// Whether the network needs an IPv6 subnet, which netpipe allocates if `subnets` has none.
+    pub ipv6: bool,
+    /// The subnets that the user specified. `gateways` and `exclude` hold the gateways and
+    /// auxiliary addresses of these subnets.
+    pub subnets: Vec<IpNetwork>,
+    pub gateways: Vec<IpAddr>,
+    pub exclude: Vec<AddressRange>,
+    /// The subnets that Docker's built-in IPAM driver allocated.
+    pub pools: Vec<IpNetwork>,
+    /// The tokens that identify the pools from netpipe's IPAM driver.
+    pub tokens: Vec<String>,
+    /// The network's default access lists.
+    #[serde(skip_serializing_if = "AccessLists::is_empty", default)]
+    pub lists: AccessLists,
+    /// The host link or source addresses through which the tenant's outbound traffic leaves, if the
+    /// Docker network specifies them.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub exit: Option<TenantExitSelector>,
+    /// Whether `lists` and `exit` have been applied to the network once. From then on,
+    /// `network add` may change them.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub has_had_lists: bool,
+}
+
+impl TenantNetworkDeclaration {
+    pub fn to_network_request(&self, internal: bool) -> NetworkRequest {
+        let spec = NetworkSpec {
+            tenant: Some(self.tenant.clone()),
+            internal,
+            subnets: self.subnets.clone(),
+            gateways: self.gateways.clone(),
+            exclude: self.exclude.clone(),
+            exit: self.exit.clone(),
+            ..NetworkSpec::default()
+        };
+        let request = NetworkRequest::from(spec.with_access_lists(self.lists.clone()));
+        NetworkRequest {
+            ipv6: self.ipv6,
+            ipv4: self.ipv4,
+            ..request
+        }
+    }
+}
+
+impl NetworkRecord {
+    /// Returns whether a Docker network with the option `tenant` is among the users that declared
+    /// this network.
+    pub fn is_declared_by_docker(&self) -> bool {
+        self.users
+            .iter()
+            .any(|user| user.starts_with(NETWORK_USER_PREFIX))
+    }
+}
+
 impl AttachmentRecord {
     /// Returns whether the attachment is an endpoint of a Docker network.
     pub fn is_docker_endpoint(&self) -> bool {
@@ -199,7 +209,7 @@ impl AttachmentRecord {
         if !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return None;
         }
-        id.get(..12)
+        id.get(..SHORT_ID_DIGITS)
     }
 }
 

@@ -17,8 +17,8 @@ pub struct EngineNetworkMembership {
     /// external networks nor resolve external names.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub internal: bool,
-    /// A second address that the engine's own allocator assigned. Only this host's router has a
-    /// route to this address.
+    /// An address from the engine's own allocator, which the container has besides the addresses
+    /// from netpipe. Among the routers of its tenant, only the one on this host has a route to it.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub local_address: Option<IpNetwork>,
 }
@@ -35,30 +35,6 @@ pub enum EngineNetworkName {
     Docker(Option<String>),
     /// An unrecognised kind of network, written by a later release.
     Other(String),
-}
-
-impl AttachmentRecord {
-    pub fn engine_local_address(&self) -> Option<IpNetwork> {
-        self.engine_network.as_ref()?.local_address
-    }
-
-    /// Returns the addresses that the tenant's router on this host routes to the attachment.
-    pub fn routed_addresses(&self) -> Vec<IpNetwork> {
-        self.addresses
-            .iter()
-            .copied()
-            .chain(self.engine_local_address())
-            .collect()
-    }
-
-    /// Returns whether Docker manages the attachment's default routes, and so may move them to
-    /// another of the container's networks. This holds for every Docker endpoint except in an
-    /// internal tenant network. There netpipe manages the default routes, and gives them a metric,
-    /// which Docker's routes lack.
-    pub fn is_routed_by_docker(&self) -> bool {
-        let is_internal = self.tenant.is_some() && self.metric.is_some();
-        self.is_docker_endpoint() && !is_internal
-    }
 }
 
 impl EngineNetworkMembership {
@@ -117,6 +93,30 @@ impl From<String> for EngineNetworkName {
 impl From<EngineNetworkName> for String {
     fn from(name: EngineNetworkName) -> Self {
         name.to_string()
+    }
+}
+
+impl AttachmentRecord {
+    pub fn engine_local_address(&self) -> Option<IpNetwork> {
+        self.engine_network.as_ref()?.local_address
+    }
+
+    /// Returns the addresses that the tenant's router on this host routes to the attachment.
+    pub fn routed_addresses(&self) -> Vec<IpNetwork> {
+        self.addresses
+            .iter()
+            .copied()
+            .chain(self.engine_local_address())
+            .collect()
+    }
+
+    /// Returns whether Docker manages the attachment's default routes, and so may move them to
+    /// another of the container's networks. This holds for every Docker endpoint except in an
+    /// internal tenant network, where netpipe manages them.
+    pub fn is_routed_by_docker(&self) -> bool {
+        // netpipe gives its own default routes a metric, which Docker's routes lack.
+        let is_routed_by_netpipe = self.tenant.is_some() && self.metric.is_some();
+        self.is_docker_endpoint() && !is_routed_by_netpipe
     }
 }
 

@@ -1,4 +1,6 @@
-//! Reads and writes the records that say who uses a network, bridge or tunnel.
+//! Reads and writes the records that say who uses a network, bridge or tunnel. Topologies are
+//! listed as users in the object's own record. Compose services and Docker networks instead name
+//! the object in their records, which are called the engine records.
 
 use crate::compose::ComposeServiceRecord;
 use crate::docker::DockerNetworkRecord;
@@ -27,7 +29,8 @@ pub struct ComposeAndDockerRecords {
 }
 
 impl ComposeAndDockerRecords {
-    /// Returns whether an undecodable record has a string that is `name` or ends in `:<name>`.
+    /// Returns whether an undecodable record may use the object `name`. That is assumed if its JSON
+    /// has a string that is `name` or ends in `:<name>`, as in `net:<name>`.
     pub fn unreadable_records_mention(&self, name: &str) -> bool {
         let forms = [format!("\"{name}\""), format!(":{name}\"")];
         self.unreadable
@@ -99,6 +102,7 @@ impl Registry<'_> {
             return Ok(true);
         }
 
+        // The transaction has failed. Report it as an error if an address in use was the cause.
         self.require_no_used_addresses(&[name])?;
         Ok(false)
     }
@@ -114,8 +118,8 @@ impl Registry<'_> {
         )
     }
 
-    /// Replaces a network's record with a version that differs only in its users. Returns `false`
-    /// if the stored record no longer matches `before`.
+    /// Does the same as `update_record_users` for a network's record, which does not know its own
+    /// key.
     pub fn update_network_users(
         &self,
         name: &NetworkName,

@@ -52,7 +52,9 @@ impl FabricRecord {
     /// Starts a new epoch, in which the Raft member at `voter` is the only voter of a store that
     /// supersedes all earlier stores. `now` is in seconds since 1970.
     pub fn begin_epoch(&mut self, voter: IpAddr, now: u64) {
-        self.generation = now.max(self.epoch() + 1) << EPOCH_SHIFT;
+        // The epoch must increase even if the clock is behind.
+        let new_epoch = now.max(self.epoch() + 1);
+        self.generation = new_epoch << EPOCH_SHIFT;
         self.managers = vec![voter];
     }
 
@@ -111,8 +113,9 @@ pub struct VtepRecord {
     /// The host's address in its LAN, if NAT translates that address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub local: Option<IpAddr>,
-    /// For a host behind NAT, the numbers of the relays and of the hosts in its LAN that answer its
-    /// pings.
+    /// For a host behind NAT, the numbers of the hosts that answer its pings, among the relays and
+    /// the hosts in its LAN. A relay is a host that is not behind NAT, and that forwards traffic
+    /// between hosts that are.
     #[serde(rename = "hears", default, skip_serializing_if = "BTreeSet::is_empty")]
     pub reachable_hosts: BTreeSet<u16>,
 }
@@ -228,11 +231,12 @@ impl FabricHosts {
             .collect()
     }
 
-    /// Fails if any host runs release 0.2.0, as listed in `old_hosts`. Call this for a `network`
-    /// with default access lists or `--exit`, because that release cannot read such a network.
+    /// Fails unless `old_hosts`, the result of `hosts_on_old_release`, is empty. Call this before
+    /// storing a `network` with default access lists or `--exit`, which release 0.2.0 cannot read.
     ///
-    /// An old host would reuse the tenant's number, and thus its VNI, for a new tenant. After a
-    /// reboot, its Docker driver would also start no container on any network.
+    /// A host that cannot read the network would give its tenant's number, and thus its VNI, to a
+    /// new tenant. After a reboot, the host's Docker driver would also fail to start containers on
+    /// any network.
     pub fn require_access_list_support(old_hosts: &[String], network: &NetworkName) -> Result<()> {
         if old_hosts.is_empty() {
             return Ok(());

@@ -1,5 +1,7 @@
 //! Records of freed tenant addresses, kept for as long as a host of the fabric may still know an
-//! address's previous owner.
+//! address's previous owner. A tenant is an isolated set of networks, a fabric is the group of
+//! hosts that carry those networks, and an address's owner is the attachment (a container's
+//! interface) that uses it.
 //!
 //! A freed-address record is written when the owner's record is deleted, or afterwards. A host that
 //! has applied the record's revision has therefore forgotten the owner. An agent deletes the record
@@ -16,8 +18,7 @@ use netpipe_base::Result;
 use netpipe_spec::TenantName;
 use netpipe_store::{Op, Revision, Txn};
 
-/// The length of the short ID that Docker gives a container as one of its names. The ID is left out
-/// of the stored names, because a recreated container has a different ID.
+/// The length of the short ID that Docker gives a container as one of its names.
 const SHORT_ID_LEN: usize = 12;
 
 /// The maximum number of names stored for an address's previous owners. With more names, the owners
@@ -36,12 +37,24 @@ pub struct FreedIpPreviousOwners {
     names: BTreeSet<String>,
 }
 
+/// Returns whether `name` has the form of a Docker container's short ID.
+fn is_short_container_id(name: &str) -> bool {
+    name.len() == SHORT_ID_LEN && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
 impl FreedIpPreviousOwners {
+    /// Returns the record of an address whose previous owners are unknown.
+    fn unknown() -> Self {
+        Self {
+            version: RECORD_VERSION,
+            ..Self::default()
+        }
+    }
+
     pub fn from_attachment(record: &AttachmentRecord) -> Self {
+        // Leave out the container's ID, because a recreated container has a different ID.
         let mut names = record.access_list_names();
-        names.retain(|name| {
-            name.len() != SHORT_ID_LEN || !name.bytes().all(|byte| byte.is_ascii_hexdigit())
-        });
+        names.retain(|name| !is_short_container_id(name));
 
         Self {
             version: RECORD_VERSION,
@@ -110,25 +123,23 @@ impl Registry<'_> {
         let earlier = self
             .freed_address_record(tenant, ip)?
             .map(|(earlier, _)| earlier);
-        let owners = owners.and_then(|owners| owners.merged_with(earlier));
+        let owners = owners
+            .and_then(|owners| owners.merged_with(earlier))
+            .unwrap_or_else(FreedIpPreviousOwners::unknown);
 
-        let unknown = FreedIpPreviousOwners {
-            version: RECORD_VERSION,
-            ..FreedIpPreviousOwners::default()
-        };
         Ok(Op::put(
             keys::freed_address_key(tenant, ip),
-            encode(&owners.unwrap_or(unknown))?,
+            encode(&owners)?,
         ))
     }
 
-    /// Builds the operations that write a freed-address record for each address key in `keys` that
+    /// Builds the operations that write a freed-address record for each of the `address_keys` that
     /// belongs to the attachment's network. Returns no operations outside a tenant, or if tracking
     /// is off.
     pub fn freed_address_put_ops<'k>(
         &self,
         record: &AttachmentRecord,
-        keys: impl IntoIterator<Item = &'k Vec<u8>>,
+        address_keys: impl IntoIterator<Item = &'k Vec<u8>>,
     ) -> Result<Vec<Op>> {
         let Some(tenant) = &record.tenant else {
             return Ok(Vec::new());
@@ -138,7 +149,7 @@ impl Registry<'_> {
         }
 
         let mut ops = Vec::new();
-        for key in keys {
+        for key in address_keys {
             if let Some((network, ip)) = keys::parse_network_and_ip(key)
                 && record.network.as_ref() == Some(&network)
             {

@@ -73,9 +73,20 @@ impl Registry<'_> {
         }
 
         // The transaction failed, perhaps only because another release encoded a record
-        // differently. Give up if a record has really changed, and otherwise compare revisions
-        // instead of JSON.
+        // differently. Drop the JSON comparisons, and try revisions instead.
         txn.compares.truncate(caller_compare_count);
+        self.retry_with_revision_guards(guards, txn, sync_mode)
+    }
+
+    /// Reads the guarded records, and commits `txn` on condition that their revisions stay the
+    /// same. Returns `false` without trying if a record has really changed, or if no record is
+    /// encoded differently than expected.
+    fn retry_with_revision_guards(
+        &self,
+        guards: &[RecordGuard],
+        mut txn: Txn,
+        sync_mode: DiskSyncMode,
+    ) -> Result<bool> {
         let mut has_other_encoding = false;
         for guard in guards {
             let Some(stored) = self.kv.get(&guard.key)? else {
@@ -113,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_says_the_same_is_changed_whoever_wrote_it() {
+    fn an_update_compares_the_content_of_a_record_and_not_its_encoding() {
         let dir = tempfile::tempdir().unwrap();
         let kv = LocalKv::open(dir.path()).unwrap();
         let registry = Registry::new(&kv, "h");

@@ -1,6 +1,9 @@
 //! Records which machine owns each host name in a shared store, and which agents are running. An
 //! agent is netpipe's daemon on a host. Two machines with one name would mistake each other's
 //! records for their own, garbage-collect them, and reallocate their addresses.
+//!
+//! One machine may run under several host names, which then share its links. The machine IDs let
+//! `link_users_on_machine` find a link's attachments under all of those names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +14,7 @@ use crate::{Registry, host_records, keys};
 use netpipe_base::{Result, unix_now_secs};
 use netpipe_spec::IfName;
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{Kv, RangeRequest, prefix_range_end};
+use netpipe_store::{Kv, RangeRequest, RangeResponse, prefix_range_end};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct HostMachineIdRecord {
@@ -32,8 +35,8 @@ pub struct AgentRecord {
     /// The ID of the boot in which the agent runs. `None` for agents of earlier releases.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     boot: Option<String>,
-    /// Whether a process with this host name but another boot ID is checking that the agent is
-    /// alive. The agent answers by rewriting this record.
+    /// Whether the agent is being asked to show that it is alive, which it does by rewriting this
+    /// record. A process sets the flag if it wants this host name but runs in another boot.
     #[serde(rename = "asked", skip_serializing_if = "std::ops::Not::not", default)]
     pub is_probed: bool,
     /// Whether the agent reports the revisions that it has [applied](crate::applied_revision).
@@ -112,42 +115,33 @@ pub fn list_host_names(kv: &dyn Kv) -> Result<BTreeSet<String>> {
     Ok(names)
 }
 
+/// Where a host with a recorded machine ID runs.
+enum HostLocation {
+    ThisMachine { host: String },
+    OtherMachine,
+}
+
+/// Reads the ranges of `batch` in one request, which is a transaction only if there are several.
+fn read_range_batch(kv: &dyn Kv, batch: &[RangeRequest]) -> Result<Vec<RangeResponse>> {
+    if let [request] = batch {
+        return Ok(vec![kv.range(request)?]);
+    }
+    let (_revision, responses) = host_records::read_ranges_atomically(kv, batch.to_vec())?;
+    Ok(responses)
+}
+
 impl Registry<'_> {
     /// Returns the attachments that use `link` under any host name that may be on this machine.
     /// Several host names may share one network namespace.
     pub fn link_users_on_machine(&self, link: &IfName) -> Result<Vec<AttachmentId>> {
-        let index_prefix = keys::all_link_users_prefix();
-        let mut range_start = index_prefix.clone();
-        let mut ranges = Vec::new();
-
-        // Read the index of attachments by link, but skip the key ranges of hosts that are known to
-        // be on other machines. Those ranges hold most of the keys.
-        for (prefix, local_host) in self.link_user_prefixes_by_host()? {
-            ranges.push(RangeRequest::for_range(range_start, prefix.clone()));
-            range_start = prefix_range_end(&prefix);
-            if let Some(host) = local_host {
-                ranges.push(RangeRequest::for_prefix(keys::link_users_prefix(
-                    &host, link,
-                )));
-            }
-        }
-        ranges.push(RangeRequest::for_range(
-            range_start,
-            prefix_range_end(&index_prefix),
-        ));
+        let ranges = self.link_user_ranges_on_machine(link)?;
 
         let mut owners = Vec::new();
         for batch in ranges.chunks(MAX_TXN_OPS) {
-            let responses = match batch {
-                [request] => vec![self.kv.range(request)?],
-                requests => {
-                    let (_, responses) =
-                        host_records::read_ranges_atomically(self.kv, requests.to_vec())?;
-                    responses
-                }
-            };
-            let pairs = responses.iter().flat_map(|range| &range.kvs);
-            let link_users = pairs
+            let responses = read_range_batch(self.kv, batch)?;
+            let link_users = responses
+                .iter()
+                .flat_map(|range| &range.kvs)
                 .filter(|pair| keys::is_user_key_of_link(&pair.key, link))
                 .filter_map(|pair| keys::parse_link_user(&pair.key));
             owners.extend(link_users);
@@ -155,24 +149,64 @@ impl Registry<'_> {
         Ok(owners)
     }
 
-    /// Maps each host's prefix in the link user index to the host's name, or to `None` if the host
-    /// is on another machine. Hosts without a recorded machine ID are omitted, because they may be
-    /// on this machine. The map is empty if this host has no recorded ID.
-    fn link_user_prefixes_by_host(&self) -> Result<BTreeMap<Vec<u8>, Option<String>>> {
+    /// Returns the key ranges in which the index of attachments by link may list users of `link` on
+    /// this machine. The index is sorted by host:
+    ///
+    /// ```text
+    /// | machine unknown | other machine | machine unknown | this machine     |
+    /// | read everything | skip          | read everything | read only `link` |
+    /// ```
+    ///
+    /// The skipped ranges hold most of the keys.
+    fn link_user_ranges_on_machine(&self, link: &IfName) -> Result<Vec<RangeRequest>> {
+        let index_prefix = keys::all_link_users_prefix();
+        let mut gap_start = index_prefix.clone();
+        let mut ranges = Vec::new();
+
+        for (host_prefix, location) in self.host_locations_by_index_prefix()? {
+            let host_end = prefix_range_end(&host_prefix);
+            ranges.push(RangeRequest::for_range(gap_start, host_prefix));
+            if let HostLocation::ThisMachine { host } = location {
+                ranges.push(RangeRequest::for_prefix(keys::link_users_prefix(
+                    &host, link,
+                )));
+            }
+            gap_start = host_end;
+        }
+
+        ranges.push(RangeRequest::for_range(
+            gap_start,
+            prefix_range_end(&index_prefix),
+        ));
+        Ok(ranges)
+    }
+
+    /// Returns the location of each host that has a recorded machine ID, by the host's prefix in the
+    /// index of attachments by link. The map is empty if this host has no recorded ID.
+    fn host_locations_by_index_prefix(&self) -> Result<BTreeMap<Vec<u8>, HostLocation>> {
+        let mut locations = BTreeMap::new();
         let Some(own_machine_id) = self.machine_id_of_host(self.host)? else {
-            return Ok(BTreeMap::new());
+            return Ok(locations);
         };
 
-        let prefix = keys::host_machine_ids_prefix();
-        let hosts = self.kv.get_prefix(&prefix)?.into_iter().filter_map(|pair| {
-            let (host, _) = keys::parse_host_name_and_prefix(&prefix, &pair.key)?;
-            let record: HostMachineIdRecord = decode(&pair.key, &pair.value).ok()?;
-            Some((
-                keys::host_link_users_prefix(&host),
-                (record.machine == own_machine_id).then_some(host),
-            ))
-        });
-        Ok(hosts.collect())
+        let ids_prefix = keys::host_machine_ids_prefix();
+        for pair in self.kv.get_prefix(&ids_prefix)? {
+            let Some((host, _)) = keys::parse_host_name_and_prefix(&ids_prefix, &pair.key) else {
+                continue;
+            };
+            let Ok(record) = decode::<HostMachineIdRecord>(&pair.key, &pair.value) else {
+                continue;
+            };
+
+            let index_prefix = keys::host_link_users_prefix(&host);
+            let location = if record.machine == own_machine_id {
+                HostLocation::ThisMachine { host }
+            } else {
+                HostLocation::OtherMachine
+            };
+            locations.insert(index_prefix, location);
+        }
+        Ok(locations)
     }
 
     pub fn link_is_used_on_machine(&self, link: &IfName) -> Result<bool> {

@@ -48,6 +48,7 @@ impl HostLinkKind {
 pub struct HostLinkId {
     pub host: String,
     pub kind: HostLinkKind,
+    /// The name of the bridge, port or tunnel.
     pub name: IfName,
     /// The link on which the addresses are configured: the bridge for a port, and otherwise the
     /// same as `name`.
@@ -136,6 +137,8 @@ impl HostAddress {
         keys::host_own_interface_ip_key(&space, self.ip, host, name)
     }
 
+    /// Builds the address's entry. Its `actual_network` is the network in which the address counts
+    /// as allocated: the default one of the link's segment.
     pub fn to_address_record(&self) -> AddressRecord {
         AddressRecord {
             host_link: Some(self.owner.clone()),
@@ -168,25 +171,6 @@ pub(super) fn ips_in_bridge_port_or_tunnel_record(pair: &KeyValue) -> Vec<HostAd
     }
 }
 
-/// Returns whether two tunnels have the same kind, key or VNI, and VLAN, and one of them sends its
-/// frames to the other.
-fn are_tunnel_peers(a: &TunnelRecord, b: &TunnelRecord) -> bool {
-    let sends_to = |sender: &TunnelRecord, receiver: &TunnelRecord| {
-        let mut destinations = sender.encap.remote.iter().chain(&sender.peers);
-        destinations.any(|destination| {
-            if destination.is_multicast() {
-                receiver.encap.remote == Some(*destination)
-            } else {
-                receiver.encap.local == Some(*destination)
-            }
-        })
-    };
-
-    (a.encap.id, a.vlan) == (b.encap.id, b.vlan)
-        && a.encap.kind == b.encap.kind
-        && (sends_to(a, b) || sends_to(b, a))
-}
-
 impl Registry<'_> {
     fn read_host_link_records(&self) -> Result<Vec<KeyValue>> {
         let kinds = [
@@ -211,33 +195,54 @@ impl Registry<'_> {
     /// Conflicts are not checked: every owner keeps its address, and `netpipe check` reports any
     /// conflict.
     pub fn add_missing_host_addresses(&self, for_all_hosts: bool) -> Result<()> {
-        let all_hosts_prefixes = [
-            keys::all_bridges_prefix(),
-            keys::all_nic_ports_prefix(),
-            keys::every_host_tunnels_prefix(),
-        ];
-        let records = if for_all_hosts {
-            self.read_ranges(all_hosts_prefixes.map(RangeRequest::for_prefix))?
+        let link_records = if for_all_hosts {
+            self.read_link_records_of_all_hosts()?
         } else {
             self.read_host_link_records()?
         };
 
-        let listed_addresses = records.iter().flat_map(ips_in_bridge_port_or_tunnel_record);
-        let existing_keys =
+        let listed_addresses = link_records
+            .iter()
+            .flat_map(ips_in_bridge_port_or_tunnel_record);
+        let existing_entries =
             self.read_ranges(listed_addresses.map(|address| RangeRequest::for_key(address.key())))?;
-        let existing_keys: HashSet<_> = existing_keys.into_iter().map(|entry| entry.key).collect();
+        let existing_keys: HashSet<_> = existing_entries
+            .into_iter()
+            .map(|entry| entry.key)
+            .collect();
 
-        for pair in records {
-            let mut missing = ips_in_bridge_port_or_tunnel_record(&pair);
-            missing.retain(|address| !existing_keys.contains(&address.key()));
-            for address in missing {
-                // Write the address entry only if the link's record is unchanged. A process that
-                // changed the record has also updated its address entries.
-                let record_unchanged =
-                    Compare::mod_revision_equals(pair.key.clone(), pair.mod_revision);
-                self.kv
-                    .txn(&Txn::when([record_unchanged]).then([address.put_op()?]))?;
+        for link_record in &link_records {
+            self.write_missing_entries(link_record, &existing_keys)?;
+        }
+        Ok(())
+    }
+
+    fn read_link_records_of_all_hosts(&self) -> Result<Vec<KeyValue>> {
+        let prefixes = [
+            keys::all_bridges_prefix(),
+            keys::all_nic_ports_prefix(),
+            keys::every_host_tunnels_prefix(),
+        ];
+        self.read_ranges(prefixes.map(RangeRequest::for_prefix))
+    }
+
+    /// Writes the entry of each address of `link_record` whose key is not in `existing_keys`.
+    fn write_missing_entries(
+        &self,
+        link_record: &KeyValue,
+        existing_keys: &HashSet<Vec<u8>>,
+    ) -> Result<()> {
+        for address in ips_in_bridge_port_or_tunnel_record(link_record) {
+            if existing_keys.contains(&address.key()) {
+                continue;
             }
+
+            // Write the entry only if the link's record is unchanged. A process that changed the record
+            // has also updated its address entries.
+            let record_unchanged =
+                Compare::mod_revision_equals(link_record.key.clone(), link_record.mod_revision);
+            self.kv
+                .txn(&Txn::when([record_unchanged]).then([address.put_op()?]))?;
         }
         Ok(())
     }
@@ -247,23 +252,34 @@ impl Registry<'_> {
     /// address entries. With `free`, a stale entry is also deleted, and the result is `false` if
     /// the record changed meanwhile.
     pub fn find_or_free_stale_address(&self, entry: &HostAddress, free: bool) -> Result<bool> {
-        let key = entry.owner.record_key();
-        let record_unchanged = match self.kv.get(&key)? {
-            None => Compare::key_missing(key),
-            Some(pair)
-                if decodes_as_bridge_port_or_tunnel(&pair)
-                    && !ips_in_bridge_port_or_tunnel_record(&pair).contains(entry) =>
-            {
-                Compare::mod_revision_equals(key, pair.mod_revision)
-            }
-            Some(_) => return Ok(false),
+        let Some(still_stale) = self.staleness_condition(entry)? else {
+            return Ok(false);
         };
-
-        let txn = Txn::when([record_unchanged]).then([Op::delete(entry.key())]);
         if !free {
             return Ok(true);
         }
+
+        let txn = Txn::when([still_stale]).then([Op::delete(entry.key())]);
         Ok(self.kv.txn(&txn)?.succeeded)
+    }
+
+    /// Returns `None` if `entry` is not stale. Otherwise returns the condition that the link's record
+    /// stays as it is now.
+    fn staleness_condition(&self, entry: &HostAddress) -> Result<Option<Compare>> {
+        let key = entry.owner.record_key();
+        let Some(link_record) = self.kv.get(&key)? else {
+            return Ok(Some(Compare::key_missing(key)));
+        };
+
+        let may_list_address = !decodes_as_bridge_port_or_tunnel(&link_record)
+            || ips_in_bridge_port_or_tunnel_record(&link_record).contains(entry);
+        if may_list_address {
+            return Ok(None);
+        }
+        Ok(Some(Compare::mod_revision_equals(
+            key,
+            link_record.mod_revision,
+        )))
     }
 
     /// Returns the recorded tunnels of the link's host that carry the link's segment.
@@ -296,6 +312,25 @@ impl Registry<'_> {
                 .any(|b_tunnel| are_tunnel_peers(a_tunnel, b_tunnel))
         }))
     }
+}
+
+/// Returns whether two tunnels have the same kind, key or VNI, and VLAN, and one of them sends its
+/// frames to the other.
+fn are_tunnel_peers(a: &TunnelRecord, b: &TunnelRecord) -> bool {
+    let sends_to = |sender: &TunnelRecord, receiver: &TunnelRecord| {
+        let mut destinations = sender.encap.remote.iter().chain(&sender.peers);
+        destinations.any(|destination| {
+            if destination.is_multicast() {
+                receiver.encap.remote == Some(*destination)
+            } else {
+                receiver.encap.local == Some(*destination)
+            }
+        })
+    };
+
+    (a.encap.id, a.vlan) == (b.encap.id, b.vlan)
+        && a.encap.kind == b.encap.kind
+        && (sends_to(a, b) || sends_to(b, a))
 }
 
 /// Returns whether the record decodes as a bridge, port or tunnel. An undecodable record, such as a

@@ -1,5 +1,9 @@
 //! A host's first checks on a shared store: whether the host may use its name, and up to which
-//! revision the store has the host's changes.
+//! revision the store has the host's changes. Start reading at `claim_host_name`.
+//!
+//! A name belongs to one machine. An agent is netpipe's daemon on a host, whose key in the store
+//! lives as long as its etcd lease. A running agent with this name but from another boot shows that
+//! the machine has been cloned.
 
 use std::time::{Duration, Instant};
 
@@ -58,12 +62,20 @@ impl StoredHostRegistration {
         let mut responses = responses.into_iter();
         let mut next_pair = || responses.next()?.kvs.into_iter().next();
 
+        // The responses come in the order of `keys`.
+        let machine = next_pair();
+        let agent = next_pair();
+        let last_write = next_pair();
+        let last_restore = next_pair();
+
         Ok(Self {
-            machine: next_pair(),
-            agent: next_pair(),
-            position: next_pair().map_or(0, |pair| pair.mod_revision),
+            machine,
+            agent,
+            position: last_write.map_or(0, |pair| pair.mod_revision),
             revision,
-            restored: next_pair().as_ref().and_then(RestoreRecord::from_key_value),
+            restored: last_restore
+                .as_ref()
+                .and_then(RestoreRecord::from_key_value),
         })
     }
 
@@ -90,37 +102,24 @@ impl StoredHostRegistration {
     /// machine owns the name (or has no machine ID), and no agent from another boot is registered
     /// under the name. Fails if another machine owns the name.
     pub fn is_claimed_by(&self, claimant: &HostNameClaimant<'_>) -> Result<bool> {
-        let has_name = self.check_name_ownership(claimant)?;
-        Ok(has_name && decode_other_boot_agent(self.agent.as_ref(), claimant).is_none())
+        let needs_claim = self.check_name_ownership(claimant)? == NameOwnership::Unclaimed;
+        Ok(!needs_claim && decode_other_boot_agent(self.agent.as_ref(), claimant).is_none())
     }
 
-    /// Returns `true` if the claimant's machine owns the name or has no machine ID, and `false` if
-    /// the name is unclaimed. Fails if another machine owns the name.
-    fn check_name_ownership(&self, claimant: &HostNameClaimant<'_>) -> Result<bool> {
-        let (Some(machine_id), Some(stored)) = (&claimant.machine, &self.machine) else {
-            return Ok(claimant.machine.is_none());
+    /// Finds out who owns the name, and fails if another machine does.
+    fn check_name_ownership(&self, claimant: &HostNameClaimant<'_>) -> Result<NameOwnership> {
+        let Some(machine_id) = &claimant.machine else {
+            return Ok(NameOwnership::ClaimantHasNoId);
         };
-        if decode::<HostMachineIdRecord>(&stored.key, &stored.value)?.machine == *machine_id {
-            return Ok(true);
-        }
+        let Some(stored) = &self.machine else {
+            return Ok(NameOwnership::Unclaimed);
+        };
 
-        let HostNameClaimant { host, prefix, .. } = claimant;
-        let key = format!("{prefix}{}", String::from_utf8_lossy(&stored.key));
-        let prefix_option = if prefix.is_empty() {
-            ""
-        } else {
-            "--kv-prefix '' "
-        };
-        Err(
-            Error::conflict(format!("another host has the name `{host}` in this store"))
-                .with_hint("give this host another name: --host-name NAME (NETPIPE_HOST)")
-                .with_hint(format!(
-                    "if this host replaces it: netpipe kv del {prefix_option}{key}"
-                ))
-                .with_hint(format!(
-                    "or, to start without its records, on another host: netpipe host del {host}"
-                )),
-        )
+        let owner = decode::<HostMachineIdRecord>(&stored.key, &stored.value)?;
+        if owner.machine != *machine_id {
+            return Err(name_taken_error(claimant, &stored.key));
+        }
+        Ok(NameOwnership::Claimant)
     }
 
     /// Permanently registers the host name as belonging to the claimant's machine, unless the
@@ -130,15 +129,14 @@ impl StoredHostRegistration {
     /// A conflict if another machine owns the name, or if another boot of this machine is still
     /// running.
     pub fn claim_host_name(&self, kv: &dyn Kv, claimant: &HostNameClaimant<'_>) -> Result<()> {
-        let has_name = self.check_name_ownership(claimant)?;
-        if let Some((pair, agent)) = decode_other_boot_agent(self.agent.as_ref(), claimant) {
-            let is_running = probe_or_evict_agent(kv, pair, agent, claimant)?;
-            if is_running {
-                return Err(cloned_machine_error(claimant.host));
-            }
+        let ownership = self.check_name_ownership(claimant)?;
+        if let Some((pair, agent)) = decode_other_boot_agent(self.agent.as_ref(), claimant)
+            && evict_agent_unless_alive(kv, pair, agent, claimant)? == AgentStatus::Alive
+        {
+            return Err(cloned_machine_error(claimant.host));
         }
 
-        if has_name {
+        if ownership != NameOwnership::Unclaimed {
             return Ok(());
         }
         let Some(machine) = claimant.machine.clone() else {
@@ -155,6 +153,36 @@ impl StoredHostRegistration {
         }
         Ok(())
     }
+}
+
+/// Who owns a host name that no other machine owns.
+#[derive(PartialEq, Eq)]
+enum NameOwnership {
+    Claimant,
+    Unclaimed,
+    /// The claimant's machine has no ID, so it uses the name without owning it.
+    ClaimantHasNoId,
+}
+
+/// Builds the error for a name that another machine has claimed with the record at `machine_key`.
+fn name_taken_error(claimant: &HostNameClaimant<'_>, machine_key: &[u8]) -> Error {
+    let HostNameClaimant { host, prefix, .. } = claimant;
+    let key = format!("{prefix}{}", String::from_utf8_lossy(machine_key));
+    // The suggested key already starts with the prefix, so `kv del` must not add it again.
+    let prefix_option = if prefix.is_empty() {
+        ""
+    } else {
+        "--kv-prefix '' "
+    };
+
+    Error::conflict(format!("another host has the name `{host}` in this store"))
+        .with_hint("give this host another name: --host-name NAME (NETPIPE_HOST)")
+        .with_hint(format!(
+            "if this host replaces it: netpipe kv del {prefix_option}{key}"
+        ))
+        .with_hint(format!(
+            "or, to start without its records, on another host: netpipe host del {host}"
+        ))
 }
 
 fn cloned_machine_error(host: &str) -> Error {
@@ -181,52 +209,95 @@ fn decode_other_boot_agent<'p>(
         .then_some((pair, agent))
 }
 
-/// Returns whether the agent of another boot is still running, and deletes its key if it is not.
+/// What became of the agent of another boot.
+#[derive(PartialEq, Eq)]
+enum AgentStatus {
+    Alive,
+    /// The agent's key has been deleted or replaced.
+    Gone,
+}
+
+/// Deletes the key of another boot's agent, unless that agent is still running.
 ///
 /// The lease alone is no proof: a lease outlasts a power cut, and a restarted store renews all
 /// leases. So this function marks the agent's key, and waits for the agent to rewrite it.
-fn probe_or_evict_agent(
+fn evict_agent_unless_alive(
     kv: &dyn Kv,
     pair: &KeyValue,
     agent: AgentRecord,
     claimant: &HostNameClaimant<'_>,
-) -> Result<bool> {
-    let if_unchanged =
-        |revision| Txn::when([Compare::mod_revision_equals(pair.key.clone(), revision)]);
-    let lease = kv.lease_time_to_live(pair.lease, false)?;
-    let mut probe_revision = pair.mod_revision;
-    let mut deadline = Instant::now();
-
-    // Probe the agent only if it has renewed its lease recently. Otherwise evict it at once.
-    let is_lease_fresh = lease.ttl > 0 && lease.granted_ttl - lease.ttl < AGENT_LEASE_OVERDUE_SECS;
-    if is_lease_fresh {
-        deadline += AGENT_PROBE_TIMEOUT;
-        if !agent.is_probed {
-            let probe = encode(&agent.with_liveness_probe())?;
-            let put = Op::put_leased(pair.key.clone(), probe, pair.lease);
-            let response = kv.txn(&if_unchanged(probe_revision).then([put]))?;
-            if response.succeeded {
-                probe_revision = response.revision;
-            }
+) -> Result<AgentStatus> {
+    let probe = if is_lease_fresh(kv, pair)? {
+        let deadline = Instant::now() + AGENT_PROBE_TIMEOUT;
+        Probe {
+            revision: mark_agent_as_probed(kv, pair, agent)?,
+            deadline,
         }
+    } else {
+        // An agent that has stopped renewing its lease gets no time to answer.
+        Probe {
+            revision: pair.mod_revision,
+            deadline: Instant::now(),
+        }
+    };
+    await_answer_or_evict(kv, &pair.key, &probe, claimant)
+}
+
+/// The wait for an agent's sign of life.
+struct Probe {
+    /// The revision of the agent's key before any answer.
+    revision: Revision,
+    deadline: Instant,
+}
+
+/// Returns whether the lease of the agent's key has been renewed recently.
+fn is_lease_fresh(kv: &dyn Kv, pair: &KeyValue) -> Result<bool> {
+    let with_keys = false;
+    let lease = kv.lease_time_to_live(pair.lease, with_keys)?;
+    Ok(lease.ttl > 0 && lease.granted_ttl - lease.ttl < AGENT_LEASE_OVERDUE_SECS)
+}
+
+/// Sets `is_probed` in the agent's record, unless it is set or the record has changed meanwhile.
+/// Returns the revision of that write, or else of `pair`.
+fn mark_agent_as_probed(kv: &dyn Kv, pair: &KeyValue, agent: AgentRecord) -> Result<Revision> {
+    if agent.is_probed {
+        return Ok(pair.mod_revision);
     }
 
-    // Wait until the agent answers or its key disappears. At the deadline, delete the key.
+    let value = encode(&agent.with_liveness_probe())?;
+    let put = Op::put_leased(pair.key.clone(), value, pair.lease);
+    let unchanged = Compare::mod_revision_equals(pair.key.clone(), pair.mod_revision);
+    let response = kv.txn(&Txn::when([unchanged]).then([put]))?;
+    Ok(if response.succeeded {
+        response.revision
+    } else {
+        pair.mod_revision
+    })
+}
+
+/// Waits until the agent answers or its `key` disappears. At the deadline, deletes the key.
+fn await_answer_or_evict(
+    kv: &dyn Kv,
+    key: &[u8],
+    probe: &Probe,
+    claimant: &HostNameClaimant<'_>,
+) -> Result<AgentStatus> {
     loop {
-        let current = kv.get(&pair.key)?;
-        let Some((current, agent)) = decode_other_boot_agent(current.as_ref(), claimant) else {
-            return Ok(false);
+        let stored = kv.get(key)?;
+        let Some((current, agent)) = decode_other_boot_agent(stored.as_ref(), claimant) else {
+            return Ok(AgentStatus::Gone);
         };
         // A new revision counts as an answer only if the probe flag is clear: another process may
         // have written its own probe first.
-        if current.mod_revision != probe_revision && !agent.is_probed {
-            return Ok(true);
+        if current.mod_revision != probe.revision && !agent.is_probed {
+            return Ok(AgentStatus::Alive);
         }
 
-        if Instant::now() >= deadline {
-            let delete = if_unchanged(current.mod_revision).then([Op::delete(pair.key.clone())]);
-            if kv.txn(&delete)?.succeeded {
-                return Ok(false);
+        if Instant::now() >= probe.deadline {
+            let unchanged = Compare::mod_revision_equals(key, current.mod_revision);
+            let eviction = Txn::when([unchanged]).then([Op::delete(key)]);
+            if kv.txn(&eviction)?.succeeded {
+                return Ok(AgentStatus::Gone);
             }
         }
         std::thread::sleep(AGENT_PROBE_POLL_INTERVAL);

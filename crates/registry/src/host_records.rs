@@ -1,5 +1,9 @@
 //! Reads the part of a shared store that a host copies to its own disk. The host needs this local
-//! copy to restore its own links.
+//! copy to restore its own links. `read_records_for_local_copy` reads all of that part, and
+//! `LocalCopyDelta::read` only what has changed.
+//!
+//! The copy holds whole key ranges (`host_key_ranges`), and the records of the addresses that the
+//! host owns. Addresses are read key by key, because their ranges mix the addresses of all hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +23,49 @@ pub trait LocalCopyReader {
     /// Returns the copy's attachments, and the revision up to which they are complete. Returns
     /// `None` if the copy is unusable.
     fn attachments(&self) -> Option<(Revision, Vec<KeyValue>)>;
+}
+
+/// Reads everything that belongs in a host's local copy: its records and addresses, and all
+/// networks and services. Also returns the revision of the read; the addresses are read afterwards,
+/// so they may be newer.
+///
+/// No record refers to the addresses that the host's container engines have reserved. The caller
+/// must pass their possible keys in `candidate_keys`.
+pub fn read_records_for_local_copy(
+    kv: &dyn Kv,
+    host: &str,
+    candidate_keys: &BTreeSet<Vec<u8>>,
+) -> Result<(Revision, KeyValueMap)> {
+    let (revision, responses) = read_ranges_atomically(kv, host_key_ranges(host))?;
+    let mut pairs: Vec<_> = responses.into_iter().flat_map(|range| range.kvs).collect();
+
+    // Read addresses by key: an address space holds the addresses of all hosts, which may be very
+    // many.
+    let owned_keys = collect_address_keys(&pairs);
+    let reserved = read_address_records_held_on_host(kv, host, &(candidate_keys - &owned_keys))?;
+    pairs.extend(get_given_keys_in_batches(kv, &Vec::from_iter(owned_keys))?);
+
+    let pairs = pairs.into_iter().map(|pair| (pair.key, pair.value));
+    Ok((revision, pairs.chain(reserved).collect()))
+}
+
+/// Returns the address records among `candidate_keys` that have an owner on `host`.
+pub fn read_address_records_held_on_host(
+    kv: &dyn Kv,
+    host: &str,
+    candidate_keys: &BTreeSet<Vec<u8>>,
+) -> Result<KeyValueMap> {
+    let address_keys: Vec<_> = candidate_keys
+        .iter()
+        .filter(|key| is_address_key(key))
+        .cloned()
+        .collect();
+
+    Ok(get_given_keys_in_batches(kv, &address_keys)?
+        .into_iter()
+        .filter(|pair| is_address_held_on_host(host, &pair.key, &pair.value))
+        .map(|pair| (pair.key, pair.value))
+        .collect())
 }
 
 /// Returns the key ranges of a host's local copy: the host's records and machine ID, all networks
@@ -77,49 +124,6 @@ pub fn get_given_keys_in_batches(kv: &dyn Kv, keys: &[Vec<u8>]) -> Result<Vec<Ke
     Ok(pairs)
 }
 
-/// Reads everything that belongs in a host's local copy: its records and addresses, and all
-/// networks and services. Also returns the revision of the read; the addresses are read afterwards,
-/// so they may be newer.
-///
-/// No record refers to the addresses that the host's container engines have reserved. The caller
-/// must pass their possible keys in `candidate_keys`.
-pub fn read_records_for_local_copy(
-    kv: &dyn Kv,
-    host: &str,
-    candidate_keys: &BTreeSet<Vec<u8>>,
-) -> Result<(Revision, KeyValueMap)> {
-    let (revision, responses) = read_ranges_atomically(kv, host_key_ranges(host))?;
-    let mut pairs: Vec<_> = responses.into_iter().flat_map(|range| range.kvs).collect();
-
-    // Read addresses by key: an address space holds the addresses of all hosts, which may be very
-    // many.
-    let owned_keys = collect_address_keys(&pairs);
-    let reserved = read_address_records_held_on_host(kv, host, &(candidate_keys - &owned_keys))?;
-    pairs.extend(get_given_keys_in_batches(kv, &Vec::from_iter(owned_keys))?);
-
-    let pairs = pairs.into_iter().map(|pair| (pair.key, pair.value));
-    Ok((revision, pairs.chain(reserved).collect()))
-}
-
-/// Returns the address records among `candidate_keys` that have an owner on `host`.
-pub fn read_address_records_held_on_host(
-    kv: &dyn Kv,
-    host: &str,
-    candidate_keys: &BTreeSet<Vec<u8>>,
-) -> Result<KeyValueMap> {
-    let address_keys: Vec<_> = candidate_keys
-        .iter()
-        .filter(|key| is_address_key(key))
-        .cloned()
-        .collect();
-
-    Ok(get_given_keys_in_batches(kv, &address_keys)?
-        .into_iter()
-        .filter(|pair| is_address_held_on_host(host, &pair.key, &pair.value))
-        .map(|pair| (pair.key, pair.value))
-        .collect())
-}
-
 fn range_contains_key(range: &RangeRequest, key: &[u8]) -> bool {
     key == range.key || (&*range.key..&*range.range_end).contains(&key)
 }
@@ -157,8 +161,13 @@ pub struct LocalCopyDelta {
     pub revision: Revision,
     /// The new value of each changed key. `None` if the key is to be deleted.
     pub pairs: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    /// The number of keys in each range of the shared store.
-    counts: Vec<(RangeRequest, i64)>,
+    range_counts: Vec<RangeKeyCount>,
+}
+
+/// The number of keys that the shared store has in a range.
+struct RangeKeyCount {
+    range: RangeRequest,
+    count: i64,
 }
 
 impl LocalCopyDelta {
@@ -175,69 +184,42 @@ impl LocalCopyDelta {
         since: Revision,
         touched: &BTreeSet<Vec<u8>>,
     ) -> Result<Option<Self>> {
-        // Split the touched keys into addresses that the copy lacks, and keys that it has.
-        let read_from_copy = |key: &Vec<u8>| copy.get(key).ok().flatten();
-        let is_new_address = |key: &&Vec<u8>| is_address_key(key) && read_from_copy(key).is_none();
-        let new_address_keys: BTreeSet<_> =
-            touched.iter().filter(is_new_address).cloned().collect();
-        let touched_in_copy: Vec<_> = touched.iter().filter_map(read_from_copy).collect();
+        let new_address_keys = find_address_keys_missing_from(copy, touched);
+        let touched_in_copy = read_from_copy(copy, touched);
+        let Some(changes) = SharedChanges::read(shared, host, since, &touched_in_copy)? else {
+            return Ok(None);
+        };
 
-        // In one transaction, read the keys written since `since` and the touched keys.
-        let ranges = host_key_ranges(host);
-        let modified_requests = ranges
-            .iter()
-            .map(|range| with_modified_after_filter(range.clone(), since));
-        let touched_requests = touched_in_copy
-            .iter()
-            .map(|pair| RangeRequest::for_key(pair.key.clone()));
-        let requests: Vec<_> = modified_requests.chain(touched_requests).collect();
-        if requests.len() > MAX_TXN_OPS {
+        let mut old_pairs = read_from_copy(copy, changes.pairs.iter().map(|pair| &pair.key));
+        old_pairs.extend(touched_in_copy);
+
+        // An address may have changed if a changed record owns it, before or after the change.
+        let mut address_keys = new_address_keys;
+        address_keys.extend(collect_address_keys(&old_pairs));
+        address_keys.extend(collect_address_keys(&changes.pairs));
+        let address_keys = Vec::from_iter(address_keys);
+        let new_pairs = add_own_addresses(shared, host, changes.pairs, &address_keys)?;
+
+        // A store that is older than the local copy was restored from a backup.
+        if changes.revision < since {
             return Ok(None);
         }
 
-        let (revision, responses) = read_ranges_atomically(shared, requests)?;
-        let counts = responses.iter().map(|range| range.count);
-        let counts = ranges.into_iter().zip(counts).collect();
-        let current: Vec<_> = responses.into_iter().flat_map(|range| range.kvs).collect();
-
-        // Collect the keys of the addresses that the changed records own, before or after the
-        // change.
-        let mut copied_pairs: Vec<_> = current
-            .iter()
-            .filter_map(|pair| read_from_copy(&pair.key))
-            .collect();
-        copied_pairs.extend(touched_in_copy);
-        let owned_before = collect_address_keys(&copied_pairs);
-        let owned_now = collect_address_keys(&current);
-        let owned_at_any_time = &owned_before | &owned_now;
-        let address_keys = Vec::from_iter(&owned_at_any_time | &new_address_keys);
-
-        // Keep an address if a changed record owns it now, or if its stored owner is on this host.
-        // Another attachment on this host may have taken over a released address.
-        let is_own = |pair: &KeyValue| {
-            owned_now.contains(&pair.key) || is_address_held_on_host(host, &pair.key, &pair.value)
-        };
-        let mut current: Vec<_> = current
-            .into_iter()
-            .chain(get_given_keys_in_batches(shared, &address_keys)?)
-            .collect();
-        current.retain(|pair| !is_address_key(&pair.key) || is_own(pair));
-
-        // Mark all affected keys as deleted, and then fill in the values of the keys that still
-        // exist.
-        let old_keys = copied_pairs
+        // Mark all affected keys as deleted, and then fill in the values of those that still exist.
+        let affected_keys = old_pairs
             .into_iter()
             .map(|pair| pair.key)
             .chain(address_keys);
-        let mut pairs: BTreeMap<_, _> = old_keys.map(|key| (key, None)).collect();
-        pairs.extend(current.into_iter().map(|pair| (pair.key, Some(pair.value))));
-
-        // Return `None` if the store's revision is older than the local copy's. The store was then
-        // restored from a backup, and the copy needs a full read.
-        Ok((revision >= since).then_some(Self {
-            revision,
+        let mut pairs: BTreeMap<_, _> = affected_keys.map(|key| (key, None)).collect();
+        pairs.extend(
+            new_pairs
+                .into_iter()
+                .map(|pair| (pair.key, Some(pair.value))),
+        );
+        Ok(Some(Self {
+            revision: changes.revision,
             pairs,
-            counts,
+            range_counts: changes.range_counts,
         }))
     }
 
@@ -250,7 +232,7 @@ impl LocalCopyDelta {
         growth: &[(&[u8], i64)],
     ) -> Result<Vec<RangeRequest>> {
         let mut ranges = Vec::new();
-        for (range, count) in &self.counts {
+        for RangeKeyCount { range, count } in &self.range_counts {
             let request = RangeRequest {
                 count_only: true,
                 ..range.clone()
@@ -266,6 +248,96 @@ impl LocalCopyDelta {
         }
         Ok(ranges)
     }
+}
+
+/// What one transaction on the shared store reveals about the changes since a revision.
+struct SharedChanges {
+    revision: Revision,
+    /// The current pairs of the keys that were written, and of the touched keys that still exist.
+    pairs: Vec<KeyValue>,
+    range_counts: Vec<RangeKeyCount>,
+}
+
+impl SharedChanges {
+    /// Reads the keys in the host's ranges that were written after `since`, and the keys of
+    /// `touched_pairs`. Returns `None` if those reads do not fit into one transaction.
+    fn read(
+        shared: &dyn Kv,
+        host: &str,
+        since: Revision,
+        touched_pairs: &[KeyValue],
+    ) -> Result<Option<Self>> {
+        let ranges = host_key_ranges(host);
+        let modified_requests = ranges
+            .iter()
+            .map(|range| with_modified_after_filter(range.clone(), since));
+        let touched_requests = touched_pairs
+            .iter()
+            .map(|pair| RangeRequest::for_key(pair.key.clone()));
+        let requests: Vec<_> = modified_requests.chain(touched_requests).collect();
+        if requests.len() > MAX_TXN_OPS {
+            return Ok(None);
+        }
+
+        let (revision, responses) = read_ranges_atomically(shared, requests)?;
+        // The responses for `ranges` come first, and `zip` leaves out those for the touched keys.
+        let range_counts = ranges
+            .into_iter()
+            .zip(&responses)
+            .map(|(range, response)| RangeKeyCount {
+                range,
+                count: response.count,
+            })
+            .collect();
+        let pairs = responses.into_iter().flat_map(|range| range.kvs).collect();
+        Ok(Some(Self {
+            revision,
+            pairs,
+            range_counts,
+        }))
+    }
+}
+
+/// Returns the pairs that the copy has under `wanted_keys`. A key that cannot be read counts as
+/// missing.
+fn read_from_copy<'k>(
+    copy: &dyn Kv,
+    wanted_keys: impl IntoIterator<Item = &'k Vec<u8>>,
+) -> Vec<KeyValue> {
+    wanted_keys
+        .into_iter()
+        .filter_map(|key| copy.get(key).ok().flatten())
+        .collect()
+}
+
+/// Returns the address keys among `touched` that the copy lacks.
+fn find_address_keys_missing_from(copy: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> BTreeSet<Vec<u8>> {
+    touched
+        .iter()
+        .filter(|key| is_address_key(key) && !matches!(copy.get(key), Ok(Some(_))))
+        .cloned()
+        .collect()
+}
+
+/// Returns the changed `pairs` together with the records at `address_keys`, without the addresses
+/// that do not belong in the copy.
+fn add_own_addresses(
+    shared: &dyn Kv,
+    host: &str,
+    mut pairs: Vec<KeyValue>,
+    address_keys: &[Vec<u8>],
+) -> Result<Vec<KeyValue>> {
+    let owned_by_changed_records = collect_address_keys(&pairs);
+    pairs.extend(get_given_keys_in_batches(shared, address_keys)?);
+
+    // The stored owner counts too, because another attachment on this host may have taken over a
+    // released address.
+    pairs.retain(|pair| {
+        !is_address_key(&pair.key)
+            || owned_by_changed_records.contains(&pair.key)
+            || is_address_held_on_host(host, &pair.key, &pair.value)
+    });
+    Ok(pairs)
 }
 
 /// Returns the keys in `ranges` that exist in only one of the copy and the shared store.
@@ -307,13 +379,17 @@ fn collect_address_keys(pairs: &[KeyValue]) -> BTreeSet<Vec<u8>> {
 /// with its addresses and its entry in the link user index, so those keys map to the owner's key.
 /// Any other key maps to itself.
 pub fn owning_attachment_or_link_key(key: &[u8], value: &[u8]) -> Vec<u8> {
-    if let Ok(address_record) = decode::<AddressRecord>(key, value)
-        && let Some(link) = address_record.host_link
+    let address_record = decode::<AddressRecord>(key, value).ok();
+    if let Some(address_record) = &address_record
+        && let Some(link) = &address_record.host_link
     {
         return link.record_key();
     }
 
-    let owner = keys::parse_attachment_id(key).or_else(|| keys::parse_link_user(key));
-    let owner = owner.or_else(|| decode::<AddressRecord>(key, value).ok()?.owner);
-    owner.map_or_else(|| key.to_vec(), |owner| keys::attachment_key(&owner))
+    let owner_in_key = keys::parse_attachment_id(key).or_else(|| keys::parse_link_user(key));
+    let owner_in_value = address_record.and_then(|record| record.owner);
+    match owner_in_key.or(owner_in_value) {
+        Some(owner) => keys::attachment_key(&owner),
+        None => key.to_vec(),
+    }
 }

@@ -1,4 +1,6 @@
-//! Removes all records and addresses of a host that has left permanently.
+//! Removes all records and addresses of a host that has left permanently, for `netpipe host del`.
+//! `records_of_stopped_host` lists them, and `delete_host_records` deletes them. A host counts as
+//! running while its agent, netpipe's daemon, holds a lease in the store.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -8,6 +10,9 @@ use crate::{Registry, host, keys};
 use netpipe_base::{Error, Result};
 use netpipe_spec::{NetworkName, escape_and_truncate};
 use netpipe_store::{Compare, Op, Txn};
+
+/// The maximum number of hosts for which one error suggests `netpipe host del`.
+const MAX_HOST_DEL_HINTS: usize = 3;
 
 /// The records and addresses that the store has for one host.
 #[derive(Debug, Default)]
@@ -51,6 +56,7 @@ impl Registry<'_> {
     /// # Errors
     /// A usage error if `host` is this host, and a conflict if the host's agent is running.
     pub fn records_of_stopped_host(&self, host: &str) -> Result<HostRecordsToRemove> {
+        // For this host, skip the check: `records_of_other_host` returns the usage error.
         if host != self.host && self.kv.get(&keys::running_agent_key(host))?.is_some() {
             return Err(host_running_error(host));
         }
@@ -82,7 +88,17 @@ impl Registry<'_> {
             to_remove.records.extend(records);
         }
 
-        // The host's drain record is stored among the addresses.
+        self.add_addresses_and_drain(host, &mut to_remove)?;
+        Ok(to_remove)
+    }
+
+    /// Adds the host's addresses to `to_remove`, and also its drain record, which is stored under
+    /// the same prefix. A drain record stops new connections to the host's service backends.
+    fn add_addresses_and_drain(
+        &self,
+        host: &str,
+        to_remove: &mut HostRecordsToRemove,
+    ) -> Result<()> {
         for pair in self.kv.get_prefix(&keys::all_addresses_prefix())? {
             if keys::parse_drained_host(&pair.key).is_some_and(|drained| drained == host) {
                 to_remove.records.push(("drains".into(), host.into()));
@@ -98,7 +114,7 @@ impl Registry<'_> {
             }
         }
 
-        Ok(to_remove)
+        Ok(())
     }
 
     /// Deletes a host's records, and then removes the host from the owners of its addresses. Fails
@@ -121,6 +137,8 @@ impl Registry<'_> {
             return Err(host_running_error(host));
         }
 
+        // In a fabric, other hosts may still know the previous owners of the addresses, so each
+        // address is also recorded as freed.
         let is_fabric = self.kv.get(&keys::fabric_settings_key())?.is_some();
         let tracking_registry = self.with_freed_address_tracking(is_fabric);
         for key in &to_remove.address_keys {
@@ -153,7 +171,11 @@ impl Registry<'_> {
             .collect();
 
         let mut error = error;
-        for hint in offline_hosts.into_iter().take(3).map(host_del_hint) {
+        for hint in offline_hosts
+            .into_iter()
+            .take(MAX_HOST_DEL_HINTS)
+            .map(host_del_hint)
+        {
             if !error.hints().contains(&hint) {
                 error = error.with_hint(hint);
             }

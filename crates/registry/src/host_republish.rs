@@ -1,5 +1,13 @@
 //! Republishes one host's records to a store that has lost changes, such as a store restored from a
-//! backup. To republish is to write the host's own copy of its records back into the store.
+//! backup. To republish is to write the host's own copy of its records back into the store. Start
+//! reading at `republish_host_records`.
+//!
+//! The snapshot's `position` divides the store's revisions. A value written up to `position`
+//! predates the data loss, and may be outdated. A later value was written after the loss, by a host
+//! that may not have known of this host's addresses.
+//!
+//! An address can have several owners. Each host restores only its own owners, and leaves those of
+//! other hosts alone unless they are known to be outdated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,6 +43,15 @@ pub struct BackupFreshness {
 
 type StoredKeyValues = BTreeMap<Vec<u8>, KeyValue>;
 
+/// Each write comes with a comparison, so a batch takes only half of a transaction's limit.
+const MAX_WRITES_PER_BATCH: usize = MAX_TXN_OPS / 2;
+
+/// A put or delete, with the key that it changes.
+struct PlannedWrite {
+    key: Vec<u8>,
+    op: Op,
+}
+
 /// Updates the host's records and addresses in the store to match the host's `snapshot`. Returns
 /// the number of changed keys.
 pub fn republish_host_records(kv: &dyn Kv, snapshot: &LocalRecordSnapshot<'_>) -> Result<usize> {
@@ -42,20 +59,16 @@ pub fn republish_host_records(kv: &dyn Kv, snapshot: &LocalRecordSnapshot<'_>) -
     for _ in 0..MAX_CAS_ATTEMPTS {
         let stored = read_addresses_and_host_records(kv, snapshot.host)?;
 
-        let mut all_committed = true;
-        let changes = snapshot.plan_store_changes(&stored)?;
-        // Write in batches. Each write is guarded by its key's revision; if one fails, plan again.
+        let writes = snapshot.plan_store_changes(&stored)?;
         let batches =
-            netpipe_store::split_into_txn_batches(&changes, MAX_TXN_OPS / 2, |(_, op)| {
-                op.put_value_len()
+            netpipe_store::split_into_txn_batches(&writes, MAX_WRITES_PER_BATCH, |write| {
+                write.op.put_value_len()
             });
+
+        // If another process has changed a key of some batch, plan again.
+        let mut all_committed = true;
         for batch in batches {
-            let unchanged = batch.iter().map(|(key, _)| {
-                let revision = stored.get(key).map_or(0, |pair| pair.mod_revision);
-                Compare::mod_revision_equals(key.clone(), revision)
-            });
-            let txn = Txn::when(unchanged).then(batch.iter().map(|(_, op)| op.clone()));
-            if kv.txn(&txn)?.succeeded {
+            if commit_batch(kv, batch, &stored)? {
                 changed_count += batch.len();
             } else {
                 all_committed = false;
@@ -69,6 +82,18 @@ pub fn republish_host_records(kv: &dyn Kv, snapshot: &LocalRecordSnapshot<'_>) -
     Err(concurrent_change_error())
 }
 
+/// Performs the writes of `batch`, unless one of their keys has changed since `stored` was read.
+/// Returns whether they were performed.
+fn commit_batch(kv: &dyn Kv, batch: &[PlannedWrite], stored: &StoredKeyValues) -> Result<bool> {
+    // The revision 0 matches a key that does not exist.
+    let unchanged = batch.iter().map(|write| {
+        let revision = stored.get(&write.key).map_or(0, |pair| pair.mod_revision);
+        Compare::mod_revision_equals(write.key.clone(), revision)
+    });
+    let txn = Txn::when(unchanged).then(batch.iter().map(|write| write.op.clone()));
+    Ok(kv.txn(&txn)?.succeeded)
+}
+
 /// Reads the addresses of all hosts, and the records of `host`.
 fn read_addresses_and_host_records(kv: &dyn Kv, host: &str) -> Result<StoredKeyValues> {
     let prefixes =
@@ -80,6 +105,186 @@ fn read_addresses_and_host_records(kv: &dyn Kv, host: &str) -> Result<StoredKeyV
         }
     }
     Ok(stored)
+}
+
+impl LocalRecordSnapshot<'_> {
+    /// Returns whether this host's local records are newer than the `stored` value. They are if the
+    /// value comes unchanged from a restored backup, and the host has read the store since that
+    /// backup was taken.
+    pub fn is_newer_than_stored(&self, stored: &KeyValue) -> bool {
+        self.restored.is_some_and(|backup| backup.is_outdated)
+            && stored.mod_revision <= self.position
+    }
+
+    /// Plans the writes that bring the store in line with the snapshot. Addresses come first,
+    /// because other hosts may allocate them meanwhile.
+    fn plan_store_changes(&self, stored: &StoredKeyValues) -> Result<Vec<PlannedWrite>> {
+        let own_prefixes = keys::host_record_prefixes(self.host);
+        let all_keys: BTreeSet<_> = self.pairs.keys().chain(stored.keys()).collect();
+        let mut address_changes = Vec::new();
+        let mut record_changes = Vec::new();
+
+        for key in all_keys {
+            let local_value = self.pairs.get(key);
+            let stored_pair = stored.get(key);
+            if local_value == stored_pair.map(|pair| &pair.value) {
+                continue;
+            }
+
+            if keys::parse_network_and_ip(key).is_some() {
+                if let Some(op) = self.plan_address_change(key, stored_pair)? {
+                    address_changes.push(PlannedWrite {
+                        key: key.clone(),
+                        op,
+                    });
+                }
+            } else if own_prefixes.iter().any(|prefix| key.starts_with(prefix)) {
+                let op = match local_value {
+                    Some(value) => Op::put(key.clone(), value.clone()),
+                    None if self.is_complete => Op::delete(key.clone()),
+                    None => continue,
+                };
+                record_changes.push(PlannedWrite {
+                    key: key.clone(),
+                    op,
+                });
+            }
+        }
+
+        Ok(address_changes.into_iter().chain(record_changes).collect())
+    }
+
+    /// Plans the write that merges this host's knowledge into the address record at `key`. Returns
+    /// `None` if nothing changes.
+    fn plan_address_change(
+        &self,
+        key: &[u8],
+        stored_pair: Option<&KeyValue>,
+    ) -> Result<Option<Op>> {
+        let stored = decode_address_owners(key, stored_pair.map(|pair| &pair.value));
+        // Leave an unreadable record unchanged, so that the address stays in use.
+        let (Ok(local_owners), Ok(stored)) =
+            (decode_address_owners(key, self.pairs.get(key)), stored)
+        else {
+            return Ok(None);
+        };
+
+        let predates_data_loss = stored_pair.is_some_and(|pair| pair.mod_revision <= self.position);
+        let merged = self.merged_address_owners(local_owners, stored.clone(), predates_data_loss);
+        if merged == stored {
+            return Ok(None);
+        }
+        address_conflict::build_set_owners_op(key, merged).map(Some)
+    }
+
+    /// Merges the owners of an address: this host's owners come from `local`, and other hosts'
+    /// owners from `stored`. `predates_data_loss` says that the stored entry is no newer than the
+    /// snapshot's `position`.
+    fn merged_address_owners(
+        &self,
+        mut local: Vec<AddressRecord>,
+        mut stored: Vec<AddressRecord>,
+        predates_data_loss: bool,
+    ) -> Vec<AddressRecord> {
+        if !local.iter().any(|owner| self.is_own(owner)) {
+            return self.owners_of_address_unused_here(local, stored);
+        }
+        local.retain(|owner| self.is_own(owner));
+
+        if let Some(backup) = self.restored {
+            let is_from_outdated_backup = predates_data_loss && backup.is_outdated;
+            self.settle_claims_after_restore(&mut local, &mut stored, is_from_outdated_backup);
+        }
+
+        // A stored reservation that belongs to no host is dropped if an owner on this host is using it.
+        // It is also dropped if it predates the data loss, because it must have ended before this host
+        // took the address.
+        let is_borrowed_here = local.iter().any(|owner| owner.reserved);
+        if predates_data_loss || is_borrowed_here {
+            stored.retain(|owner| owner.owner_host().is_some());
+        }
+
+        self.replace_own_owners(stored, local)
+    }
+
+    /// Decides between this host's claims to an address (`local`) and those of other hosts (in
+    /// `stored`), and removes the claims that lose.
+    fn settle_claims_after_restore(
+        &self,
+        local: &mut Vec<AddressRecord>,
+        stored: &mut Vec<AddressRecord>,
+        is_from_outdated_backup: bool,
+    ) {
+        // This host has taken the address since the backup was made.
+        if is_from_outdated_backup {
+            stored.retain(|owner| !self.is_on_other_host(owner));
+            return;
+        }
+
+        // An address that is only kept for a stopped container goes to the other side.
+        let is_in_use_here = !local.iter().all(AddressRecord::is_for_stopped_container);
+        if is_in_use_here {
+            stored.retain(|owner| {
+                !(self.is_on_other_host(owner) && owner.is_for_stopped_container())
+            });
+        } else if stored.iter().any(|owner| self.is_on_other_host(owner)) {
+            local.clear();
+        }
+    }
+
+    /// Replaces this host's owners in `stored` by `local`, keeping their rank among the owners.
+    fn replace_own_owners(
+        &self,
+        mut stored: Vec<AddressRecord>,
+        local: Vec<AddressRecord>,
+    ) -> Vec<AddressRecord> {
+        let rank = stored
+            .iter()
+            .position(|owner| self.is_own(owner))
+            .unwrap_or(stored.len());
+        stored.retain(|owner| !self.is_own(owner));
+        stored.splice(rank..rank, local);
+        stored
+    }
+
+    fn is_own(&self, owner: &AddressRecord) -> bool {
+        owner.owner_host() == Some(self.host)
+    }
+
+    fn is_on_other_host(&self, owner: &AddressRecord) -> bool {
+        owner.owner_host().is_some_and(|host| host != self.host)
+    }
+
+    /// Merges the owners of an address that has no owner on this host in `local`.
+    fn owners_of_address_unused_here(
+        &self,
+        mut local: Vec<AddressRecord>,
+        stored: Vec<AddressRecord>,
+    ) -> Vec<AddressRecord> {
+        if stored.is_empty() {
+            // Restore the reservations that belong to no host. Skip service addresses: they are
+            // republished only together with the service's record.
+            local.retain(|owner| owner.owner_host().is_none() && owner.service_name().is_none());
+            return local;
+        }
+
+        // Keep the stored owners if the local snapshot is incomplete. The address may be missing
+        // from the snapshot although this host has not released it.
+        if !self.is_complete {
+            return stored;
+        }
+        stored
+            .into_iter()
+            .filter_map(|owner| owner.without_owner_on_host(self.host))
+            .collect()
+    }
+}
+
+fn decode_address_owners(key: &[u8], value: Option<&Vec<u8>>) -> Result<Vec<AddressRecord>> {
+    match value {
+        Some(value) => Ok(decode::<AddressRecord>(key, value)?.into_owners()),
+        None => Ok(Vec::new()),
+    }
 }
 
 /// Adds to `pairs` an address entry for each address that the bridge, port and tunnel records in
@@ -120,151 +325,6 @@ pub fn read_records_to_republish(
     Ok(pairs)
 }
 
-fn decode_address_owners(key: &[u8], value: Option<&Vec<u8>>) -> Result<Vec<AddressRecord>> {
-    match value {
-        Some(value) => Ok(decode::<AddressRecord>(key, value)?.into_owners()),
-        None => Ok(Vec::new()),
-    }
-}
-
-impl LocalRecordSnapshot<'_> {
-    /// Returns whether this host's local records are newer than the `stored` value. They are if the
-    /// value comes unchanged from a restored backup, and the host has read the store since that
-    /// backup was taken.
-    pub fn is_newer_than_stored(&self, stored: &KeyValue) -> bool {
-        self.restored.is_some_and(|backup| backup.is_outdated)
-            && stored.mod_revision <= self.position
-    }
-
-    /// Plans the writes that bring the store in line with the snapshot, each with its key.
-    /// Addresses come first, because other hosts may allocate them meanwhile.
-    fn plan_store_changes(&self, stored: &StoredKeyValues) -> Result<Vec<(Vec<u8>, Op)>> {
-        let own_prefixes = keys::host_record_prefixes(self.host);
-        let all_keys: BTreeSet<_> = self.pairs.keys().chain(stored.keys()).collect();
-        let mut address_changes = Vec::new();
-        let mut record_changes = Vec::new();
-
-        for key in all_keys {
-            let local_value = self.pairs.get(key);
-            let stored_pair = stored.get(key);
-            if local_value == stored_pair.map(|pair| &pair.value) {
-                continue;
-            }
-
-            if keys::parse_network_and_ip(key).is_some() {
-                if let Some(op) = self.plan_address_change(key, stored_pair)? {
-                    address_changes.push((key.clone(), op));
-                }
-            } else if own_prefixes.iter().any(|prefix| key.starts_with(prefix)) {
-                let op = match local_value {
-                    Some(value) => Op::put(key.clone(), value.clone()),
-                    None if self.is_complete => Op::delete(key.clone()),
-                    None => continue,
-                };
-                record_changes.push((key.clone(), op));
-            }
-        }
-
-        address_changes.append(&mut record_changes);
-        Ok(address_changes)
-    }
-
-    /// Plans the write that merges this host's knowledge into the address record at `key`. Returns
-    /// `None` if nothing changes.
-    fn plan_address_change(
-        &self,
-        key: &[u8],
-        stored_pair: Option<&KeyValue>,
-    ) -> Result<Option<Op>> {
-        let stored = decode_address_owners(key, stored_pair.map(|pair| &pair.value));
-        // Leave an unreadable record unchanged, so that the address stays in use.
-        let (Ok(local_owners), Ok(stored)) =
-            (decode_address_owners(key, self.pairs.get(key)), stored)
-        else {
-            return Ok(None);
-        };
-
-        let predates_data_loss = stored_pair.is_some_and(|pair| pair.mod_revision <= self.position);
-        let merged = self.merged_address_owners(local_owners, stored.clone(), predates_data_loss);
-        if merged == stored {
-            return Ok(None);
-        }
-        address_conflict::build_set_owners_op(key, merged).map(Some)
-    }
-
-    /// Merges the owners of an address: this host's owners come from `local`, and other hosts'
-    /// owners from `stored`. `predates_data_loss` says that the stored entry is no newer than the
-    /// snapshot's `position`.
-    fn merged_address_owners(
-        &self,
-        mut local: Vec<AddressRecord>,
-        mut stored: Vec<AddressRecord>,
-        predates_data_loss: bool,
-    ) -> Vec<AddressRecord> {
-        let is_own = |owner: &AddressRecord| owner.owner_host() == Some(self.host);
-        if !local.iter().any(is_own) {
-            return self.owners_of_address_unused_here(local, stored);
-        }
-
-        local.retain(is_own);
-        if let Some(backup) = self.restored {
-            // Drop another host's claim to the address in two cases. Either the claim comes from an
-            // outdated backup, so this host has taken the address since. Or the claim is for a
-            // stopped container, while the address is in use on this host.
-            let runs_here = !local.iter().all(AddressRecord::is_for_stopped_container);
-            let is_from_outdated_backup = predates_data_loss && backup.is_outdated;
-            let is_on_other_host =
-                |owner: &AddressRecord| owner.owner_host().is_some_and(|host| host != self.host);
-            let is_superseded = |owner: &AddressRecord| {
-                is_from_outdated_backup || (runs_here && owner.is_for_stopped_container())
-            };
-            stored.retain(|owner| !(is_on_other_host(owner) && is_superseded(owner)));
-
-            // If this host only keeps the address for a stopped container, give it up to any
-            // remaining owner on another host.
-            if !runs_here && stored.iter().any(is_on_other_host) {
-                local.clear();
-            }
-        }
-
-        // Drop a stored reservation that belongs to no host in two cases. Either an owner on this
-        // host is using the reservation. Or the reservation predates the store's data loss, and so
-        // must have ended before this host took the address.
-        let reservation_ended = predates_data_loss || local.iter().any(|owner| owner.reserved);
-        stored.retain(|owner| owner.owner_host().is_some() || !reservation_ended);
-
-        // Replace this host's stored owners by the local ones, keeping their rank among the owners.
-        let own_index = stored.iter().position(is_own).unwrap_or(stored.len());
-        stored.retain(|owner| !is_own(owner));
-        stored.splice(own_index..own_index, local);
-        stored
-    }
-
-    /// Merges the owners of an address that has no owner on this host in `local`.
-    fn owners_of_address_unused_here(
-        &self,
-        mut local: Vec<AddressRecord>,
-        stored: Vec<AddressRecord>,
-    ) -> Vec<AddressRecord> {
-        if stored.is_empty() {
-            // Restore the reservations that belong to no host. Skip service addresses: they are
-            // republished only together with the service's record.
-            local.retain(|owner| owner.owner_host().is_none() && owner.service_name().is_none());
-            return local;
-        }
-
-        // Keep the stored owners if the local snapshot is incomplete. The address may be missing
-        // from the snapshot although this host has not released it.
-        if !self.is_complete {
-            return stored;
-        }
-        stored
-            .into_iter()
-            .filter_map(|owner| owner.without_owner_on_host(self.host))
-            .collect()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::{AddressRecord, BackupFreshness, KeyValueMap, LocalRecordSnapshot};
@@ -299,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_speaks_for_itself_alone() {
+    fn a_host_replaces_only_its_own_owners_of_an_address() {
         let snapshot = LocalRecordSnapshot {
             host: "h",
             pairs: &KeyValueMap::new(),
@@ -308,7 +368,7 @@ mod tests {
             restored: None,
         };
 
-        for (local, stored, is_old, expected) in [
+        for (local, stored, predates_data_loss, expected) in [
             ("h:web", "", false, "h:web"),
             ("h:web", "h:old", true, "h:web"),
             ("h:web", "other:db", true, "other:db h:web"),
@@ -324,15 +384,18 @@ mod tests {
             ("h:web", "-", false, "- h:web"),
             ("h:web+", "-", false, "h:web+"),
         ] {
-            let actual =
-                snapshot.merged_address_owners(parse_owners(local), parse_owners(stored), is_old);
+            let actual = snapshot.merged_address_owners(
+                parse_owners(local),
+                parse_owners(stored),
+                predates_data_loss,
+            );
             assert_eq!(actual, parse_owners(expected), "{local} | {stored}");
         }
     }
 
     #[test]
     fn after_a_restore_only_running_containers_compete() {
-        for (local, stored, is_old, is_outdated, expected) in [
+        for (local, stored, predates_data_loss, is_outdated, expected) in [
             ("h:web", "other:db", true, true, "h:web"),
             ("h:web", "other:db", true, false, "other:db h:web"),
             ("h:web", "other:db", false, true, "other:db h:web"),
@@ -348,8 +411,11 @@ mod tests {
                 position: 0,
                 restored: Some(BackupFreshness { is_outdated }),
             };
-            let actual =
-                snapshot.merged_address_owners(parse_owners(local), parse_owners(stored), is_old);
+            let actual = snapshot.merged_address_owners(
+                parse_owners(local),
+                parse_owners(stored),
+                predates_data_loss,
+            );
             assert_eq!(actual, parse_owners(expected), "{local} | {stored}");
         }
     }

@@ -1,5 +1,6 @@
-//! The settings that an attachment inherited from its network, so that the attachment can be
-//! updated when the network changes.
+//! The settings that an attachment (a container's interface) inherited from its network, so that
+//! the attachment can be updated when the network changes. `auto` is the address argument that lets
+//! netpipe choose an address from the network's subnets.
 
 use std::net::IpAddr;
 use std::ops::Not;
@@ -78,6 +79,8 @@ pub struct InheritedAndOwnSettings {
 
 impl InheritedAndOwnSettings {
     pub fn new(request: &AttachRequest, network: &NetworkSpec) -> Self {
+        // The list tells static addresses from those that `auto` chose. Without `auto`, there is
+        // nothing to tell apart.
         let own_addresses = if request.wants_auto_address() {
             request
                 .static_addresses()

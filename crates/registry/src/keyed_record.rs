@@ -13,6 +13,7 @@ use netpipe_base::{Error, Result};
 use netpipe_spec::escape_and_truncate;
 use netpipe_store::{Compare, KeyValue, Op, Txn};
 
+/// A record that can compute its own store key from its fields.
 pub trait KeyedRecord: Serialize + DeserializeOwned {
     fn key(&self) -> Vec<u8>;
 
@@ -27,25 +28,29 @@ pub trait KeyedRecord: Serialize + DeserializeOwned {
 /// allows 128 operations.
 const MAX_ADDRESS_OPS_PER_TXN: usize = 100;
 
+/// The guards of a write that does not depend on the content of any stored record.
+const NO_GUARDS: &[RecordGuard] = &[];
+
 /// Builds the operations that turn the address entries of `before` into the entries of `after`.
 pub(super) fn host_address_diff_ops<T: KeyedRecord>(
     before: Option<&T>,
     after: Option<&T>,
 ) -> Result<Vec<Op>> {
-    let [before, after] =
-        [before, after].map(|record| record.map_or_else(Vec::new, T::host_addresses));
+    let old_addresses = before.map_or_else(Vec::new, T::host_addresses);
+    let new_addresses = after.map_or_else(Vec::new, T::host_addresses);
 
-    let puts = after
+    let puts = new_addresses
         .iter()
-        .filter(|address| !before.contains(address))
+        .filter(|address| !old_addresses.contains(address))
         .map(HostAddress::put_op);
-    let deletes = before
+    let deletes = old_addresses
         .iter()
-        .filter(|address| !after.contains(address))
+        .filter(|address| !new_addresses.contains(address))
         .map(|address| Ok(Op::delete(address.key())));
     puts.chain(deletes).collect()
 }
 
+/// Decodes a stored record. Fails if the record's fields yield another key than it is stored under.
 pub(super) fn decode_and_verify_key<T: KeyedRecord>(pair: &KeyValue) -> Result<T> {
     let record: T = decode(&pair.key, &pair.value)?;
     if record.key() == pair.key {
@@ -88,7 +93,7 @@ impl Registry<'_> {
 
         let txn = Txn::when([Compare::key_missing(key.clone())]).then([Op::put(key, value)]);
         self.commit_with_address_ops(
-            &[],
+            NO_GUARDS,
             txn,
             host_address_diff_ops(None, Some(record))?,
             DiskSyncMode::Now,
@@ -159,7 +164,7 @@ impl Registry<'_> {
             return self.delete_record(record);
         };
 
-        let txn = Txn::when([]).then([Op::put(before.key(), encode(before)?)]);
+        let txn = Txn::unconditional([Op::put(before.key(), encode(before)?)]);
         // Restore the address entries of `before`. Also rewrite the entries that `before` shares
         // with `record`, because `record` may already have been deleted together with its entries.
         let mut entries = host_address_diff_ops(Some(record), Some(before))?;
@@ -170,15 +175,15 @@ impl Registry<'_> {
             }
         }
 
-        self.commit_with_address_ops(&[], txn, entries, DiskSyncMode::Now)
+        self.commit_with_address_ops(NO_GUARDS, txn, entries, DiskSyncMode::Now)
     }
 
     /// Deletes the record and its address entries, without checking that the stored record is
     /// unchanged.
     pub fn delete_record<T: KeyedRecord>(&self, record: &T) -> Result<()> {
-        let txn = Txn::when([]).then([Op::delete(record.key())]);
+        let txn = Txn::unconditional([Op::delete(record.key())]);
         self.commit_with_address_ops(
-            &[],
+            NO_GUARDS,
             txn,
             host_address_diff_ops(Some(record), None)?,
             DiskSyncMode::Now,

@@ -1,10 +1,22 @@
 //! The layout of the store's keys for records. Other modules use these functions to build and parse
-//! keys.
+//! keys. All keys start with `/netpipe/v1/`, and the file has one section per group:
 //!
-//! All keys start with `/netpipe/v1/<KIND>`. The kind `marks` holds each host's bookkeeping and its
-//! messages to other hosts. The kinds `users` and `peers` are indexes of the attachments, by the
-//! host link that they use and by their veth peer. An address space holds the addresses under one
-//! network name.
+//! | Keys | Contents |
+//! |---|---|
+//! | `marks/HOST/…` | a host's bookkeeping, and its messages to other hosts |
+//! | `hosts/HOST`, `agents/HOST` | the machine that owns a host name, and its running daemon |
+//! | `fabric/…`, `tokens/DIGEST` | the fabric, which is the group of hosts joined by tunnels |
+//! | `networks/NETWORK` | networks |
+//! | `addresses/SPACE/IP` | addresses; an address space is named after a network |
+//! | `addresses/:KIND/…` | load-balanced services, fabric-wide ports and drained hosts |
+//! | `attachments/HOST/TARGET/IFNAME` | the interfaces that netpipe has added to containers |
+//! | `users/HOST/LINK/TARGET/IFNAME` | the index of attachments by the host link that they use |
+//! | `peers/HOST/TARGET/IFNAME` | the index of attachments by their veth peer |
+//! | `bridges`, `ports`, `routes`, `tunnels` | a host's own links and routes, under `HOST` |
+//! | `compose`, `docker` | a host's Compose services and Docker networks, under `HOST` |
+//!
+//! A VTEP is a host's end of the fabric's VXLAN tunnels. A drained host's containers get no new
+//! connections from services.
 
 use std::net::IpAddr;
 
@@ -52,6 +64,8 @@ fn parts_to_attachment_id([host, target, ifname]: [String; 3]) -> Option<Attachm
         ifname: ifname.parse().ok()?,
     })
 }
+
+// --- Marks ---
 
 pub fn all_hosts_marks_and_queries_prefix() -> Vec<u8> {
     build_key(["marks", ""])
@@ -115,15 +129,18 @@ pub fn parse_applied_key_host(key: &[u8]) -> Option<String> {
     (kind == "applied").then_some(host)
 }
 
+// --- Groups of keys across kinds ---
+
 /// Splits the key of a host's record into the record's kind and its name, which is the key's parts
-/// after the host, joined by spaces.
+/// after the host, joined by spaces. `ports/h1/br0/eth0` gives `ports` and `br0 eth0`.
 pub fn parse_record_kind_and_name(key: &[u8]) -> Option<(String, String)> {
-    let mut parts = std::str::from_utf8(key)
-        .ok()?
-        .strip_prefix(ROOT_PREFIX)?
-        .split('/');
-    let kind = parts.nth(1)?.to_owned();
-    let name = parts.skip(1).collect::<Vec<_>>().join(" ");
+    let path = std::str::from_utf8(key).ok()?.strip_prefix(ROOT_PREFIX)?;
+    let (_, below_root) = path.split_once('/')?;
+
+    let mut parts = below_root.split('/');
+    let kind = parts.next()?.to_owned();
+    let _host = parts.next();
+    let name = parts.collect::<Vec<_>>().join(" ");
     Some((kind, unescape_key_part(&name)))
 }
 
@@ -198,6 +215,8 @@ pub fn parse_host_name_and_prefix(prefix: &[u8], key: &[u8]) -> Option<(String, 
     Some((host, [prefix, part, b"/"].concat()))
 }
 
+// --- Hosts and agents ---
+
 pub fn host_machine_ids_prefix() -> Vec<u8> {
     build_key(["hosts", ""])
 }
@@ -224,6 +243,8 @@ pub fn parse_agent_key_host(key: &[u8]) -> Option<String> {
 pub fn root_prefix() -> Vec<u8> {
     build_key([""])
 }
+
+// --- The fabric ---
 
 pub const NODES_KEY_PART: &str = "nodes";
 pub const VTEPS_KEY_PART: &str = "vteps";
@@ -314,6 +335,8 @@ pub fn keys_writable_by_host(name: &str) -> ([Vec<u8>; 4], Vec<Vec<u8>>) {
     (single_keys, prefixes.collect())
 }
 
+// --- Networks ---
+
 pub fn networks_prefix() -> Vec<u8> {
     build_key(["networks", ""])
 }
@@ -334,6 +357,8 @@ pub fn parse_network_name(key: &[u8]) -> Option<NetworkName> {
     std::str::from_utf8(name).ok()?.parse().ok()
 }
 
+// --- Addresses ---
+
 pub fn all_addresses_prefix() -> Vec<u8> {
     build_key(["addresses", ""])
 }
@@ -343,20 +368,23 @@ pub fn network_addresses_prefix(network: &NetworkName) -> Vec<u8> {
 }
 
 /// Returns a key prefix that covers a subnet's addresses: the leading octets or groups that all of
-/// the addresses share as text.
+/// the addresses share as text. The prefix ends in `10.1.` for `10.1.16.0/20`.
 pub fn subnet_addresses_prefix(network: &NetworkName, subnet: IpNetwork) -> Vec<u8> {
     // Leave out the last octet or group, because no separator follows it.
+    const MAX_IPV4_OCTETS: usize = 3;
+    const MAX_IPV6_GROUPS: usize = 7;
+
     let bits = usize::from(subnet.prefix());
     let parts: Vec<String> = match subnet.network() {
         IpAddr::V4(ip) => {
-            let octets = ip.octets().into_iter().take(bits.min(24) / 8);
+            let octets = ip.octets().into_iter().take(MAX_IPV4_OCTETS.min(bits / 8));
             octets.map(|octet| format!("{octet}.")).collect()
         }
         // Stop at the first zero group, because an address's text may abbreviate it as `::`.
         IpAddr::V6(ip) => ip
             .segments()
             .into_iter()
-            .take(bits.min(112) / 16)
+            .take(MAX_IPV6_GROUPS.min(bits / 16))
             .take_while(|group| *group != 0)
             .map(|group| format!("{group:x}:"))
             .collect(),
@@ -412,6 +440,8 @@ pub fn freed_address_key(tenant: &TenantName, ip: IpAddr) -> Vec<u8> {
     build_key(["addresses", "~freed", tenant.as_str(), &ip.to_string()])
 }
 
+// --- Services, fabric-wide ports and drains ---
+
 /// Returns the prefix of the shared keys for services, fabric ports and drains. These keys are
 /// under `addresses`, which every host of a fabric may write and every agent watches. Each key has
 /// three parts after `addresses`, so no release mistakes it for an address.
@@ -421,14 +451,15 @@ pub fn services_ports_and_drains_prefix() -> Vec<u8> {
     prefix
 }
 
-/// Builds a key under `addresses/:<KIND>`. Network names cannot contain a colon, so these keys
-/// cannot collide with a network's addresses.
+/// Builds a key under `addresses/:<KIND>`, such as `addresses/:services/acme/api`. Network names
+/// cannot contain a colon, so these keys cannot collide with a network's addresses.
 fn build_service_port_or_drain_key(kind: &str, rest: [&str; 2]) -> Vec<u8> {
-    let rest = build_key(rest);
+    let rooted_rest = build_key(rest);
+    let escaped_rest = &rooted_rest[ROOT_PREFIX.len()..];
     [
-        &services_ports_and_drains_prefix(),
+        services_ports_and_drains_prefix().as_slice(),
         kind.as_bytes(),
-        &rest[ROOT_PREFIX.len()..],
+        escaped_rest,
     ]
     .concat()
 }
@@ -470,6 +501,8 @@ pub fn parse_drained_host(key: &[u8]) -> Option<String> {
     Some(host)
 }
 
+// --- Attachments, and their index by link ---
+
 pub fn all_attachments_prefix() -> Vec<u8> {
     build_key(["attachments", ""])
 }
@@ -495,6 +528,7 @@ pub fn all_link_users_prefix() -> Vec<u8> {
     build_key(["users", ""])
 }
 
+/// Returns the prefix of the index entries for all links of a host.
 pub fn host_link_users_prefix(host: &str) -> Vec<u8> {
     build_key(["users", host, ""])
 }
@@ -524,6 +558,8 @@ pub fn parse_link_user(key: &[u8]) -> Option<AttachmentId> {
     let [host, _, target, ifname] = split_key(key, "users")?;
     parts_to_attachment_id([host, target, ifname])
 }
+
+// --- A host's bridge ports, routes, bridges and tunnels ---
 
 /// Returns the prefix of the records of NICs that are bridge ports, for all hosts.
 pub fn all_nic_ports_prefix() -> Vec<u8> {
@@ -572,13 +608,16 @@ pub fn one_host_tunnels_prefix(host: &str) -> Vec<u8> {
     build_key(["tunnels", host, ""])
 }
 
+/// Another name for `every_host_tunnels_prefix`.
 pub fn all_hosts_tunnels_prefix() -> Vec<u8> {
-    build_key(["tunnels", ""])
+    every_host_tunnels_prefix()
 }
 
 pub fn tunnel_key(host: &str, name: &IfName) -> Vec<u8> {
     build_key(["tunnels", host, name.as_str()])
 }
+
+// --- Compose and Docker ---
 
 pub fn all_compose_prefix() -> Vec<u8> {
     build_key(["compose", ""])
@@ -621,6 +660,8 @@ pub fn one_host_docker_networks_prefix(host: &str) -> Vec<u8> {
 pub fn docker_network_key(host: &str, id: &str) -> Vec<u8> {
     build_key(["docker", host, id])
 }
+
+// --- The index of attachments by veth peer ---
 
 pub fn all_veth_peers_prefix() -> Vec<u8> {
     build_key(["peers", ""])

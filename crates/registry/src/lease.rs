@@ -1,4 +1,5 @@
-//! An attachment's address leases, from DHCP servers or from router advertisements.
+//! The address leases of an attachment (a container's interface), from DHCP servers or from router
+//! advertisements.
 
 use std::net::IpAddr;
 
@@ -38,6 +39,11 @@ impl LeaseKind {
 
     pub fn is_v4(self) -> bool {
         self == Self::Dhcp
+    }
+
+    /// Returns whether the lease comes from a DHCP or DHCPv6 server.
+    fn is_from_server(self) -> bool {
+        self != Self::Slaac
     }
 }
 
@@ -105,7 +111,9 @@ impl AddressLease {
         }
 
         let elapsed = now.saturating_sub(self.obtained);
-        u32::try_from(u64::from(length).saturating_sub(elapsed)).unwrap_or(INFINITE_LEASE_SECS - 1)
+        let remaining = u64::from(length).saturating_sub(elapsed);
+        // `remaining` is at most `length`, so it always fits. The fallback is the longest finite time.
+        u32::try_from(remaining).unwrap_or(INFINITE_LEASE_SECS - 1)
     }
 
     pub fn remaining_secs(&self, now: u64) -> u32 {
@@ -160,27 +168,25 @@ impl DhcpConfigAndLeases {
     /// Returns whether the record has no DHCP lease and `keep_renewed` is off, as after
     /// `dhcp release`. A lease that has merely expired stays in the record.
     pub fn is_released(&self) -> bool {
-        !self.keep_renewed
-            && self
-                .leases
-                .iter()
-                .all(|lease| lease.kind == LeaseKind::Slaac)
+        let has_dhcp_lease = self.leases.iter().any(|lease| lease.kind.is_from_server());
+        !self.keep_renewed && !has_dhcp_lease
     }
 
     /// Returns whether a DHCP server must be contacted periodically. SLAAC needs no renewal,
     /// because the kernel follows router advertisements itself.
     pub fn needs_renewal(&self) -> bool {
-        self.requested_kinds
+        let requests_dhcp = self
+            .requested_kinds
             .iter()
-            .any(|kind| *kind != LeaseKind::Slaac)
-            && !self.is_released()
+            .any(|kind| kind.is_from_server());
+        requests_dhcp && !self.is_released()
     }
 
     /// Returns whether any address would be lost if its lease were not renewed.
     pub fn can_expire(&self) -> bool {
         self.leases
             .iter()
-            .any(|lease| lease.kind != LeaseKind::Slaac && lease.seconds != INFINITE_LEASE_SECS)
+            .any(|lease| lease.kind.is_from_server() && lease.seconds != INFINITE_LEASE_SECS)
     }
 
     /// Returns whether the DHCP lease of `address` has expired, in which case the kernel has
@@ -189,7 +195,7 @@ impl DhcpConfigAndLeases {
         self.leases
             .iter()
             .filter(|lease| lease.address == *address)
-            .any(|lease| lease.kind != LeaseKind::Slaac && lease.is_expired(now))
+            .any(|lease| lease.kind.is_from_server() && lease.is_expired(now))
     }
 
     pub fn requests_ipv4(&self) -> bool {
@@ -234,7 +240,7 @@ mod tests {
     use super::{AddressLease, DhcpConfigAndLeases, INFINITE_LEASE_SECS, LeaseKind};
 
     #[test]
-    fn only_leases_of_servers_that_were_not_given_back_are_renewed() {
+    fn only_unreleased_dhcp_leases_need_renewal() {
         let leasing = |kind: &str, has_lease: bool, keep_renewed: bool| -> DhcpConfigAndLeases {
             let lease = serde_json::json!({
                 "kind": kind, "address": "10.0.0.5/24", "client": "", "obtained": 1000,

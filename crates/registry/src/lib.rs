@@ -8,7 +8,22 @@
 //! afterwards. An address space holds the address records under one network name. One layer 2
 //! segment can have several, and an address must be unique across them.
 //!
-//! Start reading at `Registry::reserve_attachment`, and see `keys` for the layout of the store.
+//! A reservation keeps an address for later. An attachment may borrow it, and gives it back when
+//! detached. An attachment's parent link is the bridge, NIC or VLAN link of the host that it sits
+//! on.
+//!
+//! Start reading at `Registry::reserve_attachment`. The main groups of modules are:
+//!
+//! | Subject | Modules |
+//! |---|---|
+//! | layout and encoding | `keys`, `record`, `stored_format`, `guarded_write` |
+//! | attachments | `attachment`, `query`, `release`, `rename`, `lease`, `link_ends` |
+//! | addresses | `networks`, `pool`, `reservation`, `segment`, `address_conflict` |
+//! | a host's links | `bridge`, `port`, `tunnel`, `host_address` |
+//! | container engines | `docker`, `compose`, `engine_records` |
+//! | hosts that share a store | `host`, `host_records`, `host_removal`, `fabric`, `trust` |
+//! | load balancing | `service`, `service_announcement` |
+//! | caching | `cache`, `record_change` |
 
 mod access;
 pub mod address_conflict;
@@ -98,170 +113,6 @@ pub struct Registry<'a> {
     records_freed_addresses: bool,
 }
 
-/// An address that could not be reserved, because it already has an owner.
-#[derive(Debug)]
-pub struct AddressConflict {
-    pub network: NetworkName,
-    pub ip: IpAddr,
-    /// The stored record that names the address's current owner.
-    pub existing: AddressRecord,
-    /// The name of this host.
-    pub host: String,
-}
-
-impl AddressConflict {
-    /// Returns the conflicting address as a `HostAddress` if its owner is a link of a host, such as
-    /// a bridge. Returns `None` for other owners.
-    pub fn as_host_address(&self) -> Option<host_address::HostAddress> {
-        Some(host_address::HostAddress {
-            owner: self.existing.host_link.clone()?,
-            ip: self.ip,
-        })
-    }
-}
-
-impl From<AddressConflict> for Error {
-    fn from(conflict: AddressConflict) -> Self {
-        let AddressConflict {
-            network,
-            ip,
-            existing,
-            host,
-        } = conflict;
-
-        let network = existing.actual_network.as_ref().unwrap_or(&network);
-        let (ownership, hint) = describe_ownership_and_remedy(&existing, network, ip, &host);
-
-        let error = Self::conflict(format!("address {ip} of network `{network}` {ownership}"));
-        let error = error.with_hint(hint);
-        match existing.owner_host() {
-            Some(owner_host) if owner_host != host => {
-                error.with_hint(host_removal::host_del_hint(owner_host))
-            }
-            _ => error,
-        }
-    }
-}
-
-/// Returns a phrase that says who has the address `ip`, and a hint on how to free the address from
-/// the point of view of `host`.
-fn describe_ownership_and_remedy(
-    existing: &AddressRecord,
-    network: &NetworkName,
-    ip: IpAddr,
-    host: &str,
-) -> (String, String) {
-    let belongs_to = format!("belongs to {}", existing.describe_owner());
-    let free_hint = |owner_host: &str, command: String| {
-        if owner_host == host {
-            format!("specify another address, or free it: {command}")
-        } else {
-            format!("specify another address, or free it on host `{owner_host}`: {command}")
-        }
-    };
-    if let Some(link) = &existing.host_link {
-        return (
-            belongs_to,
-            free_hint(&link.host, link.delete_command_hint()),
-        );
-    }
-
-    let note = ReservationNote::from(existing.note.as_deref().unwrap_or_default());
-    match (&existing.owner, note) {
-        (_, ReservationNote::Docker(owner_host, DockerContainerReservation { name, .. })) => {
-            let ownership = format!("belongs to the Docker container `{name}` on that network");
-            let command = "remove the container, then run `netpipe gc`".to_owned();
-            (ownership, free_hint(owner_host, command))
-        }
-        (Some(owner), _) => {
-            let command = format!("netpipe detach {} {}", owner.target, owner.ifname);
-            (belongs_to, free_hint(&owner.host, command))
-        }
-        (None, ReservationNote::Compose(service)) => (
-            format!("is reserved for the Compose service `{service}`"),
-            "specify another address, or take the service down: docker compose down".to_owned(),
-        ),
-        (None, ReservationNote::Service(_)) => {
-            let hint = "specify another address; `netpipe gc` frees this one once the service has no \
-                 backends";
-            (belongs_to, hint.to_owned())
-        }
-        (None, ReservationNote::Other) if existing.is_engine_reservation() => (
-            belongs_to,
-            "specify another address, or remove the container".to_owned(),
-        ),
-        (None, ReservationNote::Other) => (
-            "is reserved with `netpipe ip reserve`".to_owned(),
-            format!("specify another address, or free it: netpipe ip release {network} {ip}"),
-        ),
-    }
-}
-
-/// Returns whether writing these records must wait for a disk sync. No sync is needed if every link
-/// is still waiting for its engine to move it into the container: a power cut removes such a link,
-/// and its record is written again after the move.
-fn disk_sync_mode_for_attachments(records: &[&AttachmentRecord]) -> DiskSyncMode {
-    if records.iter().all(|record| record.awaits_engine_move()) {
-        DiskSyncMode::Later
-    } else {
-        DiskSyncMode::Now
-    }
-}
-
-fn concurrent_change_error() -> Error {
-    Error::failed("other processes keep changing the same records").with_hint("try again")
-}
-
-/// Builds the write that adds an attachment to the index of its parent link's users.
-fn build_link_user_put_op(record: &AttachmentRecord) -> Op {
-    Op::put(
-        keys::link_user_key(&record.owner, record.parent_link()),
-        Vec::new(),
-    )
-}
-
-/// Builds the writes that replace `before` with `after` and update the indexes, and the guard that
-/// checks that `before` is still stored. Address records are not changed.
-fn build_attachment_update_txn(
-    before: &AttachmentRecord,
-    after: &AttachmentRecord,
-) -> Result<(RecordGuard, Txn)> {
-    let key = keys::attachment_key(&after.owner);
-    let guard = RecordGuard::new(key.clone(), before)?;
-    let mut ops = vec![Op::put(key, encode(after)?)];
-
-    if before.parent_link() != after.parent_link() {
-        ops.push(Op::delete(keys::link_user_key(
-            &before.owner,
-            before.parent_link(),
-        )));
-        ops.push(build_link_user_put_op(after));
-    }
-    if before.peer != after.peer {
-        ops.extend(veth_index::build_update_ops(Some(before), after)?);
-    }
-
-    Ok((guard, Txn::unconditional(ops)))
-}
-
-/// The transaction that reserves attachments: the guards on existing records, and the remaining
-/// comparisons and writes.
-#[derive(Default)]
-struct ReservationTxn {
-    guards: Vec<RecordGuard>,
-    txn: Txn,
-}
-
-/// Returns how many transaction operations are needed to reserve `record`; etcd allows 128. The
-/// count omits the extra writes to other address spaces on the same layer 2 segment.
-pub fn reservation_op_count(record: &AttachmentRecord) -> usize {
-    // Two writes are always needed: the attachment's record, and its entry in the index of
-    // attachments by link.
-    const FIXED_OPS: usize = 2;
-    let veth_index_ops = usize::from(record.peer.is_some());
-    FIXED_OPS + record.all_addresses().count() + veth_index_ops
-}
-
 impl<'a> Registry<'a> {
     pub fn new(kv: &'a dyn Kv, host: &'a str) -> Self {
         Self {
@@ -281,58 +132,80 @@ impl<'a> Registry<'a> {
         self
     }
 
-    /// Appends the comparisons and writes that reserve an attachment and its `new_ips`. `previous`
-    /// is the stored record that `record` replaces, if any.
-    fn append_reservation_ops(
+    /// Writes a pending record and reserves the addresses in `new_ips`, atomically. `previous` is
+    /// the stored record as the caller last read it, or `None` for a new attachment. An address
+    /// that is taken gives the outcome `AddressInUse`.
+    ///
+    /// # Errors
+    /// The stored record no longer matches `previous`, or `new_ips` do not fit into one
+    /// transaction.
+    pub fn reserve_attachment(
         &self,
         record: &AttachmentRecord,
         previous: Option<&AttachmentRecord>,
         new_ips: &[IpAddr],
+    ) -> Result<ReservationOutcome<()>> {
+        let mut reservation = ReservationTxn::default();
+        reservation.add_record_writes(record, previous)?;
+        self.add_address_claims(record, new_ips, &mut reservation)?;
+        if reservation.txn.success.len() > MAX_TXN_OPS {
+            return Err(too_many_addresses_error(new_ips.len()));
+        }
+        self.add_segment_uniqueness(record, new_ips, &mut reservation)?;
+
+        let sync_mode = disk_sync_mode_for_attachments(&[record]);
+        if self.commit_if_unchanged(&reservation.guards, reservation.txn, sync_mode)? {
+            return Ok(ReservationOutcome::Reserved(()));
+        }
+        self.explain_failed_reservation(record, new_ips)
+    }
+
+    /// Requires `new_ips` to be free in the other address spaces of the layer 2 segment. Also records
+    /// the addresses there, if those writes fit into the transaction.
+    fn add_segment_uniqueness(
+        &self,
+        record: &AttachmentRecord,
+        new_ips: &[IpAddr],
         reservation: &mut ReservationTxn,
     ) -> Result<()> {
-        let key = keys::attachment_key(&record.owner);
-        let compares = &mut reservation.txn.compares;
-        let ops = &mut reservation.txn.success;
+        let spare_compares = remaining_txn_compares(reservation);
+        // `None` reports a clash between two records, and there is only one record here.
+        let uniqueness = self
+            .build_uniqueness_guards(&[(record, new_ips)], spare_compares)?
+            .unwrap_or_default();
 
-        // Write the record and its index entries, provided that the stored record is unchanged.
-        match previous {
-            None => compares.push(Compare::key_missing(key.clone())),
-            Some(previous) => reservation
-                .guards
-                .push(RecordGuard::new(key.clone(), previous)?),
+        reservation.txn.compares.extend(uniqueness.compares);
+        let writes_fit = reservation.txn.success.len() + uniqueness.ops.len() < MAX_TXN_OPS;
+        if writes_fit {
+            reservation.txn.success.extend(uniqueness.ops);
         }
+        Ok(())
+    }
 
-        ops.extend([
-            Op::put(key, encode(record)?),
-            build_link_user_put_op(record),
-        ]);
-        if let Some(previous) = previous
-            && previous.parent_link() != record.parent_link()
-        {
-            ops.push(Op::delete(keys::link_user_key(
-                &previous.owner,
-                previous.parent_link(),
-            )));
-        }
-        ops.extend(veth_index::build_update_ops(previous, record)?);
-
-        // Claim each new address. The address must be free, or have an existing reservation that
-        // this attachment may use.
+    /// Claims each of `new_ips` for `record`. An address must be free, or have a reservation that the
+    /// attachment may borrow.
+    fn add_address_claims(
+        &self,
+        record: &AttachmentRecord,
+        new_ips: &[IpAddr],
+        reservation: &mut ReservationTxn,
+    ) -> Result<()> {
         let Some(network) = &record.network else {
             return Ok(());
         };
+
         let owned_value = encode(&AddressRecord::new_owned_by(&record.owner))?;
         for ip in new_ips {
             let key = keys::address_key(network, *ip);
-            let (guard, value) = match self.find_usable_reservation(record, *ip, &key)? {
+            let (condition, value) = match self.find_usable_reservation(record, *ip, &key)? {
                 Some(existing) => (
                     existing.unchanged_guard(),
                     encode(&existing.record.with_borrower(&record.owner))?,
                 ),
                 None => (Compare::key_missing(key.clone()), owned_value.clone()),
             };
-            compares.push(guard);
-            ops.push(Op::put(key, value));
+            reservation.txn.compares.push(condition);
+            reservation.txn.success.push(Op::put(key, value));
         }
         Ok(())
     }
@@ -364,7 +237,8 @@ impl<'a> Registry<'a> {
         requests: impl IntoIterator<Item = RangeRequest>,
     ) -> Result<Vec<KeyValue>> {
         let requests: Vec<_> = requests.into_iter().collect();
-        let batch_size = if self.local_copy.is_some() {
+        let is_shared_and_uncached = self.local_copy.is_some();
+        let batch_size = if is_shared_and_uncached {
             MAX_TXN_OPS
         } else {
             1
@@ -463,50 +337,6 @@ impl<'a> Registry<'a> {
         Ok(records.collect())
     }
 
-    /// Writes a pending record and reserves the addresses in `new_ips`, atomically. `previous` is
-    /// the stored record as the caller last read it, or `None` for a new attachment. An address
-    /// that is taken gives the outcome `AddressInUse`.
-    ///
-    /// # Errors
-    /// The stored record no longer matches `previous`, or `new_ips` do not fit into one
-    /// transaction.
-    pub fn reserve_attachment(
-        &self,
-        record: &AttachmentRecord,
-        previous: Option<&AttachmentRecord>,
-        new_ips: &[IpAddr],
-    ) -> Result<ReservationOutcome<()>> {
-        let mut reservation = ReservationTxn::default();
-        self.append_reservation_ops(record, previous, new_ips, &mut reservation)?;
-        if reservation.txn.success.len() > MAX_TXN_OPS {
-            // The number of explicit addresses is limited, so only `auto` in a network with very
-            // many subnets can exceed the transaction limit.
-            let count = new_ips.len();
-            let message = format!("{count} addresses are more than one attach can reserve");
-            let hint = "pass --subnet to choose from fewer of the network's subnets";
-            return Err(Error::usage(message).with_hint(hint));
-        }
-
-        // Other networks on the same layer 2 segment have their own address records. Require the
-        // addresses to be free there too.
-        let spare_compares = remaining_txn_compares(&reservation);
-        let uniqueness = self
-            .build_uniqueness_guards(&[(record, new_ips)], spare_compares)?
-            .unwrap_or_default();
-        reservation.txn.compares.extend(uniqueness.compares);
-        // Also record the addresses in the segment's other address spaces, if those writes fit into
-        // the transaction. Otherwise the addresses are recorded only under this network.
-        if reservation.txn.success.len() + uniqueness.ops.len() < MAX_TXN_OPS {
-            reservation.txn.success.extend(uniqueness.ops);
-        }
-
-        let sync_mode = disk_sync_mode_for_attachments(&[record]);
-        if self.commit_if_unchanged(&reservation.guards, reservation.txn, sync_mode)? {
-            return Ok(ReservationOutcome::Reserved(()));
-        }
-        self.explain_failed_reservation(record, new_ips)
-    }
-
     /// Finds the address among `new_ips` that made a reservation fail. If all of them are free,
     /// fails with the error for a concurrent change.
     fn explain_failed_reservation(
@@ -549,7 +379,9 @@ impl<'a> Registry<'a> {
 
         let mut reservation = ReservationTxn::default();
         for (record, new_ips) in &records_with_ips {
-            self.append_reservation_ops(record, None, new_ips, &mut reservation)?;
+            let previous = None;
+            reservation.add_record_writes(record, previous)?;
+            self.add_address_claims(record, new_ips, &mut reservation)?;
         }
 
         let Some(uniqueness) =
@@ -621,5 +453,229 @@ impl<'a> Registry<'a> {
             return Err(concurrent_change_error());
         }
         Ok(active)
+    }
+}
+
+/// The transaction that reserves attachments.
+#[derive(Default)]
+struct ReservationTxn {
+    /// The conditions that existing attachment records are unchanged.
+    guards: Vec<RecordGuard>,
+    /// The other conditions (`compares`), and the writes (`success`).
+    txn: Txn,
+}
+
+impl ReservationTxn {
+    /// Writes `record` and its index entries, on condition that the stored record is still
+    /// `previous`, or is missing if that is `None`.
+    fn add_record_writes(
+        &mut self,
+        record: &AttachmentRecord,
+        previous: Option<&AttachmentRecord>,
+    ) -> Result<()> {
+        let key = keys::attachment_key(&record.owner);
+        match previous {
+            None => self.txn.compares.push(Compare::key_missing(key.clone())),
+            Some(previous) => self.guards.push(RecordGuard::new(key.clone(), previous)?),
+        }
+
+        let writes = &mut self.txn.success;
+        writes.push(Op::put(key, encode(record)?));
+        writes.push(build_link_user_put_op(record));
+        if let Some(previous) = previous
+            && previous.parent_link() != record.parent_link()
+        {
+            let old_key = keys::link_user_key(&previous.owner, previous.parent_link());
+            writes.push(Op::delete(old_key));
+        }
+        writes.extend(veth_index::build_update_ops(previous, record)?);
+        Ok(())
+    }
+}
+
+/// Returns how many transaction operations are needed to reserve `record`; etcd allows 128. The
+/// count omits the extra writes to other address spaces on the same layer 2 segment.
+pub fn reservation_op_count(record: &AttachmentRecord) -> usize {
+    // Two writes are always needed: the attachment's record, and its entry in the index of
+    // attachments by link.
+    const FIXED_OPS: usize = 2;
+    let veth_index_ops = usize::from(record.peer.is_some());
+    FIXED_OPS + record.all_addresses().count() + veth_index_ops
+}
+
+/// Returns whether writing these records must wait for a disk sync. No sync is needed if every link
+/// is still waiting for its engine to move it into the container: a power cut removes such a link,
+/// and its record is written again after the move.
+fn disk_sync_mode_for_attachments(records: &[&AttachmentRecord]) -> DiskSyncMode {
+    if records.iter().all(|record| record.awaits_engine_move()) {
+        DiskSyncMode::Later
+    } else {
+        DiskSyncMode::Now
+    }
+}
+
+/// Builds the error for addresses that exceed the transaction limit. The number of explicit
+/// addresses is limited, so only `auto` in a network with very many subnets can cause it.
+fn too_many_addresses_error(count: usize) -> Error {
+    let message = format!("{count} addresses are more than one attach can reserve");
+    let hint = "pass --subnet to choose from fewer of the network's subnets";
+    Error::usage(message).with_hint(hint)
+}
+
+fn concurrent_change_error() -> Error {
+    Error::failed("other processes keep changing the same records").with_hint("try again")
+}
+
+/// Builds the write that adds an attachment to the index of its parent link's users.
+fn build_link_user_put_op(record: &AttachmentRecord) -> Op {
+    Op::put(
+        keys::link_user_key(&record.owner, record.parent_link()),
+        Vec::new(),
+    )
+}
+
+/// Builds the writes that replace `before` with `after` and update the indexes, and the guard that
+/// checks that `before` is still stored. Address records are not changed.
+fn build_attachment_update_txn(
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+) -> Result<(RecordGuard, Txn)> {
+    let key = keys::attachment_key(&after.owner);
+    let guard = RecordGuard::new(key.clone(), before)?;
+    let mut ops = vec![Op::put(key, encode(after)?)];
+
+    if before.parent_link() != after.parent_link() {
+        ops.push(Op::delete(keys::link_user_key(
+            &before.owner,
+            before.parent_link(),
+        )));
+        ops.push(build_link_user_put_op(after));
+    }
+    if before.peer != after.peer {
+        ops.extend(veth_index::build_update_ops(Some(before), after)?);
+    }
+
+    Ok((guard, Txn::unconditional(ops)))
+}
+
+/// An address that could not be reserved, because it already has an owner.
+#[derive(Debug)]
+pub struct AddressConflict {
+    pub network: NetworkName,
+    pub ip: IpAddr,
+    /// The stored record that names the address's current owner.
+    pub existing: AddressRecord,
+    /// The name of this host.
+    pub host: String,
+}
+
+impl AddressConflict {
+    /// Returns the conflicting address as a `HostAddress` if its owner is a link of a host, such as
+    /// a bridge. Returns `None` for other owners.
+    pub fn as_host_address(&self) -> Option<host_address::HostAddress> {
+        Some(host_address::HostAddress {
+            owner: self.existing.host_link.clone()?,
+            ip: self.ip,
+        })
+    }
+}
+
+impl From<AddressConflict> for Error {
+    fn from(conflict: AddressConflict) -> Self {
+        let AddressConflict {
+            network,
+            ip,
+            existing,
+            host,
+        } = conflict;
+
+        // The record may be an extra entry that only blocks the address in another address space.
+        // Name the network in which the address is really allocated.
+        let network = existing.actual_network.as_ref().unwrap_or(&network);
+        let Explanation { ownership, hint } = explain_ownership(&existing, network, ip, &host);
+
+        let error = Self::conflict(format!("address {ip} of network `{network}` {ownership}"));
+        let error = error.with_hint(hint);
+        match existing.owner_host() {
+            Some(owner_host) if owner_host != host => {
+                error.with_hint(host_removal::host_del_hint(owner_host))
+            }
+            _ => error,
+        }
+    }
+}
+
+/// The parts of the error for an address that is taken.
+struct Explanation {
+    /// A phrase that says who has the address.
+    ownership: String,
+    /// How to free the address.
+    hint: String,
+}
+
+/// Explains to a user on `host` who has the address `ip`, and how to free it.
+fn explain_ownership(
+    existing: &AddressRecord,
+    network: &NetworkName,
+    ip: IpAddr,
+    host: &str,
+) -> Explanation {
+    let belongs_to = format!("belongs to {}", existing.describe_owner());
+    if let Some(link) = &existing.host_link {
+        return Explanation {
+            ownership: belongs_to,
+            hint: free_address_hint(&link.delete_command_hint(), &link.host, host),
+        };
+    }
+
+    let note = ReservationNote::from(existing.note.as_deref().unwrap_or_default());
+    match (&existing.owner, note) {
+        (_, ReservationNote::Docker(owner_host, DockerContainerReservation { name, .. })) => {
+            Explanation {
+                ownership: format!("belongs to the Docker container `{name}` on that network"),
+                hint: free_address_hint(
+                    "remove the container, then run `netpipe gc`",
+                    owner_host,
+                    host,
+                ),
+            }
+        }
+        (Some(owner), _) => {
+            let command = format!("netpipe detach {} {}", owner.target, owner.ifname);
+            Explanation {
+                ownership: belongs_to,
+                hint: free_address_hint(&command, &owner.host, host),
+            }
+        }
+        (None, ReservationNote::Compose(service)) => Explanation {
+            ownership: format!("is reserved for the Compose service `{service}`"),
+            hint: "specify another address, or take the service down: docker compose down"
+                .to_owned(),
+        },
+        (None, ReservationNote::Service(_)) => {
+            let hint = "specify another address; `netpipe gc` frees this one once the service has no \
+                backends";
+            Explanation {
+                ownership: belongs_to,
+                hint: hint.to_owned(),
+            }
+        }
+        (None, ReservationNote::Other) if existing.is_engine_reservation() => Explanation {
+            ownership: belongs_to,
+            hint: "specify another address, or remove the container".to_owned(),
+        },
+        (None, ReservationNote::Other) => Explanation {
+            ownership: "is reserved with `netpipe ip reserve`".to_owned(),
+            hint: format!("specify another address, or free it: netpipe ip release {network} {ip}"),
+        },
+    }
+}
+
+/// Tells a user on `this_host` to free an address by running `command` on `owner_host`.
+fn free_address_hint(command: &str, owner_host: &str, this_host: &str) -> String {
+    if owner_host == this_host {
+        format!("specify another address, or free it: {command}")
+    } else {
+        format!("specify another address, or free it on host `{owner_host}`: {command}")
     }
 }

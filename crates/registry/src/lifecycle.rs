@@ -1,5 +1,9 @@
-//! The lifecycle phases of recorded objects. Attachments, ports, direct routes, tunnels and Compose
-//! services pass through the same phases, which their records encode in different fields.
+//! The lifecycle phases of recorded objects. A record is written before the kernel is changed, so
+//! after a crash its phase tells what to finish or to roll back.
+//!
+//! Attachments (containers' interfaces), ports (host NICs in a bridge), direct routes (to
+//! containers on other hosts), tunnels and Compose services pass through the same phases, which
+//! their records encode in different fields. A repair recreates an object from its record.
 
 use serde::{Deserialize, Serialize};
 
@@ -65,8 +69,11 @@ pub struct RecordLifecycle {
 
 impl RecordLifecycle {
     pub fn phase(&self) -> LifecyclePhase {
+        if self.leaving {
+            return LifecyclePhase::Leaving;
+        }
+
         match self.state {
-            _ if self.leaving => LifecyclePhase::Leaving,
             RecordState::Active => LifecyclePhase::Active,
             RecordState::Pending if self.restoring => LifecyclePhase::Restoring,
             RecordState::Pending => LifecyclePhase::Pending,

@@ -1,5 +1,9 @@
 //! The parts of an attachment's record that describe its other side: the peer end of a veth pair,
 //! or a moved NIC's original state on the host.
+//!
+//! An attachment is an interface that netpipe put into a target, which is a container or a network
+//! namespace. An owner mark is the text in a link's alias by which netpipe recognises the link as
+//! its own.
 
 use std::path::PathBuf;
 
@@ -134,16 +138,24 @@ impl AttachmentRecord {
         };
 
         Some(Self {
+            // The peer's own fields, with this end as its peer.
             owner: peer.attachment_id(&self.owner.host),
             container: peer.container.clone(),
             sandbox: peer.sandbox.clone(),
-            engine_network: None,
             engine: peer.engine.clone(),
             described_in: peer.described_in.clone(),
             netns_cookie: peer.netns_cookie,
             mac: peer.mac,
             addresses: peer.addresses.clone(),
             shape: peer.shape,
+            saved: SavedRoutesAndSysctls {
+                routes: Vec::new(),
+                sysctls: peer.saved.clone(),
+            },
+            peer: Some(this_end),
+
+            // The settings that apply only to this end are cleared.
+            engine_network: None,
             adding: Vec::new(),
             leasing: DhcpConfigAndLeases::default(),
             auto: false,
@@ -152,12 +164,7 @@ impl AttachmentRecord {
             metric: None,
             routes: Vec::new(),
             sysctls: Vec::new(),
-            saved: SavedRoutesAndSysctls {
-                routes: Vec::new(),
-                sysctls: peer.saved.clone(),
-            },
             replaces: None,
-            peer: Some(this_end),
             ..self.clone()
         })
     }
@@ -210,12 +217,13 @@ mod tests {
     use super::{format_alias_with_owner_and_old_name, parse_original_nic_name};
 
     #[test]
-    fn a_moved_nic_tells_its_name() {
+    fn the_alias_of_a_moved_nic_keeps_its_original_name() {
         let name = "eth1".parse().unwrap();
         let alias = format_alias_with_owner_and_old_name("netpipe:abc/h1/netns:blue/eth0", &name);
         assert_eq!(alias, "netpipe:abc/h1/netns:blue/eth0 was eth1");
         assert_eq!(parse_original_nic_name(&alias), Some(name.clone()));
 
+        // A long mark is shortened to fit the kernel's limit of 254 bytes for an alias.
         let long =
             format_alias_with_owner_and_old_name(&format!("netpipe:{}", "é".repeat(200)), &name);
         assert!(long.len() <= 254);

@@ -1,6 +1,6 @@
 //! A cache of the alternative names and default VLANs of this host's links, used to recognise
 //! different spellings of the same segment. A segment is a link and a VLAN, on which an address
-//! must be unique. An address space holds the address records under one network name.
+//! must be unique. An address space is the address records under one network name.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -114,20 +114,24 @@ impl LinkAltnameCache {
         }
 
         let secured_segment = self.canonical_segment(&Segment::new(bridge, spec.vlan));
-        let is_on_segment =
-            |vlan| self.canonical_segment(&Segment::new(&record.link, vlan)) == secured_segment;
-        match &record.vlan {
-            Some(vlan_mode) => PortVlans::from(vlan_mode)
-                .all_vlans()
-                .ids()
-                .map(Some)
-                .any(is_on_segment),
-            None => is_on_segment(None),
-        }
+        let is_on_segment = |vlan: Option<VlanId>| {
+            self.canonical_segment(&Segment::new(&record.link, vlan)) == secured_segment
+        };
+        let Some(vlan_mode) = &record.vlan else {
+            return is_on_segment(None);
+        };
+        PortVlans::from(vlan_mode)
+            .all_vlans()
+            .ids()
+            .any(|vlan| is_on_segment(Some(vlan)))
     }
 
     /// Returns the address spaces that are named after the segment's link, under its primary name
     /// or any alternative name. `segment` must be in canonical form.
+    ///
+    /// For VLAN 10 of `br0` on the host `h1`, these are `br0.10@h1` and `br0.10`. For `br0` without
+    /// a VLAN, they are `br0@h1`, `br0`, `br0@` (the hosts' own addresses) and `br0.1` (the default
+    /// VLAN, spelled out).
     pub(super) fn link_address_spaces(&self, segment: &Segment, host: &str) -> Vec<NetworkName> {
         let mut spaces = Vec::new();
         for name in self.name_and_altnames(&segment.link) {

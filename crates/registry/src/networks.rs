@@ -1,6 +1,10 @@
 //! Reads and writes the records of networks, and of the addresses reserved in them. A reservation
 //! keeps an address from being allocated, and its note says for whom. An attachment may borrow a
 //! reservation, which is "unused" otherwise.
+//!
+//! An address space holds the address records under one network name. A layer 2 segment can have
+//! several, and an address must be unique across them. A tenant is an isolated group of networks,
+//! and has a number that the store keeps track of.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -26,15 +30,6 @@ use netpipe_store::{Compare, KeyValue, Op, RangeRequest, Revision, Txn};
 #[derive(Debug, Default)]
 pub(super) struct NetworkDecodeCache(RefCell<HashMap<Vec<u8>, (Revision, NetworkRecord)>>);
 
-/// Returns the sync mode for writing a reservation with this note. A Docker container's reservation
-/// needs no sync: a power cut stops the container, and its next start writes the reservation again.
-fn disk_sync_for_reservation_note(note: Option<&str>) -> DiskSyncMode {
-    match note.map(ReservationNote::from) {
-        Some(ReservationNote::Docker(..)) => DiskSyncMode::Later,
-        _ => DiskSyncMode::Now,
-    }
-}
-
 impl NetworkDecodeCache {
     fn get_or_decode(
         &self,
@@ -54,6 +49,15 @@ impl NetworkDecodeCache {
     }
 }
 
+/// Returns the sync mode for writing a reservation with this note. A Docker container's reservation
+/// needs no sync: a power cut stops the container, and its next start writes the reservation again.
+fn disk_sync_for_reservation_note(note: Option<&str>) -> DiskSyncMode {
+    match note.map(ReservationNote::from) {
+        Some(ReservationNote::Docker(..)) => DiskSyncMode::Later,
+        _ => DiskSyncMode::Now,
+    }
+}
+
 /// Builds the transaction that deletes networks, on the condition that none of them has an address
 /// in use.
 pub(super) fn build_network_delete_txn(names: &[&NetworkName]) -> Txn {
@@ -66,6 +70,7 @@ pub(super) fn build_network_delete_txn(names: &[&NetworkName]) -> Txn {
     Txn::when(names.iter().map(has_no_addresses)).then(deletes)
 }
 
+// Addresses and their reservations.
 impl Registry<'_> {
     /// Returns the addresses in use in one network, or in all networks if `None`, each with its
     /// record. Fails if any record is unreadable.
@@ -84,13 +89,14 @@ impl Registry<'_> {
     ) -> Result<Vec<Result<(NetworkName, IpAddr, AddressRecord)>>> {
         let prefix =
             network.map_or_else(keys::all_addresses_prefix, keys::network_addresses_prefix);
-        let pairs = self.kv.get_prefix(&prefix)?;
-
-        Ok(pairs
-            .iter()
-            .filter_map(|pair| Some((pair, keys::parse_network_and_ip(&pair.key)?)))
-            .map(|(pair, (network, ip))| Ok((network, ip, decode(&pair.key, &pair.value)?)))
-            .collect())
+        let mut addresses = Vec::new();
+        for pair in self.kv.get_prefix(&prefix)? {
+            if let Some((space, ip)) = keys::parse_network_and_ip(&pair.key) {
+                let record = decode(&pair.key, &pair.value);
+                addresses.push(record.map(|record| (space, ip, record)));
+            }
+        }
+        Ok(addresses)
     }
 
     /// Returns whether `ip` has a record under `network`. The segment's other address spaces are
@@ -131,9 +137,7 @@ impl Registry<'_> {
         before: &str,
         after: &str,
     ) -> Result<bool> {
-        let has_old_note = |record: &AddressRecord| {
-            record.owner.is_none() && record.note.as_deref() == Some(before)
-        };
+        let has_old_note = |record: &AddressRecord| is_unused_reservation_with_note(record, before);
         let key = keys::address_key(network, ip);
         let set_note = |stored: VersionedAddressRecord| stored.into_set_note_op(Some(after.into()));
 
@@ -154,23 +158,15 @@ impl Registry<'_> {
         ip: IpAddr,
         change: impl Fn(&str) -> Option<String>,
     ) -> Result<()> {
-        let new_note = |record: &AddressRecord| {
-            let note = record.note.as_deref()?;
-            change(note).filter(|after| after != note)
-        };
+        let has_new_note = |record: &AddressRecord| changed_note(record, &change).is_some();
         let set_note = |stored: VersionedAddressRecord| {
-            let note = new_note(&stored.record);
+            let note = changed_note(&stored.record, &change);
             stored.into_set_note_op(note)
         };
 
         let key = keys::address_key(network, ip);
-        self.update_address_if(
-            &key,
-            |record| new_note(record).is_some(),
-            set_note,
-            DiskSyncMode::Now,
-        )
-        .map(drop)
+        self.update_address_if(&key, has_new_note, set_note, DiskSyncMode::Now)?;
+        Ok(())
     }
 
     /// Frees an unused reservation if its note equals `note`. Returns whether the address was
@@ -181,8 +177,7 @@ impl Registry<'_> {
         ip: IpAddr,
         note: &str,
     ) -> Result<bool> {
-        let has_note =
-            |record: &AddressRecord| record.owner.is_none() && record.note.as_deref() == Some(note);
+        let has_note = |record: &AddressRecord| is_unused_reservation_with_note(record, note);
         let key = keys::address_key(network, ip);
 
         let freed = self.update_address_if(
@@ -241,7 +236,23 @@ impl Registry<'_> {
             _ => self.remove_address_owner(&key, owner),
         }
     }
+}
 
+fn is_unused_reservation_with_note(record: &AddressRecord, note: &str) -> bool {
+    record.owner.is_none() && record.note.as_deref() == Some(note)
+}
+
+/// Returns the note that `change` makes of the record's note, unless the note stays the same.
+fn changed_note(
+    record: &AddressRecord,
+    change: &impl Fn(&str) -> Option<String>,
+) -> Option<String> {
+    let note = record.note.as_deref()?;
+    change(note).filter(|after| after != note)
+}
+
+// Network records.
+impl Registry<'_> {
     /// Returns the settings of all networks. Fails if any record is unreadable.
     pub fn networks(&self) -> Result<Vec<(NetworkName, NetworkSpec)>> {
         Ok(self
@@ -280,6 +291,7 @@ impl Registry<'_> {
     /// again.
     fn decode_network(&self, pair: &KeyValue) -> Result<NetworkRecord> {
         let decode_record = || decode(&pair.key, &pair.value);
+        // Despite its name, `altname_cache` also holds the cache of decoded networks.
         match self.altname_cache {
             Some(cache) => cache.networks.get_or_decode(pair, decode_record),
             None => decode_record(),
@@ -315,8 +327,10 @@ impl Registry<'_> {
         numbers: Option<&UsedOrRetiredTenantNumbers>,
         since: Revision,
     ) -> Result<bool> {
-        let put = |(name, record): &(_, _)| Ok(Op::put(keys::network_key(name), encode(record)?));
-        let mut ops = networks.iter().map(put).collect::<Result<Vec<_>>>()?;
+        let mut ops = Vec::new();
+        for (name, record) in networks {
+            ops.push(Op::put(keys::network_key(name), encode(record)?));
+        }
         if let Some(numbers) = numbers {
             ops.push(Op::put(keys::tenant_numbers_key(), encode(numbers)?));
         }
@@ -375,7 +389,8 @@ impl Registry<'_> {
         before: &NetworkRecord,
         after: &NetworkRecord,
     ) -> Result<()> {
-        self.require_addresses_in_subnets(name, &after.spec, &[])?;
+        let released_ips = [];
+        self.require_addresses_in_subnets(name, &after.spec, &released_ips)?;
 
         let key = keys::network_key(name);
         let guard = RecordGuard::new(key.clone(), before)?;

@@ -1,5 +1,8 @@
 //! The record of a macvlan or ipvlan on a host NIC, and the host shim that lets the host reach such
-//! links.
+//! links. The kernel passes no traffic between a NIC and its subinterfaces, so the shim is one more
+//! subinterface, which stays on the host.
+//!
+//! An owner mark is the text in a link's alias by which netpipe recognises the link as its own.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,6 +11,10 @@ use netpipe_base::Result;
 use netpipe_spec::{IfName, Mac, NicSubinterfaceMode, OWNER_MARK_PREFIX, StoreId, VlanId};
 use netpipe_sys::link::Link;
 
+/// The number of hash bytes in a shim's name, each written as two hex digits.
+const SHIM_NAME_HASH_BYTES: usize = 6;
+
+/// The part of an attachment's record that is specific to a macvlan or an ipvlan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MacvlanOrIpvlanRecord {
     pub mode: NicSubinterfaceMode,
@@ -51,6 +58,7 @@ impl AttachmentRecord {
         self.announce && !self.nic_mode().is_some_and(NicSubinterfaceMode::is_routed)
     }
 
+    /// Returns the shim that the attachment needs, or `None` if it needs no shim.
     pub fn host_shim(&self) -> Result<Option<HostShim>> {
         match &self.nic {
             Some(nic) if nic.host_shim => {
@@ -90,7 +98,7 @@ impl HostShim {
         let seed = format!("{mark} {parent}");
 
         Ok(Self {
-            name: IfName::with_hash_suffix("nh", 6, &seed)?,
+            name: IfName::with_hash_suffix("nh", SHIM_NAME_HASH_BYTES, &seed)?,
             parent: parent.clone(),
             mode,
             mac: (!mode.shares_parent_mac()).then(|| Mac::from_seed(seed.as_bytes())),
@@ -99,6 +107,7 @@ impl HostShim {
     }
 }
 
+/// Returns the owner mark that all shims of `host` carry.
 pub fn host_shim_owner_mark(store: Option<StoreId>, host: &str) -> String {
     let store = store.map(|id| id.to_string()).unwrap_or_default();
     truncate_with_digest(

@@ -1,5 +1,12 @@
 //! Chooses free addresses in a network, for `auto`. An address space holds the address records
 //! under one network name. An address must be free in all address spaces of its layer 2 segment.
+//!
+//! `AddressPool::find_free_addresses` reads as little of the store as it can:
+//!
+//! 1. It reads each small address space in full.
+//! 2. It reads a large space only within the subnet, if few of its addresses are there.
+//! 3. Otherwise it looks up a few candidates (sampling).
+//! 4. If those are all taken, it reads all of the subnet's addresses.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};
@@ -45,18 +52,37 @@ pub struct AddressPool<'a> {
     pub used: &'a [IpAddr],
     /// The attachment whose current addresses may be chosen again, if any.
     pub reusing_owner: Option<&'a AttachmentId>,
-    /// Whether to choose the highest free address instead of the lowest. Services do that.
-    /// Containers do it if Docker allocates the low addresses of the subnet, or if the store may
-    /// have lost their records. In IPv6, the top is limited by `MAX_IPV6_CANDIDATES`.
+    /// Whether to choose the highest free address instead of the lowest. Services always do. A
+    /// container does if somebody else may hold the low addresses: Docker's own allocator, or
+    /// containers whose records the store has lost. In IPv6, the top is limited by
+    /// `MAX_IPV6_CANDIDATES`.
     pub from_top: bool,
 }
 
 /// The used addresses that have been read so far.
-#[derive(Clone, Default)]
+#[derive(Default)]
 struct KnownUsedAddresses<'a> {
-    used: HashSet<IpAddr>,
-    /// The address spaces that were too large to read in full, each with its number of addresses.
-    unread_spaces: Vec<(&'a NetworkName, i64)>,
+    ips: HashSet<IpAddr>,
+    unread_spaces: Vec<UnreadSpace<'a>>,
+}
+
+/// An address space that was too large to read in full.
+#[derive(Clone, Copy)]
+struct UnreadSpace<'a> {
+    name: &'a NetworkName,
+    address_count: i64,
+}
+
+impl KnownUsedAddresses<'_> {
+    /// Returns the number of used addresses that have not been read.
+    fn unread_count(&self) -> usize {
+        let count: i64 = self
+            .unread_spaces
+            .iter()
+            .map(|space| space.address_count)
+            .sum();
+        usize::try_from(count).unwrap_or(0)
+    }
 }
 
 impl<'a> AddressPool<'a> {
@@ -97,7 +123,7 @@ impl<'a> AddressPool<'a> {
 
         let mut known_used = KnownUsedAddresses::default();
         known_used
-            .used
+            .ips
             .extend(self.used.iter().chain(&network.gateways));
         for space in self.sibling_spaces.iter().chain([self.name]) {
             self.read_used_addresses(
@@ -110,8 +136,7 @@ impl<'a> AddressPool<'a> {
 
         let mut chosen = Vec::new();
         for subnet in &network.subnets {
-            let free =
-                self.find_free_in_subnet(registry, *subnet, known_used.clone(), lost_races)?;
+            let free = self.find_free_in_subnet(registry, *subnet, &known_used, lost_races)?;
             let Some(address) = free else {
                 let error = Error::conflict(format!(
                     "subnet {subnet} of network `{name}` has no free address"
@@ -129,43 +154,66 @@ impl<'a> AddressPool<'a> {
         &self,
         registry: &Registry<'_>,
         subnet: IpNetwork,
-        mut known_used: KnownUsedAddresses<'a>,
+        known_in_network: &KnownUsedAddresses<'a>,
         lost_races: u32,
     ) -> Result<Option<IpNetwork>> {
-        // Try again to read each address space that was too large, this time only within this
-        // subnet, where it may have few addresses.
-        for (space, _) in std::mem::take(&mut known_used.unread_spaces) {
-            let prefix = keys::subnet_addresses_prefix(space, subnet);
-            self.read_used_addresses(registry, space, &prefix, &mut known_used)?;
-        }
+        let mut known_used =
+            self.read_large_spaces_in_subnet(registry, subnet, known_in_network)?;
 
-        if !known_used.unread_spaces.is_empty()
-            && !self.from_top
+        let should_sample = !known_used.unread_spaces.is_empty() && !self.from_top;
+        if should_sample
             && let Some(free) =
                 self.find_free_by_sampling(registry, subnet, &known_used, lost_races)?
         {
             return Ok(Some(free));
         }
 
-        // Sampling was skipped, or failed because the subnet is nearly full. Read all of the
-        // subnet's addresses.
-        for (space, _) in &known_used.unread_spaces {
-            let response = registry
-                .kv
-                .range(&self.build_range_request(&keys::subnet_addresses_prefix(space, subnet)))?;
+        // Sampling was skipped, or failed because the subnet is nearly full.
+        for space in &known_used.unread_spaces {
+            let request =
+                self.build_range_request(&keys::subnet_addresses_prefix(space.name, subnet));
+            let response = registry.kv.range(&request)?;
             known_used
-                .used
+                .ips
                 .extend(self.addresses_used_by_others(&response.kvs));
         }
+        Ok(self.pick_among_first_free(subnet, &known_used, lost_races))
+    }
 
+    /// Tries again to read each address space that was too large, this time only within `subnet`,
+    /// where it may have few addresses. Returns all that is then known.
+    fn read_large_spaces_in_subnet(
+        &self,
+        registry: &Registry<'_>,
+        subnet: IpNetwork,
+        known_in_network: &KnownUsedAddresses<'a>,
+    ) -> Result<KnownUsedAddresses<'a>> {
+        let mut known_used = KnownUsedAddresses {
+            ips: known_in_network.ips.clone(),
+            unread_spaces: Vec::new(),
+        };
+        for space in &known_in_network.unread_spaces {
+            let prefix = keys::subnet_addresses_prefix(space.name, subnet);
+            self.read_used_addresses(registry, space.name, &prefix, &mut known_used)?;
+        }
+        Ok(known_used)
+    }
+
+    /// Picks the first free address, or after lost races a random one among the first few.
+    fn pick_among_first_free(
+        &self,
+        subnet: IpNetwork,
+        known_used: &KnownUsedAddresses<'_>,
+        lost_races: u32,
+    ) -> Option<IpNetwork> {
         let spread = 1 << lost_races.min(MAX_RANDOM_SPREAD_BITS);
-        let candidates = self.free_candidates(subnet, &known_used);
+        let candidates = self.free_candidates(subnet, known_used);
         let free: Vec<_> = if self.from_top {
             candidates.rev().take(spread).collect()
         } else {
             candidates.take(spread).collect()
         };
-        Ok(pick_at_random(&free))
+        pick_at_random(&free)
     }
 
     /// Adds the used addresses under `prefix` to `known_used`. If there are too many, only records
@@ -183,7 +231,10 @@ impl<'a> AddressPool<'a> {
             .range(&request.clone().with_limit(FIRST_READ_LIMIT))?;
 
         if response.count > MAX_FULL_READ_ADDRESSES {
-            known_used.unread_spaces.push((space, response.count));
+            known_used.unread_spaces.push(UnreadSpace {
+                name: space,
+                address_count: response.count,
+            });
             return Ok(());
         }
         if response.more {
@@ -191,7 +242,7 @@ impl<'a> AddressPool<'a> {
         }
 
         known_used
-            .used
+            .ips
             .extend(self.addresses_used_by_others(&response.kvs));
         Ok(())
     }
@@ -208,19 +259,21 @@ impl<'a> AddressPool<'a> {
     /// Returns the addresses of these records, except the addresses that `reusing_owner` may choose
     /// again.
     fn addresses_used_by_others(&self, pairs: &[KeyValue]) -> Vec<IpAddr> {
-        let is_own = |pair: &KeyValue| {
-            let record = decode::<AddressRecord>(&pair.key, &pair.value);
-            record.is_ok_and(|record| {
-                record.owner.as_ref() == self.reusing_owner && !record.is_reservation()
-            })
-        };
-
         pairs
             .iter()
-            .filter(|pair| self.reusing_owner.is_none() || !is_own(pair))
+            .filter(|pair| !self.is_reusable(pair))
             .filter_map(|pair| keys::parse_network_and_ip(&pair.key))
             .map(|(_, ip)| ip)
             .collect()
+    }
+
+    /// Returns whether the address record belongs to `reusing_owner`, and is no reservation.
+    fn is_reusable(&self, pair: &KeyValue) -> bool {
+        let Some(owner) = self.reusing_owner else {
+            return false;
+        };
+        decode::<AddressRecord>(&pair.key, &pair.value)
+            .is_ok_and(|record| record.owner.as_ref() == Some(owner) && !record.is_reservation())
     }
 
     /// Finds a free address by looking up single candidates instead of reading all used addresses.
@@ -236,45 +289,59 @@ impl<'a> AddressPool<'a> {
         known_used: &KnownUsedAddresses<'_>,
         lost_races: u32,
     ) -> Result<Option<IpNetwork>> {
-        let used_count: i64 = known_used
-            .unread_spaces
-            .iter()
-            .map(|(_, count)| count)
-            .sum();
-        let used_count = usize::try_from(used_count).unwrap_or(0);
+        let used_count = known_used.unread_count();
         let candidates: Vec<_> = self
             .free_candidates(subnet, known_used)
             .take(2 * used_count)
             .collect();
 
-        let owner_record = match self.reusing_owner {
-            Some(owner) => registry.attachment(owner)?,
-            None => None,
-        };
-        let mut first_batch = owner_record.map_or_else(Vec::new, |record| record.addresses);
-        first_batch.retain(|address| candidates.contains(address));
+        let mut likely_free = self.addresses_of_reusing_owner(registry)?;
+        likely_free.retain(|address| candidates.contains(address));
         if lost_races == 0
             && let Some(likely_lowest) = candidates.get(used_count)
         {
-            first_batch.push(*likely_lowest);
+            likely_free.push(*likely_lowest);
+        }
+        if let Some(free) = self.look_up_first_free(registry, &likely_free, known_used)? {
+            return Ok(Some(free));
         }
 
-        let random_batch = |_| {
-            (0..LOOKUPS_PER_ROUND)
+        for _ in 0..MAX_LOOKUP_ROUNDS {
+            let sample: Vec<_> = (0..LOOKUPS_PER_ROUND)
                 .filter_map(|_| pick_at_random(&candidates))
-                .collect()
-        };
-        for batch in std::iter::once(first_batch).chain((0..MAX_LOOKUP_ROUNDS).map(random_batch)) {
-            let lookups = batch.iter().flat_map(|address| {
-                let spaces = known_used.unread_spaces.iter();
-                spaces.map(|(space, _)| (*space, address.ip()))
-            });
-            let used = self.addresses_used_by_others(&registry.read_address_entries(lookups)?);
-            if let Some(free) = batch.iter().find(|address| !used.contains(&address.ip())) {
-                return Ok(Some(*free));
+                .collect();
+            if let Some(free) = self.look_up_first_free(registry, &sample, known_used)? {
+                return Ok(Some(free));
             }
         }
         Ok(None)
+    }
+
+    fn addresses_of_reusing_owner(&self, registry: &Registry<'_>) -> Result<Vec<IpNetwork>> {
+        let Some(owner) = self.reusing_owner else {
+            return Ok(Vec::new());
+        };
+        Ok(registry
+            .attachment(owner)?
+            .map_or_else(Vec::new, |record| record.addresses))
+    }
+
+    /// Looks up `addresses` in the unread address spaces, and returns the first that is free in all.
+    fn look_up_first_free(
+        &self,
+        registry: &Registry<'_>,
+        addresses: &[IpNetwork],
+        known_used: &KnownUsedAddresses<'_>,
+    ) -> Result<Option<IpNetwork>> {
+        let lookups = addresses.iter().flat_map(|address| {
+            let spaces = known_used.unread_spaces.iter();
+            spaces.map(|space| (space.name, address.ip()))
+        });
+        let taken_ips = self.addresses_used_by_others(&registry.read_address_entries(lookups)?);
+        Ok(addresses
+            .iter()
+            .copied()
+            .find(|address| !taken_ips.contains(&address.ip())))
     }
 
     /// Returns the assignable addresses of a subnet that are neither excluded nor known to be in
@@ -287,7 +354,7 @@ impl<'a> AddressPool<'a> {
         let exclude = &self.network.exclude;
         allocatable_addresses(subnet, &self.network.ranges)
             .filter(|ip| {
-                !known_used.used.contains(ip)
+                !known_used.ips.contains(ip)
                     && !exclude.iter().any(|excluded| excluded.contains(*ip))
             })
             .filter_map(move |ip| IpNetwork::new(ip, subnet.prefix()).ok())
@@ -388,6 +455,7 @@ mod tests {
 
     #[test]
     fn a_free_address_is_found_however_many_are_taken() {
+        // The offsets start at 1, so a `gap` of 0 leaves none out.
         let all_but = |last, gap| {
             (1..=last)
                 .filter(|offset| *offset != gap)

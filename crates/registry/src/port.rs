@@ -15,6 +15,7 @@ use netpipe_spec::{IfName, Mac, Sysctl, TopologyName};
 use netpipe_sys::firewall::RouteAcceptRule;
 use netpipe_sys::raw_ip_config::{RawAddress, RawRoute};
 
+/// A host NIC that is a port of a bridge, with the state to restore when the NIC leaves the bridge.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NicPortRecord {
     pub version: u32,
@@ -42,11 +43,14 @@ pub struct NicPortRecord {
 /// both links.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovedNicConfig {
-    /// The bridge's MAC before the move. `bridge_mtu`, `bridge_up` and `nic_mtu` are from then too.
+    /// The bridge's MAC before the move.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub bridge_mac: Option<Mac>,
+    /// The bridge's MTU before the move.
     pub bridge_mtu: u32,
+    /// Whether the bridge was up before the move.
     pub bridge_up: bool,
+    /// The NIC's MTU before the move.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub nic_mtu: Option<u32>,
     /// The sysctls that the move sets on the bridge.
@@ -87,6 +91,8 @@ impl KeyedRecord for NicPortRecord {
     }
 }
 
+/// A route on `host` to the containers in `subnet`, through the other host's address `via` on the
+/// link `dev`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectRouteRecord {
     pub version: u32,
@@ -116,6 +122,7 @@ pub struct DirectRouteRecord {
     /// Whether netpipe may add firewall rules that accept the route's traffic.
     #[serde(default)]
     pub firewall: bool,
+    /// The firewall rules that accept the route's traffic.
     #[serde(default, with = "stored_format")]
     pub rules: Vec<RouteAcceptRule>,
 }

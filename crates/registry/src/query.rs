@@ -43,8 +43,10 @@ pub enum AttachmentFilter<'a> {
     /// Any ID or name of the container, or the ID of its veth peer's container, starts with this
     /// text.
     AnyId(&'a str),
+    /// The engine passed this network namespace for the container.
     Sandbox(&'a Target),
-    /// The attachment is in the network namespace with this boot ID and cookie.
+    /// The attachment is in the network namespace with this boot ID and cookie, which is the
+    /// kernel's ID of a namespace within one boot.
     Netns(&'a str, u64),
     Mac(Mac),
     /// The attachment's veth end on the host or in a router has this name.
@@ -168,6 +170,31 @@ pub fn may_have_discovery_listing(value: &[u8]) -> bool {
     raw_json_contains(value, &AttachmentFilter::Listing.json_search_text())
 }
 
+const NO_LIMIT: usize = usize::MAX;
+
+/// What a search for attachments looks for. A record must pass both tests.
+struct AttachmentSearch<'s> {
+    /// The test of the raw record, which saves decoding it.
+    may_match: &'s dyn Fn(&KeyValue) -> bool,
+    /// The test of the decoded record.
+    accepts: &'s dyn Fn(&AttachmentRecord) -> bool,
+    /// The number of matches after which the search may stop.
+    limit: usize,
+}
+
+impl AttachmentSearch<'_> {
+    /// Decodes the matching records among `pairs`, up to the limit. Skips unreadable records.
+    fn decode_matches(&self, pairs: &[KeyValue]) -> Vec<AttachmentRecord> {
+        pairs
+            .iter()
+            .filter(|pair| (self.may_match)(pair))
+            .filter_map(|pair| decode_attachment(&pair.key, &pair.value).ok())
+            .filter(self.accepts)
+            .take(self.limit)
+            .collect()
+    }
+}
+
 impl Registry<'_> {
     /// Returns this host's readable attachments that match any of the `filters`.
     pub fn find_attachments(
@@ -182,7 +209,11 @@ impl Registry<'_> {
         };
         let accepts =
             |record: &AttachmentRecord| filters.iter().any(|filter| filter.matches(record));
-        self.search_attachments(&may_match, &accepts, usize::MAX)
+        self.search_attachments(&AttachmentSearch {
+            may_match: &may_match,
+            accepts: &accepts,
+            limit: NO_LIMIT,
+        })
     }
 
     /// Returns whether any of this host's attachments matches `filter`. The search stops at the
@@ -190,7 +221,11 @@ impl Registry<'_> {
     pub fn has_matching_attachment(&self, filter: AttachmentFilter<'_>) -> Result<bool> {
         let search_text = filter.json_search_text();
         let may_match = |pair: &KeyValue| raw_json_contains(&pair.value, &search_text);
-        let first = self.search_attachments(&may_match, &|record| filter.matches(record), 1)?;
+        let first = self.search_attachments(&AttachmentSearch {
+            may_match: &may_match,
+            accepts: &|record| filter.matches(record),
+            limit: 1,
+        })?;
         Ok(!first.is_empty())
     }
 
@@ -280,74 +315,68 @@ impl Registry<'_> {
                 .collect());
         }
 
-        // A link may have many users. Filter the local copy first, so that the shared store need
-        // not send all of them.
-        let is_user = |pair: &KeyValue| {
+        // A link may have many users. Apply the whole test to the raw records, so that it already
+        // filters the local copy, and the shared store need not send all users.
+        let is_wanted_user = |pair: &KeyValue| {
             let user = AttachmentFilter::Uplink(link).decode_if_matches(&pair.key, &pair.value);
             user.is_some_and(|user| predicate(&user))
         };
-        self.search_attachments(&is_user, &|_| true, usize::MAX)
+        self.search_attachments(&AttachmentSearch {
+            may_match: &is_wanted_user,
+            accepts: &|_| true,
+            limit: NO_LIMIT,
+        })
     }
 
-    /// Finds up to `limit` attachments of this host. `may_match` filters the raw records, and
-    /// `accepts` the decoded records. If the host has a local copy of its records, only the copy's
-    /// matches and any newer records are fetched from the shared store.
-    fn search_attachments(
-        &self,
-        may_match: &dyn Fn(&KeyValue) -> bool,
-        accepts: &dyn Fn(&AttachmentRecord) -> bool,
-        limit: usize,
-    ) -> Result<Vec<AttachmentRecord>> {
-        let decode_matches = |pairs: &[KeyValue]| {
-            pairs
-                .iter()
-                .filter(|pair| may_match(pair))
-                .filter_map(|pair| decode_attachment(&pair.key, &pair.value).ok())
-                .filter(accepts)
-                .take(limit)
-                .collect::<Vec<_>>()
-        };
-
+    /// Searches this host's attachments, with the help of its local copy of the records if possible.
+    fn search_attachments(&self, search: &AttachmentSearch<'_>) -> Result<Vec<AttachmentRecord>> {
         let request = RangeRequest::for_prefix(keys::one_host_attachments_prefix(self.host));
-        let Some((since, copied)) = self.local_copy.and_then(|copy| copy.attachments()) else {
-            return Ok(decode_matches(&self.kv.range(&request)?.kvs));
-        };
+        if let Some(records) = self.search_with_local_copy(search, &request)? {
+            return Ok(records);
+        }
+        Ok(search.decode_matches(&self.kv.range(&request)?.kvs))
+    }
 
+    /// Searches the range of `request`, but fetches from the shared store only the local copy's
+    /// matches and any newer records. Returns `None` if there is no usable copy.
+    fn search_with_local_copy(
+        &self,
+        search: &AttachmentSearch<'_>,
+        request: &RangeRequest,
+    ) -> Result<Option<Vec<AttachmentRecord>>> {
+        let Some((copy_revision, copied)) = self.local_copy.and_then(|copy| copy.attachments())
+        else {
+            return Ok(None);
+        };
         let newer = self.kv.range(&host_records::with_modified_after_filter(
             request.clone(),
-            since,
+            copy_revision,
         ))?;
-        // Read all records from the store if its revision is older than the local copy's. The store
-        // was then restored from a backup, so the copy cannot be used.
-        if newer.revision < since {
-            return Ok(decode_matches(&self.kv.range(&request)?.kvs));
+        // A store that is older than the local copy was restored from a backup.
+        if newer.revision < copy_revision {
+            return Ok(None);
         }
 
         // Use the records that are newer than the local copy directly. Fetch the copy's remaining
         // matches from the store, because they may have been deleted there.
-        let mut records = decode_matches(&newer.kvs);
-        let is_unchanged = |key: &Vec<u8>| {
-            newer
-                .kvs
-                .binary_search_by_key(&key, |pair| &pair.key)
-                .is_err()
-        };
+        let mut records = search.decode_matches(&newer.kvs);
+        let newer_keys: BTreeSet<_> = newer.kvs.iter().map(|pair| &pair.key).collect();
         let candidate_keys: Vec<_> = copied
             .into_iter()
-            .filter(may_match)
+            .filter(search.may_match)
             .map(|pair| pair.key)
-            .filter(is_unchanged)
+            .filter(|key| !newer_keys.contains(key))
             .collect();
-        for batch in candidate_keys.chunks(limit.min(MAX_TXN_OPS)) {
-            if records.len() >= limit {
+        for batch in candidate_keys.chunks(search.limit.min(MAX_TXN_OPS)) {
+            if records.len() >= search.limit {
                 break;
             }
             let pairs = host_records::get_given_keys_in_batches(self.kv, batch)?;
-            records.extend(decode_matches(&pairs));
+            records.extend(search.decode_matches(&pairs));
         }
 
         records.sort_by_cached_key(|record| keys::attachment_key(&record.owner));
-        Ok(records)
+        Ok(Some(records))
     }
 
     /// Returns the addresses in `network` that are kept for stopped Docker containers on other
@@ -359,16 +388,10 @@ impl Registry<'_> {
         requested_ip: Option<IpAddr>,
         name: &str,
     ) -> Result<impl Iterator<Item = (IpAddr, String)>> {
-        let mut pairs = match requested_ip {
+        let pairs = match requested_ip {
             Some(ip) => Vec::from_iter(self.kv.get(&keys::address_key(network, ip))?),
-            None if name.is_empty() => Vec::new(),
-            None => self
-                .kv
-                .get_prefix(&keys::network_addresses_prefix(network))?,
+            None => self.read_addresses_mentioning(network, name)?,
         };
-
-        let search_text = escape_json(name);
-        pairs.retain(|pair| requested_ip.is_some() || raw_json_contains(&pair.value, &search_text));
 
         Ok(pairs.into_iter().filter_map(move |pair| {
             let (_, ip) = keys::parse_network_and_ip(&pair.key)?;
@@ -381,6 +404,25 @@ impl Registry<'_> {
             let is_requested = requested_ip.is_some() || container.name == name;
             (is_stopped_elsewhere && is_requested).then_some((ip, note))
         }))
+    }
+
+    /// Returns the address records of `network` whose JSON contains `name`. An empty name matches
+    /// none.
+    fn read_addresses_mentioning(
+        &self,
+        network: &NetworkName,
+        name: &str,
+    ) -> Result<Vec<KeyValue>> {
+        if name.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let search_text = escape_json(name);
+        let mut pairs = self
+            .kv
+            .get_prefix(&keys::network_addresses_prefix(network))?;
+        pairs.retain(|pair| raw_json_contains(&pair.value, &search_text));
+        Ok(pairs)
     }
 }
 
@@ -415,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn the_search_of_the_text_passes_every_record_that_a_query_accepts() {
+    fn the_raw_json_prefilter_drops_no_matching_record() {
         let directory = tempfile::tempdir().unwrap();
         let kv = LocalKv::open(directory.path()).unwrap();
         let samples = sample_records();

@@ -1,5 +1,10 @@
-//! The encoding of netpipe's records as versioned JSON, the records of addresses and networks, and
-//! owner marks. An owner mark is the alias by which netpipe recognises a link as its own.
+//! The encoding of netpipe's records as versioned JSON (`encode`, `decode`), the records of
+//! addresses and networks, and owner marks, in that order. An owner mark is the alias by which
+//! netpipe recognises a link as its own.
+//!
+//! An attachment is an interface that netpipe has added to a target, such as a container. A
+//! reservation keeps an address from being allocated. An address space holds the address records
+//! under one network name. A tenant is an isolated group of networks with its own router.
 
 use std::net::IpAddr;
 
@@ -20,13 +25,6 @@ use netpipe_spec::{
     escape_and_truncate,
 };
 
-/// The network namespace in which a link lives or a step runs: the host's or the target's.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NetnsSide {
-    Host,
-    Target,
-}
-
 pub const RECORD_VERSION: u32 = 1;
 
 /// The record version of a network with access lists or `--exit`. Release 0.2.0 ignores unknown
@@ -38,62 +36,80 @@ const VERSION_WITH_PORT_SECURITY: u32 = 3;
 
 const VERSION_1_JSON_PREFIX: &[u8] = br#"{"version":1,"#;
 
-/// The interface alias that marks a bridge as created by `netpipe bridge add`. Such a bridge stays
-/// until `bridge del`.
-pub const PERMANENT_BRIDGE_OWNER_MARK: &str = "netpipe:bridge";
+pub fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>> {
+    serde_json::to_vec(record).or_fail_with(|| "cannot write a record".into())
+}
 
-/// Returns the owner mark of a bridge that was created for an attachment, and is deleted with its
-/// last port. Bridges created before stores had IDs have a mark without an ID.
-pub fn auto_bridge_owner_mark(store: Option<StoreId>) -> String {
-    match store {
-        Some(id) => format!("{OWNER_MARK_PREFIX}bridge:auto:{id}"),
-        None => format!("{OWNER_MARK_PREFIX}bridge:auto"),
+/// Decodes a record. Other programs can write to the store too, so a value is untrusted until every
+/// field has passed its own parser.
+///
+/// # Errors
+/// Fails if the value is not a record of this type, or was written by a newer netpipe.
+pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<T> {
+    let version = read_version(key, value)?;
+    check_version_is_supported(key, version)?;
+    serde_json::from_slice(value).map_err(|cause| unreadable_record_error(key, cause))
+}
+
+fn read_version(key: &[u8], value: &[u8]) -> Result<u32> {
+    #[derive(Deserialize)]
+    struct VersionField {
+        version: u32,
     }
+
+    // Skip the separate parse of the `version` field if the JSON's prefix shows version 1. That
+    // parse would take a third of the decoding time.
+    if value.starts_with(VERSION_1_JSON_PREFIX) {
+        return Ok(RECORD_VERSION);
+    }
+    let field: VersionField =
+        serde_json::from_slice(value).map_err(|cause| unreadable_record_error(key, cause))?;
+    Ok(field.version)
 }
 
-/// Returns whether `alias` is the owner mark of an automatically created bridge, from any store.
-pub fn is_auto_bridge_mark(alias: &str) -> bool {
-    alias
-        .strip_prefix(auto_bridge_owner_mark(None).as_str())
-        .is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
-}
+fn check_version_is_supported(key: &[u8], version: u32) -> Result<()> {
+    if version <= RECORD_VERSION {
+        return Ok(());
+    }
 
-/// Builds the owner mark of an attachment's link from the store's ID and the attachment's ID as
-/// text.
-pub fn format_owner_mark(store: Option<StoreId>, owner: &str) -> String {
-    let alias = match store {
-        Some(id) => format!("{OWNER_MARK_PREFIX}{id}/{owner}"),
-        None => format!("{OWNER_MARK_PREFIX}{owner}"),
+    // Only the records of networks have later versions.
+    let is_network = crate::keys::parse_network_name(key).is_some();
+    let max_version = if is_network {
+        VERSION_WITH_PORT_SECURITY
+    } else {
+        RECORD_VERSION
     };
-    truncate_with_digest(alias, MAX_OWNER_MARK_BYTES)
-}
-
-/// Returns `text` unchanged if it fits into `max_bytes`, and otherwise its start followed by a
-/// digest of the whole text. The digest is needed because names of containers and cgroups may
-/// differ only at their very end.
-pub(super) fn truncate_with_digest(text: String, max_bytes: usize) -> String {
-    if text.len() <= max_bytes {
-        return text;
+    if version > max_version {
+        return Err(Error::failed(format!(
+            "the record `{}` has version {version}",
+            printable_key(key)
+        ))
+        .with_hint(format!(
+            "this netpipe supports up to version {max_version}: upgrade it"
+        )));
     }
-
-    let digest = u128::from_be_bytes(Md5::digest(&text).into()) >> 64;
-    let kept_len = text.floor_char_boundary(max_bytes - DIGEST_SUFFIX_BYTES);
-    format!("{}~{digest:016x}", &text[..kept_len])
+    Ok(())
 }
 
-/// Returns whether an alias is long enough to have been truncated, in which case it may not name
-/// its owner in full.
-pub fn mark_may_be_truncated(alias: &str) -> bool {
-    // Truncating at a character boundary can leave up to three bytes unused.
-    alias.len() + 3 >= MAX_OWNER_MARK_BYTES
+fn unreadable_record_error(key: &[u8], cause: serde_json::Error) -> Error {
+    Error::failed(format!(
+        "the record `{}` is not a netpipe record",
+        printable_key(key)
+    ))
+    .with_cause(cause)
+    .with_hint("another program wrote it; delete it if nothing needs it")
 }
 
-/// The maximum length of an interface alias. With its terminating NUL, an alias must be shorter
-/// than `IFALIASZ`, 256 (`dev_set_alias` in net/core/dev.c).
-pub const MAX_OWNER_MARK_BYTES: usize = 254;
+fn printable_key(key: &[u8]) -> String {
+    escape_and_truncate(&String::from_utf8_lossy(key))
+}
 
-/// The length of the suffix of a truncated owner mark: `~` and 16 hex digits.
-const DIGEST_SUFFIX_BYTES: usize = 17;
+/// The network namespace in which a link lives or a step runs: the host's or the target's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NetnsSide {
+    Host,
+    Target,
+}
 
 /// Identifies one attachment by its host, target and interface name. Address records use it to name
 /// their owner.
@@ -119,16 +135,17 @@ pub struct AddressRecord {
     /// host's link.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub owner: Option<AttachmentId>,
-    /// Whether the address was reserved before its owner took it, and so becomes a reservation
-    /// again when released.
+    /// Whether `owner` has borrowed a reservation. The address then becomes a reservation again
+    /// when the owner releases it.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub reserved: bool,
     /// For a reservation, whom it is for: a user's free text, or netpipe's own text that starts
     /// with `netpipe:`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub note: Option<String>,
-    /// The network that the address is allocated in. Set only in an extra entry that is stored
-    /// under the link's address space, to keep other networks on that link from using the address.
+    /// An address may have an extra record in its link's address space, which keeps other networks
+    /// on that link from using it. In such a record, this is the network that the address is
+    /// allocated in. `None` in the address's main record.
     #[serde(rename = "of", skip_serializing_if = "Option::is_none", default)]
     pub actual_network: Option<NetworkName>,
     /// A further owner of the same address. This occurs if the store lost records, and the address
@@ -140,58 +157,6 @@ pub struct AddressRecord {
     pub host_link: Option<HostLinkId>,
 }
 
-pub fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>> {
-    serde_json::to_vec(record).or_fail_with(|| "cannot write a record".into())
-}
-
-/// Decodes a record. Other programs can write to the store too, so a value is untrusted until every
-/// field has passed its own parser.
-///
-/// # Errors
-/// Fails if the value is not a record of this type, or was written by a newer netpipe.
-pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<T> {
-    #[derive(Deserialize)]
-    struct VersionField {
-        version: u32,
-    }
-
-    let key_text = || escape_and_truncate(&String::from_utf8_lossy(key));
-    let unreadable = |error| {
-        Error::failed(format!(
-            "the record `{}` is not a netpipe record",
-            key_text()
-        ))
-        .with_cause(error)
-        .with_hint("another program wrote it; delete it if nothing needs it")
-    };
-
-    // Skip the separate parse of the `version` field if the JSON's prefix shows version 1. That
-    // parse would take a third of the decoding time.
-    let version = if value.starts_with(VERSION_1_JSON_PREFIX) {
-        RECORD_VERSION
-    } else {
-        let field: VersionField = serde_json::from_slice(value).map_err(unreadable)?;
-        field.version
-    };
-
-    // Only the records of networks have later versions.
-    let is_network = || crate::keys::parse_network_name(key).is_some();
-    let max_version = if version > RECORD_VERSION && is_network() {
-        VERSION_WITH_PORT_SECURITY
-    } else {
-        RECORD_VERSION
-    };
-    if version > max_version {
-        return Err(
-            Error::failed(format!("the record `{}` has version {version}", key_text())).with_hint(
-                format!("this netpipe supports up to version {max_version}: upgrade it"),
-            ),
-        );
-    }
-
-    serde_json::from_slice(value).map_err(unreadable)
-}
-
 /// An address that is withheld from containers for as long as a container engine's network exists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpExcludedForEngineNetwork {
@@ -200,6 +165,7 @@ pub struct IpExcludedForEngineNetwork {
     pub user: String,
 }
 
+/// The stored state of a network: its settings, its numbers, and who it exists for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkRecord {
     #[serde(flatten, serialize_with = "serialize_network_with_version")]
@@ -286,12 +252,73 @@ impl NetworkRecord {
     }
 
     /// Returns whether netpipe creates Docker and Podman networks with this network's name. It does
-    /// so for managed networks (with a tenant or NAT), unless the network was added for a container
-    /// engine. A copy in another engine would keep such a network from being deleted when its last
-    /// container leaves.
+    /// so for managed networks (with a tenant or NAT).
+    ///
+    /// A network that was added for one container engine is not mirrored. It is to be deleted when
+    /// its last container leaves, and a mirror in another engine would prevent that.
     pub fn is_mirrored_to_engines(&self) -> bool {
         self.spec.is_managed() && self.users.is_empty()
     }
+}
+
+/// The maximum length of an interface alias. With its terminating NUL, an alias must be shorter
+/// than `IFALIASZ`, 256 (`dev_set_alias` in net/core/dev.c).
+pub const MAX_OWNER_MARK_BYTES: usize = 254;
+
+/// The length of the suffix of a truncated owner mark: `~` and 16 hex digits.
+const DIGEST_SUFFIX_BYTES: usize = 17;
+
+/// The 16 hex digits hold only the upper half of the 128 bits of an MD5 digest.
+const DROPPED_DIGEST_BITS: u32 = 64;
+
+/// The interface alias that marks a bridge as created by `netpipe bridge add`. Such a bridge stays
+/// until `bridge del`.
+pub const PERMANENT_BRIDGE_OWNER_MARK: &str = "netpipe:bridge";
+
+/// Returns the owner mark of a bridge that was created for an attachment, and is deleted with its
+/// last port. Bridges created before stores had IDs have a mark without an ID.
+pub fn auto_bridge_owner_mark(store: Option<StoreId>) -> String {
+    match store {
+        Some(id) => format!("{OWNER_MARK_PREFIX}bridge:auto:{id}"),
+        None => format!("{OWNER_MARK_PREFIX}bridge:auto"),
+    }
+}
+
+/// Returns whether `alias` is the owner mark of an automatically created bridge, from any store.
+pub fn is_auto_bridge_mark(alias: &str) -> bool {
+    alias
+        .strip_prefix(auto_bridge_owner_mark(None).as_str())
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
+}
+
+/// Builds the owner mark of an attachment's link from the store's ID and the attachment's ID as
+/// text.
+pub fn format_owner_mark(store: Option<StoreId>, owner: &str) -> String {
+    let alias = match store {
+        Some(id) => format!("{OWNER_MARK_PREFIX}{id}/{owner}"),
+        None => format!("{OWNER_MARK_PREFIX}{owner}"),
+    };
+    truncate_with_digest(alias, MAX_OWNER_MARK_BYTES)
+}
+
+/// Returns `text` unchanged if it fits into `max_bytes`, and otherwise its start followed by a
+/// digest of the whole text. The digest is needed because names of containers and cgroups may
+/// differ only at their very end.
+pub(super) fn truncate_with_digest(text: String, max_bytes: usize) -> String {
+    if text.len() <= max_bytes {
+        return text;
+    }
+
+    let digest = u128::from_be_bytes(Md5::digest(&text).into()) >> DROPPED_DIGEST_BITS;
+    let kept_len = text.floor_char_boundary(max_bytes - DIGEST_SUFFIX_BYTES);
+    format!("{}~{digest:016x}", &text[..kept_len])
+}
+
+/// Returns whether an alias is long enough to have been truncated, in which case it may not name
+/// its owner in full.
+pub fn mark_may_be_truncated(alias: &str) -> bool {
+    // Truncating at a character boundary can leave up to three bytes unused.
+    alias.len() + 3 >= MAX_OWNER_MARK_BYTES
 }
 
 #[cfg(test)]

@@ -1,4 +1,9 @@
-//! The record changes that the cache passes to its subscribers, with lazily decoded values.
+//! The record changes that the cache passes to its subscribers, with lazily decoded values. The
+//! cache is an in-memory copy of the store, and `RecordChange::new` classifies each changed key.
+//!
+//! An attachment is a container's interface. It may be a backend, which receives connections to a
+//! service, and it may have a discovery listing. A fabric is a group of hosts joined by tunnels,
+//! and an agent is netpipe's daemon on a host.
 
 use std::cell::OnceCell;
 use std::net::IpAddr;
@@ -32,7 +37,7 @@ pub enum RecordChange<'a> {
     Address(NetworkName, IpAddr, RecordBeforeAndAfter<'a, AddressRecord>),
     Network(NetworkName, RecordBeforeAndAfter<'a, NetworkRecord>),
     Service(ServiceId, RecordBeforeAndAfter<'a, ServiceRecord>),
-    /// The drain record of the named host.
+    /// The drain record of the named host, which stops new connections to that host's backends.
     Drain(String, RecordBeforeAndAfter<'a, ()>),
     /// The record of the ports that are published on every host.
     FabricPorts,
@@ -65,6 +70,7 @@ impl<'a> RecordChange<'a> {
         before: Option<&'a [u8]>,
         now: Option<&'a [u8]>,
     ) -> Self {
+        // The raw values, with a decoder that does nothing. `with_record_type` adds a real decoder.
         let untyped = RecordBeforeAndAfter::new(key, before, now, |_, _| Ok(()));
 
         if key.starts_with(&keys::one_host_attachments_prefix(own_host)) {
@@ -107,6 +113,7 @@ impl<'a, T> RecordBeforeAndAfter<'a, T> {
         Self { before, now }
     }
 
+    /// Returns the same raw values, to be decoded as records of type `U`.
     fn with_record_type<U: DeserializeOwned>(&self) -> RecordBeforeAndAfter<'a, U> {
         RecordBeforeAndAfter::new(self.now.key, self.before.bytes, self.now.bytes, decode)
     }
@@ -143,6 +150,7 @@ impl<T> LazyRecord<'_, T> {
 }
 
 impl LazyRecord<'_, AttachmentRecord> {
+    /// Returns the attachment if it is a service backend. Other attachments are not decoded.
     pub fn get_if_backend(&self) -> Option<&AttachmentRecord> {
         if !self.bytes.is_some_and(may_be_service_backend) {
             return None;

@@ -1,5 +1,8 @@
-//! Deletes attachment records and frees their addresses. An address may be recorded in several
-//! address spaces: in its network, and in the per-host space of its link (see `segment`).
+//! Deletes attachment records and frees their addresses. An attachment is an interface that netpipe
+//! has added to a container or namespace. Start reading at `Registry::delete_attachment`.
+//!
+//! An address space holds the address records under one network name. An address may be recorded in
+//! several: in its network, and in the per-host space of its link (see `segment`).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -84,32 +87,20 @@ impl Registry<'_> {
     /// one transaction if they fit, because a record without its addresses would claim addresses
     /// that others may have taken. Succeeds if the record has already been deleted.
     pub fn delete_attachment(&self, record: &AttachmentRecord) -> Result<()> {
-        let keys = attachment_address_keys(record);
+        let address_keys = attachment_address_keys(record);
+        // Each round reads which addresses are left. So a round continues after a committed batch, and
+        // also repeats a batch that has lost a race.
         for _ in 0..MAX_CAS_ATTEMPTS {
-            let mut owned = self.read_owned_addresses(&keys, &record.owner)?;
-            // If the addresses need several transactions, delete the record only in the last
-            // transaction.
+            let mut owned = self.read_owned_addresses(&address_keys, &record.owner)?;
             let is_last_batch = owned.len() <= MAX_ADDRESSES_PER_TXN;
             owned.truncate(MAX_ADDRESSES_PER_TXN);
 
-            let txn = Txn::when(owned.iter().map(VersionedAddressRecord::unchanged_guard));
-            let mut ops =
-                self.freed_address_put_ops(record, owned.iter().map(|entry| &entry.key))?;
-            for entry in owned {
-                ops.push(entry.into_remove_owner_op(&record.owner)?);
-            }
+            let mut txn = self.build_free_owned_txn(record, &record.owner, owned)?;
             if is_last_batch {
-                ops.push(Op::delete(keys::attachment_key(&record.owner)));
-                ops.push(Op::delete(keys::link_user_key(
-                    &record.owner,
-                    record.parent_link(),
-                )));
-                if let Some((key, _)) = self.find_peer_index_entry(record)? {
-                    ops.push(Op::delete(key));
-                }
+                txn.success.extend(self.build_delete_record_ops(record)?);
             }
 
-            let is_committed = self.kv.txn(&txn.then(ops))?.succeeded;
+            let is_committed = self.kv.txn(&txn)?.succeeded;
             if is_committed && is_last_batch {
                 return Ok(());
             }
@@ -117,29 +108,60 @@ impl Registry<'_> {
         Err(concurrent_change_error())
     }
 
-    /// Returns the keys from [`attachment_address_keys`] that the record still needs. The keys in
-    /// the link's per-host address space are left out, unless the network is on another segment
-    /// than the link, or the record replaces another record.
-    fn needed_address_keys(&self, record: &AttachmentRecord) -> Result<BTreeSet<Vec<u8>>> {
-        let mut keys = attachment_address_keys(record);
-        if record.replaces.is_none() && !self.is_network_on_other_segment(record)? {
-            keys.retain(|key| {
-                let key_network = keys::parse_network_and_ip(key).map(|(network, _)| network);
-                key_network == record.network
-            });
+    /// Builds the transaction that removes `owner` from the `owned` addresses, if they are unchanged.
+    /// `last_user` is the record that has used them.
+    fn build_free_owned_txn(
+        &self,
+        last_user: &AttachmentRecord,
+        owner: &AttachmentId,
+        owned: Vec<VersionedAddressRecord>,
+    ) -> Result<Txn> {
+        let mut txn = Txn::when(owned.iter().map(VersionedAddressRecord::unchanged_guard));
+        txn.success =
+            self.freed_address_put_ops(last_user, owned.iter().map(|entry| &entry.key))?;
+        for entry in owned {
+            txn.success.push(entry.into_remove_owner_op(owner)?);
         }
-        Ok(keys)
+        Ok(txn)
     }
 
-    /// Returns the address entries among `keys` that list `owner`, as the first owner or as a
+    /// Builds the operations that delete an attachment's record and its index entries.
+    fn build_delete_record_ops(&self, record: &AttachmentRecord) -> Result<Vec<Op>> {
+        let mut ops = vec![
+            Op::delete(keys::attachment_key(&record.owner)),
+            Op::delete(keys::link_user_key(&record.owner, record.parent_link())),
+        ];
+        if let Some((key, _revision)) = self.find_peer_index_entry(record)? {
+            ops.push(Op::delete(key));
+        }
+        Ok(ops)
+    }
+
+    /// Returns the keys from [`attachment_address_keys`] that the record still needs. Usually those
+    /// are only the keys in its own network. It needs all keys while it replaces another record, or
+    /// if its network is on another segment than its link.
+    fn needed_address_keys(&self, record: &AttachmentRecord) -> Result<BTreeSet<Vec<u8>>> {
+        let mut address_keys = attachment_address_keys(record);
+        if record.replaces.is_some() || self.is_network_on_other_segment(record)? {
+            return Ok(address_keys);
+        }
+
+        address_keys.retain(|key| {
+            let key_network = keys::parse_network_and_ip(key).map(|(network, _)| network);
+            key_network == record.network
+        });
+        Ok(address_keys)
+    }
+
+    /// Returns the address entries among `address_keys` that list `owner`, as the first owner or as a
     /// rival.
     pub(super) fn read_owned_addresses(
         &self,
-        keys: &BTreeSet<Vec<u8>>,
+        address_keys: &BTreeSet<Vec<u8>>,
         owner: &AttachmentId,
     ) -> Result<Vec<VersionedAddressRecord>> {
-        let mut owned = Vec::with_capacity(keys.len());
-        for key in keys {
+        let mut owned = Vec::with_capacity(address_keys.len());
+        for key in address_keys {
             if let Some(entry) = self.read_versioned_address(key)?
                 && entry.record.has_owner(owner)
             {
@@ -158,29 +180,40 @@ impl Registry<'_> {
 
         let mut new_record = record.clone();
         new_record.replaces = None;
-        let unneeded_keys =
-            &attachment_address_keys(replaced) - &self.needed_address_keys(&new_record)?;
+        let mut unneeded_keys = attachment_address_keys(replaced);
+        for key in &self.needed_address_keys(&new_record)? {
+            unneeded_keys.remove(key);
+        }
+
         let mut owned = self.read_owned_addresses(&unneeded_keys, &record.owner)?;
+        // Leave room for the operations with which the caller activates the record.
         owned.truncate(MAX_ADDRESSES_PER_TXN - 1);
 
-        let mut txn = Txn::when(owned.iter().map(VersionedAddressRecord::unchanged_guard));
-        txn.success = self.freed_address_put_ops(replaced, owned.iter().map(|entry| &entry.key))?;
-        for entry in owned {
-            txn.success.push(entry.into_remove_owner_op(&record.owner)?);
-        }
+        let mut txn = self.build_free_owned_txn(replaced, &record.owner, owned)?;
+        self.add_delete_of_old_peer_entry(replaced, record, &mut txn)?;
+        Ok(txn)
+    }
 
-        // Delete the old veth peer's index entry, unless the new record has taken it over.
+    /// Makes `txn` delete the index entry of the veth peer of `replaced`, unless `record` has taken
+    /// that entry over.
+    fn add_delete_of_old_peer_entry(
+        &self,
+        replaced: &AttachmentRecord,
+        record: &AttachmentRecord,
+        txn: &mut Txn,
+    ) -> Result<()> {
         let has_same_peer = crate::veth_index::peer_index_key(replaced)
             == crate::veth_index::peer_index_key(record);
-        if replaced.peer.is_some() && !has_same_peer {
-            let entry = self.find_peer_index_entry(replaced)?;
-            if let Some((key, revision)) = entry {
-                let unchanged = Compare::mod_revision_equals(key.clone(), revision);
-                txn.compares.push(unchanged);
-                txn.success.push(Op::delete(key));
-            }
+        if replaced.peer.is_none() || has_same_peer {
+            return Ok(());
         }
-        Ok(txn)
+
+        if let Some((key, revision)) = self.find_peer_index_entry(replaced)? {
+            txn.compares
+                .push(Compare::mod_revision_equals(key.clone(), revision));
+            txn.success.push(Op::delete(key));
+        }
+        Ok(())
     }
 
     /// Returns the attachment's recorded addresses that it does not own in the store, because they
@@ -309,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_one_previous_holder_is_back_at_its_address() {
+    fn a_freed_address_recognises_its_previous_owner_only_if_it_had_just_one() {
         let (_dir, kv) = open_temp_store();
         let registry = Registry::new(&kv, "h").with_freed_address_tracking(true);
         let tenant = "acme".parse().unwrap();
@@ -321,6 +354,8 @@ mod tests {
         recreated.aliases = vec!["0123456789ab".parse().unwrap()];
         red.owner.target = "netns:red".parse().unwrap();
 
+        // Lets `owner` take and free the address. Returns whether `recreated` and `red` then count
+        // as its previous owner.
         let previous_owners_after = |owner: &AttachmentRecord| {
             assert!(registry.reserve_attachments(&[owner]).unwrap());
             registry.delete_attachment(owner).unwrap();
@@ -339,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_replacement_has_not_replaced_yet_is_no_orphan() {
+    fn addresses_of_a_record_that_is_being_replaced_are_not_orphans() {
         let (_dir, kv) = open_temp_store();
         let registry = Registry::new(&kv, "h");
         let before = sample_record(2);

@@ -1,4 +1,5 @@
-//! Reserved addresses, and the attachments that may use them.
+//! Reserved addresses, and the attachments (containers' interfaces) that may borrow them. An
+//! attachment that uses an address is its owner. An engine is a container runtime, such as Docker.
 //!
 //! An address keeps a single record throughout. While an attachment uses a reserved address, the
 //! record has the owner, the flag `reserved` and the note. A detach removes only the owner. If the
@@ -79,6 +80,17 @@ impl AddressRecord {
         self
     }
 
+    /// Returns whether the attachment `record` may borrow this reservation.
+    fn can_be_borrowed_by(&self, record: &AttachmentRecord) -> bool {
+        if self.owner.is_some() || self.service_name().is_some() {
+            return false;
+        }
+
+        // An engine's reservation belongs to one of its containers, so only a link that an engine
+        // requested may borrow it.
+        !self.is_engine_reservation() || record.engine_network.is_some()
+    }
+
     /// Returns the record that remains after the owner releases the address: the reservation, or
     /// `None` if it was not reserved.
     fn without_owner(self) -> Option<Self> {
@@ -125,7 +137,7 @@ impl VersionedAddressRecord {
     /// Builds the operation that removes `owner` from the address, whether it is the first owner or
     /// a later one (`rival`).
     pub fn into_remove_owner_op(self, owner: &AttachmentId) -> Result<Op> {
-        let without_owner = |entry: AddressRecord| {
+        let release_if_owned = |entry: AddressRecord| {
             if entry.owner.as_ref() == Some(owner) {
                 entry.without_owner()
             } else {
@@ -136,7 +148,7 @@ impl VersionedAddressRecord {
             .record
             .into_owners()
             .into_iter()
-            .filter_map(without_owner);
+            .filter_map(release_if_owned);
         address_conflict::build_set_owners_op(&self.key, owners.collect())
     }
 
@@ -177,16 +189,8 @@ impl Registry<'_> {
             return Ok(None);
         }
 
-        // An engine's reservation belongs to one of its containers, so only a link that an engine
-        // requested may borrow it.
-        let may_borrow = |reservation: &AddressRecord| {
-            reservation.owner.is_none()
-                && reservation.service_name().is_none()
-                && (!reservation.is_engine_reservation() || record.engine_network.is_some())
-        };
-        Ok(self
-            .read_versioned_address(key)?
-            .filter(|stored| may_borrow(&stored.record)))
+        let stored = self.read_versioned_address(key)?;
+        Ok(stored.filter(|stored| stored.record.can_be_borrowed_by(record)))
     }
 
     /// Applies `change` to an address record by compare-and-swap, if the record satisfies

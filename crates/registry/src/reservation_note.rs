@@ -1,5 +1,7 @@
 //! Parses and formats the notes on reserved addresses. netpipe's own notes start with
-//! [`OWNER_MARK_PREFIX`], and say for whom an address is reserved.
+//! [`OWNER_MARK_PREFIX`], and say for whom an address is reserved. Examples are
+//! `netpipe:service api`, `netpipe:compose h1/shop/db` and, for the Docker container `web` on the
+//! host `h1`, `netpipe:h1/docker/web/4f/7f`.
 
 use netpipe_spec::{Mac, OWNER_MARK_PREFIX, ServiceName};
 
@@ -41,7 +43,11 @@ impl<'a> ReservationNote<'a> {
             return service.split(' ').next().map(Self::Compose);
         }
 
-        // A Docker container's note is `HOST/KIND/NAME/ID/TOKEN[/MAC]`.
+        Self::parse_docker_note(text)
+    }
+
+    /// Parses a Docker container's note, which is `HOST/KIND/NAME/ID/TOKEN[/MAC]`.
+    fn parse_docker_note(text: &'a str) -> Option<Self> {
         let parts: Vec<&str> = text.split('/').collect();
         let (host, kind, name, id, token, mac) = match parts[..] {
             [host, kind, name, id, token] => (host, kind, name, id, token, None),

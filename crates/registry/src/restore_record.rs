@@ -1,4 +1,6 @@
-//! The record that marks a fabric's store as restored from a backup.
+//! The record that marks a fabric's store as restored from a backup. A fabric is a group of hosts
+//! that share the store. After a restore, each host republishes its records, which means that it
+//! writes them back from its local copy.
 //!
 //! A restored store starts with low revisions again. A moment in the fabric's history is therefore
 //! a pair: the time of the last restore, and a revision.
@@ -66,39 +68,12 @@ pub fn decode_restore_time(value: Option<impl AsRef<[u8]>>) -> u64 {
 /// host then republishes its records. A host of an earlier release does so too, because this
 /// function deletes the key that marks that host's last write.
 pub fn finalize_restored_store(kv: &dyn Kv, backup_at: u64, revision: Revision) -> Result<()> {
-    // Read the time of the previous restore. Any restore record that is in the store now came from
-    // the backup.
+    // Any restore record that is in the store now came from the backup.
     let previous = decode_restore_time(kv.get(&keys::last_restore_key())?.map(|pair| pair.value));
     let restored_at = unix_now_secs().max(previous + 1);
 
-    // Skip the tenant numbers that may have been given out after the backup. The host name is `""`
-    // because networks and tenant numbers belong to no host.
-    let registry = Registry::new(kv, "");
-    let (_, networks) = registry.networks_with_revision()?;
-    registry.update_tenant_numbers(|numbers| {
-        numbers.mark_used(networks.iter().filter_map(|(_, record)| record.router));
-        // Vary the count, so that two restores of the same backup do not continue with the same
-        // tenant number.
-        numbers.skip_next_free(
-            usize::try_from(MIN_SKIPPED_TENANT_NUMBERS + restored_at % MIN_SKIPPED_TENANT_NUMBERS)
-                .unwrap_or_default(),
-        );
-        Ok(())
-    })?;
-
-    // Delete the hosts' keys under `marks` and their agents' keys, one by one. Skip the last-write
-    // key of the restoring client (`@managers`). The client may write that key in any transaction,
-    // and a transaction must not both write and delete a key.
-    for prefix in [
-        keys::all_hosts_marks_and_queries_prefix(),
-        keys::running_agents_prefix(),
-    ] {
-        for pair in kv.get_prefix(&prefix)? {
-            if !pair.key.starts_with(&keys::host_last_write_key("@")) {
-                kv.txn_unsynced(&Txn::unconditional([Op::delete(pair.key)]))?;
-            }
-        }
-    }
+    skip_tenant_numbers(kv, restored_at)?;
+    delete_host_marks_and_agents(kv)?;
 
     // Write the restore record last.
     let record = RestoreRecord {
@@ -113,5 +88,42 @@ pub fn finalize_restored_store(kv: &dyn Kv, backup_at: u64, revision: Revision) 
         keys::last_restore_key(),
         encode(&record)?,
     )]))?;
+    Ok(())
+}
+
+/// Skips the tenant numbers that may have been given out after the backup.
+fn skip_tenant_numbers(kv: &dyn Kv, restored_at: u64) -> Result<()> {
+    // Vary the count, so that two restores of the same backup do not continue with the same number.
+    let extra_count = restored_at % MIN_SKIPPED_TENANT_NUMBERS;
+    let skip_count = usize::try_from(MIN_SKIPPED_TENANT_NUMBERS + extra_count).unwrap_or_default();
+
+    // The host name is `""` because networks and tenant numbers belong to no host.
+    let registry = Registry::new(kv, "");
+    let (_revision, networks) = registry.networks_with_revision()?;
+    registry.update_tenant_numbers(|numbers| {
+        let tenant_numbers = networks.iter().filter_map(|(_, record)| record.router);
+        numbers.mark_used(tenant_numbers);
+        numbers.skip_next_free(skip_count);
+        Ok(())
+    })?;
+    Ok(())
+}
+
+/// Deletes, one by one, the hosts' bookkeeping keys (`marks`) and the keys of their running agents.
+fn delete_host_marks_and_agents(kv: &dyn Kv) -> Result<()> {
+    // The restoring client has the name `@managers`. It may write its last-write key in any
+    // transaction, and a transaction must not both write and delete a key. So that key stays.
+    let client_marks_prefix = keys::host_last_write_key("@");
+
+    for prefix in [
+        keys::all_hosts_marks_and_queries_prefix(),
+        keys::running_agents_prefix(),
+    ] {
+        for pair in kv.get_prefix(&prefix)? {
+            if !pair.key.starts_with(&client_marks_prefix) {
+                kv.txn_unsynced(&Txn::unconditional([Op::delete(pair.key)]))?;
+            }
+        }
+    }
     Ok(())
 }

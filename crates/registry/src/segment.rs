@@ -9,9 +9,13 @@
 //! The addresses of the hosts' own links are in a further address space: see
 //! [`crate::host_address`].
 //!
-//! If an attachment's network belongs to another segment, its addresses are also recorded in the
-//! link's address space on this host. Other attachments to the link would not look for them in that
-//! network.
+//! An attachment may name a network that belongs to another segment. Other attachments to its link
+//! would not look for addresses in that network. So its addresses are also recorded in the link's
+//! per-host address space, such as `br0@h1`.
+//!
+//! `segment_address_spaces` lists a segment's spaces; the other `*_address_spaces` methods start
+//! from a link or a network instead. `build_uniqueness_guards` turns those spaces into conditions
+//! for the transaction that reserves attachments, and `build_absence_guards` for a reservation.
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -58,11 +62,17 @@ impl Segment {
     /// Returns a network's segment: its bridge and VLAN, or else the link that the network is named
     /// after. Returns `None` for a routed network, and if the name cannot be a link's.
     pub fn from_network(name: &NetworkName, spec: Option<&NetworkSpec>) -> Option<Self> {
-        match spec.and_then(|spec| Some((spec.bridge.as_ref()?, spec.vlan))) {
-            Some((bridge, vlan)) => Some(Self::new(bridge, vlan)),
-            None if spec.is_some_and(NetworkSpec::is_routed) => None,
-            None => Some(Self::new(&name.as_str().parse().ok()?, None)),
+        if let Some(spec) = spec {
+            if let Some(bridge) = &spec.bridge {
+                return Some(Self::new(bridge, spec.vlan));
+            }
+            if spec.is_routed() {
+                return None;
+            }
         }
+
+        let link = name.as_str().parse().ok()?;
+        Some(Self { link, vlan: None })
     }
 
     /// Returns the address space of the segment's attachments that do not name a network.
@@ -88,7 +98,7 @@ struct AddressUniquenessCheck<'r> {
     record: Option<&'r AttachmentRecord>,
     /// Whether the address must also be recorded in `space`, because the attachment's network is on
     /// another segment.
-    claims: bool,
+    needs_extra_entry: bool,
 }
 
 impl AddressUniquenessCheck<'_> {
@@ -118,6 +128,13 @@ impl AddressUniquenessCheck<'_> {
             record.replaces.is_some() || record.restoring || record.reserved.contains(&self.ip)
         })
     }
+}
+
+/// What it takes to keep the new addresses of several attachments unique.
+enum UniquenessPlan<'r> {
+    Checks(Vec<AddressUniquenessCheck<'r>>),
+    /// Two of the attachments would have the same address on one segment.
+    AddressRequestedTwice,
 }
 
 /// The extra comparisons and writes by which a transaction ensures that its new addresses have no
@@ -316,7 +333,7 @@ impl<'a> Registry<'a> {
                 space: space.clone(),
                 ip,
                 record: None,
-                claims: false,
+                needs_extra_entry: false,
             })
             .collect();
 
@@ -333,70 +350,60 @@ impl<'a> Registry<'a> {
     /// Returns whether an attachment's network does not belong to the segment of the attachment's
     /// link.
     pub(super) fn is_network_on_other_segment(&self, record: &AttachmentRecord) -> Result<bool> {
-        let default_space = default_address_space(record);
-        if default_space == record.network {
-            return Ok(false);
-        }
-
-        let (Some(network), Some(_)) = (&record.network, default_space) else {
+        let (Some(network), Some(default_space)) =
+            (&record.network, default_space_of_attachment(record))
+        else {
             return Ok(false);
         };
+        // The default space always belongs to the segment, so the networks need not be read.
+        if *network == default_space {
+            return Ok(false);
+        }
 
         let spaces = self.link_address_spaces(&record.link, record.access_vlan())?;
         Ok(!spaces.contains(network))
     }
 
-    /// Returns a check for each new address in each other address space of its segment. Returns
-    /// `None` if two of the records would have the same address.
-    fn sibling_addresses_to_check<'r>(
+    /// Returns a check for each new address in each other address space of its segment.
+    fn plan_uniqueness_checks<'r>(
         &self,
         new_addresses: &RecordsWithNewAddresses<'r>,
-    ) -> Result<Option<Vec<AddressUniquenessCheck<'r>>>> {
+    ) -> Result<UniquenessPlan<'r>> {
         let has_any_segment = new_addresses
             .iter()
             .any(|(record, _)| Segment::from_attachment(record).is_some());
         if !has_any_segment {
-            return Ok(Some(Vec::new()));
+            return Ok(UniquenessPlan::Checks(Vec::new()));
         }
 
         let networks = self.readable_networks()?;
         let mut seen_addresses = HashSet::new();
         let mut checks = Vec::new();
-        for (record, ips) in new_addresses {
+        for &(record, ips) in new_addresses {
             let (Some(record_segment), Some(network)) =
                 (Segment::from_attachment(record), &record.network)
             else {
                 continue;
             };
-
             let segment = self.canonical_segment(&record_segment);
-            let mut spaces = self.segment_address_spaces(&segment, &networks);
-            let is_network_on_other_segment = !spaces.contains(network);
+            let spaces = self.segment_address_spaces(&segment, &networks);
+            let extra_space = find_space_for_extra_entries(record, network, &spaces);
 
-            // A link may have several names, each with its own per-host address space. Choose the
-            // space for the name in the attachment's record, because the address is later freed
-            // under that name.
-            let record_spaces = attachment_address_spaces(record);
-            let host_space = spaces
-                .iter()
-                .find(|space| *space != network && record_spaces.contains(*space))
-                .cloned();
-            spaces.retain(|space| space != network);
-
-            for ip in *ips {
-                let is_unique = seen_addresses.insert((segment.default_address_space(), *ip));
-                if !is_unique {
-                    return Ok(None);
+            for &ip in ips {
+                if !seen_addresses.insert((segment.default_address_space(), ip)) {
+                    return Ok(UniquenessPlan::AddressRequestedTwice);
                 }
-                checks.extend(spaces.iter().map(|space| AddressUniquenessCheck {
-                    space: space.clone(),
-                    ip: *ip,
-                    record: Some(record),
-                    claims: is_network_on_other_segment && host_space.as_ref() == Some(space),
-                }));
+                for space in spaces.iter().filter(|space| *space != network) {
+                    checks.push(AddressUniquenessCheck {
+                        space: space.clone(),
+                        ip,
+                        record: Some(record),
+                        needs_extra_entry: extra_space == Some(space),
+                    });
+                }
             }
         }
-        Ok(Some(checks))
+        Ok(UniquenessPlan::Checks(checks))
     }
 
     /// Builds the guards that keep the new addresses unique on their segments. If more than
@@ -407,7 +414,7 @@ impl<'a> Registry<'a> {
         new_addresses: &RecordsWithNewAddresses<'_>,
         max_compares: usize,
     ) -> Result<Option<AddressUniquenessGuards>> {
-        let Some(checks) = self.sibling_addresses_to_check(new_addresses)? else {
+        let UniquenessPlan::Checks(checks) = self.plan_uniqueness_checks(new_addresses)? else {
             return Ok(None);
         };
 
@@ -429,7 +436,7 @@ impl<'a> Registry<'a> {
 
             // Write the entry only if no compatible entry exists. Such an entry is this
             // attachment's own, or a reservation that it may use.
-            if check.claims
+            if check.needs_extra_entry
                 && existing.is_none()
                 && let Some(record) = check.record
             {
@@ -437,7 +444,7 @@ impl<'a> Registry<'a> {
                     actual_network: record.network.clone(),
                     ..AddressRecord::new_owned_by(&record.owner)
                 };
-                guards.ops.push(Op::put(key.clone(), encode(&entry)?));
+                guards.ops.push(Op::put(key, encode(&entry)?));
             }
 
             guards.compares.push(match &existing {
@@ -449,43 +456,52 @@ impl<'a> Registry<'a> {
     }
 
     /// Builds one comparison per address space instead of per address, requiring that no entry in
-    /// the space has been written since it was read.
+    /// the space has been written since it was read. If an address is already taken, returns only a
+    /// comparison that fails, so that the caller looks up the owner.
     fn build_space_unchanged_guards(
         &self,
         checks: &[AddressUniquenessCheck<'_>],
     ) -> Result<Vec<Compare>> {
-        let mut compares = Vec::new();
-        let mut spaces: Vec<&NetworkName> = checks.iter().map(|check| &check.space).collect();
-        spaces.sort_unstable();
-        spaces.dedup();
+        let spaces: BTreeSet<&NetworkName> = checks.iter().map(|check| &check.space).collect();
 
+        let mut compares = Vec::new();
         for space in spaces {
             let prefix = keys::network_addresses_prefix(space);
             let response = self.kv.range(&RangeRequest::for_prefix(prefix.clone()))?;
-            let used_ips: HashSet<_> = response
-                .kvs
-                .iter()
-                .filter_map(|pair| keys::parse_network_and_ip(&pair.key))
-                .map(|(_, ip)| ip)
-                .collect();
-
-            for check in checks.iter().filter(|check| check.space == *space) {
-                if !used_ips.contains(&check.ip) {
-                    continue;
-                }
-
-                let existing = self.read_versioned_address(&check.key())?;
-                let is_compatible =
-                    existing.is_some_and(|existing| check.is_compatible_with(&existing.record));
-                if !is_compatible {
-                    // The address is in use. Return a comparison that fails, so that the caller
-                    // looks up the owner.
-                    return Ok(vec![check.absence_guard()]);
-                }
+            if let Some(failed_check) = self.find_failed_check(checks, space, &response.kvs)? {
+                return Ok(vec![failed_check.absence_guard()]);
             }
             compares.push(prefix_unchanged_since_guard(prefix, response.revision));
         }
         Ok(compares)
+    }
+
+    /// Returns the first check for `space` whose address is among the space's `entries`, and may not
+    /// be taken.
+    fn find_failed_check<'c, 'r>(
+        &self,
+        checks: &'c [AddressUniquenessCheck<'r>],
+        space: &NetworkName,
+        entries: &[KeyValue],
+    ) -> Result<Option<&'c AddressUniquenessCheck<'r>>> {
+        let used_ips: HashSet<_> = entries
+            .iter()
+            .filter_map(|pair| keys::parse_network_and_ip(&pair.key))
+            .map(|(_, ip)| ip)
+            .collect();
+
+        for check in checks {
+            if check.space != *space || !used_ips.contains(&check.ip) {
+                continue;
+            }
+            let existing = self.read_versioned_address(&check.key())?;
+            let is_compatible =
+                existing.is_some_and(|existing| check.is_compatible_with(&existing.record));
+            if !is_compatible {
+                return Ok(Some(check));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns the conflict for a new address that has an owner in another address space of its
@@ -494,9 +510,9 @@ impl<'a> Registry<'a> {
         &self,
         new_addresses: &RecordsWithNewAddresses<'_>,
     ) -> Result<Option<AddressConflict>> {
-        let checks = self
-            .sibling_addresses_to_check(new_addresses)?
-            .unwrap_or_default();
+        let UniquenessPlan::Checks(checks) = self.plan_uniqueness_checks(new_addresses)? else {
+            return Ok(None);
+        };
         for check in checks {
             for conflict in self.find_address_owners(std::iter::once((&check.space, check.ip)))? {
                 if !check.is_compatible_with(&conflict.existing) {
@@ -508,7 +524,26 @@ impl<'a> Registry<'a> {
     }
 }
 
-fn default_address_space(record: &AttachmentRecord) -> Option<NetworkName> {
+/// Returns the per-host space in which the attachment's addresses need extra entries. They need them
+/// only if its `network` is not among the `segment_spaces` of its link.
+fn find_space_for_extra_entries<'s>(
+    record: &AttachmentRecord,
+    network: &NetworkName,
+    segment_spaces: &'s [NetworkName],
+) -> Option<&'s NetworkName> {
+    if segment_spaces.contains(network) {
+        return None;
+    }
+
+    // A link may have several names, each with its own per-host address space. Choose the space for
+    // the name in the attachment's record, because the address is later freed under that name.
+    let record_spaces = attachment_address_spaces(record);
+    segment_spaces
+        .iter()
+        .find(|space| record_spaces.contains(*space))
+}
+
+fn default_space_of_attachment(record: &AttachmentRecord) -> Option<NetworkName> {
     Segment::from_attachment(record).map(|segment| segment.default_address_space())
 }
 
@@ -522,7 +557,7 @@ pub(super) fn attachment_address_spaces(record: &AttachmentRecord) -> BTreeSet<N
 
     let mut spaces = BTreeSet::from([network.clone()]);
     if let Some(default_space) =
-        default_address_space(record).filter(|default_space| default_space != network)
+        default_space_of_attachment(record).filter(|default_space| default_space != network)
     {
         let without_vlan = NetworkName::default_for_link(&record.link, None);
         spaces.extend(

@@ -1,8 +1,10 @@
-//! The stored format of the types that netpipe reads from the kernel, such as routes and addresses,
-//! which the crates that talk to the kernel (the adapters) define. The mirror types in this module
-//! define the format on disk, which must not change. serde's `remote` copies between the mirror
-//! types and the adapters' types. If an adapter's field is renamed, keep the stored name here with
-//! `#[serde(rename)]`.
+//! Defines how records store kernel state, such as routes, addresses and firewall rules. The stored
+//! format must not change.
+//!
+//! The types themselves belong to `netpipe_sys`. Each has a `Stored…` mirror here, which serde's
+//! `remote` attribute uses to read and write it. If a field is renamed in `netpipe_sys`, keep its
+//! stored name here with `#[serde(rename)]`. A record stores a list of such values with
+//! `#[serde(with = "stored_format")]`.
 
 use std::net::IpAddr;
 
@@ -29,6 +31,7 @@ struct StoredAddress {
     flags: u32,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     label: Option<String>,
+    /// The remaining preferred and valid lifetimes, in seconds.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     lifetime: Option<(u32, u32)>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
@@ -205,6 +208,7 @@ pub trait StoredFormat: Sized {
     fn deserialize_stored<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error>;
 }
 
+/// Implements `StoredFormat` for each `Type as Mirror`, by forwarding to the mirror.
 macro_rules! impl_stored_format {
     ($($adapter:ty as $format:ident),+ $(,)?) => {$(
         impl StoredFormat for $adapter {
@@ -227,6 +231,7 @@ impl_stored_format!(
     RouteAcceptRule as StoredRouteRule,
 );
 
+/// Lets serde treat a `StoredFormat` value as an ordinary list element.
 struct SerdeAdapter<T>(T);
 
 impl<T: StoredFormat> Serialize for SerdeAdapter<&T> {
@@ -246,6 +251,7 @@ pub fn serialize<T: StoredFormat, S: Serializer>(items: &[T], out: S) -> Result<
     out.collect_seq(items.iter().map(SerdeAdapter))
 }
 
+/// Deserialises a list from its stored format, for use with `#[serde(with = "stored_format")]`.
 pub fn deserialize<'de, T: StoredFormat, D: Deserializer<'de>>(
     input: D,
 ) -> Result<Vec<T>, D::Error> {

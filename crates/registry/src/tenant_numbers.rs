@@ -1,4 +1,6 @@
-//! Tracks which tenant numbers a fabric has used, so that numbers are not reused too early.
+//! Tracks which tenant numbers a fabric has used, so that numbers are not reused too early. A
+//! tenant is an isolated set of networks, and a fabric is the group of hosts whose tunnels carry
+//! them.
 //!
 //! A tenant's number determines its VNIs. A host that is cut off from the store may still have a
 //! removed tenant, so a new tenant with the same number would receive the removed tenant's packets.
@@ -51,6 +53,9 @@ impl From<NumberSet> for Vec<(u16, u16)> {
     }
 }
 
+/// The record of the tenant numbers that are taken. A number enters `spent` when a tenant gets it.
+/// When numbers run short, those of removed tenants also enter `cooling`, and leave both sets after
+/// a delay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedOrRetiredTenantNumbers {
     version: u32,
@@ -113,21 +118,35 @@ impl UsedOrRetiredTenantNumbers {
         all_hosts_follow: impl FnOnce() -> Result<bool>,
     ) -> Result<()> {
         self.mark_used(used.iter().copied());
+        self.free_cooled_numbers(now, all_hosts_follow)?;
+        self.start_cooling_if_running_out(used, now);
+        Ok(())
+    }
 
+    /// Frees the numbers in `cooling`, if their waiting period is over and all hosts follow the
+    /// store.
+    fn free_cooled_numbers(
+        &mut self,
+        now: u64,
+        all_hosts_follow: impl FnOnce() -> Result<bool>,
+    ) -> Result<()> {
         let is_due =
             !self.cooling.0.is_empty() && now >= self.since.saturating_add(REUSE_DELAY_SECS);
         if is_due && all_hosts_follow()? {
             let freed = std::mem::take(&mut self.cooling.0);
             self.spent.0.retain(|number| !freed.contains(number));
         }
+        Ok(())
+    }
 
-        // Start the waiting period for the numbers that no tenant has now.
+    /// Starts a waiting period for the spent numbers that are not in `used`, if more than half of
+    /// all numbers are spent and no numbers are waiting yet.
+    fn start_cooling_if_running_out(&mut self, used: &BTreeSet<u16>, now: u64) {
         let is_running_out = self.spent.0.len() > usize::from(MAX_TENANT_NUMBER / 2);
         if self.cooling.0.is_empty() && is_running_out {
             self.cooling.0 = &self.spent.0 - used;
             self.since = now;
         }
-        Ok(())
     }
 }
 
@@ -157,6 +176,7 @@ impl Registry<'_> {
                 return Ok(());
             }
 
+            // A key that does not exist has the revision 0.
             let revision = pair.map_or(0, |pair| pair.mod_revision);
             let unchanged = Compare::mod_revision_equals(key.clone(), revision);
             let txn = Txn::when([unchanged]).then([Op::put(key.clone(), encode(&after)?)]);
@@ -208,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_skip_leaves_numbers() {
+    fn skipping_takes_at_most_half_of_the_free_numbers() {
         let mut numbers = UsedOrRetiredTenantNumbers::default();
         numbers.mark_used(1..=MAX_TENANT_NUMBER - 4);
         numbers.skip_next_free(1000);

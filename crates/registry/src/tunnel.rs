@@ -1,5 +1,6 @@
 //! The records of a host's tunnels, and the store operations for listing and deleting them. An
-//! owner mark is the alias by which netpipe recognises a link as its own.
+//! owner mark is the alias by which netpipe recognises a link as its own. A tunnel's mark is
+//! `netpipe:STORE/HOST/tunnel:NAME`, and an attachment's is `netpipe:STORE/HOST/TARGET/IFNAME`.
 
 use std::net::IpAddr;
 
@@ -21,10 +22,18 @@ use netpipe_spec::{
 };
 use netpipe_store::{KeyValue, Op, Txn};
 
-/// The text between the host and the name in a tunnel's owner mark. An attachment's mark never has
-/// this text there, because it ends with a slash and an interface name.
+/// The text before the tunnel's name in its owner mark.
 const OWNER_MARK_INFIX: &str = "tunnel:";
 
+/// The upper half of every `creation_group`. It stays clear of the groups that
+/// `link::find_unused_group` picks, whose links are deleted all at once.
+const CREATION_GROUP_BASE: u32 = 0x6e74_0000;
+
+/// How much of a tunnel's name is kept in the name of its link to a peer. With `-` and six hex
+/// digits, the name has the 15 bytes that Linux allows.
+const PEER_LINK_PREFIX_BYTES: usize = 8;
+
+/// The stored state of one tunnel on one host: everything needed to recreate or remove it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelRecord {
     pub version: u32,
@@ -186,9 +195,7 @@ impl TunnelRecord {
     /// net/core/rtnetlink.c), and layer 3 tunnels have no MAC to identify them.
     pub fn creation_group(&self) -> u32 {
         let digest = Md5::digest(self.owner_mark().as_bytes());
-        // Stay clear of the groups that `link::find_unused_group` picks, whose links are deleted
-        // all at once.
-        0x6e74_0000 | u32::from(u16::from_ne_bytes([digest[0], digest[1]]))
+        CREATION_GROUP_BASE | u32::from(u16::from_ne_bytes([digest[0], digest[1]]))
     }
 
     /// Returns the tunnel's state in the lifecycle form that ports and direct routes use.
@@ -225,7 +232,10 @@ impl KeyedRecord for TunnelRecord {
 /// Returns the name of the link to `peer`, for a tunnel that has one link per remote host.
 pub fn peer_link_name(tunnel: &str, peer: IpAddr) -> String {
     let digest = format!("{:x}", Md5::digest(format!("{tunnel} {peer}")));
-    format!("{}-{digest:.6}", &tunnel[..tunnel.floor_char_boundary(8)])
+    format!(
+        "{}-{digest:.6}",
+        &tunnel[..tunnel.floor_char_boundary(PEER_LINK_PREFIX_BYTES)]
+    )
 }
 
 /// Extracts the tunnel's name from the part of an owner mark that follows the host.
@@ -287,28 +297,13 @@ impl Registry<'_> {
     /// passes to a tunnel that joined the bridge later, if there is one. The caller must hold the
     /// locks of the tunnel and its bridge.
     pub fn delete_tunnel(&self, record: &TunnelRecord) -> Result<()> {
-        // Look for another tunnel on the same bridge that can take over the bridge's saved original
-        // MTU (`bridge_mtu`).
-        let is_heir = |other: &TunnelRecord| {
-            other.name != record.name
-                && other.bridge == record.bridge
-                // The other tunnel qualifies if it did not lower the bridge's MTU itself, or
-                // lowered it further from this tunnel's MTU.
-                && other.bridge_mtu.is_none_or(|mtu| mtu == record.mtu)
-        };
-        let tunnels = match record.bridge_mtu {
-            Some(_) => self.tunnels()?,
-            None => Vec::new(),
-        };
-        let heirs = tunnels.into_iter().filter(is_heir);
-
         let mut txn = Txn::unconditional([Op::delete(record.key())]);
         let mut guards = Vec::new();
-        if let Some(other) = heirs.max_by_key(|other| other.bridge_mtu) {
-            guards.push(RecordGuard::new(other.key(), &other)?);
+        if let Some(heir) = self.find_bridge_mtu_heir(record)? {
+            guards.push(RecordGuard::new(heir.key(), &heir)?);
             let after = TunnelRecord {
                 bridge_mtu: record.bridge_mtu,
-                ..other
+                ..heir
             };
             txn.success.push(Op::put(after.key(), encode(&after)?));
         }
@@ -320,6 +315,23 @@ impl Registry<'_> {
             DiskSyncMode::Now,
         )
     }
+
+    /// Returns another tunnel on the same bridge that can take over the bridge's original MTU
+    /// (`bridge_mtu`) from `record`, if `record` has saved one.
+    fn find_bridge_mtu_heir(&self, record: &TunnelRecord) -> Result<Option<TunnelRecord>> {
+        if record.bridge_mtu.is_none() {
+            return Ok(None);
+        }
+
+        // A tunnel qualifies if it lowered the bridge's MTU further from this tunnel's MTU, or did not
+        // lower it at all. The first kind is preferred, as `Some` is greater than `None`.
+        Ok(self
+            .tunnels()?
+            .into_iter()
+            .filter(|other| other.name != record.name && other.bridge == record.bridge)
+            .filter(|other| other.bridge_mtu.is_none_or(|mtu| mtu == record.mtu))
+            .max_by_key(|other| other.bridge_mtu))
+    }
 }
 
 #[cfg(test)]
@@ -327,7 +339,7 @@ mod tests {
     use super::parse_name_from_mark;
 
     #[test]
-    fn a_mark_of_a_tunnel_is_no_attachments() {
+    fn an_attachments_mark_is_not_parsed_as_a_tunnels() {
         assert_eq!(parse_name_from_mark("tunnel:gre1"), Some("gre1"));
         assert_eq!(parse_name_from_mark("tunnel:web/eth1"), None);
         assert_eq!(parse_name_from_mark("web/eth1"), None);

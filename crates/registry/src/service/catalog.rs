@@ -1,5 +1,6 @@
 //! The catalog of all services with their backends, and the rule for which backends get new
-//! connections.
+//! connections. A service is a virtual address whose connections are balanced across its backends,
+//! which are attachments (containers' interfaces).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +25,9 @@ pub enum BackendState {
     Paused,
     Stopping,
     Stopped,
+    /// The backend is healthy, but its host is drained: the host takes no new connections.
     Drained,
+    /// This host cannot reach the backend's host.
     Unreachable,
 }
 
@@ -36,6 +39,7 @@ impl BackendState {
         is_drained: bool,
         is_unreachable: bool,
     ) -> Option<Self> {
+        // The arms are in order of precedence.
         Some(match (record.backend.as_ref()?.health, record.phase()) {
             _ if is_unreachable => Self::Unreachable,
             (BackendHealth::Stopped, _) => Self::Stopped,
@@ -161,8 +165,9 @@ impl AttachmentRecord {
     /// Returns whether the record allows the backend to get new connections. Its host may still be
     /// drained or unreachable.
     pub fn is_healthy_backend(&self) -> bool {
-        // The two `false` arguments assume that the backend's host is neither drained nor
-        // unreachable.
-        BackendState::from_attachment(self, false, false) == Some(BackendState::Healthy)
+        let is_drained = false;
+        let is_unreachable = false;
+        let state = BackendState::from_attachment(self, is_drained, is_unreachable);
+        state == Some(BackendState::Healthy)
     }
 }

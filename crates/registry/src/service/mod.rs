@@ -1,7 +1,9 @@
 //! The records of services, their backends, fabric-wide ports and host drains. A service is a
 //! virtual address (VIP) in a tenant, whose connections are balanced across attachments, its
-//! backends. A drained host's backends get no new connections. docs/design/records.md explains the
-//! design.
+//! backends. A drained host's backends get no new connections.
+//!
+//! An attachment is a container's interface, a tenant is an isolated set of networks, and a fabric
+//! is a group of hosts joined by tunnels. docs/design/records.md explains the design.
 
 mod catalog;
 mod port_claims;
@@ -78,27 +80,30 @@ impl AttachmentRecord {
 
     /// Returns the attachment's services with their tenant, in the same order as `services`.
     pub fn service_ids(&self) -> impl Iterator<Item = ServiceId> {
-        let names = self.services().map(|service| service.name.clone());
-        self.tenant.iter().cloned().cycle().zip(names)
+        self.services().filter_map(|service| {
+            let tenant = self.tenant.clone()?;
+            Some((tenant, service.name.clone()))
+        })
     }
 
     /// Makes the attachment a backend of exactly these services. Keeps its health, and the
     /// addresses of services that it already has.
     pub fn set_services(&mut self, names: &[ServiceName]) {
-        let mut backend = BackendRecord::from_service_names(names);
-        if let Some(backend) = &mut backend {
-            backend.health = self.backend_health().unwrap_or_default();
-            for service in &mut backend.services {
-                if let Some(existing) = self
-                    .services()
-                    .find(|existing| existing.name == service.name)
-                {
-                    service.addresses.clone_from(&existing.addresses);
-                }
+        let Some(mut backend) = BackendRecord::from_service_names(names) else {
+            self.backend = None;
+            return;
+        };
+
+        backend.health = self.backend_health().unwrap_or_default();
+        for service in &mut backend.services {
+            let existing = self
+                .services()
+                .find(|existing| existing.name == service.name);
+            if let Some(existing) = existing {
+                service.addresses.clone_from(&existing.addresses);
             }
         }
-
-        self.backend = backend.map(Box::new);
+        self.backend = Some(Box::new(backend));
     }
 
     /// Returns the backend's health, or `None` if the attachment is not a backend.

@@ -1,5 +1,6 @@
 //! Tracks which service has claimed each port that is published on every host, and converts the
-//! claims from and to their record.
+//! claims from and to their record. A service is a virtual address whose connections are balanced
+//! across containers, its backends. A backend requests such a port with a `fabric:` port mapping.
 
 use std::collections::BTreeMap;
 
@@ -58,22 +59,26 @@ impl FabricPortClaims {
         Self(claims.take(2 * Self::MAX_PORTS).collect())
     }
 
+    /// Builds the stored record, in which consecutive ports of one service form a single range.
     pub fn to_record(&self) -> FabricPortsRecord {
         let mut ports: Vec<FabricServicePortRange> = Vec::new();
         for (&(protocol, port), (tenant, service)) in &self.0 {
-            let is_extended_by_port = |last: &&mut FabricServicePortRange| {
-                (last.protocol, &last.tenant, &last.service) == (protocol, tenant, service)
-                    && last.ports.end().checked_add(1) == Some(port)
-            };
-            match ports.last_mut().filter(is_extended_by_port) {
-                Some(last) => last.ports = *last.ports.start()..=port,
-                None => ports.push(FabricServicePortRange {
-                    tenant: tenant.clone(),
-                    service: service.clone(),
-                    protocol,
-                    ports: port..=port,
-                }),
+            if let Some(last) = ports.last_mut()
+                && last.protocol == protocol
+                && last.tenant == *tenant
+                && last.service == *service
+                && last.ports.end().checked_add(1) == Some(port)
+            {
+                last.ports = *last.ports.start()..=port;
+                continue;
             }
+
+            ports.push(FabricServicePortRange {
+                tenant: tenant.clone(),
+                service: service.clone(),
+                protocol,
+                ports: port..=port,
+            });
         }
 
         FabricPortsRecord {

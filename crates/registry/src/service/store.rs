@@ -1,8 +1,12 @@
-//! Creates and removes services. A service's record and the reservations of its addresses change in
-//! the same transaction. To republish is to write a host's own copy of the records back into a
-//! store that has lost changes.
+//! Creates and removes services. A service is a load-balanced name and address in a tenant, and its
+//! backends are the attachments that receive its connections. A service's record and the
+//! reservations of its addresses change in the same transaction.
+//!
+//! The second half of the file republishes services: it writes a host's own copy of the records
+//! back into a store that has lost changes. That includes drains, the records that keep new
+//! connections away from a host's backends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::{HostDrainRecord, ServiceRecord};
@@ -20,7 +24,7 @@ use crate::{
 use netpipe_base::Result;
 use netpipe_spec::{NetworkName, ServiceName, TenantName};
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{Compare, Op, RangeRequest, Revision, Txn};
+use netpipe_store::{Compare, KeyValue, Op, RangeRequest, Revision, Txn};
 
 /// A service's tenant and name.
 pub type ServiceId = (TenantName, ServiceName);
@@ -222,7 +226,7 @@ impl Registry<'_> {
         removed_backends: &[AttachmentId],
     ) -> Result<Vec<(ServiceId, ServiceRecord)>> {
         let mut removed = Vec::new();
-        'again: for _ in 0..MAX_CAS_ATTEMPTS {
+        for _ in 0..MAX_CAS_ATTEMPTS {
             let mut services = self.stored_services()?;
             services.retain(|service| predicate(&service.id, &service.record));
             if services.is_empty() {
@@ -237,21 +241,38 @@ impl Registry<'_> {
                     .all(|backend| removed_backends.contains(backend))
             });
 
-            for batch in services.chunks(MAX_SERVICES_PER_TXN) {
-                let unchanged =
-                    prefix_unchanged_since_guard(keys::all_attachments_prefix(), backends.revision);
-                if !self.delete_services(batch, Txn::when([unchanged]))? {
-                    continue 'again;
-                }
-                removed.extend(
-                    batch
-                        .iter()
-                        .map(|service| (service.id.clone(), service.record.clone())),
-                );
+            let deleted_count = self.delete_services_in_batches(&services, backends.revision)?;
+            let is_complete = deleted_count == services.len();
+            services.truncate(deleted_count);
+            removed.extend(
+                services
+                    .into_iter()
+                    .map(|service| (service.id, service.record)),
+            );
+            if is_complete {
+                return Ok(removed);
             }
-            return Ok(removed);
         }
         Err(concurrent_change_error())
+    }
+
+    /// Deletes `services` in order, on condition that no attachment was written after
+    /// `backends_revision`. Stops at the first batch that fails, and returns how many were deleted.
+    fn delete_services_in_batches(
+        &self,
+        services: &[StoredService],
+        backends_revision: Revision,
+    ) -> Result<usize> {
+        let mut deleted_count = 0;
+        for batch in services.chunks(MAX_SERVICES_PER_TXN) {
+            let unchanged =
+                prefix_unchanged_since_guard(keys::all_attachments_prefix(), backends_revision);
+            if !self.delete_services(batch, Txn::when([unchanged]))? {
+                break;
+            }
+            deleted_count += batch.len();
+        }
+        Ok(deleted_count)
     }
 
     /// Adds the deletion of `services` and their reservations to `txn`, and commits it. Returns
@@ -285,30 +306,14 @@ impl Registry<'_> {
         let response = self.kv.range(&RangeRequest::for_prefix(
             keys::services_ports_and_drains_prefix(),
         ))?;
-        let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for pair in &response.kvs {
-            if let Some((_, name)) = keys::parse_tenant_and_service_name(&pair.key) {
-                let record = decode::<ServiceRecord>(&pair.key, &pair.value).ok();
-                by_name.entry(name.to_string()).or_default().push(record);
-            }
-        }
+        let claims = ServiceAddressClaims::from_pairs(&response.kvs);
 
         let mut freed = Vec::new();
         for (network, ip, reservation) in self.used_address_results(None)?.into_iter().flatten() {
             let Some(name) = reservation.service_name() else {
                 continue;
             };
-
-            // Keep the address if a service of that name is unreadable, because its record may list
-            // any address.
-            let may_list_address = |record: &Option<ServiceRecord>| {
-                let lists_address = |service: &ServiceRecord| {
-                    service.network == network && service.addresses.contains(&ip)
-                };
-                record.as_ref().is_none_or(lists_address)
-            };
-            let mut namesakes = by_name.get(name).into_iter().flatten();
-            if namesakes.any(may_list_address) {
+            if claims.may_include(name, &network, ip) {
                 continue;
             }
 
@@ -341,7 +346,91 @@ impl Registry<'_> {
             .then([entry.into_end_reservation_op()?]);
         self.commit_txn(&txn, DiskSyncMode::Now)
     }
+}
 
+/// The addresses that the stored services list. A reservation names its service without the tenant,
+/// so services of different tenants are grouped by name.
+#[derive(Default)]
+struct ServiceAddressClaims {
+    records_by_name: BTreeMap<String, Vec<ServiceRecord>>,
+    unreadable_names: BTreeSet<String>,
+}
+
+impl ServiceAddressClaims {
+    fn from_pairs(pairs: &[KeyValue]) -> Self {
+        let mut claims = Self::default();
+        for pair in pairs {
+            let Some((_tenant, name)) = keys::parse_tenant_and_service_name(&pair.key) else {
+                continue;
+            };
+            let name = name.to_string();
+            if let Ok(record) = decode::<ServiceRecord>(&pair.key, &pair.value) {
+                claims.records_by_name.entry(name).or_default().push(record);
+            } else {
+                claims.unreadable_names.insert(name);
+            }
+        }
+        claims
+    }
+
+    /// Returns whether a service called `name` lists the address, or is unreadable and so may list it.
+    fn may_include(&self, name: &str, network: &NetworkName, ip: IpAddr) -> bool {
+        let mut records = self.records_by_name.get(name).into_iter().flatten();
+        self.unreadable_names.contains(name)
+            || records.any(|record| record.network == *network && record.addresses.contains(&ip))
+    }
+}
+
+type AddressesByService = BTreeMap<ServiceId, Vec<IpAddr>>;
+
+/// The services that a host's snapshot of its records knows of.
+#[derive(Default)]
+struct SnapshotServices {
+    /// The services of the host's own backends.
+    of_backends: AddressesByService,
+    /// The snapshot's service records. Empty unless `has_lost_changes` holds.
+    recorded: AddressesByService,
+}
+
+impl SnapshotServices {
+    fn collect(snapshot: &LocalRecordSnapshot<'_>) -> Self {
+        let mut services = Self::default();
+        for (key, value) in snapshot.pairs {
+            if has_lost_changes(snapshot)
+                && let Some(id) = keys::parse_tenant_and_service_name(key)
+            {
+                if let Ok(record) = decode::<ServiceRecord>(key, value) {
+                    services.recorded.insert(id, record.addresses);
+                }
+            } else if let Some(record) = AttachmentRecord::decode_if_backend(key, value) {
+                let addresses = record.services().map(|service| service.addresses.clone());
+                services
+                    .of_backends
+                    .extend(record.service_ids().zip(addresses));
+            }
+        }
+        services
+    }
+
+    /// Returns whether `stored` has the name or an address of a service of the host's backends, but
+    /// is not that service.
+    fn conflict_with(&self, stored: &StoredService) -> bool {
+        self.of_backends
+            .iter()
+            .any(|(id, addresses)| stored.conflicts_with(id, addresses))
+    }
+}
+
+/// Returns whether the snapshot has changes that the store has lost. After a restore, the snapshot
+/// must be newer than the backup. Otherwise it must be complete.
+fn has_lost_changes(snapshot: &LocalRecordSnapshot<'_>) -> bool {
+    match snapshot.restored {
+        Some(backup) => backup.is_outdated,
+        None => snapshot.is_complete,
+    }
+}
+
+impl Registry<'_> {
     /// Writes the services of this host's backends back to a store that has lost changes, provided
     /// that the services' addresses are free. Also removes stored services that conflict with newer
     /// data, and writes back the records of drained hosts. Returns the number of changes.
@@ -350,57 +439,44 @@ impl Registry<'_> {
     /// republished too. Their backends may be on a host that has not returned yet, and no container
     /// may get their addresses meanwhile.
     pub fn republish_services(&self, snapshot: &LocalRecordSnapshot<'_>) -> Result<usize> {
-        // Decide whether the local snapshot has changes that the store has lost. After a restore,
-        // the snapshot must be newer than the backup. Otherwise it must be complete.
-        let knows_lost_state = snapshot
-            .restored
-            .map_or(snapshot.is_complete, |backup| backup.is_outdated);
-        // Collect the services of this host's backends, and the other services in the snapshot.
-        let mut own_services = BTreeMap::new();
-        let mut other_services = BTreeMap::new();
-        for (key, value) in snapshot.pairs {
-            if knows_lost_state && let Some(id) = keys::parse_tenant_and_service_name(key) {
-                if let Ok(record) = decode::<ServiceRecord>(key, value) {
-                    other_services.insert(id, record.addresses);
-                }
-            } else if let Some(record) = AttachmentRecord::decode_if_backend(key, value) {
-                let addresses = record.services().map(|service| service.addresses.clone());
-                own_services.extend(record.service_ids().zip(addresses));
-            }
-        }
+        let services = SnapshotServices::collect(snapshot);
 
-        // Remove the outdated stored services whose names or addresses conflict with the services
-        // of this host's backends.
-        let is_superseded = |old: &StoredService| {
-            let is_outdated = knows_lost_state && old.revision <= snapshot.position;
-            is_outdated
-                && own_services
-                    .iter()
-                    .any(|(id, addresses)| old.conflicts_with(id, addresses))
+        // A stored service from before the data loss gives way to the services of this host's backends.
+        let is_superseded = |stored: &StoredService| {
+            let predates_data_loss = stored.revision <= snapshot.position;
+            has_lost_changes(snapshot) && predates_data_loss && services.conflict_with(stored)
         };
         let mut change_count = self.remove_displaced_services(is_superseded)?;
-        if knows_lost_state {
+        if has_lost_changes(snapshot) {
             change_count += self.republish_drains(snapshot)?;
         }
+        change_count += self.add_missing_services(services)?;
+        Ok(change_count)
+    }
 
-        if own_services.is_empty() && other_services.is_empty() {
-            return Ok(change_count);
+    /// Adds those of `services` that the store lacks, and returns how many were added.
+    fn add_missing_services(&self, services: SnapshotServices) -> Result<usize> {
+        let SnapshotServices {
+            of_backends,
+            recorded,
+        } = services;
+        if of_backends.is_empty() && recorded.is_empty() {
+            return Ok(0);
         }
 
-        // Add the services that the store lacks.
         let networks = self.readable_networks()?;
         let stored = self.services()?;
-        let known_services = own_services.into_iter().chain(other_services);
-        for (id, addresses) in known_services.filter(|(id, _)| !stored.contains_key(id)) {
+        let mut added_count = 0;
+        for (id, addresses) in of_backends.into_iter().chain(recorded) {
             let (tenant, _) = &id;
-            let Some(record) = ServiceRecord::from_addresses(&networks, tenant, &addresses) else {
-                continue;
-            };
-            if self.add_service(&id, &record)? {
-                change_count += 1;
+            if !stored.contains_key(&id)
+                && let Some(record) = ServiceRecord::from_addresses(&networks, tenant, &addresses)
+                && self.add_service(&id, &record)?
+            {
+                added_count += 1;
             }
         }
-        Ok(change_count)
+        Ok(added_count)
     }
 
     /// Republishes this host's drain, or the end of that drain. Also republishes the drains of
@@ -559,7 +635,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_of_a_backup_makes_way_for_the_later_holder_of_its_address() {
+    fn republishing_replaces_a_service_that_has_lost_its_reservation() {
         let (_directory, kv) = open_temp_store();
         let registry = Registry::new(&kv, "h");
         assert!(
@@ -577,6 +653,7 @@ mod tests {
             restored: None,
         };
 
+        // Nothing changes while `old` has the address reserved.
         assert_eq!(registry.republish_services(&snapshot).unwrap(), 0);
 
         kv.delete(&keys::address_key(
@@ -584,6 +661,7 @@ mod tests {
             SERVICE_IP.into(),
         ))
         .unwrap();
+        // The two changes are the removal of `old` and the addition of `api`.
         assert_eq!(registry.republish_services(&snapshot).unwrap(), 2);
         let services = registry.services().unwrap();
         assert_eq!(services, [(service_id("api"), sample_service())].into());
