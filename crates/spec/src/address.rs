@@ -1,4 +1,5 @@
-//! Parsing and validation of the ADDRESS argument and its gateway.
+//! Parsing and validation of the ADDRESS argument and its gateway. Start reading at
+//! `AddressSpec::from_str`; `check_gateway_usable` is the entry to the checks of a gateway.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -39,6 +40,47 @@ pub enum AddressSpec {
     None,
 }
 
+impl FromStr for AddressSpec {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        match text {
+            "auto" => Ok(Self::Auto),
+            "dhcp" => Ok(Self::Dhcp),
+            "dhcp6" => Ok(Self::Dhcp6),
+            "slaac" => Ok(Self::Slaac),
+            "none" | "0/0" => Ok(Self::None),
+            _ => text
+                .parse()
+                .map(Self::Static)
+                .map_err(|error| hint_at_similar_keyword(error, text)),
+        }
+    }
+}
+
+/// Replaces the hints of `error` with a suggestion, if `text` looks like a misspelt keyword.
+fn hint_at_similar_keyword(error: Error, text: &str) -> Error {
+    let keywords = ["auto", "dhcp", "dhcp6", "slaac", "none"];
+    let is_word = text.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    match find_similar_name(text, keywords) {
+        Some(keyword) if is_word => error.replace_hints(format!("did you mean `{keyword}`?")),
+        _ => error,
+    }
+}
+
+impl fmt::Display for AddressSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Static(address) => address.fmt(f),
+            Self::Auto => f.write_str("auto"),
+            Self::Dhcp => f.write_str("dhcp"),
+            Self::Dhcp6 => f.write_str("dhcp6"),
+            Self::Slaac => f.write_str("slaac"),
+            Self::None => f.write_str("none"),
+        }
+    }
+}
+
 impl FromStr for StaticAddress {
     type Err = Error;
 
@@ -50,7 +92,7 @@ impl FromStr for StaticAddress {
 
         let ip = parse_assignable_address(address)?;
         let gateway = gateway
-            .map(|text| parse_gateway_or_host_ip(text, "gateway"))
+            .map(|text| parse_ip_for_role(text, "gateway"))
             .transpose()?;
         if let Some(gateway) = gateway {
             check_gateway_usable(ip, gateway)?;
@@ -60,9 +102,27 @@ impl FromStr for StaticAddress {
     }
 }
 
+impl From<IpNetwork> for StaticAddress {
+    fn from(ip: IpNetwork) -> Self {
+        Self { ip, gateway: None }
+    }
+}
+
+impl fmt::Display for StaticAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.gateway {
+            Some(gateway) => write!(f, "{}@{gateway}", self.ip),
+            None => write!(f, "{}", self.ip),
+        }
+    }
+}
+
+serde_as_text!(StaticAddress);
+
 /// Parses an IP address without a prefix length. `role` says in the error what the address is for,
 /// such as "gateway".
-fn parse_gateway_or_host_ip(text: &str, role: &str) -> Result<IpAddr> {
+fn parse_ip_for_role(text: &str, role: &str) -> Result<IpAddr> {
+    // The error reads like "`x` is not an IP address, so not a gateway".
     let expected = format_args!("an IP address, so not a {role}");
     let hint = "write it as 10.0.0.1 or fd00::1";
     text.parse()
@@ -72,7 +132,7 @@ fn parse_gateway_or_host_ip(text: &str, role: &str) -> Result<IpAddr> {
 /// Parses `IP/LENGTH` or `IP/NETMASK`, and checks that the address can be assigned to a host.
 fn parse_assignable_address(text: &str) -> Result<IpNetwork> {
     let Some((ip, length_text)) = text.split_once('/') else {
-        let ip = parse_gateway_or_host_ip(text, "host address")?;
+        let ip = parse_ip_for_role(text, "host address")?;
         let typical_length = typical_prefix_length(ip);
         return Err(
             Error::usage(format!("`{ip}` has no prefix length")).with_hint(format!(
@@ -81,7 +141,7 @@ fn parse_assignable_address(text: &str) -> Result<IpNetwork> {
         );
     };
 
-    let ip = parse_gateway_or_host_ip(ip, "host address")?;
+    let ip = parse_ip_for_role(ip, "host address")?;
     let network = parse_prefix_length(ip, length_text)
         .filter(|length| *length > 0)
         .and_then(|length| IpNetwork::new(ip, length).ok());
@@ -108,31 +168,71 @@ fn parse_assignable_address(text: &str) -> Result<IpNetwork> {
 /// A usage error that names the reason.
 pub fn check_assignable_address(address: IpNetwork) -> Result<()> {
     const UNICAST_HINT: &str = "choose a unicast address";
-    let network = address.network();
-    let length = address.prefix();
-    let in_subnet_hint = || format!("choose a host address inside {network}/{length}");
-
-    let (reason, hint): (&str, String) = match address.ip() {
-        ip if ip.is_unspecified() => (
-            "it is the unspecified address",
-            "use `none` for a link without one".into(),
-        ),
-        ip if ip.is_multicast() => ("it is a multicast address", UNICAST_HINT.into()),
-        ip if ip.is_loopback() => ("it is a loopback address", UNICAST_HINT.into()),
-        IpAddr::V4(v4) if v4.is_broadcast() || v4.octets()[0] == 0 => {
-            ("it is reserved", UNICAST_HINT.into())
-        }
-        // A /31 (RFC 3021), a /127 (RFC 6164) and a host prefix reserve no network or broadcast
-        // address.
-        ip if length >= max_prefix_length(ip) - 1 => return Ok(()),
-        ip if ip == network => ("it is the subnet's own address", in_subnet_hint()),
-        ip if ip.is_ipv4() && ip == address.broadcast() => {
-            ("it is the subnet's broadcast address", in_subnet_hint())
-        }
-        _ => return Ok(()),
+    let refuse = |reason: &str, hint: &str| {
+        Err(
+            Error::usage(format!("`{address}` cannot be a host's address: {reason}"))
+                .with_hint(hint),
+        )
     };
 
-    Err(Error::usage(format!("`{address}` cannot be a host's address: {reason}")).with_hint(hint))
+    let ip = address.ip();
+    if ip.is_unspecified() {
+        return refuse(
+            "it is the unspecified address",
+            "use `none` for a link without one",
+        );
+    }
+    if ip.is_multicast() {
+        return refuse("it is a multicast address", UNICAST_HINT);
+    }
+    if ip.is_loopback() {
+        return refuse("it is a loopback address", UNICAST_HINT);
+    }
+    if matches!(ip, IpAddr::V4(v4) if v4.is_broadcast() || v4.octets()[0] == 0) {
+        return refuse("it is reserved", UNICAST_HINT);
+    }
+
+    // A /31 (RFC 3021), a /127 (RFC 6164) and a host prefix reserve no network or broadcast address.
+    let length = address.prefix();
+    if length >= max_prefix_length(ip) - 1 {
+        return Ok(());
+    }
+
+    let network = address.network();
+    let in_subnet_hint = || format!("choose a host address inside {network}/{length}");
+    if ip == network {
+        return refuse("it is the subnet's own address", &in_subnet_hint());
+    }
+    if ip.is_ipv4() && ip == address.broadcast() {
+        return refuse("it is the subnet's broadcast address", &in_subnet_hint());
+    }
+    Ok(())
+}
+
+/// Checks that `gateway` is a valid host address that is reachable from `address`: within the
+/// subnet, as an IPv6 link-local address, or through an on-link route if `address` is a /32 or
+/// /128.
+///
+/// # Errors
+/// A usage error that says why.
+pub fn check_gateway_usable(address: IpNetwork, gateway: GatewayIp) -> Result<()> {
+    if !needs_onlink_gateway_route(address, gateway) {
+        return check_gateway_in_subnet(address, gateway);
+    }
+
+    // The gateway's subnet is unknown, so assume a /24 or /64 and reject its reserved addresses.
+    // Few subnets have a longer prefix, so the first and last address of that range hardly ever
+    // belong to a router.
+    check_gateway_is_assignable(gateway, typical_prefix_length(gateway))
+}
+
+/// Returns whether the gateway needs an on-link route, because `address` is a /32 or /128 and so
+/// has no subnet that could contain the gateway. Hosted servers often have such addresses.
+pub fn needs_onlink_gateway_route(address: IpNetwork, gateway: GatewayIp) -> bool {
+    address.prefix() == max_prefix_length(address.ip())
+        && address.is_ipv4() == gateway.is_ipv4()
+        && address.ip() != gateway
+        && !is_ipv6_link_local(gateway)
 }
 
 /// Checks that `gateway` is another host in the subnet of `address`, or is an IPv6 link-local
@@ -174,32 +274,6 @@ pub fn check_gateway_in_subnet(address: IpNetwork, gateway: GatewayIp) -> Result
     check_gateway_is_assignable(gateway, address.prefix())
 }
 
-/// Returns whether the gateway needs an on-link route, because `address` is a /32 or /128 and so
-/// has no subnet that could contain the gateway. Hosted servers often have such addresses.
-pub fn needs_onlink_gateway_route(address: IpNetwork, gateway: GatewayIp) -> bool {
-    address.prefix() == max_prefix_length(address.ip())
-        && address.is_ipv4() == gateway.is_ipv4()
-        && address.ip() != gateway
-        && !is_ipv6_link_local(gateway)
-}
-
-/// Checks that `gateway` is a valid host address that is reachable from `address`: within the
-/// subnet, as an IPv6 link-local address, or through an on-link route if `address` is a /32 or
-/// /128.
-///
-/// # Errors
-/// A usage error that says why.
-pub fn check_gateway_usable(address: IpNetwork, gateway: GatewayIp) -> Result<()> {
-    if !needs_onlink_gateway_route(address, gateway) {
-        return check_gateway_in_subnet(address, gateway);
-    }
-
-    // The gateway's subnet is unknown, so assume a /24 or /64 and reject its reserved addresses.
-    // Few subnets have a longer prefix, so the first and last address of that range hardly ever
-    // belong to a router.
-    check_gateway_is_assignable(gateway, typical_prefix_length(gateway))
-}
-
 /// Returns the most common prefix length in the family of `ip`.
 fn typical_prefix_length(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { 24 } else { 64 }
@@ -210,64 +284,6 @@ pub(super) fn check_gateway_is_assignable(gateway: GatewayIp, length: u8) -> Res
     let host_address = IpNetwork::new(gateway, length)
         .map_err(|_| Error::usage(format!("gateway `{gateway}` is not usable")))?;
     check_assignable_address(host_address).map_err(|error| error.with_prefix("bad gateway"))
-}
-
-impl From<IpNetwork> for StaticAddress {
-    fn from(ip: IpNetwork) -> Self {
-        Self { ip, gateway: None }
-    }
-}
-
-impl fmt::Display for StaticAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.gateway {
-            Some(gateway) => write!(f, "{}@{gateway}", self.ip),
-            None => write!(f, "{}", self.ip),
-        }
-    }
-}
-
-serde_as_text!(StaticAddress);
-
-impl FromStr for AddressSpec {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        match text {
-            "auto" => Ok(Self::Auto),
-            "dhcp" => Ok(Self::Dhcp),
-            "dhcp6" => Ok(Self::Dhcp6),
-            "slaac" => Ok(Self::Slaac),
-            "none" | "0/0" => Ok(Self::None),
-            _ => text
-                .parse()
-                .map(Self::Static)
-                .map_err(|error| hint_at_similar_keyword(error, text)),
-        }
-    }
-}
-
-/// Replaces the hints of `error` with a suggestion, if `text` looks like a misspelt keyword.
-fn hint_at_similar_keyword(error: Error, text: &str) -> Error {
-    let keywords = ["auto", "dhcp", "dhcp6", "slaac", "none"];
-    let is_word = text.bytes().all(|byte| byte.is_ascii_alphanumeric());
-    match find_similar_name(text, keywords) {
-        Some(keyword) if is_word => error.replace_hints(format!("did you mean `{keyword}`?")),
-        _ => error,
-    }
-}
-
-impl fmt::Display for AddressSpec {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Static(address) => address.fmt(f),
-            Self::Auto => f.write_str("auto"),
-            Self::Dhcp => f.write_str("dhcp"),
-            Self::Dhcp6 => f.write_str("dhcp6"),
-            Self::Slaac => f.write_str("slaac"),
-            Self::None => f.write_str("none"),
-        }
-    }
 }
 
 #[cfg(test)]

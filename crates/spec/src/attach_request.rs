@@ -1,6 +1,9 @@
-//! The request to attach a target to a link, and the checks that its parts are consistent. The
-//! target is the container, process or network namespace that gets a new interface. The link is
-//! what the interface is plugged into, such as a bridge or a NIC of the host.
+//! The request to attach a target to a link, and the checks that its parts are consistent. Start
+//! reading at `AttachRequest::validated`.
+//!
+//! The target is the container, process or network namespace that gets a new interface. The link is
+//! what the interface is plugged into, such as a bridge or a NIC of the host. The address `auto`
+//! makes netpipe allocate an address. A lease is an address from DHCP, DHCPv6 or SLAAC.
 
 use std::net::IpAddr;
 use std::ops::{Deref, DerefMut};
@@ -114,7 +117,7 @@ impl AttachRequest {
     /// Formats the request's link in the syntax of the LINK argument. A veth peer is shown as
     /// `veth:TARGET`, and a routed link as `net:NAME`.
     pub fn format_link_arg(&self) -> String {
-        match (&self.peer, self.link.kind, &self.network) {
+        match (&self.peer, self.link.kind, &self.config.network) {
             (Some(peer), ..) => format!("{}:{}", LinkKind::Veth, peer.target),
             (_, Some(LinkKind::Routed), Some(network)) => format!("net:{network}"),
             _ => self.link.to_string(),
@@ -125,7 +128,7 @@ impl AttachRequest {
     /// ports, a second target, a host NIC, or a server or router that assigns addresses.
     pub fn touches_shared_resources(&self) -> bool {
         self.link.kind == Some(LinkKind::Routed)
-            || !self.publish.is_empty()
+            || !self.config.publish.is_empty()
             || self.needs_peer_nic_or_lease()
     }
 
@@ -146,14 +149,14 @@ impl AttachRequest {
     /// Returns the static IP addresses of the target, followed by the addresses of the veth peer.
     pub fn static_ips_of_both_ends(&self) -> impl Iterator<Item = IpAddr> {
         self.static_addresses()
-            .chain(&self.peer_addresses)
+            .chain(&self.config.peer_addresses)
             .map(|address| address.ip.ip())
     }
 
     /// Returns the IP addresses that the request may take from a reservation: all static addresses
     /// with `--reserved`, and none without.
     pub fn requested_reserved_ips(&self) -> Vec<IpAddr> {
-        if self.reserved {
+        if self.config.reserved {
             self.static_ips_of_both_ends().collect()
         } else {
             Vec::new()
@@ -167,22 +170,22 @@ impl AttachRequest {
 
     /// Returns whether an IPv4 address is to come from DHCP.
     pub fn wants_ipv4_lease(&self) -> bool {
-        self.wants_lease_for_family(true)
+        self.addresses.contains(&AddressSpec::Dhcp)
     }
 
     /// Returns whether an IPv6 address is to come from DHCPv6 or SLAAC.
     pub fn wants_ipv6_lease(&self) -> bool {
-        self.wants_lease_for_family(false)
+        self.addresses.contains(&AddressSpec::Dhcp6) || self.addresses.contains(&AddressSpec::Slaac)
     }
 
-    /// Returns whether an IPv4 address (if `v4`) or an IPv6 address is to come from DHCP, DHCPv6 or
-    /// SLAAC.
-    pub fn wants_lease_for_family(&self, v4: bool) -> bool {
-        self.addresses.iter().any(|address| match address {
-            AddressSpec::Dhcp => v4,
-            AddressSpec::Dhcp6 | AddressSpec::Slaac => !v4,
-            _ => false,
-        })
+    /// Returns whether an IPv4 address (if `is_ipv4`) or an IPv6 address is to come from DHCP,
+    /// DHCPv6 or SLAAC.
+    pub fn wants_lease_for_family(&self, is_ipv4: bool) -> bool {
+        if is_ipv4 {
+            self.wants_ipv4_lease()
+        } else {
+            self.wants_ipv6_lease()
+        }
     }
 
     /// Returns whether the addresses include `auto`, which makes netpipe allocate an address.
@@ -207,44 +210,60 @@ impl AttachRequest {
         self.check_addresses()?;
         self.check_gateways()?;
         self.check_routes()?;
-
-        if self.wants_auto_address() && self.no_register {
-            return Err(
-                Error::usage("`auto` needs the registry, which --no-register turns off")
-                    .with_hint("specify the address itself, or omit --no-register"),
-            );
-        }
+        self.check_auto_has_registry()?;
         self.check_reserved_option()?;
 
         // Check the remaining options against the addresses and the kind of link.
         let has_ipv6 = self.static_addresses().any(|address| address.ip.is_ipv6());
         self.check_mtu(has_ipv6 || self.wants_ipv6_lease())?;
-        if self.vlan_filtering && self.port_vlan().is_none() {
-            return Err(Error::usage("--vlan-filtering requires a port with VLANs")
-                .with_hint("pass --vlan or --trunk as well"));
-        }
+        self.check_vlan_filtering()?;
         self.check_dhcp()?;
-        if let Some(key) = first_duplicate(self.sysctls.iter().map(|sysctl| &sysctl.key)) {
-            return Err(Error::usage(format!("the sysctl `{key}` is given twice")));
-        }
-
+        self.check_sysctls_distinct()?;
         self.check_nic_options()?;
         self.check_port_security(self.link.kind)?;
         self.check_veth_peer()?;
-        PortMapping::validate_list(&self.publish)?;
-        ServiceName::check_count_and_duplicates(&self.services)?;
+        PortMapping::validate_list(&self.config.publish)?;
+        ServiceName::check_count_and_duplicates(&self.config.services)?;
 
         self.add_onlink_gateway_routes();
         Ok(self)
     }
 
+    /// Checks that `auto` is not combined with `--no-register`.
+    fn check_auto_has_registry(&self) -> Result<()> {
+        if self.wants_auto_address() && self.config.no_register {
+            return Err(
+                Error::usage("`auto` needs the registry, which --no-register turns off")
+                    .with_hint("specify the address itself, or omit --no-register"),
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks that `--vlan-filtering` comes with `--vlan` or `--trunk`.
+    fn check_vlan_filtering(&self) -> Result<()> {
+        if self.config.vlan_filtering && self.port_vlan().is_none() {
+            return Err(Error::usage("--vlan-filtering requires a port with VLANs")
+                .with_hint("pass --vlan or --trunk as well"));
+        }
+        Ok(())
+    }
+
+    /// Checks that no sysctl is set twice.
+    fn check_sysctls_distinct(&self) -> Result<()> {
+        if let Some(key) = first_duplicate(self.config.sysctls.iter().map(|sysctl| &sysctl.key)) {
+            return Err(Error::usage(format!("the sysctl `{key}` is given twice")));
+        }
+        Ok(())
+    }
+
     /// Checks that `--reserved` comes with a static address, and without `--no-register`.
     fn check_reserved_option(&self) -> Result<()> {
-        if !self.reserved {
+        if !self.config.reserved {
             return Ok(());
         }
 
-        if self.no_register {
+        if self.config.no_register {
             return Err(
                 Error::usage("--reserved and --no-register cannot be used together")
                     .with_hint("use only one of them"),
@@ -277,12 +296,13 @@ impl AttachRequest {
 
         self.check_peer_addresses()?;
         let peer_has_ipv6 = self
+            .config
             .peer_addresses
             .iter()
             .any(|address| address.ip.is_ipv6());
         self.check_mtu(peer_has_ipv6)?;
 
-        match (&self.mac, &self.peer_mac) {
+        match (&self.config.mac, &self.config.peer_mac) {
             (Some(mac), Some(peer_mac)) if mac == peer_mac => {
                 Err(Error::usage(format!("both ends have the MAC {}", mac.0)))
             }
@@ -293,13 +313,13 @@ impl AttachRequest {
     /// Checks that the veth peer's addresses have no gateway, that no IP address appears twice on
     /// the two ends, and that the ends together do not have too many addresses.
     fn check_peer_addresses(&self) -> Result<()> {
-        let mut seen_ips: Vec<IpAddr> = self
+        let target_ips: Vec<IpAddr> = self
             .static_addresses()
             .map(|address| address.ip.ip())
             .collect();
-        let target_ip_count = seen_ips.len();
+        let mut peer_ips = Vec::new();
 
-        for address in &self.peer_addresses {
+        for address in &self.config.peer_addresses {
             if let Some(gateway) = address.gateway {
                 return Err(Error::usage(format!(
                     "gateway `{gateway}` is on an address of the other end, which gets no default \
@@ -309,19 +329,17 @@ impl AttachRequest {
             }
 
             let ip = address.ip.ip();
-            match seen_ips.iter().position(|other| *other == ip) {
-                Some(index) if index < target_ip_count => {
-                    return Err(Error::usage(format!("both ends have the address `{ip}`"))
-                        .with_hint("give each end an address of its own"));
-                }
-                Some(_) => {
-                    return Err(Error::usage(format!("address `{ip}` is given twice")));
-                }
-                None => seen_ips.push(ip),
+            if target_ips.contains(&ip) {
+                return Err(Error::usage(format!("both ends have the address `{ip}`"))
+                    .with_hint("give each end an address of its own"));
             }
+            if peer_ips.contains(&ip) {
+                return Err(Error::usage(format!("address `{ip}` is given twice")));
+            }
+            peer_ips.push(ip);
         }
 
-        let count = seen_ips.len() + usize::from(self.wants_auto_address());
+        let count = target_ips.len() + peer_ips.len() + usize::from(self.wants_auto_address());
         let max_count = MAX_ADDRESSES - 1;
         if count > max_count {
             return Err(Error::usage(format!(
@@ -331,8 +349,9 @@ impl AttachRequest {
         Ok(())
     }
 
+    /// Checks that the MTU is large enough for IPv6, if the interface has an IPv6 address.
     fn check_mtu(&self, has_ipv6: bool) -> Result<()> {
-        match self.mtu {
+        match self.config.mtu {
             Some(Mtu(mtu)) if has_ipv6 && mtu < IPV6_MIN_MTU => Err(Error::usage(
                 "IPv6 needs an MTU of at least 1280 (RFC 8200 section 5)",
             )),
@@ -357,10 +376,10 @@ impl AttachRequest {
         }
 
         let uses_slaac = self.addresses.contains(&AddressSpec::Slaac);
-        let slaac_sysctl = self
-            .sysctls
-            .iter()
-            .find(|sysctl| sysctl.key.ends_with("/accept_ra") || sysctl.key.ends_with("/autoconf"));
+        let slaac_sysctl =
+            self.config.sysctls.iter().find(|sysctl| {
+                sysctl.key.ends_with("/accept_ra") || sysctl.key.ends_with("/autoconf")
+            });
         if uses_slaac && let Some(sysctl) = slaac_sysctl {
             return Err(
                 Error::usage(format!("`slaac` sets `{}` itself", sysctl.key))
@@ -391,9 +410,9 @@ impl AttachRequest {
                    --ifname",
             ));
         }
-        if self.routes.len() > MAX_OPTION_VALUES
-            || self.sysctls.len() > MAX_OPTION_VALUES
-            || self.aliases.len() > MAX_OPTION_VALUES
+        if self.config.routes.len() > MAX_OPTION_VALUES
+            || self.config.sysctls.len() > MAX_OPTION_VALUES
+            || self.config.aliases.len() > MAX_OPTION_VALUES
         {
             return Err(Error::usage(format!(
                 "more than {MAX_OPTION_VALUES} routes, sysctls or aliases"
@@ -413,7 +432,7 @@ impl AttachRequest {
             return Err(Error::usage("`auto` is given twice")
                 .with_hint("one `auto` assigns an address from each of the network's subnets"));
         }
-        if !self.subnets.is_empty() && !self.wants_auto_address() {
+        if !self.config.subnets.is_empty() && !self.wants_auto_address() {
             return Err(Error::usage(
                 "--subnet applies only to `auto`, which was not given",
             ));
@@ -425,7 +444,7 @@ impl AttachRequest {
     pub fn all_gateways(&self) -> Vec<IpAddr> {
         self.static_addresses()
             .filter_map(|address| address.gateway)
-            .chain(self.gateways.iter().copied())
+            .chain(self.config.gateways.iter().copied())
             .collect()
     }
 
@@ -436,8 +455,12 @@ impl AttachRequest {
             let static_ips = || self.static_addresses().map(|address| address.ip);
             let is_in_subnet = static_ips().any(|ip| ip.contains(gateway));
             let needs_onlink_route = static_ips().any(|ip| needs_onlink_gateway_route(ip, gateway));
-            if needs_onlink_route && !is_in_subnet && !has_onlink_route_to(&self.routes, gateway) {
-                self.routes
+            if needs_onlink_route
+                && !is_in_subnet
+                && !has_onlink_route_to(&self.config.routes, gateway)
+            {
+                self.config
+                    .routes
                     .push(RouteSpec::new(IpNetwork::from(gateway), None));
             }
         }
@@ -447,23 +470,16 @@ impl AttachRequest {
     /// reachable, and that `--metric` has a default route to apply to.
     fn check_gateways(&self) -> Result<()> {
         let gateways = self.all_gateways();
-        for v4 in [true, false] {
-            let mut family_gateways = gateways.iter().filter(|gateway| gateway.is_ipv4() == v4);
-            if let (Some(first), Some(second)) = (family_gateways.next(), family_gateways.next()) {
-                return Err(Error::usage(format!(
-                    "two default gateways: `{first}` and `{second}`"
-                ))
-                .with_hint("specify at most one for IPv4 and one for IPv6"));
-            }
-        }
+        check_at_most_one_gateway(&gateways, IpAddr::is_ipv4)?;
+        check_at_most_one_gateway(&gateways, IpAddr::is_ipv6)?;
 
-        for gateway in &self.gateways {
+        for gateway in &self.config.gateways {
             self.check_gateway_reachable(*gateway)?;
         }
 
         let may_get_default_route =
-            !gateways.is_empty() || self.default_route || self.wants_lease();
-        if self.metric.is_some() && !may_get_default_route {
+            !gateways.is_empty() || self.config.default_route || self.wants_lease();
+        if self.config.metric.is_some() && !may_get_default_route {
             return Err(Error::usage("--metric requires a default route")
                 .with_hint("pass --gateway or --default-route, or `--route DST,metric=N`"));
         }
@@ -473,10 +489,10 @@ impl AttachRequest {
     /// Checks that `gateway` is reachable from a static address or through an on-link route. Any
     /// gateway passes if the link's subnet is not known yet.
     fn check_gateway_reachable(&self, gateway: IpAddr) -> Result<()> {
-        let v4 = gateway.is_ipv4();
+        let is_ipv4 = gateway.is_ipv4();
         let family_addresses = self
             .static_addresses()
-            .filter(|address| address.ip.is_ipv4() == v4);
+            .filter(|address| address.ip.is_ipv4() == is_ipv4);
         let mut errors = Vec::new();
         for address in family_addresses {
             match check_gateway_usable(address.ip, gateway) {
@@ -486,8 +502,8 @@ impl AttachRequest {
         }
 
         // With `auto` or a lease, the link's subnet is not known yet and may contain the gateway.
-        let is_subnet_unknown = self.wants_auto_address() || self.wants_lease_for_family(v4);
-        if is_subnet_unknown || has_onlink_route_to(&self.routes, gateway) {
+        let is_subnet_unknown = self.wants_auto_address() || self.wants_lease_for_family(is_ipv4);
+        if is_subnet_unknown || has_onlink_route_to(&self.config.routes, gateway) {
             return Ok(());
         }
 
@@ -522,9 +538,9 @@ impl AttachRequest {
     fn check_routes(&self) -> Result<()> {
         let route_key = |route: &RouteSpec| (route.destination, route.metric, route.table);
 
-        for (index, route) in self.routes.iter().enumerate() {
+        for (index, route) in self.config.routes.iter().enumerate() {
             let destination = route.destination;
-            let is_duplicate = self.routes[..index]
+            let is_duplicate = self.config.routes[..index]
                 .iter()
                 .any(|earlier| route_key(earlier) == route_key(route));
             if is_duplicate {
@@ -543,6 +559,18 @@ impl AttachRequest {
         }
         Ok(())
     }
+}
+
+/// Checks that at most one of the default gateways belongs to an address family.
+fn check_at_most_one_gateway(gateways: &[IpAddr], is_in_family: fn(&IpAddr) -> bool) -> Result<()> {
+    let mut family_gateways = gateways.iter().copied().filter(is_in_family);
+    if let (Some(first), Some(second)) = (family_gateways.next(), family_gateways.next()) {
+        return Err(
+            Error::usage(format!("two default gateways: `{first}` and `{second}`"))
+                .with_hint("specify at most one for IPv4 and one for IPv6"),
+        );
+    }
+    Ok(())
 }
 
 /// Returns whether a route in the main table makes `gateway` reachable directly on the link, even
@@ -594,7 +622,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_client_is_told_needs_a_client() {
+    fn dhcp_options_need_a_dhcp_address() {
         let mut request = sample_request("10.0.0.5/24");
         request.dhcp_hostname = Some("web".parse().unwrap());
         assert!(request.clone().validated().is_err());
@@ -612,7 +640,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gateway_apart_is_reached_by_a_route() {
+    fn a_gateway_outside_the_subnets_gets_an_onlink_route() {
         let routes = |addresses: &str| sample_request(addresses).validated().unwrap().config.routes;
         let to_gateway = ["203.0.113.1/32".parse().unwrap()];
         assert_eq!(routes("198.51.100.9/32@203.0.113.1"), to_gateway);

@@ -1,4 +1,7 @@
 //! The options of a bridge, which `bridge add`, topology files and the Compose provider share.
+//! `define_options!` derives the clap arguments and the other sources' readers from one struct.
+//!
+//! In the methods, `link` is the argument that names the bridge, such as `br0` or `ovs:lan`.
 
 use crate::topology::{BridgeItem, BridgePortItem, FilePosition};
 use crate::{
@@ -67,7 +70,8 @@ impl BridgeOptions {
                 "specify a plain name, `bridge:NAME` or `ovs:NAME`",
             );
         }
-        if self.ovs && !is_ovs {
+        let flag_conflicts_with_explicit_kind = self.ovs && link.kind == Some(LinkKind::Bridge);
+        if flag_conflicts_with_explicit_kind {
             let message = "`bridge:` specifies a Linux bridge, but `ovs` an Open vSwitch bridge";
             return usage_error(message, "use only one of the two");
         }
@@ -96,10 +100,12 @@ impl BridgeOptions {
         Ok(())
     }
 
-    /// Validates the options, and converts them into the topology item for the bridge `link`.
+    /// Validates the options, and converts them into the form in which a topology file declares the
+    /// bridge `link`.
     pub fn into_bridge_item(self, link: &LinkSpec) -> Result<BridgeItem> {
         self.validate_for_bridge(link)?;
         Ok(BridgeItem {
+            // Options have no position in a file. The parser of topology files fills this in.
             position: FilePosition::default(),
             name: link.name.clone(),
             ovs: self.selects_ovs(link),

@@ -19,6 +19,8 @@ use netpipe_base::{Error, Result};
 /// this many addresses in a single transaction, and etcd allows 128 operations.
 const MAX_RESERVED_ADDRESSES: usize = 60;
 
+const MAX_LABEL_BYTES: usize = 32;
+
 validated_string_type! {
     /// A Compose project or service name: 1 to 64 letters, digits, `.`, `_` and `-`, starting with
     /// a letter, a digit or `_`. Compose has the same rule for service names, and a stricter rule
@@ -26,89 +28,6 @@ validated_string_type! {
     ComposeName, |text| is_valid_name(text, 64, "_", "._-"),
     "the name of a project or service of Compose",
     "use 1 to 64 letters, digits, '.', '_' or '-', starting with a letter or digit"
-}
-
-/// `[LABEL=]IP` or `[LABEL=]auto`: an address reserved for a project.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct IpReservationSpec {
-    /// The label that identifies the address within the project, if the user gave `LABEL=`.
-    pub label: Option<String>,
-    /// The address to reserve. `None` means `auto`: the network's next free address.
-    pub ip: Option<IpAddr>,
-}
-
-impl FromStr for IpReservationSpec {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        let (label, ip_text) = match text.split_once('=') {
-            Some((label, ip_text)) => (Some(label), ip_text),
-            None => (None, text),
-        };
-
-        if let Some(label) = label
-            && !is_valid_reservation_label(label)
-        {
-            return Err(Error::usage(format!(
-                "`{}` cannot label an address",
-                escape_and_truncate(label)
-            ))
-            .with_hint("use 1 to 32 letters, digits, '_' or '-', starting with a letter"));
-        }
-
-        let ip = match ip_text {
-            "auto" => None,
-            _ => Some(ip_text.parse().map_err(|_| {
-                let hint = "write IP, LABEL=IP or LABEL=auto; no prefix length";
-                invalid_value_error(ip_text, "an address to reserve", hint)
-            })?),
-        };
-
-        Ok(Self {
-            label: label.map(Into::into),
-            ip,
-        })
-    }
-}
-
-/// Returns whether `label` is a letter followed by up to 31 letters, digits, `_` or `-`.
-fn is_valid_reservation_label(label: &str) -> bool {
-    is_valid_name(label, 32, "", "_-") && label.starts_with(|c: char| c.is_ascii_alphabetic())
-}
-
-impl fmt::Display for IpReservationSpec {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(label) = &self.label {
-            write!(f, "{label}=")?;
-        }
-        match self.ip {
-            Some(ip) => write!(f, "{ip}"),
-            None => f.write_str("auto"),
-        }
-    }
-}
-
-/// The bridge that a Compose provider service declares.
-#[derive(Debug, Clone)]
-pub struct ProviderBridge {
-    /// The bridge's name and kind. Without a kind, a name that starts with `ovs` selects Open
-    /// vSwitch.
-    pub link: LinkSpec,
-    pub options: BridgeOptions,
-}
-
-impl Deref for ProviderBridge {
-    type Target = BridgeOptions;
-
-    fn deref(&self) -> &BridgeOptions {
-        &self.options
-    }
-}
-
-impl ProviderBridge {
-    pub fn is_ovs(&self) -> bool {
-        self.options.selects_ovs(&self.link)
-    }
 }
 
 /// The resources that one Compose provider service declares. Each field is well-formed, but only
@@ -173,14 +92,14 @@ impl DeclaredNetworkResources {
             .with_hint("exclude a range instead"));
         }
 
+        let Some(first) = self.addresses.first() else {
+            return Ok(());
+        };
         let Some((name, spec)) = &self.network else {
-            return match self.addresses.first() {
-                None => Ok(()),
-                Some(first) => Err(Error::usage(format!(
-                    "there is no network in which to reserve `{first}`"
-                ))
-                .with_hint("specify the options `network` and `subnet` as well")),
-            };
+            return Err(
+                Error::usage(format!("there is no network in which to reserve `{first}`"))
+                    .with_hint("specify the options `network` and `subnet` as well"),
+            );
         };
 
         // The network must contain each address, and no address or label may appear twice.
@@ -188,12 +107,7 @@ impl DeclaredNetworkResources {
         let mut seen_labels = BTreeSet::new();
         for reservation in &self.addresses {
             if let Some(ip) = reservation.ip {
-                if !spec.subnets.iter().any(|subnet| subnet.contains(ip)) {
-                    return Err(Error::usage(format!(
-                        "{ip} is outside the subnets of network `{name}`"
-                    ))
-                    .with_hint("add its subnet, or specify another address"));
-                }
+                check_in_subnets(ip, name, spec)?;
                 if !seen_ips.insert(ip) {
                     return Err(Error::usage(format!("address {ip} is given twice")));
                 }
@@ -223,16 +137,112 @@ impl DeclaredNetworkResources {
     }
 }
 
+fn check_in_subnets(ip: IpAddr, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
+    if spec.subnets.iter().any(|subnet| subnet.contains(ip)) {
+        return Ok(());
+    }
+    Err(
+        Error::usage(format!("{ip} is outside the subnets of network `{name}`"))
+            .with_hint("add its subnet, or specify another address"),
+    )
+}
+
 /// Converts a reservation label into the form used in environment variable names: `db-2` becomes
 /// `DB_2`.
 pub fn reservation_label_to_env_name(label: &str) -> String {
     label.to_ascii_uppercase().replace('-', "_")
 }
 
+/// `[LABEL=]IP` or `[LABEL=]auto`: an address reserved for a project.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IpReservationSpec {
+    /// The label that identifies the address within the project, if the user gave `LABEL=`.
+    pub label: Option<String>,
+    /// The address to reserve. `None` means `auto`: the network's next free address.
+    pub ip: Option<IpAddr>,
+}
+
+impl FromStr for IpReservationSpec {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let (label, ip_text) = match text.split_once('=') {
+            Some((label, ip_text)) => (Some(label), ip_text),
+            None => (None, text),
+        };
+
+        if let Some(label) = label
+            && !is_valid_reservation_label(label)
+        {
+            return Err(Error::usage(format!(
+                "`{}` cannot label an address",
+                escape_and_truncate(label)
+            ))
+            .with_hint("use 1 to 32 letters, digits, '_' or '-', starting with a letter"));
+        }
+
+        let ip = match ip_text {
+            "auto" => None,
+            _ => Some(ip_text.parse().map_err(|_| {
+                let hint = "write IP, LABEL=IP or LABEL=auto; no prefix length";
+                invalid_value_error(ip_text, "an address to reserve", hint)
+            })?),
+        };
+
+        Ok(Self {
+            label: label.map(Into::into),
+            ip,
+        })
+    }
+}
+
+/// Returns whether `label` is a letter followed by up to 31 letters, digits, `_` or `-`.
+fn is_valid_reservation_label(label: &str) -> bool {
+    let first_symbols = "";
+    let later_symbols = "_-";
+    is_valid_name(label, MAX_LABEL_BYTES, first_symbols, later_symbols)
+        && label.starts_with(|c: char| c.is_ascii_alphabetic())
+}
+
+impl fmt::Display for IpReservationSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(label) = &self.label {
+            write!(f, "{label}=")?;
+        }
+        match self.ip {
+            Some(ip) => write!(f, "{ip}"),
+            None => f.write_str("auto"),
+        }
+    }
+}
+
+/// The bridge that a Compose provider service declares.
+#[derive(Debug, Clone)]
+pub struct ProviderBridge {
+    /// The bridge's name and kind. Without a kind, a name that starts with `ovs` selects Open
+    /// vSwitch.
+    pub link: LinkSpec,
+    pub options: BridgeOptions,
+}
+
+impl Deref for ProviderBridge {
+    type Target = BridgeOptions;
+
+    fn deref(&self) -> &BridgeOptions {
+        &self.options
+    }
+}
+
+impl ProviderBridge {
+    pub fn is_ovs(&self) -> bool {
+        self.options.selects_ovs(&self.link)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_label_is_part_of_a_variable() {
+    fn a_label_converts_to_an_environment_variable_name() {
         assert_eq!(super::reservation_label_to_env_name("db-2"), "DB_2");
     }
 }

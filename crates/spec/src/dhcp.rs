@@ -10,6 +10,29 @@ use crate::{
 };
 use netpipe_base::{Error, Result};
 
+/// The options for an attachment's DHCP client.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DhcpOptions {
+    /// The client ID to send. If `None`, an ID is derived from the attachment's ID: its host,
+    /// target and interface name.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub client_id: Option<DhcpClientId>,
+    /// The host name to send. If `None`, the container's own host name or the target's name is
+    /// sent, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub hostname: Option<DhcpHostname>,
+    /// How long to wait for a server. `None` means 20 seconds.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub timeout: Option<DhcpTimeout>,
+}
+
+impl DhcpOptions {
+    /// Returns whether no DHCP option is set.
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 validated_string_type! {
     /// The host name that a DHCP client sends (option 12 of RFC 2132): labels of letters, digits
     /// and hyphens, at most 253 characters in total (RFC 1123 section 2.1).
@@ -17,8 +40,12 @@ validated_string_type! {
     "it has letters, digits and hyphens, in parts of at most 63 between dots"
 }
 
+const MAX_LABEL_BYTES: usize = 63;
+
 fn is_hostname_label(text: &str) -> bool {
-    is_valid_name(text, 63, "", "-") && !text.ends_with('-')
+    let first_symbols = "";
+    let later_symbols = "-";
+    is_valid_name(text, MAX_LABEL_BYTES, first_symbols, later_symbols) && !text.ends_with('-')
 }
 
 impl DhcpHostname {
@@ -27,7 +54,11 @@ impl DhcpHostname {
     /// nothing remains.
     pub fn from_text_lossy(text: &str) -> Option<Self> {
         let replace_invalid = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
-        let name: String = text.chars().take(63).map(replace_invalid).collect();
+        let name: String = text
+            .chars()
+            .take(MAX_LABEL_BYTES)
+            .map(replace_invalid)
+            .collect();
         name.trim_matches('-').parse().ok()
     }
 }
@@ -66,38 +97,46 @@ impl FromStr for DhcpClientId {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let invalid = |reason: &str| {
-            let hint = "specify a text such as web-1, or the octets with their type: \
-                        01:02:00:00:00:00:01";
-            Err(invalid_value_error(
-                text,
-                format_args!("a client id: {reason}"),
-                hint,
-            ))
+        let parsed = if text.contains(':') {
+            parse_hex_client_id(text)
+        } else {
+            parse_text_client_id(text)
         };
-
-        if text.contains(':') {
-            let octets: Option<Vec<u8>> = text.split(':').map(parse_octet).collect();
-            return match octets {
-                // A client ID needs a type octet and at least one value octet (RFC 2132 section
-                // 9.14).
-                Some(octets) if (2..=Self::MAX_BYTES).contains(&octets.len()) => Ok(Self(octets)),
-                Some(_) => invalid("it needs 2 to 128 octets"),
-                None => invalid("with colons it is octets of two hex digits"),
-            };
-        }
-
-        if text.is_empty() {
-            return invalid("it is empty");
-        }
-        if text.len() >= Self::MAX_BYTES {
-            return invalid("it is longer than 127 characters");
-        }
-        if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return invalid("a text ID may have only ASCII letters, digits and punctuation");
-        }
-        Ok(Self::from_opaque_bytes(text.as_bytes()))
+        parsed.map_err(|reason| {
+            let hint = "specify a text such as web-1, or the octets with their type: \
+                                01:02:00:00:00:00:01";
+            invalid_value_error(text, format_args!("a client id: {reason}"), hint)
+        })
     }
+}
+
+/// Parses octets separated by colons, or returns the reason why they are invalid.
+fn parse_hex_client_id(text: &str) -> Result<DhcpClientId, &'static str> {
+    let mut octets = Vec::new();
+    for digits in text.split(':') {
+        octets.push(parse_octet(digits).ok_or("with colons it is octets of two hex digits")?);
+    }
+
+    // A client ID needs a type octet and at least one value octet (RFC 2132 section 9.14).
+    if !(2..=DhcpClientId::MAX_BYTES).contains(&octets.len()) {
+        return Err("it needs 2 to 128 octets");
+    }
+    Ok(DhcpClientId(octets))
+}
+
+/// Parses a client ID in plain text, or returns the reason why it is invalid.
+fn parse_text_client_id(text: &str) -> Result<DhcpClientId, &'static str> {
+    if text.is_empty() {
+        return Err("it is empty");
+    }
+    // The type octet takes one byte of the maximum.
+    if text.len() >= DhcpClientId::MAX_BYTES {
+        return Err("it is longer than 127 characters");
+    }
+    if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err("a text ID may have only ASCII letters, digits and punctuation");
+    }
+    Ok(DhcpClientId::from_opaque_bytes(text.as_bytes()))
 }
 
 /// Parses exactly two hexadecimal digits.
@@ -141,29 +180,6 @@ impl Default for DhcpTimeout {
     }
 }
 
-/// The options for an attachment's DHCP client.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DhcpOptions {
-    /// The client ID to send. If `None`, an ID is derived from the attachment's ID: its host,
-    /// target and interface name.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub client_id: Option<DhcpClientId>,
-    /// The host name to send. If `None`, the container's own host name or the target's name is
-    /// sent, if there is one.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub hostname: Option<DhcpHostname>,
-    /// How long to wait for a server. `None` means 20 seconds.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub timeout: Option<DhcpTimeout>,
-}
-
-impl DhcpOptions {
-    /// Returns whether no DHCP option is set.
-    pub fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::{DhcpClientId, DhcpHostname};
@@ -175,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_name_is_near_any_text() {
+    fn arbitrary_text_is_converted_to_a_host_name() {
         let hostname = DhcpHostname::from_text_lossy("my_app.1_").unwrap();
         assert_eq!(hostname.as_str(), "my-app-1");
         assert_eq!(DhcpHostname::from_text_lossy("__"), None);

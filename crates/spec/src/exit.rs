@@ -1,4 +1,5 @@
-//! A tenant's exit: the link or source addresses by which its outbound traffic leaves a host.
+//! A tenant's exit: the link or source addresses by which its outbound traffic leaves a host. A
+//! tenant is an isolated group of networks with its own router.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -26,6 +27,20 @@ pub enum TenantExitSelector {
     /// Candidate source addresses. For each address family, a host uses the first listed address
     /// that is assigned to that host.
     Addresses(Vec<IpAddr>),
+}
+
+impl FromStr for TenantExitSelector {
+    type Err = Error;
+
+    /// Parses a link name, or a comma-separated list of addresses.
+    fn from_str(text: &str) -> Result<Self> {
+        let exits = text
+            .split(',')
+            .map(|item| Self::parse_link_or_address(item.trim()))
+            .collect::<Result<Vec<_>>>()?;
+        Self::merge_all(exits)?
+            .ok_or_else(|| invalid_value_error(text, "an exit", EXIT_SYNTAX_HINT))
+    }
 }
 
 impl TenantExitSelector {
@@ -91,13 +106,15 @@ impl TenantExitSelector {
             && text
                 .bytes()
                 .all(|byte| byte.is_ascii_digit() || byte == b'.');
-        match text.parse::<IfName>() {
-            Ok(name) if name.as_str() == "lo" => {
-                invalid("the loopback interface does not lead to any network")
-            }
-            Ok(name) if !is_numeric => Ok(Self::Link(name)),
-            _ => invalid("it is neither an address nor the name of a link"),
+        let name = match text.parse::<IfName>() {
+            Ok(name) if !is_numeric => name,
+            _ => return invalid("it is neither an address nor the name of a link"),
+        };
+
+        if name.as_str() == "lo" {
+            return invalid("the loopback interface does not lead to any network");
         }
+        Ok(Self::Link(name))
     }
 
     pub fn link(&self) -> Option<&IfName> {
@@ -130,20 +147,6 @@ fn is_usable_source_address(ip: IpAddr) -> bool {
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
     !(is_link_scoped || ip.is_loopback() || ip.is_multicast() || ip.is_unspecified())
-}
-
-impl FromStr for TenantExitSelector {
-    type Err = Error;
-
-    /// Parses a link name, or a comma-separated list of addresses.
-    fn from_str(text: &str) -> Result<Self> {
-        let exits = text
-            .split(',')
-            .map(|item| Self::parse_link_or_address(item.trim()))
-            .collect::<Result<Vec<_>>>()?;
-        Self::merge_all(exits)?
-            .ok_or_else(|| invalid_value_error(text, "an exit", EXIT_SYNTAX_HINT))
-    }
 }
 
 impl fmt::Display for TenantExitSelector {
@@ -190,6 +193,7 @@ mod tests {
             );
         }
 
+        // `|` separates the inputs, and the first input is the empty string.
         let invalid_inputs = "|lo|wg0,|wg0,wg1|wg0,192.0.2.11|192.0.2.311|192.0.2|192.0.2.11/24|0.0.0.0|127.0.0.1|fe80::1|ff02::1|wg*";
         for text in invalid_inputs.split('|') {
             assert!(text.parse::<TenantExitSelector>().is_err(), "{text}");

@@ -30,24 +30,6 @@ keyword_enum! {
     }
 }
 
-/// Returns whether an address may be routed on the internet. Loopback addresses, the private and
-/// special ranges of RFC 1918, 2544, 3927 and 6598, and IPv6 addresses outside 2000::/3 are not.
-pub fn is_public_ip(ip: IpAddr) -> bool {
-    match ip.to_canonical() {
-        IpAddr::V4(ip) => {
-            let is_carrier_nat = matches!(ip.octets(), [100, 64..128, ..]);
-            let is_benchmarking = matches!(ip.octets(), [198, 18..20, ..]);
-            !(is_carrier_nat
-                || is_benchmarking
-                || ip.is_private()
-                || ip.is_loopback()
-                || ip.is_link_local())
-        }
-        // The global unicast range is 2000::/3.
-        IpAddr::V6(ip) => matches!(ip.segments(), [0x2000..0x4000, ..]),
-    }
-}
-
 impl FabricTransport {
     /// Returns a warning if the transport is unencrypted and one of the `hosts` has a public
     /// address, so that traffic could be read or forged on the internet.
@@ -75,8 +57,10 @@ impl FabricTransport {
     pub fn outer_tunnel_overhead(self, over_ipv6: bool) -> u32 {
         match self {
             Self::Vxlan => 0,
-            // The argument `true` counts the GRE header's optional key field in the overhead.
-            Self::Gre => TunnelKind::Gre.overhead(over_ipv6, true),
+            Self::Gre => {
+                let has_key_field = true;
+                TunnelKind::Gre.overhead(over_ipv6, has_key_field)
+            }
             Self::Wireguard if over_ipv6 => {
                 IPV6_HEADER_BYTES + UDP_HEADER_BYTES + WIREGUARD_FRAMING_BYTES
             }
@@ -88,8 +72,27 @@ impl FabricTransport {
     /// WireGuard, VXLAN always runs over IPv4.
     pub fn total_overhead(self, over_ipv6: bool) -> u32 {
         let vxlan_is_over_ipv6 = over_ipv6 && self == Self::Vxlan;
-        let vxlan_overhead = TunnelKind::Vxlan.overhead(vxlan_is_over_ipv6, false);
+        let has_key_field = false;
+        let vxlan_overhead = TunnelKind::Vxlan.overhead(vxlan_is_over_ipv6, has_key_field);
         vxlan_overhead + self.outer_tunnel_overhead(over_ipv6)
+    }
+}
+
+/// Returns whether an address may be routed on the internet. Loopback addresses, the private and
+/// special ranges of RFC 1918, 2544, 3927 and 6598, and IPv6 addresses outside 2000::/3 are not.
+pub fn is_public_ip(ip: IpAddr) -> bool {
+    match ip.to_canonical() {
+        IpAddr::V4(ip) => {
+            let is_carrier_nat = matches!(ip.octets(), [100, 64..128, ..]);
+            let is_benchmarking = matches!(ip.octets(), [198, 18..20, ..]);
+            !(is_carrier_nat
+                || is_benchmarking
+                || ip.is_private()
+                || ip.is_loopback()
+                || ip.is_link_local())
+        }
+        // The global unicast range is 2000::/3.
+        IpAddr::V6(ip) => matches!(ip.segments(), [0x2000..0x4000, ..]),
     }
 }
 
@@ -121,8 +124,11 @@ impl FromStr for HexBytes32 {
             .filter(|digits| digits.len() == 64)
             .ok_or_else(|| invalid_value_error(text, "a key", "it has 64 hexadecimal digits"))?;
 
-        let byte_at = |index: usize| (digits[2 * index] << 4 | digits[2 * index + 1]) as u8;
-        Ok(Self(std::array::from_fn(byte_at)))
+        let mut bytes = [0; 32];
+        for (byte, pair) in bytes.iter_mut().zip(digits.chunks(2)) {
+            *byte = (pair[0] * 16 + pair[1]) as u8;
+        }
+        Ok(Self(bytes))
     }
 }
 
@@ -133,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_transport_leaves_its_mtu() {
+    fn overheads_give_the_expected_inner_mtus() {
         let inner_mtus =
             |ipv6| FabricTransport::ALL.map(|transport| 1500 - transport.total_overhead(ipv6));
         assert_eq!(inner_mtus(false), [1450, 1422, 1390]);
@@ -141,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_takes_back_what_it_prints() {
+    fn a_key_round_trips_through_hex() {
         let key = HexBytes32::sha256(b"");
         assert!(key.to_string().starts_with("e3b0c442"));
         assert_eq!(key.to_string().parse::<HexBytes32>().unwrap(), key);

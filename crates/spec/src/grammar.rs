@@ -1,10 +1,17 @@
-//! Helper functions and macros that the parsers of this crate share.
+//! Helpers that the parsers of this crate share: functions that check text and word error messages,
+//! and macros that define a value type together with its parser, `Display` and serde.
 
 use std::fmt::Display;
 use std::str::FromStr;
 
 use crate::escape_and_truncate;
 use netpipe_base::Error;
+
+// The limits within which `find_similar_name` suggests a name.
+const MAX_SUGGESTED_NAME_BYTES: usize = 64;
+const MAX_SHORT_INPUT_BYTES: usize = 4;
+const MAX_EDITS_FOR_SHORT_INPUT: usize = 1;
+const MAX_EDITS_FOR_LONG_INPUT: usize = 2;
 
 /// Builds the usage error for invalid input. `expected` names what `text` should have been, with an
 /// article, such as "a subnet".
@@ -56,37 +63,41 @@ pub fn find_similar_name<'n>(
     input: &str,
     names: impl IntoIterator<Item = &'n str>,
 ) -> Option<&'n str> {
-    const NAME_SEPARATORS: [char; 3] = ['-', '_', '.'];
-    const MAX_NAME_BYTES: usize = 64;
-    const MAX_SHORT_INPUT_BYTES: usize = 4;
-
-    if input.len() > MAX_NAME_BYTES {
+    if input.len() > MAX_SUGGESTED_NAME_BYTES {
         return None;
     }
 
     let input = input.to_lowercase();
-    let distance_to = |name: &str| {
-        let name = name.to_lowercase();
-        let is_component = name != input && name.split(NAME_SEPARATORS).any(|part| part == input);
-        if is_component {
-            1
-        } else {
-            strsim::osa_distance(&input, &name)
-        }
-    };
     let max_distance = if input.len() > MAX_SHORT_INPUT_BYTES {
-        2
+        MAX_EDITS_FOR_LONG_INPUT
     } else {
-        1
+        MAX_EDITS_FOR_SHORT_INPUT
     };
 
-    names
+    let (distance, closest_name) = names
         .into_iter()
-        .filter(|name| name.len() <= MAX_NAME_BYTES)
-        .map(|name| (distance_to(name), name))
-        .filter(|(distance, _)| *distance <= max_distance)
-        .min()
-        .map(|(_, name)| name)
+        .filter(|name| name.len() <= MAX_SUGGESTED_NAME_BYTES)
+        .map(|name| (distance_to_name(&input, name), name))
+        .min()?;
+    (distance <= max_distance).then_some(closest_name)
+}
+
+/// Returns the number of edits between `lowercase_input` and `name`, ignoring the name's case. An
+/// input that is one of several words of the name counts as a single edit.
+fn distance_to_name(lowercase_input: &str, name: &str) -> usize {
+    const WORD_SEPARATORS: [char; 3] = ['-', '_', '.'];
+    const DISTANCE_OF_WORD_MATCH: usize = 1;
+
+    let name = name.to_lowercase();
+    let is_word_of_name = name != lowercase_input
+        && name
+            .split(WORD_SEPARATORS)
+            .any(|word| word == lowercase_input);
+    if is_word_of_name {
+        DISTANCE_OF_WORD_MATCH
+    } else {
+        strsim::osa_distance(lowercase_input, &name)
+    }
 }
 
 /// Returns whether `text` has 1 to `max_length` characters, all of them ASCII letters, digits or in
@@ -96,6 +107,20 @@ pub fn is_valid_name(text: &str, max_length: usize, first_symbols: &str, symbols
     text.len() <= max_length
         && text.starts_with(|c| is_allowed(c, first_symbols))
         && text.chars().all(|c| is_allowed(c, symbols))
+}
+
+/// Parses a duration into whole seconds. Accepts a bare number, or units as in `90s`, `5m` or
+/// `1h30m`.
+pub fn parse_duration_as_seconds(text: &str) -> Option<u32> {
+    if let Some(seconds) = parse_digits_only_number(text) {
+        return Some(seconds);
+    }
+
+    let duration = netpipe_base::duration::parse(text)?;
+    if duration.subsec_nanos() != 0 {
+        return None;
+    }
+    duration.as_secs().try_into().ok()
 }
 
 /// Implements serde for a type through its `Display` and `FromStr`, so that records use the same
@@ -116,31 +141,19 @@ macro_rules! serde_as_text {
     };
 }
 
-/// Parses a duration into whole seconds. Accepts a bare number, or units as in `90s`, `5m` or
-/// `1h30m`.
-pub fn parse_duration_as_seconds(text: &str) -> Option<u32> {
-    if let Some(seconds) = parse_digits_only_number(text) {
-        return Some(seconds);
-    }
-
-    let duration = netpipe_base::duration::parse(text)?;
-    if duration.subsec_nanos() != 0 {
-        return None;
-    }
-    duration.as_secs().try_into().ok()
-}
-
 /// Defines a newtype for a number within bounds. The arguments are the bounds, the description and
 /// the hint for parse errors, and optionally a parser for input that is more than digits.
+///
+/// Example: `bounded_number_type! { Percent(u8), 0..=100, "a percentage", "specify 0 to 100" }`
 macro_rules! bounded_number_type {
-    ($(#[$doc:meta])* $name:ident($inner:ty), $bounds:expr, $what:expr, $hint:expr) => {
+    ($(#[$doc:meta])* $name:ident($inner:ty), $bounds:expr, $expected:expr, $hint:expr) => {
         bounded_number_type! {
-            $(#[$doc])* $name($inner), $bounds, $what, $hint, $crate::grammar::parse_digits_only_number
+            $(#[$doc])* $name($inner), $bounds, $expected, $hint, $crate::grammar::parse_digits_only_number
         }
     };
     (
         $(#[$doc:meta])*
-        $name:ident($inner:ty), $bounds:expr, $what:expr, $hint:expr, $parse:path
+        $name:ident($inner:ty), $bounds:expr, $expected:expr, $hint:expr, $parse:path
     ) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -153,7 +166,7 @@ macro_rules! bounded_number_type {
                 $parse(text)
                     .filter(|number| ($bounds).contains(number))
                     .map(Self)
-                    .ok_or_else(|| $crate::grammar::invalid_value_error(text, $what, $hint))
+                    .ok_or_else(|| $crate::grammar::invalid_value_error(text, $expected, $hint))
             }
         }
 
@@ -170,6 +183,8 @@ macro_rules! bounded_number_type {
 /// Defines a newtype for validated text. With only a type name, the caller must implement
 /// `FromStr`. Otherwise the arguments are a validity check, and the description and the hint for
 /// parse errors.
+///
+/// Example: `validated_string_type! { Word, str::is_ascii, "a word", "use only ASCII" }`
 macro_rules! validated_string_type {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -190,7 +205,7 @@ macro_rules! validated_string_type {
 
         $crate::grammar::serde_as_text!($name);
     };
-    ($(#[$doc:meta])* $name:ident, $is_valid:expr, $what:expr, $hint:expr) => {
+    ($(#[$doc:meta])* $name:ident, $is_valid:expr, $expected:expr, $hint:expr) => {
         validated_string_type! { $(#[$doc])* $name }
 
         impl std::str::FromStr for $name {
@@ -200,7 +215,7 @@ macro_rules! validated_string_type {
                 let is_valid: fn(&str) -> bool = $is_valid;
                 match is_valid(text) {
                     true => Ok(Self(text.to_owned())),
-                    false => Err($crate::grammar::invalid_value_error(text, $what, $hint)),
+                    false => Err($crate::grammar::invalid_value_error(text, $expected, $hint)),
                 }
             }
         }
@@ -210,6 +225,8 @@ macro_rules! validated_string_type {
 /// Defines an enum whose variants are written as keywords. With only a type name and variants, the
 /// caller must implement `FromStr`. Otherwise the macro also takes the description and the hint for
 /// parse errors.
+///
+/// Example: `keyword_enum! { State, "a state", "use up or down", { Up = "up", Down = "down", } }`
 macro_rules! keyword_enum {
     ($(#[$doc:meta])* $name:ident { $($(#[$attr:meta])* $variant:ident = $word:literal,)+ }) => {
         $(#[$doc])*
@@ -219,6 +236,7 @@ macro_rules! keyword_enum {
         }
 
         impl $name {
+            // The length of the array of keywords is the number of variants.
             /// All variants, in the order of their declaration.
             pub const ALL: [Self; [$($word),+].len()] = [$(Self::$variant),+];
 
@@ -237,7 +255,7 @@ macro_rules! keyword_enum {
 
         $crate::grammar::serde_as_text!($name);
     };
-    ($(#[$doc:meta])* $name:ident, $what:expr, $hint:expr, $variants:tt) => {
+    ($(#[$doc:meta])* $name:ident, $expected:expr, $hint:expr, $variants:tt) => {
         keyword_enum! { $(#[$doc])* $name $variants }
 
         impl std::str::FromStr for $name {
@@ -247,7 +265,7 @@ macro_rules! keyword_enum {
                 Self::ALL
                                     .into_iter()
                                     .find(|keyword| keyword.as_str().eq_ignore_ascii_case(text))
-                                    .ok_or_else(|| $crate::grammar::invalid_value_error(text, $what, $hint))
+                                    .ok_or_else(|| $crate::grammar::invalid_value_error(text, $expected, $hint))
             }
         }
     };

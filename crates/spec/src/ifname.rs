@@ -7,6 +7,9 @@ use md5::{Digest, Md5};
 use crate::{invalid_value_error, validated_string_type};
 use netpipe_base::{Error, Result};
 
+/// The symbols that the kernel rejects, or that a shell or another tool would interpret.
+const FORBIDDEN_SYMBOLS: &str = "/:%*'\"\\`$";
+
 validated_string_type! {
     /// The name of a network interface: 1 to 15 printable ASCII bytes that the kernel
     /// accepts (`dev_valid_name` in net/core/dev.c) and no tool mistakes for an option,
@@ -23,14 +26,15 @@ impl IfName {
         Self(name.to_owned())
     }
 
-    /// Builds a name from a stem of up to five letters and a decimal number, without validating the
-    /// result.
+    /// Builds a name from a stem and a decimal number, without validating the result. The number
+    /// takes up to 10 of the 15 bytes, so the stem may have up to five letters.
     pub fn with_number_suffix(stem: &'static str, n: u32) -> Self {
         Self(format!("{stem}{n}"))
     }
 
-    /// Builds a name from a stem of up to four letters and a 44-bit number as 11 hexadecimal
-    /// digits, without validating the result.
+    /// Builds a name from a stem and a number as 11 hexadecimal digits, without validating the
+    /// result. To fit into 15 bytes, `n` must be below 2^44, and the stem may have up to four
+    /// letters.
     pub fn with_hex_suffix(stem: &'static str, n: u128) -> Self {
         Self(format!("{stem}{n:011x}"))
     }
@@ -52,8 +56,9 @@ impl IfName {
         Self(format!("eth{n}"))
     }
 
-    /// Returns `np<n>`, the default name in a container whose engine also connects networks. The
-    /// engine names its interfaces `eth<n>` even if that name is already taken.
+    /// Returns `np<n>` (for netpipe), the default name in a container that also has networks of its
+    /// container engine. `eth<n>` could clash there, because the engine uses those names without
+    /// checking whether they are taken.
     pub fn np_numbered(n: u32) -> Self {
         Self(format!("np{n}"))
     }
@@ -89,7 +94,7 @@ impl FromStr for IfName {
         if text.starts_with('-') {
             return invalid("it starts with '-'");
         }
-        let is_forbidden = |c: &char| !c.is_ascii_graphic() || "/:%*'\"\\`$".contains(*c);
+        let is_forbidden = |c: &char| !c.is_ascii_graphic() || FORBIDDEN_SYMBOLS.contains(*c);
         if let Some(forbidden_char) = text.chars().find(is_forbidden) {
             return invalid(&format!(
                 "'{}' is not allowed",

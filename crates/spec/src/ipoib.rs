@@ -1,4 +1,5 @@
-//! IP over InfiniBand (RFC 4391): the partition and the mode of a child link.
+//! IP over InfiniBand (RFC 4391): the partition and the mode of a child link. A partition is
+//! InfiniBand's counterpart of a VLAN. A full member of a partition can reach all its members.
 
 use std::fmt;
 use std::str::FromStr;
@@ -27,7 +28,7 @@ impl FromStr for Pkey {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let names_a_partition = |number: u16| number & !PKEY_FULL_MEMBER_BIT != 0;
+        let names_a_partition = |number: u16| (number & !PKEY_FULL_MEMBER_BIT) != 0;
         match parse_hex_or_decimal(text) {
             Some(number) if names_a_partition(number) => Ok(Self(number | PKEY_FULL_MEMBER_BIT)),
             _ => {
@@ -98,6 +99,7 @@ impl IpoibOptions {
     }
 }
 
+/// Formats the options as arguments of `ip link add`.
 impl fmt::Display for IpoibOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("type ipoib")?;

@@ -1,8 +1,21 @@
-//! The validated input types of netpipe, and their parsers. A value of any type here is
+//! The validated input types of netpipe, and their parsers. netpipe plugs containers into bridges,
+//! VLANs, tunnels and tenants (isolated groups of networks). A value of any type here is
 //! well-formed, so all code that changes the system takes these types instead of text. This crate
-//! must not do I/O, or know the kernel or the store.
+//! must not do I/O, or know the kernel or the store (the database of netpipe's records).
 //!
-//! Start reading at `attach_request::AttachRequest`.
+//! Start reading at `attach_request::AttachRequest`. The main groups of modules are:
+//!
+//! | Subject | Modules |
+//! |---|---|
+//! | single values | `address`, `ifname`, `ip`, `mac`, `number`, `route`, `sysctl`, `vlan` |
+//! | attaching | `attach_request`, `target`, `link`, `link_config`, `dhcp`, `publish` |
+//! | networks | `network`, `managed_network`, `access`, `service` |
+//! | a tenant's way out | `exit` |
+//! | hosts joined by tunnels | `fabric`, `tunnel`, `tunnel_options`, `tunnel_request` |
+//! | traffic shaping | `shape`, `shape_value` |
+//! | searches for attachments | `listed_name` |
+//! | other sources of requests | `labels`, `compose`, `topology`, `pipework`, `options` |
+//! | helpers of the parsers | `grammar` |
 
 pub mod access;
 mod address;
@@ -91,6 +104,7 @@ pub use tunnel_request::{TunnelSpec, check_tunnel_endpoint};
 pub use vlan::{PortVlanMode, PortVlans, Trunk, VlanId, VlanProtocol, VlanSet};
 pub use vlan_edits::VlanEdits;
 
+// The other modules import the parsers' shared macros and functions from the crate's root.
 use grammar::{bounded_number_type, keyword_enum, serde_as_text, validated_string_type};
 pub use grammar::{
     comma_list_or_dash, find_similar_name, first_duplicate, invalid_value_error, is_valid_name,

@@ -1,4 +1,9 @@
-//! The LINK argument of a command, and the flags that an attachment needs on a bridge.
+//! The LINK argument of a command, and the flags that an attachment needs on a bridge. `LinkArg` is
+//! the whole argument, `LinkSpec` its plain form `[KIND:]NAME`, and `LinkKind` the KIND.
+//!
+//! A target is the container or namespace that is plugged into the link. A tenant is an isolated
+//! group of networks with its own router. pipework is the older script that netpipe can stand in
+//! for.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,6 +13,119 @@ use crate::{
     serde_as_text,
 };
 use netpipe_base::{Error, Result};
+
+/// The prefix of a LINK argument that selects a NIC by its MAC address.
+const MAC_ARG_PREFIX: &str = "mac:";
+
+/// The parsed LINK argument of a command, which names a link directly or through a network, a MAC
+/// address or a second target.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LinkArg {
+    /// `br0` or `bridge:lan`.
+    Link(LinkSpec),
+    /// `net:acme`: the link and the address pool of a registered network.
+    Network(NetworkName),
+    /// `mac:26:2e:71:98:60:8f` or `macvlan:mac:…`: the NIC of the host with that MAC address, and
+    /// the link kind if the user wrote one.
+    Nic(Option<LinkKind>, Mac),
+    /// `veth:db`: a veth pair to another target.
+    Veth(Target),
+}
+
+impl FromStr for LinkArg {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        // Try `veth:`, `net:` and `mac:` first. These prefixes are followed by a target, a network
+        // or a MAC address instead of a link name.
+        if let Some(target) = text.strip_prefix("veth:") {
+            return target.parse().map(Self::Veth);
+        }
+        if let Some(name) = text.strip_prefix("net:") {
+            return name.parse().map(Self::Network);
+        }
+        if let Some(mac) = text.strip_prefix(MAC_ARG_PREFIX) {
+            return Ok(Self::Nic(None, mac.parse()?));
+        }
+        if let Some((kind, rest)) = text.split_once(':')
+            && let Some(mac) = rest.strip_prefix(MAC_ARG_PREFIX)
+        {
+            return Ok(Self::Nic(Some(kind.parse()?), mac.parse()?));
+        }
+
+        reject_target_given_as_link(text)?;
+
+        // As in pipework, the bare word `dummy` is enough: a dummy link needs no name.
+        if text == LinkKind::Dummy.as_str() {
+            return Ok(Self::Link(LinkSpec {
+                kind: Some(LinkKind::Dummy),
+                name: text.parse()?,
+            }));
+        }
+
+        text.parse()
+            .map(Self::Link)
+            .map_err(|error| hint_at_network_prefix(error, text))
+    }
+}
+
+/// Reports swapped arguments: a target, such as a path or `netns:NAME`, was given as LINK. No valid
+/// LINK is rejected, because no target prefix is also a link kind.
+fn reject_target_given_as_link(text: &str) -> Result<()> {
+    let is_prefixed_target = text.contains(':') && text.parse::<Target>().is_ok();
+    if !text.starts_with('/') && !is_prefixed_target {
+        return Ok(());
+    }
+
+    let target = escape_and_truncate(text);
+    Err(
+        Error::usage(format!("`{target}` is a target, and not a link")).with_hint(format!(
+            "the target comes before the link, as in: netpipe attach {target} br0 …"
+        )),
+    )
+}
+
+/// Suggests `net:NAME` if an invalid link name is a valid network name, which can be longer.
+fn hint_at_network_prefix(error: Error, text: &str) -> Error {
+    match text.parse::<NetworkName>() {
+        Ok(name) => error.with_hint(format!("for a network, write `net:{name}`")),
+        Err(_) => error,
+    }
+}
+
+/// A link by name, with its kind if the user gave it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LinkSpec {
+    /// The link kind, if the user wrote `KIND:`. If `None`, the kind is detected from the host's
+    /// link of that name.
+    pub kind: Option<LinkKind>,
+    /// The link's interface name on the host.
+    pub name: IfName,
+}
+
+impl FromStr for LinkSpec {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let (kind, name) = match text.split_once(':') {
+            Some((kind, name)) => (Some(kind.parse()?), name),
+            None => (None, text),
+        };
+        let name = name.parse()?;
+        Ok(Self { kind, name })
+    }
+}
+
+impl fmt::Display for LinkSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.kind {
+            Some(kind) => write!(f, "{kind}:{}", self.name),
+            None => write!(f, "{}", self.name),
+        }
+    }
+}
+
+serde_as_text!(LinkSpec);
 
 keyword_enum! {
     /// The kinds of link that a target can be plugged into. In a LINK argument, the keyword comes
@@ -50,115 +168,11 @@ impl LinkKind {
     }
 }
 
-/// The prefix of a LINK argument that selects a NIC by its MAC address.
-const MAC_ARG_PREFIX: &str = "mac:";
-
 /// Returns whether the name starts with `ovs`. As in pipework, a new bridge with such a name is an
 /// Open vSwitch bridge.
 pub fn has_ovs_prefix(name: &IfName) -> bool {
     name.as_str().starts_with("ovs")
 }
-
-/// The parsed LINK argument of a command, which names a link directly or through a network, a MAC
-/// address or a second target.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LinkArg {
-    /// `br0` or `bridge:lan`.
-    Link(LinkSpec),
-    /// `net:acme`: the link and the address pool of a registered network.
-    Network(NetworkName),
-    /// `mac:26:2e:71:98:60:8f` or `macvlan:mac:…`: the NIC of the host with that MAC address, and
-    /// the link kind if the user wrote one.
-    Nic(Option<LinkKind>, Mac),
-    /// `veth:db`: a veth pair to another target.
-    Veth(Target),
-}
-
-impl FromStr for LinkArg {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        // Try `veth:`, `net:` and `mac:` first. These prefixes are followed by a target, a network
-        // or a MAC address instead of a link name.
-        if let Some(target) = text.strip_prefix("veth:") {
-            return target.parse().map(Self::Veth);
-        }
-        if let Some(name) = text.strip_prefix("net:") {
-            return name.parse().map(Self::Network);
-        }
-        if let Some(mac) = text.strip_prefix(MAC_ARG_PREFIX) {
-            return Ok(Self::Nic(None, mac.parse()?));
-        }
-        if let Some((kind, rest)) = text.split_once(':')
-            && let Some(mac) = rest.strip_prefix(MAC_ARG_PREFIX)
-        {
-            return Ok(Self::Nic(Some(kind.parse()?), mac.parse()?));
-        }
-
-        // Report swapped arguments: a target, such as a path or `netns:NAME`, was given as LINK. No
-        // valid LINK is rejected here, because no target prefix is also a link kind.
-        let is_prefixed_target = text.contains(':') && text.parse::<Target>().is_ok();
-        if text.starts_with('/') || is_prefixed_target {
-            let target = escape_and_truncate(text);
-            return Err(
-                Error::usage(format!("`{target}` is a target, and not a link")).with_hint(format!(
-                    "the target comes before the link, as in: netpipe attach {target} br0 …"
-                )),
-            );
-        }
-
-        // As in pipework, the bare word `dummy` is enough: a dummy link needs no name.
-        if text == LinkKind::Dummy.as_str() {
-            return Ok(Self::Link(LinkSpec {
-                kind: Some(LinkKind::Dummy),
-                name: text.parse()?,
-            }));
-        }
-
-        text.parse().map(Self::Link).map_err(|error: Error| {
-            // The text is not a valid link name, but may be a network name, which can be longer. If
-            // so, suggest `net:NAME`.
-            match text.parse::<NetworkName>() {
-                Ok(name) => error.with_hint(format!("for a network, write `net:{name}`")),
-                Err(_) => error,
-            }
-        })
-    }
-}
-
-/// A link by name, with its kind if the user gave it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LinkSpec {
-    /// The link kind, if the user wrote `KIND:`. If `None`, the kind is detected from the host's
-    /// link of that name.
-    pub kind: Option<LinkKind>,
-    /// The link's interface name on the host.
-    pub name: IfName,
-}
-
-impl FromStr for LinkSpec {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        let (kind, name) = match text.split_once(':') {
-            Some((kind, name)) => (Some(kind.parse()?), name),
-            None => (None, text),
-        };
-        let name = name.parse()?;
-        Ok(Self { kind, name })
-    }
-}
-
-impl fmt::Display for LinkSpec {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.kind {
-            Some(kind) => write!(f, "{kind}:{}", self.name),
-            None => write!(f, "{}", self.name),
-        }
-    }
-}
-
-serde_as_text!(LinkSpec);
 
 keyword_enum! {
     /// A flag of a bridge port or of the bridge itself, named as in iproute2.
@@ -197,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_leads_nowhere_needs_no_name() {
+    fn a_dummy_link_needs_no_name() {
         let LinkArg::Link(link) = "dummy".parse().unwrap() else {
             panic!("not a link");
         };

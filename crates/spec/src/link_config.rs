@@ -1,8 +1,9 @@
-//! The options of an attachment, and the comparison of requested options with an existing
-//! attachment.
+//! The options of `netpipe attach` ([`AttachLinkOptions`]), and their comparison with an existing
+//! attachment (`AttachmentDiff::add_option_differences`). An attachment is a network interface that
+//! netpipe has given to a target, such as a container.
 //!
-//! The fields of [`AttachLinkOptions`] are the options of `netpipe attach`. Container labels, the
-//! networks of container engines, topology files and `export` use the same definitions.
+//! Container labels, the networks of container engines, topology files and `export` use the same
+//! definitions. In them, `= parse_ip` after a field's type names the parser of the field's values.
 
 // The doc comments in this file are help texts, whose brackets mark optional parts and are not
 // links.
@@ -40,10 +41,12 @@ pub struct AttachLinkArgs {
 define_options! {
     #[derive(Default, PartialEq, Eq, serde::Serialize)]
     pub struct AttachLinkOptions {
+        // The use of reserved addresses.
         /// Use addresses that `ip reserve` or a Compose service reserved; after `detach`, they are
         /// reserved again
         #[arg(long)]
         reserved: bool,
+        // The names of the interfaces.
         /// The name of the interface in the container [default: the first free name of np0, np1… if
         /// the container also has networks of its engine, and of eth1, eth2… otherwise]
         #[arg(short = 'i', long, value_name = "NAME")]
@@ -52,6 +55,7 @@ define_options! {
         /// interface]
         #[arg(long, value_name = "NAME")]
         host_ifname: Option<IfName>,
+        // The connection to the bridge or NIC.
         /// The VLAN on the bridge port or the network interface, untagged in the container
         #[arg(long, value_name = "N", conflicts_with = "trunk")]
         vlan: Option<VlanId>,
@@ -84,6 +88,7 @@ define_options! {
         /// Exempt the container from its network's --port-security
         #[arg(long, conflicts_with = "port_security")]
         no_port_security: bool,
+        // The other end of a veth pair between two targets.
         /// The interface in the other container [default: the first free ethN, from eth1]
         #[arg(long, value_name = "NAME")]
         peer_ifname: Option<IfName>,
@@ -94,12 +99,14 @@ define_options! {
         /// The MAC address of the other container's end, or U:STRING
         #[arg(long, value_name = "MAC")]
         peer_mac: Option<LiteralOrHashedMac>,
+        // Moved NICs and InfiniBand.
         /// Move the network interface even if the host's default route uses it
         #[arg(long)]
         take_default_route: bool,
         /// The partition key of an InfiniBand child interface [default: the parent's key]
         #[arg(long, value_name = "KEY")]
         pkey: Option<Pkey>,
+        // The DHCP client.
         /// The DHCP client ID, as text or as octets such as 01:02:… [default: derived from the
         /// host, target and interface]
         #[arg(long, value_name = "ID")]
@@ -110,6 +117,7 @@ define_options! {
         /// The time to wait for a DHCP server or a router [default: 20]
         #[arg(long, value_name = "SECONDS")]
         dhcp_timeout: Option<DhcpTimeout>,
+        // The interface's settings and routes.
         /// The MAC address in the container; U:STRING derives a stable address from STRING
         #[arg(long, value_name = "MAC")]
         mac: Option<LiteralOrHashedMac>,
@@ -134,6 +142,7 @@ define_options! {
         /// A kernel setting in the container, such as net.ipv4.ip_forward=1; repeatable
         #[arg(long = "sysctl", value_name = "KEY=VALUE")]
         sysctls: Vec<Sysctl>,
+        // Published ports, names and access lists.
         /// Publish a container port on the host, as [ADDRESS:]HOST-PORT:PORT[/udp], on a network
         /// with --tenant or --nat; repeatable
         #[arg(short = 'p', long, value_name = "PORT")]
@@ -156,6 +165,7 @@ define_options! {
         /// connect to, such as 'api.example.com:443' or none [default: the network's list, or any]
         #[arg(long = "out", value_name = "LIST")]
         outbound: Option<OutboundList>,
+        // The registration of addresses.
         /// The network in which the addresses are registered [default: the link's network]
         #[arg(long, value_name = "NAME")]
         network: Option<NetworkName>,
@@ -166,6 +176,7 @@ define_options! {
         /// Do not register the addresses
         #[arg(long)]
         no_register: bool,
+        // Checks and side effects to skip, and the replacement of an existing interface.
         /// Do not probe the network to check whether an IP address or the MAC address is in use
         #[arg(long)]
         no_probe: bool,
@@ -210,7 +221,13 @@ impl AttachLinkOptions {
     /// Returns `Some(true)` for `--port-security`, `Some(false)` for `--no-port-security`, and
     /// `None` if the network's setting applies.
     pub fn wants_port_security(&self) -> Option<bool> {
-        (self.port_security || self.no_port_security).then_some(self.port_security)
+        if self.port_security {
+            Some(true)
+        } else if self.no_port_security {
+            Some(false)
+        } else {
+            None
+        }
     }
 
     /// Rejects an explicit `--port-security` where it cannot work. Port security needs a veth end
@@ -250,9 +267,10 @@ impl AttachLinkOptions {
     /// from its MAC. Only keys for `all`, `default` and the name given with `--ifname` are
     /// considered.
     fn randomises_link_local(&self, sysctl: &Sysctl) -> bool {
-        let ifname = self.ifname.as_ref().map_or("all", IfName::as_str);
-        let has_key = |key| {
-            ["all", "default", ifname]
+        let mut devices = vec!["all", "default"];
+        devices.extend(self.ifname.as_ref().map(IfName::as_str));
+        let has_key = |key: &str| {
+            devices
                 .iter()
                 .any(|dev| sysctl.key == format!("net/ipv6/conf/{dev}/{key}"))
         };
@@ -307,32 +325,82 @@ impl AttachmentDiff {
     }
 
     /// Adds a conflict for each single-valued option whose actual value is not the requested value.
-    #[rustfmt::skip] // One line for each comparison.
     fn add_differing_values(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
-        let vlan = request.port_vlan();
-        let actual_vlan = actual.port_vlan();
-
         self.add_conflict_if_different("MAC", &request.mac, &actual.mac, "none");
         self.add_conflict_if_different("MTU", &request.mtu, &actual.mtu, "none");
-        self.add_conflict_if_different("partition", &request.pkey, &actual.pkey, "the parent's");
-        self.add_conflict_if_different("mode", &request.ipoib_options().mode, &actual.ipoib_options().mode, "the parent's");
+        self.add_differing_ipoib_values(&request.ipoib_options(), &actual.ipoib_options());
         if both_are_veth(request, actual) {
-            self.add_conflict_if_different("other end", &request.peer_ifname, &actual.peer_ifname, "none");
-            self.add_conflict_if_different("other end's MAC", &request.peer_mac, &actual.peer_mac, "none");
+            self.add_differing_peer_values(request, actual);
         }
-        self.add_conflict_if_different("DHCP client id", &request.dhcp_client_id, &actual.dhcp_client_id, "the owner's");
-        self.add_conflict_if_different("DHCP host name", &request.dhcp_hostname, &actual.dhcp_hostname, "the owner's");
-        self.add_conflict_if_different("host interface", &request.host_ifname, &actual.host_ifname, "none");
+        self.add_differing_dhcp_values(&request.dhcp_options(), &actual.dhcp_options());
+        self.add_conflict_if_different(
+            "host interface",
+            &request.host_ifname,
+            &actual.host_ifname,
+            "none",
+        );
         self.add_conflict_if_different("network", &request.network, &actual.network, "none");
         self.add_conflict_if_different("metric", &request.metric, &actual.metric, "the default");
-        self.add_conflict_if_different("VLAN", &vlan, &actual_vlan, "none");
+        self.add_differing_vlans_and_mode(request, actual);
+    }
+
+    /// Compares the settings of an InfiniBand child interface, which default to its parent's.
+    fn add_differing_ipoib_values(&mut self, requested: &IpoibOptions, actual: &IpoibOptions) {
+        let unset = "the parent's";
+        self.add_conflict_if_different("partition", &requested.pkey, &actual.pkey, unset);
+        self.add_conflict_if_different("mode", &requested.mode, &actual.mode, unset);
+    }
+
+    /// Compares the name and the MAC of the other end of a veth pair.
+    fn add_differing_peer_values(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
+        self.add_conflict_if_different(
+            "other end",
+            &request.peer_ifname,
+            &actual.peer_ifname,
+            "none",
+        );
+        self.add_conflict_if_different(
+            "other end's MAC",
+            &request.peer_mac,
+            &actual.peer_mac,
+            "none",
+        );
+    }
+
+    /// Compares the identity that the DHCP client sends. By default, netpipe derives it from the
+    /// target that owns the interface.
+    fn add_differing_dhcp_values(&mut self, requested: &DhcpOptions, actual: &DhcpOptions) {
+        let unset = "the owner's";
+        self.add_conflict_if_different(
+            "DHCP client id",
+            &requested.client_id,
+            &actual.client_id,
+            unset,
+        );
+        self.add_conflict_if_different(
+            "DHCP host name",
+            &requested.hostname,
+            &actual.hostname,
+            unset,
+        );
+    }
+
+    /// Compares the VLAN, the macvlan or ipvlan mode, and the outer VLAN (`--svlan`), which messages
+    /// call the provider's VLAN.
+    fn add_differing_vlans_and_mode(
+        &mut self,
+        request: &AttachRequest,
+        actual: &AttachLinkOptions,
+    ) {
+        let vlan = request.port_vlan();
+        self.add_conflict_if_different("VLAN", &vlan, &actual.port_vlan(), "none");
         self.add_conflict_if_different("mode", &request.nic_mode(), &actual.nic_mode(), "none");
         self.add_conflict_if_different("provider's VLAN", &request.svlan, &actual.svlan, "none");
 
-        // A request with a VLAN but no `--svlan` asks for no outer (provider) VLAN tag. Report a
-        // conflict if the attachment has an outer VLAN.
-        if let (Some(_), None, Some(outer_vlan)) = (&vlan, request.svlan, actual.svlan) {
-            self.conflicts.push(format!("its provider's VLAN is {outer_vlan}, not none"));
+        let wants_single_tag = vlan.is_some() && request.svlan.is_none();
+        if wants_single_tag && let Some(outer_vlan) = actual.svlan {
+            self.conflicts
+                .push(format!("its provider's VLAN is {outer_vlan}, not none"));
         }
     }
 
@@ -367,15 +435,7 @@ impl AttachmentDiff {
         self.add_unrequested_as_extras(&request.aliases, &actual.aliases, "it has the alias `{}`");
         self.add_unrequested_as_extras(&request.sysctls, &actual.sysctls, "it has the sysctl {}");
 
-        // Report unrequested default routes only if the request wants no lease, because a lease may
-        // bring its own default route.
-        if !request.wants_lease() {
-            if !request.default_route {
-                self.add_unrequested_as_extras(&request.all_gateways(), &actual.gateways, "it has a default route via {}");
-                self.add_extra_if(actual.default_route, "it has a default route");
-            }
-            self.add_extra_if(actual.metric.is_some() && request.metric.is_none(), "its default route has a metric");
-        }
+                self.add_unrequested_default_routes(request, actual);
 
         if request.port_vlan().is_none() {
             self.add_unrequested_as_extras(&[], actual.port_vlan().as_slice(), "it is in VLAN {}");
@@ -389,6 +449,29 @@ impl AttachmentDiff {
         if both_are_veth(request, actual) {
             self.add_unrequested_as_extras(&request.peer_addresses, &actual.peer_addresses, "its other end has the address {}");
         }
+    }
+
+    /// Adds an extra for each default route, and for its metric, that the request lacks.
+    fn add_unrequested_default_routes(
+        &mut self,
+        request: &AttachRequest,
+        actual: &AttachLinkOptions,
+    ) {
+        // A lease may bring its own default route.
+        if request.wants_lease() {
+            return;
+        }
+
+        if !request.default_route {
+            self.add_unrequested_as_extras(
+                &request.all_gateways(),
+                &actual.gateways,
+                "it has a default route via {}",
+            );
+            self.add_extra_if(actual.default_route, "it has a default route");
+        }
+        let has_unrequested_metric = actual.metric.is_some() && request.metric.is_none();
+        self.add_extra_if(has_unrequested_metric, "its default route has a metric");
     }
 
     /// Adds a conflict if a value is requested and differs from the actual value. `unset` is the
@@ -476,9 +559,15 @@ pub mod option_samples {
 
     use super::AttachLinkArgs;
 
-    /// One row per option, with four columns: the arguments that the option needs; the option; the
-    /// conflict reported for an attachment created without the option; the extra reported for an
-    /// attachment created with the option.
+    /// One row per option, with four columns that `|` separates:
+    ///
+    /// 1. The arguments that the option needs.
+    ///
+    /// 2. The option.
+    ///
+    /// 3. The conflict reported for an attachment created without the option, or just its start.
+    ///
+    /// 4. The extra reported for an attachment created with the option.
     const SAMPLE_TABLE: &str = "\
 br0 10.0.0.5/24 | --reserved | |
 br0 none | --ifname=lan0 | |

@@ -1,4 +1,5 @@
-//! Arguments that select attachments by a name that `netpipe ls` prints.
+//! Arguments that select attachments by a name that `netpipe ls` prints. An attachment is an
+//! interface that netpipe has added to a target, which is a container, process or namespace.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -53,11 +54,13 @@ impl FromStr for AttachmentSearchTerm {
             || text.parse::<Mac>().is_ok()
             || text.parse::<PortMapping>().is_ok();
 
-        if !is_valid {
-            // Users most often mean an interface, so report the error of the interface name parser.
-            text.parse::<IfName>()?;
+        if is_valid {
+            return Ok(Self(text.to_owned()));
         }
-        Ok(Self(text.to_owned()))
+
+        // An interface name is the last valid form. Users most often mean one, so its parser also gives
+        // the error for invalid text.
+        text.parse::<IfName>().map(|_| Self(text.to_owned()))
     }
 }
 
@@ -75,12 +78,18 @@ impl FromStr for TargetOrSearchTerm {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        match text.parse() {
-            Ok(target) => Ok(Self::Target(target)),
-            Err(error) if text.contains([':', '/']) => {
-                text.parse().map(Self::Name).map_err(|_| error)
-            }
-            Err(error) => Err(error),
+        let target_error = match text.parse::<TargetArg>() {
+            Ok(target) => return Ok(Self::Target(target)),
+            Err(error) => error,
+        };
+
+        // Only text with `:` or `/` is tried as a search term. Any other text is reported as an invalid
+        // target.
+        if text.contains([':', '/'])
+            && let Ok(term) = text.parse::<AttachmentSearchTerm>()
+        {
+            return Ok(Self::Name(term));
         }
+        Err(target_error)
     }
 }

@@ -1,4 +1,5 @@
-//! MAC addresses: parsing, formatting, and deriving stable addresses from a seed.
+//! MAC addresses: parsing, formatting, and deriving stable addresses from a seed. As in the older
+//! script pipework, users can write `U:string` for a MAC that is derived from the string.
 
 use std::fmt;
 use std::str::FromStr;
@@ -64,22 +65,23 @@ fn parse_octets(text: &str) -> std::result::Result<[u8; 6], &'static str> {
         None => (vec![text], MAC_HEX_DIGITS),
     };
 
-    let digit_count = groups.len() * digits_per_group;
-    if digit_count > MAC_HEX_DIGITS {
+    let expected_digits = groups.len() * digits_per_group;
+    if expected_digits > MAC_HEX_DIGITS {
         return Err("it has more than six bytes");
     }
 
+    let malformed = "it takes six bytes of two hex digits";
     let is_hex = |group: &&str| {
         group.len() == digits_per_group && group.bytes().all(|digit| digit.is_ascii_hexdigit())
     };
-    let is_well_formed = digit_count == MAC_HEX_DIGITS && groups.iter().all(is_hex);
-    match u64::from_str_radix(&groups.concat(), 16) {
-        Ok(number) if is_well_formed => {
-            let [_, _, bytes @ ..] = number.to_be_bytes();
-            Ok(bytes)
-        }
-        _ => Err("it takes six bytes of two hex digits"),
+    if expected_digits < MAC_HEX_DIGITS || !groups.iter().all(is_hex) {
+        return Err(malformed);
     }
+
+    // Twelve digits fill the low six bytes of the number.
+    let number = u64::from_str_radix(&groups.concat(), 16).map_err(|_| malformed)?;
+    let [_, _, bytes @ ..] = number.to_be_bytes();
+    Ok(bytes)
 }
 
 impl FromStr for Mac {
@@ -153,7 +155,7 @@ mod tests {
     use super::{LiteralOrHashedMac, Mac};
 
     #[test]
-    fn the_forms_of_other_systems_are_read() {
+    fn colon_dash_dot_and_bare_notations_are_parsed() {
         let mac: Mac = "02:a1:00:00:00:07".parse().unwrap();
         for text in [
             "02:A1:00:00:00:07",

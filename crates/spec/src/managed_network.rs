@@ -10,34 +10,8 @@ use netpipe_base::{Error, Result};
 /// The maximum number of subnets in a managed network.
 const MAX_SUBNETS: usize = 8;
 
-/// A VLAN ID, or `auto` to let netpipe choose a free ID.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum VlanIdOrAuto {
-    Auto,
-    #[serde(untagged)]
-    Id(VlanId),
-}
-
-impl VlanIdOrAuto {
-    pub fn id(self) -> Option<VlanId> {
-        match self {
-            Self::Id(id) => Some(id),
-            Self::Auto => None,
-        }
-    }
-}
-
-impl FromStr for VlanIdOrAuto {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        match text {
-            "auto" => Ok(Self::Auto),
-            _ => text.parse().map(Self::Id),
-        }
-    }
-}
+/// An arbitrary VLAN ID that stands in for `--vlan auto` while a request is validated.
+const PLACEHOLDER_VLAN: u16 = 2;
 
 /// A request to add a network. For a managed network, netpipe chooses any subnets and gateways that
 /// the request omits.
@@ -74,8 +48,7 @@ impl NetworkRequest {
 
         let requested_vlan = self.spec.vlan;
         if self.auto_vlan {
-            // The VLAN ID is chosen later, so validate with an arbitrary placeholder.
-            self.spec.vlan = VlanId::new(2);
+            self.spec.vlan = VlanId::new(PLACEHOLDER_VLAN);
         }
         self.spec = self.spec.validated()?;
         self.spec.vlan = requested_vlan;
@@ -108,8 +81,9 @@ impl NetworkSpec {
         self.exit.is_some() && self.has_outbound_nat()
     }
 
-    /// Returns whether the network has access lists or an `--exit` for its outbound traffic.
-    /// netpipe 0.2.0 would ignore both settings.
+    /// Returns whether the network has access lists or an `--exit` for its outbound traffic. Such a
+    /// network's record gets a higher version, because netpipe 0.2.0 would silently ignore both
+    /// settings.
     pub fn has_access_lists_or_exit(&self) -> bool {
         self.has_access_lists() || self.exit.is_some()
     }
@@ -205,6 +179,35 @@ impl NetworkSpec {
     }
 }
 
+/// A VLAN ID, or `auto` to let netpipe choose a free ID.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum VlanIdOrAuto {
+    Auto,
+    #[serde(untagged)]
+    Id(VlanId),
+}
+
+impl VlanIdOrAuto {
+    pub fn id(self) -> Option<VlanId> {
+        match self {
+            Self::Id(id) => Some(id),
+            Self::Auto => None,
+        }
+    }
+}
+
+impl FromStr for VlanIdOrAuto {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        match text {
+            "auto" => Ok(Self::Auto),
+            _ => text.parse().map(Self::Id),
+        }
+    }
+}
+
 validated_string_type! {
     /// A tenant's name, which also appears in the name of the network namespace of the tenant's
     /// router.
@@ -214,12 +217,22 @@ validated_string_type! {
     "use 1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit"
 }
 
+fn is_valid_dns_name(text: &str) -> bool {
+    const MAX_NAME_BYTES: usize = 253;
+    const MAX_LABEL_BYTES: usize = 63;
+
+    let first_symbols = "_";
+    let later_symbols = "._-";
+    is_valid_name(text, MAX_NAME_BYTES, first_symbols, later_symbols)
+        && text
+            .split('.')
+            .all(|label| (1..=MAX_LABEL_BYTES).contains(&label.len()))
+}
+
 validated_string_type! {
     /// An additional DNS name of a container, such as the name of its Compose service.
     DnsAlias,
-    |text| {
-        is_valid_name(text, 253, "_", "._-") && text.split('.').all(|label| (1..=63).contains(&label.len()))
-    },
+        is_valid_dns_name,
     "a DNS name",
     "use letters, digits, '_' or '-', in parts of 1 to 63 with a '.' between them"
 }

@@ -1,5 +1,10 @@
 //! Network definitions. A network is a named pool of addresses, optionally on a bridge and a VLAN,
-//! with its subnets and the ranges from which the address keyword `auto` allocates.
+//! with its subnets and the ranges from which the address keyword `auto` allocates. Start reading
+//! at `NetworkSpec`.
+//!
+//! A tenant is an isolated group of networks with its own router. A fabric is a group of hosts that
+//! every tenant spans. A network is managed if netpipe provides its gateway, for a tenant or with
+//! `--nat`. An address space is a named set of addresses in which each address has one owner.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -19,127 +24,11 @@ use netpipe_base::{Error, Result};
 
 const MAX_NAME_BYTES: usize = 63;
 
-/// The number of leading bytes that are kept when an overlong network name is shortened. The rest
-/// of the name is `-` and eight hex digits of a hash.
-const SHORTENED_PREFIX_BYTES: usize = MAX_NAME_BYTES - 9;
+/// The length of the end of a shortened network name: `-` and eight hex digits of a hash.
+const HASH_SUFFIX_BYTES: usize = 9;
 
-validated_string_type! {
-    /// A network's name: 1 to 63 printable ASCII characters, with the same exclusions as interface
-    /// names. Names that netpipe derives for per-host address spaces contain `@`.
-    NetworkName,
-    |text| {
-        // Every valid interface name must be accepted, because a link's default network is named
-        // after the link.
-        (1..=MAX_NAME_BYTES).contains(&text.len())
-            && !text.starts_with('-')
-            && !matches!(text, "." | "..")
-            && text.chars().all(|c| c.is_ascii_graphic() && !"/:%*'\"\\`$".contains(c))
-    },
-    "a network name",
-    "use 1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit"
-}
-
-impl NetworkName {
-    /// Converts a container engine's network name. A name over 63 bytes is truncated and given a
-    /// suffix with its hash, so that long names stay distinct and all hosts derive the same name.
-    pub fn parse_or_shorten(text: &str) -> Result<Self> {
-        let prefix = match text.split_at_checked(SHORTENED_PREFIX_BYTES) {
-            Some((prefix, _)) if text.len() > MAX_NAME_BYTES => prefix,
-            _ => return text.parse(),
-        };
-
-        let [a, b, c, d, ..]: [u8; 16] = Md5::digest(text).into();
-        format!("{prefix}-{:08x}", u32::from_be_bytes([a, b, c, d])).parse()
-    }
-
-    /// Returns the network that attachments to `link` join by default. Each VLAN gets a separate
-    /// network, such as `br0.10`, because different VLANs may reuse the same addresses.
-    pub fn default_for_link(link: &IfName, vlan: Option<VlanId>) -> Self {
-        match vlan {
-            None => Self(link.as_str().to_owned()),
-            Some(id) => Self(format!("{link}.{id}")),
-        }
-    }
-
-    /// Returns `<LINK>@`, the name of the address space that holds the hosts' own IP addresses on
-    /// the interface `link`.
-    pub fn for_host_addresses(link: &IfName) -> Self {
-        Self(format!("{link}@"))
-    }
-
-    /// Returns whether the name was built by [`Self::for_host_addresses`].
-    pub fn is_for_host_addresses(&self) -> bool {
-        self.0.ends_with('@')
-    }
-
-    /// Returns `<NETWORK>@<HOST>`, the name of an address space for one host only. Such a space is
-    /// needed because links with the same name on two hosts may be on different segments. The host
-    /// name is truncated to 40 characters.
-    #[must_use]
-    pub fn with_host_suffix(&self, host: &str) -> Self {
-        let replace_invalid = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
-        let host: String = host.chars().map(replace_invalid).take(40).collect();
-        Self(format!("{self}@{host}"))
-    }
-}
-
-/// An inclusive range of IP addresses of one family, written as `FIRST-LAST` or as a single
-/// address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AddressRange {
-    /// The lowest address.
-    pub first: IpAddr,
-    /// The highest address.
-    pub last: IpAddr,
-}
-
-impl AddressRange {
-    pub fn contains(&self, ip: IpAddr) -> bool {
-        self.first.is_ipv4() == ip.is_ipv4() && self.first <= ip && ip <= self.last
-    }
-}
-
-impl From<IpAddr> for AddressRange {
-    fn from(first: IpAddr) -> Self {
-        Self { first, last: first }
-    }
-}
-
-impl FromStr for AddressRange {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        let invalid = |reason: &str| {
-            let hint = "write FIRST-LAST such as 10.0.0.10-10.0.0.99, or one address";
-            invalid_value_error(text, format_args!("an address range: {reason}"), hint)
-        };
-
-        let (first, last) = text.split_once('-').unwrap_or((text, text));
-        let first: IpAddr = first
-            .parse()
-            .map_err(|_| invalid("invalid first address"))?;
-        let last: IpAddr = last.parse().map_err(|_| invalid("invalid last address"))?;
-
-        if first.is_ipv4() != last.is_ipv4() {
-            return Err(invalid("it mixes address families"));
-        }
-        if first > last {
-            return Err(invalid("its first address is greater than its last"));
-        }
-        Ok(Self { first, last })
-    }
-}
-
-impl fmt::Display for AddressRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.first == self.last {
-            return write!(f, "{}", self.first);
-        }
-        write!(f, "{}-{}", self.first, self.last)
-    }
-}
-
-serde_as_text!(AddressRange);
+/// The number of leading bytes that are kept when an overlong network name is shortened.
+const SHORTENED_PREFIX_BYTES: usize = MAX_NAME_BYTES - HASH_SUFFIX_BYTES;
 
 /// The properties of a network: its bridge, its subnets, and the addresses that `auto` may assign.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -315,15 +204,15 @@ impl NetworkSpec {
     }
 
     /// Applies a container engine's address `pool` to this network. The pool's subnets replace the
-    /// network's, and so do its allocation ranges if it has any. The pool's gateways and excluded
-    /// ranges are added to the network's.
+    /// network's, and so do its allocation ranges if it has any. The pool's gateways go before the
+    /// network's, and its excluded ranges are added to the network's.
     #[must_use]
     pub fn with_pool(mut self, pool: &Self) -> Self {
         self.subnets.clone_from(&pool.subnets);
         if !pool.ranges.is_empty() {
             self.ranges.clone_from(&pool.ranges);
         }
-        self.gateways.splice(..0, pool.gateways.iter().copied());
+        self.gateways = [pool.gateways.as_slice(), self.gateways.as_slice()].concat();
         self.exclude.extend(&pool.exclude);
         self
     }
@@ -331,15 +220,144 @@ impl NetworkSpec {
     /// Returns the gateway in the subnet of `ip`, or else, for IPv6, a link-local gateway. Never
     /// returns `ip` itself.
     pub fn gateway_for(&self, ip: IpNetwork) -> Option<IpAddr> {
-        let mut reachable = self
+        // `check_gateway_in_subnet` also accepts an IPv6 link-local gateway, and rejects `ip` itself.
+        let usable_gateways: Vec<IpAddr> = self
             .gateways
             .iter()
             .copied()
-            .filter(|gateway| check_gateway_in_subnet(ip, *gateway).is_ok());
-        let in_subnet = reachable.clone().find(|gateway| ip.contains(*gateway));
-        in_subnet.or_else(|| reachable.next())
+            .filter(|gateway| check_gateway_in_subnet(ip, *gateway).is_ok())
+            .collect();
+
+        let in_subnet = usable_gateways
+            .iter()
+            .find(|gateway| ip.contains(**gateway));
+        let link_local = usable_gateways
+            .iter()
+            .find(|gateway| !ip.contains(**gateway));
+        in_subnet.or(link_local).copied()
     }
 }
+
+validated_string_type! {
+    /// A network's name: 1 to 63 printable ASCII characters, with the same exclusions as interface
+    /// names. Names that netpipe derives for per-host address spaces contain `@`.
+    NetworkName,
+    |text| {
+        // Every valid interface name must be accepted, because a link's default network is named
+        // after the link.
+        (1..=MAX_NAME_BYTES).contains(&text.len())
+            && !text.starts_with('-')
+            && !matches!(text, "." | "..")
+            && text.chars().all(|c| c.is_ascii_graphic() && !"/:%*'\"\\`$".contains(c))
+    },
+    "a network name",
+    "use 1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit"
+}
+
+impl NetworkName {
+    /// Converts a container engine's network name. A name over 63 bytes is truncated and given a
+    /// suffix with its hash, so that long names stay distinct and all hosts derive the same name.
+    pub fn parse_or_shorten(text: &str) -> Result<Self> {
+        if text.len() <= MAX_NAME_BYTES {
+            return text.parse();
+        }
+        let Some(prefix) = text.get(..SHORTENED_PREFIX_BYTES) else {
+            // The cut falls inside a non-ASCII character. The parser rejects such a name.
+            return text.parse();
+        };
+
+        let [a, b, c, d, ..]: [u8; 16] = Md5::digest(text).into();
+        format!("{prefix}-{:08x}", u32::from_be_bytes([a, b, c, d])).parse()
+    }
+
+    /// Returns the network that attachments to `link` join by default. Each VLAN gets a separate
+    /// network, such as `br0.10`, because different VLANs may reuse the same addresses.
+    pub fn default_for_link(link: &IfName, vlan: Option<VlanId>) -> Self {
+        match vlan {
+            None => Self(link.as_str().to_owned()),
+            Some(id) => Self(format!("{link}.{id}")),
+        }
+    }
+
+    /// Returns `<LINK>@`, the name of the address space that holds the hosts' own IP addresses on
+    /// the interface `link`.
+    pub fn for_host_addresses(link: &IfName) -> Self {
+        Self(format!("{link}@"))
+    }
+
+    /// Returns whether the name was built by [`Self::for_host_addresses`].
+    pub fn is_for_host_addresses(&self) -> bool {
+        self.0.ends_with('@')
+    }
+
+    /// Returns `<NETWORK>@<HOST>`, the name of an address space for one host only. Such a space is
+    /// needed because links with the same name on two hosts may be on different segments. The host
+    /// name is truncated to 40 characters.
+    #[must_use]
+    pub fn with_host_suffix(&self, host: &str) -> Self {
+        let replace_invalid = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
+        let host: String = host.chars().map(replace_invalid).take(40).collect();
+        Self(format!("{self}@{host}"))
+    }
+}
+
+/// An inclusive range of IP addresses of one family, written as `FIRST-LAST` or as a single
+/// address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AddressRange {
+    /// The lowest address.
+    pub first: IpAddr,
+    /// The highest address.
+    pub last: IpAddr,
+}
+
+impl AddressRange {
+    pub fn contains(&self, ip: IpAddr) -> bool {
+        self.first.is_ipv4() == ip.is_ipv4() && self.first <= ip && ip <= self.last
+    }
+}
+
+impl From<IpAddr> for AddressRange {
+    fn from(first: IpAddr) -> Self {
+        Self { first, last: first }
+    }
+}
+
+impl FromStr for AddressRange {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let invalid = |reason: &str| {
+            let hint = "write FIRST-LAST such as 10.0.0.10-10.0.0.99, or one address";
+            invalid_value_error(text, format_args!("an address range: {reason}"), hint)
+        };
+
+        let (first, last) = text.split_once('-').unwrap_or((text, text));
+        let first: IpAddr = first
+            .parse()
+            .map_err(|_| invalid("invalid first address"))?;
+        let last: IpAddr = last.parse().map_err(|_| invalid("invalid last address"))?;
+
+        if first.is_ipv4() != last.is_ipv4() {
+            return Err(invalid("it mixes address families"));
+        }
+        if first > last {
+            return Err(invalid("its first address is greater than its last"));
+        }
+        Ok(Self { first, last })
+    }
+}
+
+impl fmt::Display for AddressRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.first == self.last {
+            return write!(f, "{}", self.first);
+        }
+        write!(f, "{}-{}", self.first, self.last)
+    }
+}
+
+serde_as_text!(AddressRange);
 
 fn two_gateways_in_subnet_error(subnet: IpNetwork) -> Error {
     Error::usage(format!("subnet {subnet} has two gateways"))
@@ -381,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_must_agree() {
+    fn inconsistent_subnets_gateways_and_ranges_are_rejected() {
         let valid = sample_network(
             &["10.0.0.0/24", "fd00::/64"],
             &["10.0.0.1"],
@@ -390,15 +408,24 @@ mod tests {
         assert!(valid.validated().is_ok());
 
         for invalid in [
+            // The gateway is the subnet's own address.
             sample_network(&["10.0.0.0/24"], &["10.0.0.0"], &[]),
+            // A link-local gateway has no IPv6 subnet.
             sample_network(&["10.0.0.0/24"], &["fe80::1"], &[]),
+            // An IPv6 subnet has two gateways.
             sample_network(&["fd00::/64"], &["fe80::1", "fe80::2"], &[]),
             sample_network(&["fd00::/64"], &["fe80::1", "fd00::1"], &[]),
+            // The subnet has host bits set.
             sample_network(&["10.0.0.1/24"], &[], &[]),
+            // The subnets overlap.
             sample_network(&["10.0.0.0/24", "10.0.0.0/25"], &[], &[]),
+            // The gateway is outside the subnet.
             sample_network(&["10.0.0.0/24"], &["10.0.1.1"], &[]),
+            // An IPv4 subnet has two gateways.
             sample_network(&["10.0.0.0/24"], &["10.0.0.1", "10.0.0.2"], &[]),
+            // The range ends outside the subnet.
             sample_network(&["10.0.0.0/24"], &[], &["10.0.0.9-10.0.1.9"]),
+            // The subnet starts at the unspecified address.
             sample_network(&["0.0.0.0/0"], &[], &[]),
             sample_network(&["0.0.0.0/24"], &[], &[]),
             sample_network(&["::/64"], &[], &[]),

@@ -1,4 +1,8 @@
 //! The options of a network, which `network add`, topology files and the Compose provider share.
+//! `= parse_ip` after a field's type names the parser of its values.
+//!
+//! A tenant is an isolated group of networks with its own router. A fabric is a group of hosts that
+//! every tenant spans.
 
 use std::net::IpAddr;
 
@@ -98,6 +102,7 @@ impl NetworkAddOptions {
             spec,
             auto_vlan: self.vlan == Some(VlanIdOrAuto::Auto),
             ipv6: self.ipv6,
+            // No option forces an IPv4 subnet next to an IPv6 subnet.
             ipv4: false,
         })
     }
@@ -162,9 +167,8 @@ impl NetworkSpec {
         other: &Self,
     ) -> impl Iterator<Item = (OptionWithGivenValues, OptionWithGivenValues)> {
         let list_options = |spec: &Self| {
-            collect_given_option_values(&NetworkAddOptions::from(
-                spec.with_access_lists(AccessLists::default()),
-            ))
+            let without_lists = spec.with_access_lists(AccessLists::default());
+            collect_given_option_values(&NetworkAddOptions::from(without_lists))
         };
         list_options(self).into_iter().zip(list_options(other))
     }
@@ -175,11 +179,15 @@ impl NetworkRequest {
     /// lists and the `--exit` option are not compared.
     pub fn is_satisfied_by(&self, registered: &NetworkSpec) -> bool {
         for (requested, actual) in self.spec.zip_options_with(registered) {
-            let has_values = requested
+            // The exit may change on an existing network, like the access lists.
+            if requested.key == "exit" {
+                continue;
+            }
+            if !requested
                 .values
                 .iter()
-                .all(|value| actual.values.contains(value));
-            if !has_values && requested.key != "exit" {
+                .all(|value| actual.values.contains(value))
+            {
                 return false;
             }
         }

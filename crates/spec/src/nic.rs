@@ -10,6 +10,52 @@ use crate::{
 };
 use netpipe_base::{Error, Result};
 
+/// The value of `--mode`. The macvlan, ipvlan and IPoIB modes all have distinct names, so one
+/// option covers them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LinkMode {
+    /// The mode of a macvlan or ipvlan.
+    Nic(NicSubinterfaceMode),
+    /// The mode of a child of an InfiniBand NIC.
+    Ipoib(IpoibMode),
+}
+
+impl LinkMode {
+    /// Returns the macvlan or ipvlan mode, or `None` for an IPoIB mode.
+    pub fn nic_mode(self) -> Option<NicSubinterfaceMode> {
+        match self {
+            Self::Nic(mode) => Some(mode),
+            Self::Ipoib(_) => None,
+        }
+    }
+}
+
+impl FromStr for LinkMode {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let nic_mode = text.parse().map(Self::Nic);
+        nic_mode
+            .or_else(|_| text.parse().map(Self::Ipoib))
+            .map_err(|_| {
+                let hint = "macvlan has the modes bridge, private, vepa, passthru, source; ipvlan has \
+                     l2, l3, l3s; ipoib has datagram, connected";
+                invalid_value_error(text, "a mode", hint)
+            })
+    }
+}
+
+impl fmt::Display for LinkMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Nic(mode) => mode.fmt(f),
+            Self::Ipoib(mode) => mode.fmt(f),
+        }
+    }
+}
+
+serde_as_text!(LinkMode);
+
 keyword_enum! {
     /// The mode of a macvlan or ipvlan, named as in iproute2.
     NicSubinterfaceMode, "a mode",
@@ -91,6 +137,16 @@ const MAX_SOURCE_MACS: usize = 64;
 impl AttachLinkOptions {
     /// Checks that the options of a link on a NIC agree with each other.
     pub(super) fn check_nic_options(&self) -> Result<()> {
+        self.check_source_mac_list()?;
+        if self.svlan.is_some() && self.port_vlan().is_none() {
+            return Err(Error::usage("--svlan needs --vlan")
+                .with_hint("specify both: --svlan 100 --vlan 10"));
+        }
+        self.check_source_macs_match_mode()
+    }
+
+    /// Checks that the source MACs are distinct, and not too many.
+    fn check_source_mac_list(&self) -> Result<()> {
         if let Some(mac) = first_duplicate(&self.source_macs) {
             return Err(Error::usage(format!("--source-mac {mac} is given twice")));
         }
@@ -100,12 +156,11 @@ impl AttachLinkOptions {
                 self.source_macs.len()
             )));
         }
+        Ok(())
+    }
 
-        if self.svlan.is_some() && self.port_vlan().is_none() {
-            return Err(Error::usage("--svlan needs --vlan")
-                .with_hint("specify both: --svlan 100 --vlan 10"));
-        }
-
+    /// Checks that source MACs are given exactly if the mode is `source`.
+    fn check_source_macs_match_mode(&self) -> Result<()> {
         let is_source_mode = self.nic_mode() == Some(NicSubinterfaceMode::Source);
         if is_source_mode && self.source_macs.is_empty() {
             return Err(
@@ -135,20 +190,26 @@ impl AttachLinkOptions {
         }
     }
 
-    /// Checks the NIC options against the link kind. Returns the macvlan or ipvlan mode, or `None`
-    /// for other kinds.
+    /// Fails if an option for a macvlan or ipvlan is given for a link of another `kind`.
+    fn reject_subinterface_options(&self, kind: LinkKind) -> Result<()> {
+        let Some(option) = self.first_subinterface_option() else {
+            return Ok(());
+        };
+        Err(Error::usage(format!(
+            "{option} applies only to a macvlan or ipvlan on a network interface, and \
+                 this is a {kind}"
+        )))
+    }
+
+    /// Checks the NIC options against the link kind. Returns the macvlan or ipvlan mode, which is the
+    /// kind's default without `--mode`. Returns `None` for other kinds.
     ///
     /// # Errors
     /// A usage error that names the option that does not apply to this link kind.
     pub fn validated_nic_mode(&self, kind: LinkKind) -> Result<Option<NicSubinterfaceMode>> {
         let Some(default_mode) = NicSubinterfaceMode::default_for_link_kind(kind) else {
-            return match self.first_subinterface_option() {
-                None => Ok(None),
-                Some(option) => Err(Error::usage(format!(
-                    "{option} applies only to a macvlan or ipvlan on a network interface, and \
-                     this is a {kind}"
-                ))),
-            };
+            self.reject_subinterface_options(kind)?;
+            return Ok(None);
         };
 
         // Check that the mode belongs to the link kind (macvlan or ipvlan), and that it supports
@@ -176,59 +237,13 @@ impl AttachLinkOptions {
     }
 }
 
-/// The value of `--mode`. The macvlan, ipvlan and IPoIB modes all have distinct names, so one
-/// option covers them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LinkMode {
-    /// The mode of a macvlan or ipvlan.
-    Nic(NicSubinterfaceMode),
-    /// The mode of a child of an InfiniBand NIC.
-    Ipoib(IpoibMode),
-}
-
-impl LinkMode {
-    /// Returns the macvlan or ipvlan mode, or `None` for an IPoIB mode.
-    pub fn nic_mode(self) -> Option<NicSubinterfaceMode> {
-        match self {
-            Self::Nic(mode) => Some(mode),
-            Self::Ipoib(_) => None,
-        }
-    }
-}
-
-impl FromStr for LinkMode {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        let nic_mode = text.parse().map(Self::Nic);
-        nic_mode
-            .or_else(|_| text.parse().map(Self::Ipoib))
-            .map_err(|_| {
-                let hint = "macvlan has the modes bridge, private, vepa, passthru, source; ipvlan has \
-                     l2, l3, l3s; ipoib has datagram, connected";
-                invalid_value_error(text, "a mode", hint)
-            })
-    }
-}
-
-impl fmt::Display for LinkMode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Nic(mode) => mode.fmt(f),
-            Self::Ipoib(mode) => mode.fmt(f),
-        }
-    }
-}
-
-serde_as_text!(LinkMode);
-
 #[cfg(test)]
 mod tests {
     use super::{AttachLinkOptions, NicSubinterfaceMode};
     use crate::LinkKind;
 
     #[test]
-    fn a_mode_is_of_one_kind() {
+    fn modes_are_validated_and_defaulted_by_link_kind() {
         let options = |mode: &str| AttachLinkOptions {
             mode: Some(mode.parse().unwrap()),
             ..AttachLinkOptions::default()

@@ -34,20 +34,9 @@ pub const IPV6_MIN_MTU: u32 = 1280;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TunnelTtl(pub u8);
 
-/// The type of service of a tunnel's outer packets: 0 to 255. The value 1, written `inherit`,
-/// copies the inner packet's TOS. (The lowest bits are for ECN, `INET_ECN_…`, so 1 is not a real
-/// TOS value.)
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TunnelTos(pub u8);
-
 impl TunnelTtl {
     /// The value with which the kernel copies the inner packet's TTL.
     const INHERIT: u8 = 0;
-}
-
-impl TunnelTos {
-    /// The value with which the kernel copies the inner packet's TOS.
-    const INHERIT: u8 = 1;
 }
 
 impl FromStr for TunnelTtl {
@@ -61,6 +50,26 @@ impl FromStr for TunnelTtl {
     }
 }
 
+impl Serialize for TunnelTtl {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            Self::INHERIT => out.serialize_str("inherit"),
+            number => out.serialize_u8(number),
+        }
+    }
+}
+
+/// The type of service of a tunnel's outer packets. The value 1, written `inherit`, copies the
+/// inner packet's TOS. It cannot be written as a number. That loses nothing, because the two lowest
+/// bits belong to ECN and not to the TOS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TunnelTos(pub u8);
+
+impl TunnelTos {
+    /// The value with which the kernel copies the inner packet's TOS.
+    const INHERIT: u8 = 1;
+}
+
 impl FromStr for TunnelTos {
     type Err = Error;
 
@@ -69,15 +78,6 @@ impl FromStr for TunnelTos {
         parse_byte_or_inherit(text, Self::INHERIT)
             .map(Self)
             .ok_or_else(|| invalid_value_error(text, "a type of service", hint))
-    }
-}
-
-impl Serialize for TunnelTtl {
-    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        match self.0 {
-            Self::INHERIT => out.serialize_str("inherit"),
-            number => out.serialize_u8(number),
-        }
     }
 }
 
@@ -101,6 +101,7 @@ fn parse_byte_or_inherit(text: &str, inherit_value: u8) -> Option<u8> {
         Some(digits) => (digits, 16),
         None => (text, 10),
     };
+    // `from_str_radix` would accept a leading `+`.
     if !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
     }

@@ -1,6 +1,6 @@
 //! Converts option structs back into text, for topology files, command lines and comparisons.
 
-use clap::{Args, Command};
+use clap::{Arg, Args, Command};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -18,6 +18,18 @@ pub struct OptionWithGivenValues {
     pub is_flag: bool,
 }
 
+impl OptionWithGivenValues {
+    /// Formats the values for use in a message: `false` for an unset flag, and `none` for another
+    /// unset option.
+    pub fn describe_values(&self) -> String {
+        match self.values[..] {
+            [] if self.is_flag => "false".into(),
+            [] => "none".into(),
+            _ => join_with_commas(&self.values),
+        }
+    }
+}
+
 /// Lists every option of `options` with its non-default values, in declaration order.
 pub fn collect_given_option_values<T: Args + Serialize>(options: &T) -> Vec<OptionWithGivenValues> {
     let fields = json!(options);
@@ -26,9 +38,9 @@ pub fn collect_given_option_values<T: Args + Serialize>(options: &T) -> Vec<Opti
     command
         .get_arguments()
         .map(|arg| {
+            // clap's ID of an argument and serde's key are both the name of the struct's field.
             let mut values = json_to_strings(&fields[arg.get_id().as_str()]);
-            let defaults = arg.get_default_values();
-            values.retain(|value| defaults.iter().all(|default| *default != value.as_str()));
+            values.retain(|value| !is_default_value(arg, value));
             OptionWithGivenValues {
                 key: arg.get_long().unwrap_or_default().to_owned(),
                 values,
@@ -36,6 +48,12 @@ pub fn collect_given_option_values<T: Args + Serialize>(options: &T) -> Vec<Opti
             }
         })
         .collect()
+}
+
+fn is_default_value(arg: &Arg, value: &str) -> bool {
+    arg.get_default_values()
+        .iter()
+        .any(|default| *default == value)
 }
 
 /// Converts a serialised field into its values as text. `null` and `false` yield no values.
@@ -70,17 +88,5 @@ fn format_shell_option(key: &str, value: &str, is_flag: bool) -> String {
     } else {
         // Single quotes are safe, because no option's value may contain a quote.
         format!(" --{key} '{value}'")
-    }
-}
-
-impl OptionWithGivenValues {
-    /// Formats the values for use in a message: `false` for an unset flag, and `none` for another
-    /// unset option.
-    pub fn describe_values(&self) -> String {
-        match self.values[..] {
-            [] if self.is_flag => "false".into(),
-            [] => "none".into(),
-            _ => join_with_commas(&self.values),
-        }
     }
 }

@@ -71,23 +71,47 @@ macro_rules! impl_clap_value_parsers {
 }
 
 impl_clap_value_parsers! {
-    AddressRange AddressSpec ComposeName OvsDatapath DhcpClientId DhcpHostname DhcpTimeout IfName
-    LinkArg LinkMode LinkSpec Mac LiteralOrHashedMac Mtu NetworkName OvsdbRemote Percent Pkey BytesPerSecond IpReservationSpec
-    RouteSpec ByteSize StaticAddress Sysctl Target Nanoseconds TopologyName TunnelTos Trunk TunnelTtl TunnelKey TunnelKind
-    DnsAlias InboundList OutboundList PortMapping TenantName UdpPort VlanIdOrAuto VlanId VlanProtocol VlanSet Vni
-    TargetArg AttachmentSearchTerm TargetOrSearchTerm
+    // Targets and searches.
+    AttachmentSearchTerm Target TargetArg TargetOrSearchTerm
+    // Names.
+    ComposeName DnsAlias IfName NetworkName TenantName TopologyName
+    // Links.
+    LinkArg LinkMode LinkSpec LiteralOrHashedMac Mac Mtu OvsDatapath OvsdbRemote Pkey Sysctl
+    // Addresses and routes.
+    AddressRange AddressSpec IpReservationSpec RouteSpec StaticAddress
+    // DHCP.
+    DhcpClientId DhcpHostname DhcpTimeout
+    // VLANs.
+    Trunk VlanId VlanIdOrAuto VlanProtocol VlanSet
+    // Tunnels.
+    TunnelKey TunnelKind TunnelTos TunnelTtl UdpPort Vni
+    // Traffic shaping.
+    ByteSize BytesPerSecond Nanoseconds Percent
+    // Access to containers.
+    InboundList OutboundList PortMapping
 }
 
 /// Defines a struct of options as `#[derive(Args)]` does, and implements [`SettableOptions`] for
 /// the struct. `= parser` after a field's type overrides the type's `FromStr`. A final
 /// `..field: Type` flattens another options struct into the new struct.
+///
+/// For the field `gateways: Vec<IpAddr> = parse_ip`, the generated `set_option` contains:
+///
+/// ```text
+/// if arg.get_id() == "gateways" {
+///     self.gateways = source.read_list(parse_ip)?;
+/// }
+/// ```
 #[macro_export]
 macro_rules! define_options {
     (
         $(#[$meta:meta])*
         pub struct $name:ident {
-            $($(#[$attribute:meta])* $field:ident: $type:ident $(<$inner:ident>)? $(= $by:path)?,)*
-            $(..$more:ident: $others:ty,)?
+            $(
+                $(#[$attribute:meta])*
+                $field:ident: $type:ident $(<$inner:ident>)? $(= $parser:path)?,
+            )*
+            $(..$flattened_field:ident: $flattened_type:ty,)?
         }
     ) => {
         #[derive(Debug, Clone, clap::Args)]
@@ -95,10 +119,10 @@ macro_rules! define_options {
         pub struct $name {
             $(
                 $(#[$attribute])*
-                #[arg($(value_parser = $crate::options::clap_parser_from($by))?)]
+                #[arg($(value_parser = $crate::options::clap_parser_from($parser))?)]
                 pub $field: $type $(<$inner>)?,
             )*
-            $(#[command(flatten)] pub $more: $others,)?
+            $(#[command(flatten)] pub $flattened_field: $flattened_type,)?
         }
 
         impl $crate::options::SettableOptions for $name {
@@ -108,19 +132,24 @@ macro_rules! define_options {
                 source: &mut S,
             ) -> ::std::result::Result<(), S::Error> {
                 $(if arg.get_id() == stringify!($field) {
-                    self.$field = define_options!(@read source, $type $(<$inner>)? $(, $by)?);
+                    self.$field = define_options!(@read source, $type $(<$inner>)? $(, $parser)?);
                 })*
-                $(self.$more.set_option(arg, source)?;)?
+                $(self.$flattened_field.set_option(arg, source)?;)?
                 Ok(())
             }
         }
     };
-    (@read $given:ident, bool) => { $given.read_flag()? };
-    (@read $given:ident, Vec<$inner:ident>, $by:path) => { $given.read_list($by)? };
-    (@read $given:ident, Option<$inner:ident>, $by:path) => { Some($given.read_single($by)?) };
-    (@read $given:ident, $type:ident, $by:path) => { $given.read_single($by)? };
-    (@read $given:ident, $type:ident $(<$inner:ident>)?) => {
-        define_options!(@read $given, $type $(<$inner>)?, $crate::options::parse_option_value)
+
+    // The internal `@read` rules choose the method of `OptionValueReader` by the field's type.
+    (@read $source:ident, bool) => { $source.read_flag()? };
+    (@read $source:ident, Vec<$inner:ident>, $parser:path) => { $source.read_list($parser)? };
+    (@read $source:ident, Option<$inner:ident>, $parser:path) => {
+        Some($source.read_single($parser)?)
+    };
+    (@read $source:ident, $type:ident, $parser:path) => { $source.read_single($parser)? };
+    // A field that names no parser gets the default parser.
+    (@read $source:ident, $type:ident $(<$inner:ident>)?) => {
+        define_options!(@read $source, $type $(<$inner>)?, $crate::options::parse_option_value)
     };
 }
 
@@ -184,20 +213,26 @@ impl OptionValueReader for JsonOptionValue<'_> {
 
     fn read_list<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<Vec<T>> {
         let texts = json_to_strings(self.key, self.value)?;
-        let delimiter = self.arg.get_value_delimiter();
+        let mut items: Vec<&str> = Vec::new();
+        for text in &texts {
+            match self.arg.get_value_delimiter() {
+                Some(delimiter) => items.extend(text.split(delimiter)),
+                None => items.push(text),
+            }
+        }
 
-        texts
-            .iter()
-            .flat_map(|text| text.split(|c| Some(c) == delimiter))
+        items
+            .into_iter()
             .map(parse)
             .collect::<Result<_>>()
             .map_err(|error| error.with_prefix(&format!("option `{}`", self.key)))
     }
 
     fn read_single<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<T> {
-        match <[T; 1]>::try_from(self.read_list(parse)?) {
-            Ok([value]) => Ok(value),
-            Err(_) => Err(Error::usage(format!(
+        let mut values = self.read_list(parse)?.into_iter();
+        match (values.next(), values.next()) {
+            (Some(value), None) => Ok(value),
+            _ => Err(Error::usage(format!(
                 "the option `{}` takes one value",
                 self.key
             ))),
@@ -283,35 +318,37 @@ impl DriverOptions {
     /// Removes the options that belong to `T`, and parses them. An absent option gets the value of
     /// its environment variable, or its default.
     pub fn take_options<T: SettableOptions>(&mut self) -> Result<T> {
-        // Ignore the environment variable of each option that the engine has given.
-        let command = T::augment_args(Command::new("netpipe")).mut_args(|arg| {
-            if self.has_arg(&arg) {
-                arg.env(None::<&str>)
-            } else {
-                arg
-            }
-        });
+        let command =
+            T::augment_args(Command::new("netpipe")).mut_args(|arg| self.ignore_env_if_given(arg));
         self.check_conflicts(&command)?;
 
-        // Parsing an empty command line yields the defaults and the environment's values.
-        let mut options = command
-            .clone()
-            .try_get_matches_from(["netpipe"])
-            .and_then(|matches| T::from_arg_matches(&matches))
-            .map_err(|error| Error::usage(format_clap_error(&error)))?;
-
-        // Overwrite the defaults with the values that the engine gave. An empty list counts as not
-        // given.
+        let mut options: T = read_defaults_and_env(&command)?;
         for arg in command.get_arguments() {
-            let key = arg.get_long().unwrap_or_default();
-            let Some(value) = &self.remove(key) else {
-                continue;
-            };
-            if *value != Value::Array(Vec::new()) {
-                options.set_option(arg, &mut JsonOptionValue { arg, key, value })?;
-            }
+            self.take_value_into(&mut options, arg)?;
         }
         Ok(options)
+    }
+
+    /// Disconnects `arg` from its environment variable if the engine has given that option.
+    fn ignore_env_if_given(&self, arg: Arg) -> Arg {
+        if self.has_arg(&arg) {
+            arg.env(None::<&str>)
+        } else {
+            arg
+        }
+    }
+
+    /// Removes the engine's value for `arg`, if any, and stores it in `options`. An empty list counts
+    /// as not given.
+    fn take_value_into(&mut self, options: &mut impl SettableOptions, arg: &Arg) -> Result<()> {
+        let key = arg.get_long().unwrap_or_default();
+        let Some(value) = &self.remove(key) else {
+            return Ok(());
+        };
+        if value.as_array().is_some_and(Vec::is_empty) {
+            return Ok(());
+        }
+        options.set_option(arg, &mut JsonOptionValue { arg, key, value })
     }
 
     fn has_arg(&self, arg: &Arg) -> bool {
@@ -370,6 +407,16 @@ impl DriverOptions {
     }
 }
 
+/// Returns the options' defaults and the values of their environment variables, by parsing an
+/// empty command line.
+fn read_defaults_and_env<T: SettableOptions>(command: &Command) -> Result<T> {
+    command
+        .clone()
+        .try_get_matches_from(["netpipe"])
+        .and_then(|matches| T::from_arg_matches(&matches))
+        .map_err(|error| Error::usage(format_clap_error(&error)))
+}
+
 /// Converts each element of a list, or else the single value, with `json_to_string`.
 fn json_to_strings(key: &str, value: &Value) -> Result<Vec<String>> {
     let elements = value
@@ -384,18 +431,17 @@ fn json_to_strings(key: &str, value: &Value) -> Result<Vec<String>> {
 /// Converts a JSON string or number into text. Fails for other types, and for a string that is
 /// empty or too long.
 fn json_to_string(key: &str, value: &Value) -> Result<String> {
+    let invalid = || Error::usage(format!("the option `{key}` must be a string or a number"));
+
     let text = match value {
         Value::String(text) => text.clone(),
         Value::Number(number) => number.to_string(),
-        _ => String::new(),
+        _ => return Err(invalid()),
     };
     if text.is_empty() || text.len() > MAX_VALUE_BYTES {
-        Err(Error::usage(format!(
-            "the option `{key}` must be a string or a number"
-        )))
-    } else {
-        Ok(text)
+        return Err(invalid());
     }
+    Ok(text)
 }
 
 /// Reads a flag's value. Accepts strings as well as booleans, because Docker and Podman pass flags

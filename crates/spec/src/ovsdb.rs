@@ -14,9 +14,9 @@ const DEFAULT_PORT: u16 = 6640;
 /// The maximum length of a Unix socket path: `sun_path` in unix(7), minus the NUL.
 const MAX_SOCKET_PATH_BYTES: usize = 107;
 
-/// The address of a local OVSDB server, in the syntax of `ovs-vsctl --db`: `unix:/PATH` or
-/// `tcp:127.0.0.1[:PORT]`. Remote servers are not allowed, because they would name links that do
-/// not exist on this host.
+/// The address of an OVSDB server on this host, which Open vSwitch calls a remote. The syntax is
+/// that of `ovs-vsctl --db`: `unix:/PATH` or `tcp:127.0.0.1[:PORT]`. Servers on other hosts are not
+/// allowed, because they would name links that do not exist here.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum OvsdbRemote {
     /// A unix socket.
@@ -38,47 +38,52 @@ impl FromStr for OvsdbRemote {
             )
         };
 
-        if let Some(address) = text.strip_prefix("tcp:") {
-            return parse_loopback_tcp_remote(address).map_err(invalid);
+        match text.strip_prefix("tcp:") {
+            Some(address) => parse_loopback_tcp_remote(address).map_err(invalid),
+            None => parse_unix_remote(text).map_err(invalid),
         }
-
-        // Anything else must be a Unix socket: `unix:/PATH`, `unix:///PATH` or a bare path.
-        let path = match text.split_once(':') {
-            Some(("unix", path)) => path.strip_prefix("//").unwrap_or(path),
-            Some(("ssl", _)) => return Err(invalid("netpipe does not support TLS for OVSDB")),
-            Some(("punix" | "ptcp" | "pssl", _)) => {
-                return Err(invalid("it is a listening address, not one to connect to"));
-            }
-            Some((method, _)) if !method.starts_with('/') => {
-                return Err(invalid("unknown connection method"));
-            }
-            _ => text,
-        };
-
-        if !path.starts_with('/') {
-            return Err(invalid("the path is not absolute"));
-        }
-        if path.contains(char::is_control) {
-            return Err(invalid("the path has a control character"));
-        }
-        if path.len() > MAX_SOCKET_PATH_BYTES {
-            return Err(invalid("the path is longer than 107 bytes"));
-        }
-
-        // Normalise the path: with two leading slashes, it would be printed like the host part of a
-        // URL.
-        Ok(Self::Unix(Path::new(path).components().collect()))
     }
+}
+
+/// Parses `unix:/PATH`, `unix:///PATH` or a bare path. The error is the reason for the caller's
+/// message.
+fn parse_unix_remote(text: &str) -> Result<OvsdbRemote, &'static str> {
+    let path = match text.split_once(':') {
+        None => text,
+        // A bare path may itself contain a colon.
+        Some(_) if text.starts_with('/') => text,
+        Some(("unix", path)) => path.strip_prefix("//").unwrap_or(path),
+        Some(("ssl", _)) => return Err("netpipe does not support TLS for OVSDB"),
+        Some(("punix" | "ptcp" | "pssl", _)) => {
+            return Err("it is a listening address, not one to connect to");
+        }
+        Some(_) => return Err("unknown connection method"),
+    };
+
+    if !path.starts_with('/') {
+        return Err("the path is not absolute");
+    }
+    if path.contains(char::is_control) {
+        return Err("the path has a control character");
+    }
+    if path.len() > MAX_SOCKET_PATH_BYTES {
+        return Err("the path is longer than 107 bytes");
+    }
+
+    // Normalise the path: with two leading slashes, it would be printed like the host part of a URL.
+    Ok(OvsdbRemote::Unix(Path::new(path).components().collect()))
 }
 
 /// Parses the `IP[:PORT]` after `tcp:`. The address must be a loopback address. The error is the
 /// reason for the caller's message.
 fn parse_loopback_tcp_remote(text: &str) -> Result<OvsdbRemote, &'static str> {
     let unbracketed = text.trim_start_matches('[').trim_end_matches(']');
-    let address = match (text.parse::<SocketAddr>(), unbracketed.parse::<IpAddr>()) {
-        (Ok(address), _) => address,
-        (Err(_), Ok(ip)) => SocketAddr::new(ip, DEFAULT_PORT),
-        _ => return Err("`tcp:` needs an IP address, and may have a port"),
+    let address = if let Ok(address) = text.parse::<SocketAddr>() {
+        address
+    } else if let Ok(ip) = unbracketed.parse::<IpAddr>() {
+        SocketAddr::new(ip, DEFAULT_PORT)
+    } else {
+        return Err("`tcp:` needs an IP address, and may have a port");
     };
 
     if address.ip().is_loopback() && address.port() != 0 {

@@ -15,6 +15,9 @@ use netpipe_store::MemberEndpointUrl;
 
 /// The fuzzer's seed inputs. Each parser accepts some of them, but every parser gets every input,
 /// because users mix up arguments too.
+///
+/// The lines hold, in order: names, targets, links, addresses, routes, MACs, sysctls, server
+/// addresses, numbers, VLANs, shaping values, published ports and keywords.
 const SAMPLES: &str = "
     eth0 br-lan eth0.10 abcdefghijklmno veth@x web-1.lan my_project-1 0a1b2c3d
     docker:web pid:4194304 netns:blue cgroup:lxc/web /proc/42/ns/net path:/run/netns/blue
@@ -33,6 +36,9 @@ const SAMPLES: &str = "
     8080:80 127.0.0.1:5353:53/udp [fd00::1]:1-3:65533-65535/tcp :::80:80 udp _ldap._tcp.acme
     hairpin l3s passthru connected netdev vxlan ip6gretap";
 
+const CASES_PER_ARGUMENT_TEST: u32 = 1500;
+const CASES_PER_PIPEWORK_TEST: u32 = 1000;
+
 /// The length in bytes that an error's message and hints together must stay below.
 const ERROR_BYTES_LIMIT: usize = 2048;
 
@@ -46,6 +52,8 @@ const MAX_CLIENT_ID_VALUE_BYTES: usize = 127;
 const MAX_FILE_NAME_BYTES: usize = 255;
 const MAX_PATH_BYTES: usize = 4095;
 const MAX_SOCKET_PATH_BYTES: usize = 107;
+const STORE_ID_BYTES: usize = 8;
+const ENDPOINT_URL_BYTES_LIMIT: usize = 600;
 const MAX_PID: u32 = 1 << 22;
 const MAX_VNI: u32 = (1 << 24) - 1;
 const PKEY_FULL_MEMBER_BIT: u16 = 0x8000;
@@ -54,8 +62,8 @@ const ONE_TBIT_IN_BYTES: u64 = 125_000_000_000;
 const ONE_HOUR_IN_NANOS: u64 = 3_600_000_000_000;
 const HUNDRED_PERCENT_IN_MILLIONTHS: u32 = 100_000_000;
 
-/// Parses `text`. If parsing fails, asserts that the error is a printable usage error that does not
-/// quote long input in full.
+/// Parses `text`. If parsing fails, returns `None` and asserts that the error is a printable usage
+/// error that does not quote long input in full.
 fn parse_or_assert_usage_error<T>(text: &str, parse: fn(&str) -> Result<T>) -> Option<T> {
     let assert_usage_error = |error: &Error| {
         assert_eq!(error.kind(), ErrorKind::Usage, "{error}");
@@ -75,7 +83,8 @@ fn assert_display_parses_back<T: FromStr<Err = Error> + Display + Debug + Partia
 }
 
 /// Asserts that, if `text` parses, the value is within its bounds and its `Display` output parses
-/// back to an equal value.
+/// back to an equal value. Returns the value, or `None` if the parser rejects `text`, which is no
+/// failure because most fuzzed inputs are invalid.
 fn assert_text_round_trip<T>(text: &str, is_bounded: fn(&T) -> bool) -> Option<T>
 where
     T: FromStr<Err = Error> + Display + Debug + PartialEq,
@@ -100,7 +109,7 @@ where
 
 fn fuzz_with_samples(property: &dyn Fn(&str)) {
     let samples: Vec<_> = SAMPLES.split_whitespace().collect();
-    netpipe_fuzz::fuzz_text(1500, &samples, property);
+    netpipe_fuzz::fuzz_text(CASES_PER_ARGUMENT_TEST, &samples, property);
 }
 
 /// Returns whether `name` is safe as a single component of a path or a store key, and cannot be
@@ -115,202 +124,249 @@ fn is_safe_path_component(name: &str, max_length: usize) -> bool {
 #[test]
 fn names_are_bounded_and_round_trip() {
     fuzz_with_samples(&|text| {
-        // Check that every accepted name is safe as a path component, because names become parts of
-        // paths and store keys.
-        assert_json_round_trip::<IfName>(text, |name| {
-            is_safe_path_component(name.as_str(), MAX_IFNAME_BYTES)
-        });
-        assert_json_round_trip::<NetworkName>(text, |name| {
-            is_safe_path_component(name.as_str(), MAX_OBJECT_NAME_BYTES)
-        });
-        assert_json_round_trip::<TopologyName>(text, |name| {
-            is_safe_path_component(name.as_str(), MAX_OBJECT_NAME_BYTES)
-        });
-        assert_json_round_trip::<TenantName>(text, |name| {
-            is_safe_path_component(name.as_str(), MAX_OBJECT_NAME_BYTES)
-        });
-        assert_json_round_trip::<DnsAlias>(text, |name| {
-            let fits = |label: &str| (1..=MAX_DNS_LABEL_BYTES).contains(&label.len());
-            is_safe_path_component(name.as_str(), MAX_DNS_NAME_BYTES)
-                && name.as_str().split('.').all(fits)
-        });
-        assert_json_round_trip::<ComposeName>(text, |name| {
-            is_safe_path_component(name.as_str(), MAX_COMPOSE_NAME_BYTES)
-        });
-        assert_json_round_trip::<DhcpHostname>(text, |name| {
-            is_safe_path_component(name.as_str(), MAX_DNS_NAME_BYTES)
-        });
-
-        assert_json_round_trip::<DhcpClientId>(text, |id| {
-            (1..=MAX_CLIENT_ID_VALUE_BYTES).contains(&id.value().len())
-        });
-        assert_json_round_trip::<StoreId>(text, |id| id.to_string().len() == 8);
-        assert_json_round_trip::<LinkSpec>(text, |link| {
-            is_safe_path_component(link.name.as_str(), MAX_IFNAME_BYTES)
-        });
-
-        // Targets and sysctls become paths, which must not leave their directory.
-        assert_json_round_trip::<Target>(text, |target| match target {
-            Target::Container(name) | Target::Netns(name) => {
-                is_safe_path_component(name, MAX_FILE_NAME_BYTES)
-            }
-            Target::Host => false,
-            Target::Pid(pid) => (1..=MAX_PID).contains(pid),
-            Target::Cgroup(path) => path.split('/').all(|part| !matches!(part, "" | "..")),
-            Target::Path(path) => path.is_absolute() && path.as_os_str().len() <= MAX_PATH_BYTES,
-        });
-        assert_json_round_trip::<Sysctl>(text, |setting| {
-            setting.key.starts_with("net/") && setting.key.split('/').all(|part| part != "..")
-        });
-
-        if let Some(LinkArg::Link(link)) = parse_or_assert_usage_error(text, LinkArg::from_str) {
-            assert_display_parses_back(&link);
-        }
-        if let Some(service) = parse_or_assert_usage_error(text, AnnouncedPort::from_str) {
-            assert!(AnnouncedPort::is_valid_name(&service.name) && service.port != 0);
-        }
-
-        // Derived names are stored in records too, so they must also parse back.
-        DhcpHostname::from_text_lossy(text).inspect(assert_display_parses_back);
-        if let Ok(link) = text.parse::<IfName>() {
-            let network = NetworkName::default_for_link(&link, VlanId::new(4094));
-            assert_display_parses_back(&network.with_host_suffix(&text.repeat(64)));
-            assert_display_parses_back(&NetworkName::default_for_link(&link, None));
-        }
+        check_object_names(text);
+        check_ids_and_links(text);
+        check_targets_and_sysctls(text);
+        check_link_arg_and_announced_port(text);
+        check_derived_names(text);
     });
+}
+
+/// Checks that every accepted name is safe as a path component, because names become parts of
+/// paths and store keys.
+fn check_object_names(text: &str) {
+    assert_json_round_trip::<IfName>(text, |name| {
+        is_safe_path_component(name.as_str(), MAX_IFNAME_BYTES)
+    });
+    assert_json_round_trip::<NetworkName>(text, |name| {
+        is_safe_path_component(name.as_str(), MAX_OBJECT_NAME_BYTES)
+    });
+    assert_json_round_trip::<TopologyName>(text, |name| {
+        is_safe_path_component(name.as_str(), MAX_OBJECT_NAME_BYTES)
+    });
+    assert_json_round_trip::<TenantName>(text, |name| {
+        is_safe_path_component(name.as_str(), MAX_OBJECT_NAME_BYTES)
+    });
+    assert_json_round_trip::<DnsAlias>(text, |name| {
+        let fits = |label: &str| (1..=MAX_DNS_LABEL_BYTES).contains(&label.len());
+        is_safe_path_component(name.as_str(), MAX_DNS_NAME_BYTES)
+            && name.as_str().split('.').all(fits)
+    });
+    assert_json_round_trip::<ComposeName>(text, |name| {
+        is_safe_path_component(name.as_str(), MAX_COMPOSE_NAME_BYTES)
+    });
+    assert_json_round_trip::<DhcpHostname>(text, |name| {
+        is_safe_path_component(name.as_str(), MAX_DNS_NAME_BYTES)
+    });
+}
+
+fn check_ids_and_links(text: &str) {
+    assert_json_round_trip::<DhcpClientId>(text, |id| {
+        (1..=MAX_CLIENT_ID_VALUE_BYTES).contains(&id.value().len())
+    });
+    assert_json_round_trip::<StoreId>(text, |id| id.to_string().len() == STORE_ID_BYTES);
+    assert_json_round_trip::<LinkSpec>(text, |link| {
+        is_safe_path_component(link.name.as_str(), MAX_IFNAME_BYTES)
+    });
+}
+
+/// Checks that targets and sysctls, which become paths, do not leave their directory.
+fn check_targets_and_sysctls(text: &str) {
+    assert_json_round_trip::<Target>(text, |target| match target {
+        Target::Container(name) | Target::Netns(name) => {
+            is_safe_path_component(name, MAX_FILE_NAME_BYTES)
+        }
+        // No text may parse as the host.
+        Target::Host => false,
+        Target::Pid(pid) => (1..=MAX_PID).contains(pid),
+        Target::Cgroup(path) => path.split('/').all(|part| !matches!(part, "" | "..")),
+        Target::Path(path) => path.is_absolute() && path.as_os_str().len() <= MAX_PATH_BYTES,
+    });
+    assert_json_round_trip::<Sysctl>(text, |setting| {
+        setting.key.starts_with("net/") && setting.key.split('/').all(|part| part != "..")
+    });
+}
+
+fn check_link_arg_and_announced_port(text: &str) {
+    if let Some(LinkArg::Link(link)) = parse_or_assert_usage_error(text, LinkArg::from_str) {
+        assert_display_parses_back(&link);
+    }
+    if let Some(service) = parse_or_assert_usage_error(text, AnnouncedPort::from_str) {
+        assert!(AnnouncedPort::is_valid_name(&service.name) && service.port != 0);
+    }
+}
+
+/// Checks that derived names parse back, because they are stored in records too.
+fn check_derived_names(text: &str) {
+    DhcpHostname::from_text_lossy(text).inspect(assert_display_parses_back);
+    if let Ok(link) = text.parse::<IfName>() {
+        let network = NetworkName::default_for_link(&link, VlanId::new(4094));
+        assert_display_parses_back(&network.with_host_suffix(&text.repeat(64)));
+        assert_display_parses_back(&NetworkName::default_for_link(&link, None));
+    }
 }
 
 #[test]
 fn addresses_are_valid_and_round_trip() {
     fuzz_with_samples(&|text| {
-        assert_json_round_trip::<StaticAddress>(text, |StaticAddress { ip, gateway }| {
-            let is_valid_gateway =
-                |gateway: GatewayIp| gateway != ip.ip() && gateway.is_ipv4() == ip.is_ipv4();
-            let is_special = ip.ip().is_multicast() || ip.ip().is_loopback();
-            ip.prefix() > 0 && !is_special && gateway.is_none_or(is_valid_gateway)
-        });
-        assert_text_round_trip::<AddressSpec>(text, |_| true);
-        assert_text_round_trip::<IpReservationSpec>(text, |_| true);
-        assert_json_round_trip::<AddressRange>(text, |range| range.contains(range.last));
-        assert_json_round_trip::<RouteSpec>(text, |route| {
-            let destination = route.destination;
-            let has_host_bits = destination.ip() != destination.network();
-            let has_one_family = route
-                .via
-                .is_none_or(|via| via.is_ipv4() == destination.is_ipv4());
-            let has_reserved_table = matches!(route.table, Some(0 | 253..=255));
-            !has_host_bits && has_one_family && !has_reserved_table
-        });
-
-        assert_json_round_trip::<PortMapping>(text, |ports| {
-            let fits = |first: u16| first > 0 && first.checked_add(ports.count - 1).is_some();
-            fits(ports.host_port)
-                && fits(ports.container_port)
-                && ports.conflicting_host_port(ports) == Some(ports.host_port)
-        });
-
-        assert_json_round_trip::<Mac>(text, |Mac(bytes)| {
-            let is_multicast = bytes[0] & 1 == 1;
-            !is_multicast && *bytes != [0; 6]
-        });
-        if let Some(LiteralOrHashedMac(mac)) =
-            parse_or_assert_usage_error(text, LiteralOrHashedMac::from_str)
-        {
-            assert_display_parses_back(&mac);
-        }
-
-        // Check the parsers of server addresses, such as an OVSDB socket or a member's endpoint
-        // URL.
-        assert_json_round_trip::<OvsdbRemote>(text, |remote| match remote {
-            OvsdbRemote::Unix(path) => {
-                path.is_absolute() && path.as_os_str().len() <= MAX_SOCKET_PATH_BYTES
-            }
-            OvsdbRemote::Tcp(address) => address.ip().is_loopback(),
-        });
-        assert_text_round_trip::<MemberEndpointUrl>(text, |url| url.to_string().len() < 600);
-
-        // Check that `parse_ip` agrees with the standard library, and that printed subnets parse
-        // back.
-        assert_eq!(
-            parse_or_assert_usage_error(text, parse_ip),
-            text.parse().ok()
-        );
-        for parse in [parse_subnet, parse_subnet_or_host_destination] {
-            if let Some(network) = parse_or_assert_usage_error(text, parse) {
-                assert_eq!(parse(&network.to_string()).unwrap(), network);
-            }
-        }
+        check_addresses_and_routes(text);
+        check_port_mapping(text);
+        check_macs(text);
+        check_server_addresses(text);
+        check_ips_and_subnets(text);
     });
+}
+
+fn check_addresses_and_routes(text: &str) {
+    assert_json_round_trip::<StaticAddress>(text, |StaticAddress { ip, gateway }| {
+        let is_valid_gateway =
+            |gateway: GatewayIp| gateway != ip.ip() && gateway.is_ipv4() == ip.is_ipv4();
+        let is_special = ip.ip().is_multicast() || ip.ip().is_loopback();
+        ip.prefix() > 0 && !is_special && gateway.is_none_or(is_valid_gateway)
+    });
+    assert_text_round_trip::<AddressSpec>(text, |_| true);
+    assert_text_round_trip::<IpReservationSpec>(text, |_| true);
+    assert_json_round_trip::<AddressRange>(text, |range| range.contains(range.last));
+    assert_json_round_trip::<RouteSpec>(text, |route| {
+        let destination = route.destination;
+        let has_host_bits = destination.ip() != destination.network();
+        let has_one_family = route
+            .via
+            .is_none_or(|via| via.is_ipv4() == destination.is_ipv4());
+        let has_reserved_table = matches!(route.table, Some(0 | 253..=255));
+        !has_host_bits && has_one_family && !has_reserved_table
+    });
+}
+
+/// Checks that both port ranges are valid, and that a mapping given twice conflicts with itself.
+fn check_port_mapping(text: &str) {
+    assert_json_round_trip::<PortMapping>(text, |ports| {
+        let fits = |first: u16| first > 0 && first.checked_add(ports.count - 1).is_some();
+        fits(ports.host_port)
+            && fits(ports.container_port)
+            && ports.conflicting_host_port(ports) == Some(ports.host_port)
+    });
+}
+
+fn check_macs(text: &str) {
+    assert_json_round_trip::<Mac>(text, |Mac(bytes)| {
+        let is_multicast = bytes[0] & 1 == 1;
+        !is_multicast && *bytes != [0; 6]
+    });
+    if let Some(LiteralOrHashedMac(mac)) =
+        parse_or_assert_usage_error(text, LiteralOrHashedMac::from_str)
+    {
+        assert_display_parses_back(&mac);
+    }
+}
+
+/// Checks the addresses of an OVSDB server and of a member of the store's cluster.
+fn check_server_addresses(text: &str) {
+    assert_json_round_trip::<OvsdbRemote>(text, |remote| match remote {
+        OvsdbRemote::Unix(path) => {
+            path.is_absolute() && path.as_os_str().len() <= MAX_SOCKET_PATH_BYTES
+        }
+        OvsdbRemote::Tcp(address) => address.ip().is_loopback(),
+    });
+    assert_text_round_trip::<MemberEndpointUrl>(text, |url| {
+        url.to_string().len() < ENDPOINT_URL_BYTES_LIMIT
+    });
+}
+
+/// Checks that `parse_ip` agrees with the standard library, and that printed subnets parse back.
+fn check_ips_and_subnets(text: &str) {
+    assert_eq!(
+        parse_or_assert_usage_error(text, parse_ip),
+        text.parse().ok()
+    );
+    for parse in [parse_subnet, parse_subnet_or_host_destination] {
+        if let Some(network) = parse_or_assert_usage_error(text, parse) {
+            assert_eq!(parse(&network.to_string()).unwrap(), network);
+        }
+    }
 }
 
 #[test]
 fn numbers_and_keywords_round_trip() {
     fuzz_with_samples(&|text| {
-        // Check that numeric link and tunnel parameters stay within their bounds and survive a JSON
-        // round trip.
-        assert_json_round_trip::<Vni>(text, |Vni(vni)| (1..=MAX_VNI).contains(vni));
-        assert_json_round_trip::<TunnelKey>(text, |_| true);
-        assert_json_round_trip::<UdpPort>(text, |UdpPort(port)| *port != 0);
-        assert_json_round_trip::<Mtu>(text, |Mtu(bytes)| (68..=65_535).contains(bytes));
-        assert_json_round_trip::<DhcpTimeout>(text, |DhcpTimeout(seconds)| {
-            (1..=3600).contains(seconds)
-        });
-        assert_json_round_trip::<Pkey>(text, |key| key.number() > PKEY_FULL_MEMBER_BIT);
-
-        // Check that VLAN IDs, sets and trunks are valid when accepted, and survive a JSON round
-        // trip.
-        assert_json_round_trip::<VlanId>(text, |id| (1..=4094).contains(&id.get()));
-        match parse_or_assert_usage_error(text, VlanIdOrAuto::from_str) {
-            Some(VlanIdOrAuto::Auto) => assert_eq!(text, "auto"),
-            choice => assert_eq!(choice.and_then(VlanIdOrAuto::id), text.parse().ok()),
-        }
-        assert_json_round_trip::<VlanSet>(text, |set| !set.is_empty());
-        assert_json_round_trip::<Trunk>(text, |trunk| {
-            let is_tagged = |id| trunk.tagged().contains(id);
-            !trunk.tagged().is_empty() && !trunk.native().is_some_and(is_tagged)
-        });
-        assert_json_round_trip::<PortVlanMode>(text, |port| !PortVlans::from(port).is_empty());
-
-        // Check that traffic shaping values stay within their bounds and survive a JSON round trip.
-        assert_json_round_trip::<BytesPerSecond>(text, |BytesPerSecond(rate)| {
-            (ONE_KBIT_IN_BYTES..=ONE_TBIT_IN_BYTES).contains(rate)
-        });
-        assert_json_round_trip::<ByteSize>(text, |ByteSize(bytes)| *bytes > 0);
-        assert_json_round_trip::<Nanoseconds>(text, |Nanoseconds(nanos)| {
-            (1..=ONE_HOUR_IN_NANOS).contains(nanos)
-        });
-        assert_json_round_trip::<Percent>(text, |share @ Percent(millionths)| {
-            (1..=HUNDRED_PERCENT_IN_MILLIONTHS).contains(millionths)
-                && Percent::from_netem_probability(share.to_netem_probability()) == *share
-        });
-
-        // The kernel reads TTL 0 and TOS 1 as "inherit". The parsers must yield these values only
-        // for the keyword `inherit`, never for a number.
-        let is_inherit = text == "inherit";
-        if let Some(TunnelTtl(ttl)) = parse_or_assert_usage_error(text, TunnelTtl::from_str) {
-            assert_eq!(ttl == 0, is_inherit);
-        }
-        if let Some(TunnelTos(tos)) = parse_or_assert_usage_error(text, TunnelTos::from_str) {
-            assert_eq!(tos == 1, is_inherit);
-        }
-
-        // Keyword enums have no bounds to check, so only their round trip is tested.
-        assert_json_round_trip::<VlanProtocol>(text, |_| true);
-        assert_json_round_trip::<PortProtocol>(text, |_| true);
-        assert_json_round_trip::<LinkKind>(text, |_| true);
-        assert_json_round_trip::<LinkMode>(text, |_| true);
-        assert_json_round_trip::<NicSubinterfaceMode>(text, |_| true);
-        assert_json_round_trip::<IpoibMode>(text, |_| true);
-        assert_json_round_trip::<OvsDatapath>(text, |_| true);
-        assert_json_round_trip::<BridgeOrPortFlag>(text, |_| true);
-        assert_json_round_trip::<TunnelKind>(text, |_| true);
+        check_link_and_tunnel_numbers(text);
+        check_vlans(text);
+        check_shaping_values(text);
+        check_inherit_keyword(text);
+        check_keyword_enums(text);
     });
+}
+
+fn check_link_and_tunnel_numbers(text: &str) {
+    assert_json_round_trip::<Vni>(text, |Vni(vni)| (1..=MAX_VNI).contains(vni));
+    assert_json_round_trip::<TunnelKey>(text, |_| true);
+    assert_json_round_trip::<UdpPort>(text, |UdpPort(port)| *port != 0);
+    assert_json_round_trip::<Mtu>(text, |Mtu(bytes)| (68..=65_535).contains(bytes));
+    assert_json_round_trip::<DhcpTimeout>(text, |DhcpTimeout(seconds)| {
+        (1..=3600).contains(seconds)
+    });
+    assert_json_round_trip::<Pkey>(text, |key| key.number() > PKEY_FULL_MEMBER_BIT);
+}
+
+fn check_vlans(text: &str) {
+    assert_json_round_trip::<VlanId>(text, |id| (1..=4094).contains(&id.get()));
+    match parse_or_assert_usage_error(text, VlanIdOrAuto::from_str) {
+        Some(VlanIdOrAuto::Auto) => assert_eq!(text, "auto"),
+        choice => assert_eq!(choice.and_then(VlanIdOrAuto::id), text.parse().ok()),
+    }
+    assert_json_round_trip::<VlanSet>(text, |set| !set.is_empty());
+    assert_json_round_trip::<Trunk>(text, |trunk| {
+        let is_tagged = |id| trunk.tagged().contains(id);
+        !trunk.tagged().is_empty() && !trunk.native().is_some_and(is_tagged)
+    });
+    assert_json_round_trip::<PortVlanMode>(text, |port| !PortVlans::from(port).is_empty());
+}
+
+fn check_shaping_values(text: &str) {
+    assert_json_round_trip::<BytesPerSecond>(text, |BytesPerSecond(rate)| {
+        (ONE_KBIT_IN_BYTES..=ONE_TBIT_IN_BYTES).contains(rate)
+    });
+    assert_json_round_trip::<ByteSize>(text, |ByteSize(bytes)| *bytes > 0);
+    assert_json_round_trip::<Nanoseconds>(text, |Nanoseconds(nanos)| {
+        (1..=ONE_HOUR_IN_NANOS).contains(nanos)
+    });
+    assert_json_round_trip::<Percent>(text, |share @ Percent(millionths)| {
+        // A percentage must survive the conversion to the kernel's unit and back.
+        (1..=HUNDRED_PERCENT_IN_MILLIONTHS).contains(millionths)
+            && Percent::from_netem_probability(share.to_netem_probability()) == *share
+    });
+}
+
+/// The kernel reads TTL 0 and TOS 1 as "inherit". The parsers must yield these values only for the
+/// keyword `inherit`, never for a number.
+fn check_inherit_keyword(text: &str) {
+    let is_inherit = text == "inherit";
+    if let Some(TunnelTtl(ttl)) = parse_or_assert_usage_error(text, TunnelTtl::from_str) {
+        assert_eq!(ttl == 0, is_inherit);
+    }
+    if let Some(TunnelTos(tos)) = parse_or_assert_usage_error(text, TunnelTos::from_str) {
+        assert_eq!(tos == 1, is_inherit);
+    }
+}
+
+/// Keyword enums have no bounds to check, so only their round trip is tested.
+fn check_keyword_enums(text: &str) {
+    assert_json_round_trip::<VlanProtocol>(text, |_| true);
+    assert_json_round_trip::<PortProtocol>(text, |_| true);
+    assert_json_round_trip::<LinkKind>(text, |_| true);
+    assert_json_round_trip::<LinkMode>(text, |_| true);
+    assert_json_round_trip::<NicSubinterfaceMode>(text, |_| true);
+    assert_json_round_trip::<IpoibMode>(text, |_| true);
+    assert_json_round_trip::<OvsDatapath>(text, |_| true);
+    assert_json_round_trip::<BridgeOrPortFlag>(text, |_| true);
+    assert_json_round_trip::<TunnelKind>(text, |_| true);
 }
 
 /// Every accepted pipework command line must yield a valid attach request, whatever kind of link
 /// the host has under the given name.
 #[test]
 fn pipework_lines_give_valid_requests() {
+    // Each sample is a command line whose arguments are separated by `|`.
     let samples = [
         "br1|-i|eth2|-l|app1|web|10.0.0.5/24@10.0.1.1|02:00:00:00:00:01@10",
         "--direct-phys|mac:02:00:00:00:00:01|-a|6|pid:1|fd00::5/64@fe80::1|U:web@10|more",
@@ -322,7 +378,7 @@ fn pipework_lines_give_valid_requests() {
         "--wait|-i|ib0",
     ];
 
-    netpipe_fuzz::fuzz_text(1000, &samples, &|line| {
+    netpipe_fuzz::fuzz_text(CASES_PER_PIPEWORK_TEST, &samples, &|line| {
         let args = line.split('|').map(Into::into).collect();
         let Ok(parsed) = pipework::parse_command_line(args).inspect_err(assert_error_printable)
         else {

@@ -62,13 +62,7 @@ impl PortMapping {
     /// Sorts the mappings, drops duplicates, and merges consecutive ports into ranges. Container
     /// engines pass a range as single ports.
     pub fn merge_into_ranges(mut mappings: Vec<Self>) -> Vec<Self> {
-        mappings.sort_by_key(|mapping| {
-            (
-                mapping.protocol == PortProtocol::Udp,
-                mapping.address,
-                mapping.host_port,
-            )
-        });
+        mappings.sort_by_key(|mapping| (mapping.protocol, mapping.address, mapping.host_port));
         mappings.dedup();
 
         let mut ranges: Vec<Self> = Vec::new();
@@ -105,31 +99,43 @@ impl PortMapping {
     }
 
     /// Restricts each port without an address to IPv4 if another mapping publishes the same port on
-    /// `[::]`. This is needed because Podman before version 6 passes `0.0.0.0` as no address.
+    /// `[::]`.
+    ///
+    /// Podman before version 6 passes `0.0.0.0` as no address. So `-p 0.0.0.0:80:80 -p [::]:80:90`
+    /// arrives as `80:80` and `[::]:80:90`, which would both claim IPv6 port 80.
     pub fn restrict_overlaps_to_ipv4(mappings: Vec<Self>) -> Vec<Self> {
-        let is_ipv6_wildcard =
-            |mapping: &Self| mapping.address == Some(Ipv6Addr::UNSPECIFIED.into());
-        let ipv6_wildcards = Vec::from_iter(mappings.iter().copied().filter(is_ipv6_wildcard));
-        let overlaps_ipv6_wildcard = |mapping: &Self| {
-            mapping.address.is_none()
-                && ipv6_wildcards
-                    .iter()
-                    .any(|other| other.conflicting_host_port(mapping).is_some())
-        };
-
-        if !mappings.iter().any(overlaps_ipv6_wildcard) {
+        let any_ipv6_address = Some(IpAddr::from(Ipv6Addr::UNSPECIFIED));
+        let ipv6_wildcards: Vec<Self> = mappings
+            .iter()
+            .copied()
+            .filter(|mapping| mapping.address == any_ipv6_address)
+            .collect();
+        if !mappings
+            .iter()
+            .any(|mapping| mapping.is_dual_stack_overlapping(&ipv6_wildcards))
+        {
             return mappings;
         }
 
         // Only part of a range may overlap, so restrict single ports and merge them again.
-        let mut single_ports =
-            Vec::from_iter(mappings.into_iter().flat_map(Self::into_single_ports));
+        let mut single_ports: Vec<Self> = mappings
+            .into_iter()
+            .flat_map(Self::into_single_ports)
+            .collect();
         for mapping in &mut single_ports {
-            if overlaps_ipv6_wildcard(mapping) {
+            if mapping.is_dual_stack_overlapping(&ipv6_wildcards) {
                 mapping.address = Some(Ipv4Addr::UNSPECIFIED.into());
             }
         }
         Self::merge_into_ranges(single_ports)
+    }
+
+    /// Returns whether the mapping has no address and shares a host port with one of `others`.
+    fn is_dual_stack_overlapping(&self, others: &[Self]) -> bool {
+        self.address.is_none()
+            && others
+                .iter()
+                .any(|other| other.conflicting_host_port(self).is_some())
     }
 
     /// Returns whether the mapping applies to IPv6 packets (if `ipv6`) or to IPv4 packets.
@@ -214,15 +220,92 @@ impl PortMapping {
     }
 }
 
-/// Parses `PORT` or `FIRST-LAST` into the first port and the number of ports.
-fn parse_port_range(text: &str) -> Option<(u16, u16)> {
-    let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let first: u16 = parse_digits_only_number(first)?;
-    let last: u16 = parse_digits_only_number(last)?;
-    if first == 0 || first > last {
-        return None;
+impl FromStr for PortMapping {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let (before_protocol, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+        let lowercase = before_protocol.to_ascii_lowercase();
+        let fabric = lowercase.starts_with(FABRIC_PREFIX);
+        let address_and_ports = lowercase.strip_prefix(FABRIC_PREFIX).unwrap_or(&lowercase);
+
+        let endpoints = Endpoints::parse(address_and_ports)
+            .map_err(|reason| invalid_mapping_error(text, reason))?;
+        let mapping = Self {
+            address: endpoints.address,
+            host_port: endpoints.host.first,
+            container_port: endpoints.container.first,
+            count: endpoints.host.count,
+            protocol: protocol.parse()?,
+            fabric,
+        };
+        mapping.validate()?;
+        Ok(mapping)
     }
-    Some((first, last - first + 1))
+}
+
+fn invalid_mapping_error(text: &str, reason: &str) -> Error {
+    let hint = "write [ADDRESS:]HOST-PORT:PORT[/udp], such as 8080:80, 127.0.0.1:5353:53/udp \
+        or fabric:443:8000";
+    invalid_value_error(text, format_args!("a published port: {reason}"), hint)
+}
+
+/// The part `[ADDRESS:]HOST[-END]:PORT[-END]` of a mapping. Both ranges have the same length.
+struct Endpoints {
+    address: Option<IpAddr>,
+    host: PortRange,
+    container: PortRange,
+}
+
+impl Endpoints {
+    /// Parses `text`, or returns the reason why it is invalid.
+    fn parse(text: &str) -> Result<Self, &'static str> {
+        // Split from the right, because an IPv6 address contains colons too.
+        let (host_side, container_range) = text
+            .rsplit_once(':')
+            .ok_or("it needs the host's port and the container's")?;
+        let (address, host_range) = match host_side.rsplit_once(':') {
+            Some((address, host_range)) => {
+                let ip = parse_optionally_bracketed_ip(address).ok_or("bad address")?;
+                (Some(ip), host_range)
+            }
+            None => (None, host_side),
+        };
+
+        let invalid_port = "ports are numbers from 1 to 65535";
+        let host = PortRange::parse(host_range).ok_or(invalid_port)?;
+        let container = PortRange::parse(container_range).ok_or(invalid_port)?;
+        if host.count != container.count {
+            return Err("its ranges differ in length");
+        }
+        Ok(Self {
+            address,
+            host,
+            container,
+        })
+    }
+}
+
+/// Consecutive ports.
+struct PortRange {
+    first: u16,
+    count: u16,
+}
+
+impl PortRange {
+    /// Parses `PORT` or `FIRST-LAST`.
+    fn parse(text: &str) -> Option<Self> {
+        let (first, last) = text.split_once('-').unwrap_or((text, text));
+        let first: u16 = parse_digits_only_number(first)?;
+        let last: u16 = parse_digits_only_number(last)?;
+        if first == 0 || first > last {
+            return None;
+        }
+        Some(Self {
+            first,
+            count: last - first + 1,
+        })
+    }
 }
 
 /// Parses an IP address that may be in square brackets.
@@ -231,56 +314,6 @@ fn parse_optionally_bracketed_ip(text: &str) -> Option<IpAddr> {
         .strip_prefix('[')
         .and_then(|rest| rest.strip_suffix(']'));
     unbracketed.unwrap_or(text).parse().ok()
-}
-
-impl FromStr for PortMapping {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        let invalid = |reason: &str| {
-            let hint = "write [ADDRESS:]HOST-PORT:PORT[/udp], such as 8080:80, 127.0.0.1:5353:53/udp \
-                 or fabric:443:8000";
-            invalid_value_error(text, format_args!("a published port: {reason}"), hint)
-        };
-
-        // Split off the protocol and the `fabric:` prefix.
-        let (endpoints, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-        let endpoints = endpoints.to_ascii_lowercase();
-        let fabric = endpoints.starts_with(FABRIC_PREFIX);
-        let endpoints = endpoints.strip_prefix(FABRIC_PREFIX).unwrap_or(&endpoints);
-
-        // Split the rest from the right, because an IPv6 address contains colons too.
-        let (host_side, container_range) = endpoints
-            .rsplit_once(':')
-            .ok_or_else(|| invalid("it needs the host's port and the container's"))?;
-        let (address, host_range) = match host_side.rsplit_once(':') {
-            Some((address, host_range)) => {
-                let ip =
-                    parse_optionally_bracketed_ip(address).ok_or_else(|| invalid("bad address"))?;
-                (Some(ip), host_range)
-            }
-            None => (None, host_side),
-        };
-
-        let invalid_port = || invalid("ports are numbers from 1 to 65535");
-        let (host_port, count) = parse_port_range(host_range).ok_or_else(invalid_port)?;
-        let (container_port, container_count) =
-            parse_port_range(container_range).ok_or_else(invalid_port)?;
-        if count != container_count {
-            return Err(invalid("its ranges differ in length"));
-        }
-
-        let mapping = Self {
-            address,
-            host_port,
-            container_port,
-            count,
-            protocol: protocol.parse()?,
-            fabric,
-        };
-        mapping.validate()?;
-        Ok(mapping)
-    }
 }
 
 impl fmt::Display for PortMapping {
@@ -348,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_without_an_address_leaves_ipv6_to_a_named_one() {
+    fn a_port_that_overlaps_an_ipv6_wildcard_is_restricted_to_ipv4() {
         let restricted = PortMapping::restrict_overlaps_to_ipv4(parse_mappings(
             "80-82:80-82 [::]:82:90 [::]:80:80/udp",
         ));
@@ -357,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_clash_where_a_packet_would_fit_both() {
+    fn mappings_conflict_if_address_port_and_protocol_overlap() {
         for (a, other, clash) in [
             ("80:1", "80:2", Some(80)),
             ("80:1", "80:1/udp", None),

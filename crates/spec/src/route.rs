@@ -1,4 +1,5 @@
-//! Parsing of the extra routes (`--route`) that netpipe adds inside a target.
+//! Parsing of the extra routes (`--route`) that netpipe adds inside a target, which is a container,
+//! process or network namespace. Start reading at `RouteSpec::from_str`.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -57,83 +58,112 @@ impl RouteSpec {
     /// Parses one `KEY=VALUE` option of the route and sets its field. Fails if the key is unknown
     /// or repeated.
     fn parse_and_set_option(&mut self, option: &str) -> Result<()> {
-        let invalid = |expected: &str| {
-            let hint = "write DST[,via=GATEWAY][,metric=N][,table=N][,mtu=N][,advmss=N]";
-            invalid_value_error(option, format_args!("{expected} of a route"), hint)
+        let invalid = |expected: &str| invalid_option_error(option, expected);
+        let Some((key, value)) = option.split_once('=') else {
+            return Err(invalid("a part"));
         };
-        let parse_size =
-            |number: &str| parse_digits_only_number::<u16>(number).filter(|size| *size > 0);
 
-        match option.split_once('=') {
-            Some(("via", ip)) if self.via.is_none() => {
-                self.via = Some(ip.parse().map_err(|_| invalid("a gateway"))?);
+        match key {
+            "via" if self.via.is_none() => {
+                self.via = Some(value.parse().map_err(|_| invalid("a gateway"))?);
             }
-            Some(("metric", number)) if self.metric.is_none() => {
-                self.metric = Some(number.parse().map_err(|_| invalid("a metric"))?);
+            "metric" if self.metric.is_none() => {
+                self.metric = Some(value.parse().map_err(|_| invalid("a metric"))?);
             }
-            Some(("table", number)) if self.table.is_none() => {
-                let table = parse_digits_only_number(number)
-                    .filter(|table| !RESERVED_ROUTE_TABLES.contains(table));
-                self.table = Some(table.ok_or_else(|| {
-                    invalid("the number of a table").replace_hints(
-                        "a table has a number from 1 to 252, or above 255: the kernel reserves the \
-                         others",
-                    )
-                })?);
+            "table" if self.table.is_none() => {
+                self.table = Some(parse_table(value).ok_or_else(|| invalid_table_error(option))?);
             }
-            Some(("mtu", number)) if self.mtu.is_none() => {
-                self.mtu = Some(parse_size(number).ok_or_else(|| invalid("an MTU"))?);
+            "mtu" if self.mtu.is_none() => {
+                self.mtu = Some(parse_size(value).ok_or_else(|| invalid("an MTU"))?);
             }
-            Some(("advmss", number)) if self.advmss.is_none() => {
-                self.advmss = Some(parse_size(number).ok_or_else(|| invalid("a segment size"))?);
+            "advmss" if self.advmss.is_none() => {
+                self.advmss = Some(parse_size(value).ok_or_else(|| invalid("a segment size"))?);
             }
+            // The key is unknown, or its field is already set.
             _ => return Err(invalid("a part")),
+        }
+        Ok(())
+    }
+
+    /// Checks that the next hop, if any, is a host of the destination's family. Errors quote
+    /// `route_text`.
+    fn check_next_hop(&self, route_text: &str) -> Result<()> {
+        let Some(via) = self.via else {
+            return Ok(());
+        };
+
+        if via.is_ipv4() != self.destination.is_ipv4() {
+            return Err(Error::usage(format!(
+                "`{}` mixes address families",
+                escape_and_truncate(route_text)
+            ))
+            .with_hint("specify a gateway of the destination's family"));
+        }
+        if via.is_unspecified() || via.is_multicast() {
+            let text = escape_and_truncate(route_text);
+            return Err(Error::usage(format!(
+                "the gateway of `{text}` is not a host"
+            )));
         }
         Ok(())
     }
 }
 
-/// Resolves the destination `default` to `0.0.0.0/0` or `::/0`, by the family of `via=`. `text` is
-/// the whole route. Returns `None` for other destinations, and if `table=` or a valid `via=` is
-/// missing.
-fn parse_default_destination_for_table(destination: &str, text: &str) -> Option<IpNetwork> {
-    let option = |key: &str| text.split(',').find_map(|option| option.strip_prefix(key));
-    if destination != "default" || option("table=").is_none() {
-        return None;
-    }
+impl FromStr for RouteSpec {
+    type Err = Error;
 
-    option("via=")?
-        .parse()
-        .ok()
-        .map(crate::default_route_prefix)
+    fn from_str(text: &str) -> Result<Self> {
+        let mut parts = text.split(',');
+        let destination_text = parts.next().unwrap_or_default();
+
+        let destination = if destination_text == "default" {
+            resolve_default_destination(text)?
+        } else {
+            parse_destination(destination_text)?
+        };
+
+        let mut route = Self::new(destination, None);
+        for option in parts {
+            route.parse_and_set_option(option)?;
+        }
+        route.check_next_hop(text)?;
+        Ok(route)
+    }
 }
 
-/// Parses a route's destination, which must have no host bits set. Always rejects `default`;
-/// `has_table` only selects the error message.
-fn parse_destination(text: &str, has_table: bool) -> Result<IpNetwork> {
-    let invalid = |reason: &str| {
-        let hint = "write a subnet such as 10.1.0.0/16 or fd01::/48";
-        invalid_value_error(text, format_args!("a route's destination: {reason}"), hint)
-    };
+/// Resolves the destination `default` to `0.0.0.0/0` or `::/0`, by the family of the next hop. Fails
+/// unless the route has both `table=` and a valid `via=`.
+fn resolve_default_destination(route_text: &str) -> Result<IpNetwork> {
+    let invalid = |reason: &str| invalid_destination_error("default", reason);
 
-    if text == "default" && has_table {
-        return Err(
-            invalid("a default route in a table of its own needs a next hop")
-                .replace_hints("write default,via=GATEWAY,table=N"),
-        );
-    }
-    if text == "default" {
+    if !route_text.contains(",table=") {
         return Err(invalid(
             "pass --gateway or --default-route for a default route",
         ));
     }
 
-    let network = crate::parse_subnet_or_host_destination(text).map_err(|error| {
-        match text.parse::<IpAddr>() {
-            Ok(_) => error,
-            Err(_) => invalid("it is not an address with a prefix length"),
-        }
-    })?;
+    let via_text = route_text
+        .split(',')
+        .find_map(|option| option.strip_prefix("via="));
+    let Some(via) = via_text.and_then(|text| text.parse().ok()) else {
+        return Err(
+            invalid("a default route in a table of its own needs a next hop")
+                .replace_hints("write default,via=GATEWAY,table=N"),
+        );
+    };
+    Ok(crate::default_route_prefix(via))
+}
+
+/// Parses a destination other than `default`. It must have no host bits set.
+fn parse_destination(text: &str) -> Result<IpNetwork> {
+    let invalid = |reason: &str| invalid_destination_error(text, reason);
+
+    let network = match crate::parse_subnet_or_host_destination(text) {
+        Ok(network) => network,
+        // For a bare IP address, the parser's own error is more specific.
+        Err(error) if text.parse::<IpAddr>().is_ok() => return Err(error),
+        Err(_) => return Err(invalid("it is not an address with a prefix length")),
+    };
 
     if network.ip() != network.network() {
         return Err(invalid(&format!(
@@ -145,40 +175,31 @@ fn parse_destination(text: &str, has_table: bool) -> Result<IpNetwork> {
     Ok(network)
 }
 
-impl FromStr for RouteSpec {
-    type Err = Error;
+/// Parses the ID of a routing table that the kernel does not reserve.
+fn parse_table(text: &str) -> Option<u32> {
+    parse_digits_only_number(text).filter(|table| !RESERVED_ROUTE_TABLES.contains(table))
+}
 
-    fn from_str(text: &str) -> Result<Self> {
-        let mut parts = text.split(',');
-        let destination = parts.next().unwrap_or_default();
-        let destination = match parse_default_destination_for_table(destination, text) {
-            Some(default) => default,
-            None => parse_destination(destination, text.contains(",table="))?,
-        };
+/// Parses a positive size in bytes.
+fn parse_size(text: &str) -> Option<u16> {
+    parse_digits_only_number::<u16>(text).filter(|size| *size > 0)
+}
 
-        let mut route = Self::new(destination, None);
-        for option in parts {
-            route.parse_and_set_option(option)?;
-        }
+fn invalid_destination_error(text: &str, reason: &str) -> Error {
+    let hint = "write a subnet such as 10.1.0.0/16 or fd01::/48";
+    invalid_value_error(text, format_args!("a route's destination: {reason}"), hint)
+}
 
-        let Some(via) = route.via else {
-            return Ok(route);
-        };
-        if via.is_ipv4() != route.destination.is_ipv4() {
-            return Err(Error::usage(format!(
-                "`{}` mixes address families",
-                escape_and_truncate(text)
-            ))
-            .with_hint("specify a gateway of the destination's family"));
-        }
-        if via.is_unspecified() || via.is_multicast() {
-            let text = escape_and_truncate(text);
-            return Err(Error::usage(format!(
-                "the gateway of `{text}` is not a host"
-            )));
-        }
-        Ok(route)
-    }
+fn invalid_option_error(option: &str, expected: &str) -> Error {
+    let hint = "write DST[,via=GATEWAY][,metric=N][,table=N][,mtu=N][,advmss=N]";
+    invalid_value_error(option, format_args!("{expected} of a route"), hint)
+}
+
+fn invalid_table_error(option: &str) -> Error {
+    invalid_option_error(option, "the number of a table").replace_hints(
+        "a table has a number from 1 to 252, or above 255: the kernel reserves the \
+             others",
+    )
 }
 
 impl fmt::Display for RouteSpec {

@@ -1,6 +1,9 @@
 //! Service names, the `netpipe.service` container label, and the health of service backends. A
-//! service is one address in a tenant whose connections are balanced across containers, which are
-//! the service's backends.
+//! service is one address in a tenant (an isolated group of networks) whose connections are
+//! balanced across containers, which are the service's backends.
+//!
+//! The same label can also announce a port, as `NAME:PORT`. An announcement balances nothing. It is
+//! only an entry in netpipe's database (the store), which clients can look up.
 
 use std::str::FromStr;
 
@@ -102,7 +105,9 @@ pub struct AnnouncedPort {
 
 impl AnnouncedPort {
     pub fn is_valid_name(text: &str) -> bool {
-        is_valid_name(text, 253, "._-", "._-")
+        const MAX_NAME_BYTES: usize = 253;
+        let symbols = "._-";
+        crate::is_valid_name(text, MAX_NAME_BYTES, symbols, symbols)
     }
 }
 
@@ -192,6 +197,7 @@ mod tests {
         assert_eq!(Vec::from_iter(announced), [("shop", 8080), ("admin", 81)]);
         assert_eq!(label.services, ["api".parse().unwrap()]);
 
+        // `|` separates the inputs, and the first input is the empty string.
         for text in "|shop:|:80|shop:0|a:70000|a/b:1|a:1,|a b|a.b|-a|80|host".split('|') {
             assert!(text.parse::<ParsedServiceLabel>().is_err(), "{text:?}");
         }

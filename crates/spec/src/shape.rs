@@ -12,7 +12,8 @@ use crate::shape_value::{ByteSize, BytesPerSecond, Nanoseconds, Percent};
 use netpipe_base::{Error, Result};
 
 // The traffic control settings of a link. The fields' doc comments are the help text of
-// `netpipe shape`.
+// `netpipe shape`. `remote = "Self"` makes serde derive inherent functions, which the trait
+// implementations below wrap. `group(skip)` keeps clap from creating an argument group.
 define_options! {
     #[derive(Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(remote = "Self", default)]
@@ -154,10 +155,12 @@ impl TrafficShape {
 /// Formats the shape like `rate 10mbit, delay 100ms`.
 impl fmt::Display for TrafficShape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let texts = self
-            .option_values()
-            .into_iter()
-            .filter_map(|(name, value)| Some(format!("{name} {}", value?)));
+        let mut texts = Vec::new();
+        for (name, value) in self.option_values() {
+            if let Some(value) = value {
+                texts.push(format!("{name} {value}"));
+            }
+        }
         f.write_str(&join_with_commas(texts))
     }
 }
@@ -166,6 +169,7 @@ impl fmt::Display for TrafficShape {
 // implementations wrap those functions, so that deserialising also validates the shape.
 impl Serialize for TrafficShape {
     fn serialize<S: Serializer>(&self, out: S) -> std::result::Result<S::Ok, S::Error> {
+        // This calls the inherent function, which takes precedence over the trait's.
         Self::serialize(self, out)
     }
 }
@@ -187,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn it_travels_under_its_options_names() {
+    fn json_keys_are_the_option_names() {
         let text = r#"{"rate":"10mbit","burst":"32kb","latency":"50ms","delay":"100ms","jitter":"10ms","loss":"1%","duplicate":"0.1%","corrupt":"0.01%","reorder":"25%"}"#;
         let shape = shape_from_json(text).unwrap();
         assert_eq!(serde_json::to_string(&shape).unwrap(), text);
@@ -206,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_that_need_others_do_not_come_alone() {
+    fn incomplete_or_invalid_shapes_are_rejected() {
         for bad in [
             "{}",
             r#"{"burst":"32kb"}"#,

@@ -26,38 +26,59 @@ pub struct Nanoseconds(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Percent(pub u32);
 
-/// The rate units, each with its value in bits per second. `|` separates the spellings of one unit.
-/// As in tc, units are case-insensitive, and common forms such as `10M` and `10Mbit/s` are accepted
-/// too.
-const RATE_UNITS: [(&str, u64); 9] = [
-    ("bit", 1),
-    ("kbit|k|kbits", 1_000),
-    ("mbit|m|mbits", 1_000_000),
-    ("gbit|g|gbits", 1_000_000_000),
-    ("tbit|t|tbits", 1_000_000_000_000),
-    ("kibit|kibits", 1 << 10),
-    ("mibit|mibits", 1 << 20),
-    ("gibit|gibits", 1 << 30),
-    ("tibit|tibits", 1 << 40),
+/// A unit in which a value can be written.
+struct Unit {
+    /// The ways to write the unit, separated by `|`. Output uses the first.
+    spellings: &'static str,
+    /// The unit's value in the base unit: bits per second, bytes, nanoseconds or millionths of a
+    /// percent.
+    factor: u64,
+}
+
+impl Unit {
+    const fn new(spellings: &'static str, factor: u64) -> Self {
+        Self { spellings, factor }
+    }
+
+    fn is_spelled(&self, text: &str) -> bool {
+        self.spellings
+            .split('|')
+            .any(|spelling| spelling.eq_ignore_ascii_case(text))
+    }
+}
+
+/// The rate units, each with its value in bits per second. As in tc, units are case-insensitive,
+/// and common forms such as `10M` and `10Mbit/s` are accepted too.
+const RATE_UNITS: [Unit; 9] = [
+    Unit::new("bit", 1),
+    Unit::new("kbit|k|kbits", 1_000),
+    Unit::new("mbit|m|mbits", 1_000_000),
+    Unit::new("gbit|g|gbits", 1_000_000_000),
+    Unit::new("tbit|t|tbits", 1_000_000_000_000),
+    Unit::new("kibit|kibits", 1 << 10),
+    Unit::new("mibit|mibits", 1 << 20),
+    Unit::new("gibit|gibits", 1 << 30),
+    Unit::new("tibit|tibits", 1 << 40),
 ];
 
-/// The size units, each with its value in bytes. A number without a unit is in bytes.
-const SIZE_UNITS: [(&str, u64); 7] = [
-    ("|b|byte|bytes", 1),
-    ("kb|k|kib|kbyte", 1 << 10),
-    ("mb|m|mib|mbyte", 1 << 20),
-    ("gb|g|gib|gbyte", 1 << 30),
-    ("kbit", 1 << 7),
-    ("mbit", 1 << 17),
-    ("gbit", 1 << 27),
+/// The size units, each with its value in bytes.
+const SIZE_UNITS: [Unit; 7] = [
+    // The first spelling is empty, because a number without a unit is in bytes.
+    Unit::new("|b|byte|bytes", 1),
+    Unit::new("kb|k|kib|kbyte", 1 << 10),
+    Unit::new("mb|m|mib|mbyte", 1 << 20),
+    Unit::new("gb|g|gib|gbyte", 1 << 30),
+    Unit::new("kbit", (1 << 10) / BITS_PER_BYTE),
+    Unit::new("mbit", (1 << 20) / BITS_PER_BYTE),
+    Unit::new("gbit", (1 << 30) / BITS_PER_BYTE),
 ];
 
 /// The time units, each with its value in nanoseconds.
-const TIME_UNITS: [(&str, u64); 4] = [
-    ("s|sec|secs|second|seconds", 1_000_000_000),
-    ("ms|msec|msecs", 1_000_000),
-    ("us|usec|usecs|µs", 1_000),
-    ("ns|nsec|nsecs", 1),
+const TIME_UNITS: [Unit; 4] = [
+    Unit::new("s|sec|secs|second|seconds", 1_000_000_000),
+    Unit::new("ms|msec|msecs", 1_000_000),
+    Unit::new("us|usec|usecs|µs", 1_000),
+    Unit::new("ns|nsec|nsecs", 1),
 ];
 
 /// The minimum rate, one kilobit per second. At a lower rate, a single packet would take longer
@@ -76,16 +97,16 @@ const MAX_FRACTION_DIGITS: usize = 9;
 
 /// Parses a decimal number with a unit, and returns the value in the base unit (factor 1), rounded
 /// down.
-fn parse_decimal_with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
+fn parse_decimal_with_unit(text: &str, units: &[Unit]) -> Option<u64> {
     let unit_start = text.find(|c: char| !c.is_ascii_digit() && c != '.');
-    let (number, unit) = text.split_at(unit_start.unwrap_or(text.len()));
-    let is_unit = |spellings: &str| {
-        spellings
-            .split('|')
-            .any(|spelling| spelling.eq_ignore_ascii_case(unit))
-    };
-    let (_, factor) = units.iter().find(|(spellings, _)| is_unit(spellings))?;
+    let (number, unit_text) = text.split_at(unit_start.unwrap_or(text.len()));
+    let unit = units.iter().find(|unit| unit.is_spelled(unit_text))?;
+    multiply_decimal(number, unit.factor)
+}
 
+/// Multiplies a decimal number such as `1.5` by `factor`, rounding down. Returns `None` if the
+/// number is malformed or the product overflows.
+fn multiply_decimal(number: &str, factor: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
     let is_well_formed = !whole.is_empty()
         && !fraction.is_empty()
@@ -96,28 +117,29 @@ fn parse_decimal_with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     }
 
     // Convert the two parts separately, so that no floating-point rounding occurs.
-    let whole_value = whole.parse::<u64>().ok()?.checked_mul(*factor)?;
+    let whole_value = whole.parse::<u64>().ok()?.checked_mul(factor)?;
     let numerator = u128::from(fraction.parse::<u64>().ok()?);
     let denominator = 10u128.pow(u32::try_from(fraction.len()).ok()?);
-    let fraction_value = numerator * u128::from(*factor) / denominator;
+    let fraction_value = numerator * u128::from(factor) / denominator;
     whole_value.checked_add(u64::try_from(fraction_value).ok()?)
 }
 
 /// Writes `number` in the first of `units` that divides it evenly, using that unit's first
 /// spelling.
-fn format_with_unit(number: u64, units: &[(&str, u64)], f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    let (spellings, factor) = units
+fn format_with_unit(number: u64, units: &[Unit], f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    let no_unit = Unit::new("", 1);
+    let unit = units
         .iter()
-        .find(|(_, factor)| number.is_multiple_of(*factor))
-        .unwrap_or(&("", 1));
-    let unit = spellings.split('|').next().unwrap_or_default();
-    write!(f, "{}{unit}", number / factor)
+        .find(|unit| number.is_multiple_of(unit.factor))
+        .unwrap_or(&no_unit);
+    let spelling = unit.spellings.split('|').next().unwrap_or_default();
+    write!(f, "{}{spelling}", number / unit.factor)
 }
 
 /// Parses a number with a unit into the base unit, and checks that the value is within `bounds`.
 fn parse_bounded_quantity<T: TryFrom<u64>>(
     text: &str,
-    units: &[(&str, u64)],
+    units: &[Unit],
     bounds: impl RangeBounds<u64>,
     expected: &str,
     hint: &str,
@@ -128,22 +150,40 @@ fn parse_bounded_quantity<T: TryFrom<u64>>(
         .ok_or_else(|| invalid_value_error(text, expected, hint))
 }
 
-/// Parses an ambiguous rate such as `10Mbps`, which means bits to most people but bytes to tc(8).
-/// Returns the rate read as bits and the rate read as bytes, or `None` if the unit is not
-/// ambiguous.
-fn parse_rate_as_bits_and_bytes(text: &str) -> Option<(BytesPerSecond, BytesPerSecond)> {
+/// The two readings of a rate such as `10Mbps`, which means bits to most people but bytes to tc(8).
+struct AmbiguousRate {
+    rate_if_bits: BytesPerSecond,
+    rate_if_bytes: BytesPerSecond,
+}
+
+/// Returns both readings of `text`, or `None` if it is not a rate with an ambiguous unit.
+fn parse_ambiguous_rate(text: &str) -> Option<AmbiguousRate> {
     let text = text.to_ascii_lowercase();
     let mut suffixes = ["bps", "b/s", "b"].into_iter();
     let number = suffixes.find_map(|suffix| text.strip_suffix(suffix))?;
-    let bits = parse_decimal_with_unit(&format!("{number}bit"), &RATE_UNITS)?;
-    Some((BytesPerSecond(bits / BITS_PER_BYTE), BytesPerSecond(bits)))
+
+    // The unit `bit` has the factor 1, so this applies only the prefix, such as the `M` of `10M`.
+    let bits_or_bytes = parse_decimal_with_unit(&format!("{number}bit"), &RATE_UNITS)?;
+    Some(AmbiguousRate {
+        rate_if_bits: BytesPerSecond(bits_or_bytes / BITS_PER_BYTE),
+        rate_if_bytes: BytesPerSecond(bits_or_bytes),
+    })
+}
+
+/// Divides, rounding to the nearest whole number.
+fn divide_rounded(dividend: u64, divisor: u64) -> u64 {
+    (dividend + divisor / 2) / divisor
 }
 
 impl FromStr for BytesPerSecond {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        if let Some((rate_if_bits, rate_if_bytes)) = parse_rate_as_bits_and_bytes(text) {
+        if let Some(AmbiguousRate {
+            rate_if_bits,
+            rate_if_bytes,
+        }) = parse_ambiguous_rate(text)
+        {
             let text = escape_and_truncate(text);
             return Err(
                 Error::usage(format!("`{text}` is ambiguous: bits or bytes a second")).with_hint(
@@ -170,10 +210,10 @@ impl FromStr for BytesPerSecond {
 impl fmt::Display for BytesPerSecond {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let units = [
-            ("gbit", 1_000_000_000),
-            ("mbit", 1_000_000),
-            ("kbit", 1_000),
-            ("bit", 1),
+            Unit::new("gbit", 1_000_000_000),
+            Unit::new("mbit", 1_000_000),
+            Unit::new("kbit", 1_000),
+            Unit::new("bit", 1),
         ];
         format_with_unit(self.0.saturating_mul(BITS_PER_BYTE), &units, f)
     }
@@ -190,7 +230,11 @@ impl FromStr for ByteSize {
 
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let units = [("mb", 1 << 20), ("kb", 1 << 10), ("b", 1)];
+        let units = [
+            Unit::new("mb", 1 << 20),
+            Unit::new("kb", 1 << 10),
+            Unit::new("b", 1),
+        ];
         format_with_unit(u64::from(self.0), &units, f)
     }
 }
@@ -213,14 +257,14 @@ impl fmt::Display for Nanoseconds {
 impl Percent {
     /// Converts the percentage to netem's scale, on which `u32::MAX` means 100%.
     pub fn to_netem_probability(self) -> u32 {
-        let scaled = u64::from(self.0) * u64::from(u32::MAX) + HUNDRED_PERCENT / 2;
-        u32::try_from(scaled / HUNDRED_PERCENT).unwrap_or(u32::MAX)
+        let probability = divide_rounded(u64::from(self.0) * u64::from(u32::MAX), HUNDRED_PERCENT);
+        u32::try_from(probability).unwrap_or(u32::MAX)
     }
 
     /// Converts a netem probability, for which `u32::MAX` means 100%, to the nearest percentage.
     pub fn from_netem_probability(probability: u32) -> Self {
         let full_scale = u64::from(u32::MAX);
-        let millionths = (u64::from(probability) * HUNDRED_PERCENT + full_scale / 2) / full_scale;
+        let millionths = divide_rounded(u64::from(probability) * HUNDRED_PERCENT, full_scale);
         Self(u32::try_from(millionths).unwrap_or(u32::MAX))
     }
 }
@@ -232,7 +276,7 @@ impl FromStr for Percent {
         let hint = "write 1% or 0.1%; from 0.000001% to 100%; leave the option out for 0%";
         parse_bounded_quantity(
             text,
-            &[("%", u64::from(ONE_PERCENT))],
+            &[Unit::new("%", u64::from(ONE_PERCENT))],
             1..=HUNDRED_PERCENT,
             "a percentage",
             hint,
@@ -302,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_of_two_meanings_is_answered_with_both() {
+    fn an_ambiguous_rate_is_rejected_with_both_readings() {
         for text in ["10Mbps", "10mbps", "10MB/s", "10mb", "10000kbps"] {
             let error = text.parse::<BytesPerSecond>().unwrap_err();
             let hint = "write 10mbit for bits, or 80mbit for bytes";
@@ -311,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_is_told_to_the_kernel_and_back() {
+    fn a_percentage_round_trips_through_netems_scale() {
         for text in ["1%", "0.1%", "33.333333%", "100%", "0.000001%"] {
             let percent: Percent = text.parse().unwrap();
             assert_eq!(

@@ -35,19 +35,6 @@ impl StoreId {
     }
 }
 
-/// Returns the interface group number in which to create a link. The number is derived from `mark`,
-/// the alias that will identify the link's owner.
-///
-/// The kernel accepts a group in the message that creates a link, but an alias only in a later
-/// message (`rtnl_create_link` in net/core/rtnetlink.c). If a link has no alias yet and cannot be
-/// recognised by its MAC, the group shows who created it. Setting the alias also resets the group
-/// to the default, 0.
-pub fn link_creation_group_for_owner_mark(mark: &str) -> u32 {
-    let digest = Md5::digest(mark.as_bytes());
-    // Set the top bit to stay above the group numbers that people define in /etc/iproute2/group.
-    0x8000_0000 | u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]])
-}
-
 impl fmt::Display for StoreId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:08x}", self.0)
@@ -59,17 +46,28 @@ impl FromStr for StoreId {
 
     fn from_str(text: &str) -> Result<Self> {
         let is_lower_hex = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
-        let is_well_formed = text.len() == 8 && text.bytes().all(is_lower_hex);
+        let invalid = || invalid_value_error(text, "the id of a store", "it has eight hex digits");
 
-        match u32::from_str_radix(text, 16) {
-            Ok(number) if is_well_formed => Ok(Self(number)),
-            _ => Err(invalid_value_error(
-                text,
-                "the id of a store",
-                "it has eight hex digits",
-            )),
+        if text.len() != 8 || !text.bytes().all(is_lower_hex) {
+            return Err(invalid());
         }
+        u32::from_str_radix(text, 16)
+            .map(Self)
+            .map_err(|_| invalid())
     }
 }
 
 serde_as_text!(StoreId);
+
+/// Returns the interface group by which netpipe recognises a new link until the link has its owner
+/// mark. The group's number is derived from that `mark`.
+///
+/// The kernel accepts a group in the message that creates a link, but an alias only in a later
+/// message (`rtnl_create_link` in net/core/rtnetlink.c). In between, only the group shows who
+/// created a link that has no telltale MAC. Setting the alias also resets the group to the default,
+/// 0.
+pub fn link_creation_group_for_owner_mark(mark: &str) -> u32 {
+    let digest = Md5::digest(mark.as_bytes());
+    // Set the top bit to stay above the group numbers that people define in /etc/iproute2/group.
+    0x8000_0000 | u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]])
+}

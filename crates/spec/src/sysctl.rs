@@ -77,15 +77,23 @@ fn split_and_check_assignment(text: &str) -> Result<(String, &str)> {
         key.replace('.', "/")
     };
 
-    let parts: Vec<_> = key.split('/').collect();
-    let is_valid_part = |part: &&str| {
-        is_valid_name(part, MAX_KEY_BYTES, "_-.@", "_-.@") && !matches!(*part, "." | "..")
-    };
-    let is_below_net = matches!(parts[..], ["net", _, _, ..]);
-    if !is_below_net || key.len() > MAX_KEY_BYTES || !parts.iter().all(is_valid_part) {
+    if !is_valid_net_key(&key) {
         return Err(invalid_sysctl_error(text, "the key is not below `net`"));
     }
     Ok((key, value))
+}
+
+/// Returns whether a key in slash form is at least two levels below `net`, and cannot lead out of
+/// that directory.
+fn is_valid_net_key(key: &str) -> bool {
+    let symbols = "_-.@";
+    let is_valid_part = |part: &&str| {
+        is_valid_name(part, MAX_KEY_BYTES, symbols, symbols) && !matches!(*part, "." | "..")
+    };
+
+    let parts: Vec<_> = key.split('/').collect();
+    let is_below_net = matches!(parts[..], ["net", _subsystem, _setting, ..]);
+    is_below_net && key.len() <= MAX_KEY_BYTES && parts.iter().all(is_valid_part)
 }
 
 impl FromStr for Sysctl {
@@ -126,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn white_space_between_the_parts_is_one() {
+    fn values_are_compared_ignoring_the_kind_of_whitespace() {
         assert!(
             sysctl_values_equal("2000 3000", "2000\t3000") && sysctl_values_equal(" 1 2", "1   2")
         );
@@ -136,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_setting_of_an_interface_is_not_one_named_alike() {
+    fn only_conf_and_neigh_keys_belong_to_an_interface() {
         let dev = "tcp".parse().unwrap();
         assert!(Sysctl::new("net/ipv4/conf/tcp/rp_filter", "1").belongs_to_interface(&dev));
         assert!(Sysctl::new("net/ipv6/neigh/tcp/retrans_time_ms", "1").belongs_to_interface(&dev));
@@ -144,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_setting_that_was_found_may_have_any_value() {
+    fn a_saved_sysctl_may_have_an_empty_or_long_value() {
         let ports = (1..999)
             .map(|port| (port * 2).to_string())
             .collect::<Vec<_>>()

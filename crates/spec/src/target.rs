@@ -1,4 +1,12 @@
-//! The TARGET argument of a command: a network namespace.
+//! The TARGET argument of a command: a network namespace. Start reading at `Target::from_str`.
+//!
+//! Some commands also accept the host itself as TARGET, which has these spellings:
+//!
+//! | Text | `TargetArg` | Meaning |
+//! |---|---|---|
+//! | `host` | `HostWord` | the container named `host` if it exists, or else this host |
+//! | `/proc/self/ns/net` | `Exact(Target::Host)` | always this host; records use this form |
+//! | `host@NAME` | `Exact(Target::Container(..))` | the host NAME, as a member of a network |
 
 use std::borrow::Cow;
 use std::fmt;
@@ -15,7 +23,7 @@ pub const NETNS_DIR: &str = "/run/netns";
 pub const HOST_KEYWORD: &str = "host";
 
 /// The unambiguous TARGET for this host, which no container can have as a name. Records store the
-/// host in this form too, because version 0.2.0 can read it.
+/// host in this form too, so that netpipe 0.2.0 can still parse them, as a path.
 pub const HOST_NETNS_PATH: &str = "/proc/self/ns/net";
 
 /// The highest process ID that the kernel can be configured for (`PID_MAX_LIMIT`).
@@ -28,6 +36,7 @@ const MAX_FILE_NAME_BYTES: usize = 255;
 const MAX_PATH_BYTES: usize = 4095;
 
 const MAX_CGROUP_PATH_BYTES: usize = 1024;
+const MAX_CONTAINER_NAME_BYTES: usize = 255;
 const MAX_HOST_NAME_BYTES: usize = 253;
 
 /// A network namespace as the user names it.
@@ -48,6 +57,31 @@ pub enum Target {
     /// name or path from a container engine can select the host. Only a [`TargetArg`] or a record
     /// is parsed into it.
     Host,
+}
+
+impl FromStr for Target {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        if text.starts_with('/') {
+            return parse_path_target(text);
+        }
+
+        match text.split_once(':') {
+            None => parse_container_target(text),
+            Some(("docker", rest)) => parse_container_target(rest),
+            Some(("pid", rest)) => parse_pid_target(rest),
+            Some(("netns", rest)) => parse_named_netns_target(rest),
+            Some(("cgroup", rest)) => parse_cgroup_target(rest),
+            Some(("path", rest)) if rest.starts_with('/') => parse_path_target(rest),
+            Some((kind, _)) => Err(invalid_value_error(
+                kind,
+                "a kind of target",
+                "the kinds are `docker:`, `pid:`, `netns:`, `cgroup:` and a path that starts \
+                 with /",
+            )),
+        }
+    }
 }
 
 /// The TARGET of a command or topology entry that also accepts this host.
@@ -77,17 +111,24 @@ impl FromStr for TargetArg {
             return Ok(Self::HostWord);
         }
 
-        // Accept `host@NAME`, which is how `netpipe denied` prints a host that has joined a
-        // network. The text is stored as a container name. No real container can have such a name,
-        // so there is no clash.
-        if let Some(host_name) = text.strip_prefix("host@")
-            && is_valid_name(host_name, MAX_HOST_NAME_BYTES, "._-", "._-")
-        {
+        // No real container can have a name with `@`, so the variant is free to carry this text.
+        if is_named_host(text) {
             return Ok(Self::Exact(Target::Container(text.into())));
         }
 
+        // As in a record, `HOST_NETNS_PATH` means this host here.
         Target::from_stored_text(text).map(Self::Exact)
     }
+}
+
+/// Returns whether `text` is `host@NAME`. The command `netpipe denied`, which lists blocked
+/// connections, uses this form for a host that has joined a network.
+fn is_named_host(text: &str) -> bool {
+    let Some(host_name) = text.strip_prefix("host@") else {
+        return false;
+    };
+    let symbols = "._-";
+    is_valid_name(host_name, MAX_HOST_NAME_BYTES, symbols, symbols)
 }
 
 impl Target {
@@ -115,12 +156,7 @@ impl Target {
         match self {
             Self::Container(_) | Self::Netns(_) | Self::Cgroup(_) | Self::Host => false,
             Self::Pid(_) => true,
-            Self::Path(path) => {
-                let under_proc = path.strip_prefix("/proc").ok();
-                let first_component = under_proc.and_then(|rest| rest.iter().next()?.to_str());
-                first_component
-                    .is_some_and(|id| !id.is_empty() && id.bytes().all(|b| b.is_ascii_digit()))
-            }
+            Self::Path(path) => is_in_proc_pid_dir(path),
         }
     }
 
@@ -136,11 +172,24 @@ impl Target {
     }
 }
 
+/// Returns whether `path` starts with `/proc/PID`.
+fn is_in_proc_pid_dir(path: &Path) -> bool {
+    let Ok(under_proc) = path.strip_prefix("/proc") else {
+        return false;
+    };
+    let Some(directory) = under_proc.iter().next().and_then(|name| name.to_str()) else {
+        return false;
+    };
+    !directory.is_empty() && directory.bytes().all(|byte| byte.is_ascii_digit())
+}
+
 /// Parses a container name as Docker and Podman accept it. Container IDs are valid names too.
 fn parse_container_target(text: &str) -> Result<Target> {
     let hint = "TARGET is a container's name or id, `pid:N`, `netns:NAME`, `cgroup:NAME`, or the \
                 path of a namespace file";
-    if is_valid_name(text, 255, "", "_.-") {
+    let first_symbols = "";
+    let later_symbols = "_.-";
+    if is_valid_name(text, MAX_CONTAINER_NAME_BYTES, first_symbols, later_symbols) {
         Ok(Target::Container(text.to_owned()))
     } else {
         Err(invalid_value_error(text, "a container name", hint))
@@ -197,31 +246,6 @@ fn parse_path_target(text: &str) -> Result<Target> {
     match under_netns_dir.and_then(Path::to_str) {
         Some(name) if !name.is_empty() && !name.contains('/') => parse_named_netns_target(name),
         _ => Ok(Target::Path(text.into())),
-    }
-}
-
-impl FromStr for Target {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        if text.starts_with('/') {
-            return parse_path_target(text);
-        }
-
-        match text.split_once(':') {
-            None => parse_container_target(text),
-            Some(("docker", rest)) => parse_container_target(rest),
-            Some(("pid", rest)) => parse_pid_target(rest),
-            Some(("netns", rest)) => parse_named_netns_target(rest),
-            Some(("cgroup", rest)) => parse_cgroup_target(rest),
-            Some(("path", rest)) if rest.starts_with('/') => parse_path_target(rest),
-            Some((kind, _)) => Err(invalid_value_error(
-                kind,
-                "a kind of target",
-                "the kinds are `docker:`, `pid:`, `netns:`, `cgroup:` and a path that starts \
-                 with /",
-            )),
-        }
     }
 }
 

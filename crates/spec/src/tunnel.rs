@@ -81,8 +81,13 @@ impl TunnelKind {
         match self {
             Self::Vxlan => "vxlan",
             Self::Geneve => "geneve",
-            _ if over_ipv6 => "ip6_gre",
-            _ => "ip_gre",
+            Self::Gre | Self::Gretap | Self::Ip6gretap => {
+                if over_ipv6 {
+                    "ip6_gre"
+                } else {
+                    "ip_gre"
+                }
+            }
         }
     }
 
@@ -95,10 +100,12 @@ impl TunnelKind {
         } else {
             IPV4_HEADER_BYTES
         };
-        let tunnel_header = match self {
-            Self::Vxlan | Self::Geneve => UDP_HEADER_BYTES + VXLAN_OR_GENEVE_HEADER_BYTES,
-            _ if keyed => GRE_HEADER_BYTES + GRE_KEY_BYTES,
-            _ => GRE_HEADER_BYTES,
+        let tunnel_header = if !self.is_gre() {
+            UDP_HEADER_BYTES + VXLAN_OR_GENEVE_HEADER_BYTES
+        } else if keyed {
+            GRE_HEADER_BYTES + GRE_KEY_BYTES
+        } else {
+            GRE_HEADER_BYTES
         };
         let inner_header = if self.carries_ethernet() {
             ETHERNET_HEADER_BYTES
@@ -172,28 +179,30 @@ impl TunnelEncapParams {
         let this = self.to_kernel_form();
         let other = other.to_kernel_form();
 
-        let same_id = this.kind == other.kind
+        let same_kind_family_and_id = this.kind == other.kind
             && this.id == other.id
             && this.is_over_ipv6() == other.is_over_ipv6();
-        let same_endpoints = match this.kind {
+        let same_port_or_endpoints = match this.kind {
             TunnelKind::Vxlan => this.port == other.port,
             TunnelKind::Geneve => this.port == other.port && this.remote == other.remote,
             _ => this.local == other.local && this.remote == other.remote,
         };
-        same_id && same_endpoints
+        same_kind_family_and_id && same_port_or_endpoints
     }
 
     /// Describes what distinguishes this tunnel from others, for messages:
     /// `VNI 10 on UDP port 4789`.
     pub fn describe_key_or_vni(&self) -> String {
-        match (self.kind.is_gre(), self.id) {
-            (true, Some(key)) => format!("key {key} between these ends"),
-            (true, None) => "no key between these ends".into(),
-            (false, id) => format!(
+        if !self.kind.is_gre() {
+            return format!(
                 "VNI {} on UDP port {}",
-                id.unwrap_or_default(),
+                self.id.unwrap_or_default(),
                 self.port.unwrap_or_default()
-            ),
+            );
+        }
+        match self.id {
+            Some(key) => format!("key {key} between these ends"),
+            None => "no key between these ends".into(),
         }
     }
 }

@@ -1,4 +1,6 @@
-//! The options of a tunnel, which `tunnel add`, topology files and the Compose provider share.
+//! The options of a tunnel, which `tunnel add`, topology files and the Compose provider share. They
+//! are converted into a `TunnelSpec`. `= parse_ip` after a field's type names the parser of its
+//! values.
 
 use std::net::IpAddr;
 
@@ -48,12 +50,13 @@ define_options! {
 }
 
 impl TunnelEncapOptions {
-    /// Builds a tunnel request from these options, with no bridge, addresses or routes.
+    /// Builds a tunnel's spec from these options, with no bridge, addresses or routes.
     pub fn into_spec(self, kind: TunnelKind, name: IfName) -> TunnelSpec {
         TunnelSpec {
             kind,
             name,
             local: self.local,
+            // The first `--remote` is the tunnel's `remote`, and any further ones are its `peers`.
             remote: self.remote.first().copied(),
             peers: self.remote.into_iter().skip(1).collect(),
             group: self.group,
@@ -74,7 +77,8 @@ impl TunnelEncapOptions {
     }
 }
 
-// How this host uses the tunnel's link: as a bridge port, or with addresses and routes.
+// How this host uses the tunnel's link: whether it learns MACs, and whether it is a bridge port or
+// has addresses and routes.
 define_options! {
     #[derive(serde::Serialize)]
     pub struct TunnelBridgeAndIpOptions {
@@ -107,6 +111,7 @@ impl TunnelBridgeAndIpOptions {
             learning: !self.no_learning,
             bridge: self.bridge,
             vlan: self.vlan,
+            // `vlan` is for an access port, and `vlans` for a trunk.
             vlans: VlanEdits::from_trunk(self.trunk),
             addresses: self.addresses,
             routes: self.routes,

@@ -68,9 +68,9 @@ impl TunnelSpec {
     pub fn validated(self) -> Result<Self> {
         self.check_endpoints()?;
         self.check_families()?;
-        self.check_key_and_vni()?;
+        self.check_options_of_kind()?;
         self.check_bridge()?;
-        self.check_addresses()?;
+        self.check_addresses_routes_and_mtu()?;
         Ok(self)
     }
 
@@ -130,7 +130,10 @@ impl TunnelSpec {
             )?;
         }
 
-        self.check_group_or_remote()?;
+        match self.group {
+            Some(group) => self.check_group(group)?,
+            None => self.check_destination_without_group()?,
+        }
         if self.remotes().any(|remote| Some(remote) == self.local) {
             return Err(usage_error(
                 "--remote is the same address as --local",
@@ -147,37 +150,57 @@ impl TunnelSpec {
         Ok(())
     }
 
-    /// Checks the multicast group, and that the tunnel has a destination: a remote host, a group,
-    /// or for VXLAN a local address so that peers can be added later.
-    fn check_group_or_remote(&self) -> Result<()> {
-        let Self { kind, dev, .. } = self;
-        match self.group {
-            Some(_) if *kind != TunnelKind::Vxlan => Err(usage_error(
+    /// Checks that the tunnel can use the multicast `group`.
+    fn check_group(&self, group: IpAddr) -> Result<()> {
+        let kind = self.kind;
+        if kind != TunnelKind::Vxlan {
+            return Err(usage_error(
                 format!("a {kind} tunnel has no multicast group"),
                 "pass --remote; only vxlan accepts --group",
-            )),
-            Some(_) if self.remote.is_some() => Err(usage_error(
+            ));
+        }
+        if self.remote.is_some() {
+            return Err(usage_error(
                 "--group and --remote cannot be used together",
                 "with --group, single hosts are added with `netpipe tunnel peer add`",
-            )),
-            Some(group) if !group.is_multicast() => Err(usage_error(
+            ));
+        }
+        if !group.is_multicast() {
+            return Err(usage_error(
                 format!("`{group}` is not a multicast group"),
                 "write one such as 239.1.1.1 or ff05::100; a host goes to --remote",
-            )),
-            Some(_) if dev.is_none() => Err(usage_error(
+            ));
+        }
+        if self.dev.is_none() {
+            return Err(usage_error(
                 "--group needs --dev",
                 "specify the link that reaches the group: --dev eth0",
-            )),
-            None if self.remote.is_none() && *kind != TunnelKind::Vxlan => Err(usage_error(
+            ));
+        }
+        Ok(())
+    }
+
+    /// Checks that the tunnel has a remote host, or for VXLAN a local address so that peers can be
+    /// added later.
+    fn check_destination_without_group(&self) -> Result<()> {
+        if self.remote.is_some() {
+            return Ok(());
+        }
+
+        let kind = self.kind;
+        if kind != TunnelKind::Vxlan {
+            return Err(usage_error(
                 format!("a {kind} tunnel needs --remote"),
                 "specify the other host's address",
-            )),
-            None if self.remote.is_none() && self.local.is_none() => Err(usage_error(
+            ));
+        }
+        if self.local.is_none() {
+            return Err(usage_error(
                 "the tunnel has no remote endpoint",
                 "pass --remote or --group, or --local and then `netpipe tunnel peer add`",
-            )),
-            _ => Ok(()),
+            ));
         }
+        Ok(())
     }
 
     /// Checks that all endpoints have one address family that suits the kind, and that a link-local
@@ -211,7 +234,7 @@ impl TunnelSpec {
 
     /// Checks the options that depend on the kind: GRE may have a key, VXLAN and Geneve need a VNI
     /// and may have a port, and only VXLAN accepts `--no-learning`.
-    fn check_key_and_vni(&self) -> Result<()> {
+    fn check_options_of_kind(&self) -> Result<()> {
         let kind = self.kind;
         if kind.is_gre() {
             if self.vni.is_some() {
@@ -292,7 +315,7 @@ impl TunnelSpec {
 
     /// Checks the addresses and routes that this host gets on the tunnel, and that the MTU suits
     /// them.
-    fn check_addresses(&self) -> Result<()> {
+    fn check_addresses_routes_and_mtu(&self) -> Result<()> {
         if !self.routes.is_empty() && self.kind.carries_ethernet() {
             return Err(usage_error(
                 format!("--route requires a gre tunnel, and this is {}", self.kind),

@@ -1,4 +1,8 @@
 //! VLAN IDs, sets of VLANs, and the VLAN membership of bridge ports (IEEE 802.1Q).
+//!
+//! - `VlanId` is one VLAN, and `VlanSet` is any number of them.
+//! - `PortVlanMode` is what a user asks for on a port: one untagged VLAN, or a `Trunk`.
+//! - `PortVlans` is a port's membership as the kernel keeps it, which can express more than that.
 
 use std::fmt;
 use std::str::FromStr;
@@ -34,6 +38,7 @@ impl TryFrom<u16> for VlanId {
     type Error = Error;
 
     fn try_from(number: u16) -> Result<Self> {
+        // Going through the text gives an invalid number the parser's error message.
         number.to_string().parse()
     }
 }
@@ -75,288 +80,30 @@ impl fmt::Display for VlanId {
     }
 }
 
-keyword_enum! {
-    /// The protocol of a VLAN tag (`IFLA_BR_VLAN_PROTOCOL`, `IFLA_VLAN_PROTOCOL`), named as in
-    /// iproute2.
-    #[derive(Default)]
-    VlanProtocol {
-        /// An ordinary (customer) VLAN tag, IEEE 802.1Q.
-        #[default]
-        Dot1q = "802.1Q",
-        /// The outer (provider) tag of stacked VLANs, IEEE 802.1ad.
-        Dot1ad = "802.1ad",
-    }
-}
-
-impl VlanProtocol {
-    /// Returns the EtherType of the protocol's VLAN tag (`ETH_P_8021Q` or `ETH_P_8021AD` in
-    /// linux/if_ether.h).
-    pub fn ethertype(self) -> u16 {
-        match self {
-            Self::Dot1q => 0x8100,
-            Self::Dot1ad => 0x88a8,
-        }
-    }
-
-    /// Returns the VLAN protocol with the given EtherType, if any.
-    pub fn from_ethertype(number: u16) -> Option<Self> {
-        Self::ALL
-            .into_iter()
-            .find(|protocol| protocol.ethertype() == number)
-    }
-}
-
-impl FromStr for VlanProtocol {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        let hint = "write 802.1Q, or 802.1ad for stacked VLANs (QinQ)";
-        Self::ALL
-            .into_iter()
-            .find(|protocol| protocol.as_str().eq_ignore_ascii_case(text))
-            .ok_or_else(|| invalid_value_error(text, "a VLAN protocol", hint))
-    }
-}
-
-/// The VLANs of a trunk port: `10,20-29`, or `10,20-29,native=5`. All VLANs except the native VLAN
-/// are tagged. Untagged frames belong to the native VLAN, or are dropped if the trunk has no native
-/// VLAN.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Trunk {
-    /// The tagged VLANs. The set is never empty, and never contains the native VLAN.
-    tagged: VlanSet,
-    native: Option<VlanId>,
-}
-
-impl Trunk {
-    pub fn tagged(&self) -> &VlanSet {
-        &self.tagged
-    }
-
-    /// Returns the native VLAN, which untagged frames belong to.
-    pub fn native(&self) -> Option<VlanId> {
-        self.native
-    }
-}
-
-impl FromStr for Trunk {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        const NATIVE_PREFIX: &str = "native=";
-        let invalid = |reason: &str, hint: &str| {
-            invalid_value_error(text, format_args!("a trunk: {reason}"), hint)
-        };
-
-        let (list, last_item) = text.rsplit_once(',').unwrap_or((text, ""));
-        let (list, native) = match last_item.strip_prefix(NATIVE_PREFIX) {
-            Some(id) => (list, Some(id.parse::<VlanId>()?)),
-            None => (text, None),
-        };
-        if list.contains(NATIVE_PREFIX) {
-            let reason = "`native=` comes once, after the list";
-            return Err(invalid(reason, "write it as in 10,20-29,native=5"));
-        }
-
-        let mut tagged: VlanSet = list.parse()?;
-        if let Some(native) = native {
-            tagged.remove(native);
-        }
-        if tagged.is_empty() {
-            return Err(invalid(
-                "it has no VLAN but the native one",
-                "for a port in one VLAN, untagged, pass --vlan",
-            ));
-        }
-        Ok(Self { tagged, native })
-    }
-}
-
-impl fmt::Display for Trunk {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.tagged)?;
-        match self.native {
-            Some(native) => write!(f, ",native={native}"),
-            None => Ok(()),
-        }
-    }
-}
-
-serde_as_text!(Trunk);
-
-/// The VLANs of an attachment's port: `10` or `trunk:10,20-29,native=5`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PortVlanMode {
-    /// The port is in a single VLAN, and its frames are untagged.
-    Access(VlanId),
-    /// The port carries several VLANs, distinguished by their tags.
-    Trunk(Trunk),
-}
-
-impl PortVlanMode {
-    /// Returns the VLAN of an access port, or `None` for a trunk.
-    pub fn access_vlan(&self) -> Option<VlanId> {
-        match self {
-            Self::Access(id) => Some(*id),
-            Self::Trunk(_) => None,
-        }
-    }
-}
-
-const TRUNK_PREFIX: &str = "trunk:";
-
-impl FromStr for PortVlanMode {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        match text.strip_prefix(TRUNK_PREFIX) {
-            Some(trunk) => trunk.parse().map(Self::Trunk),
-            None => text.parse().map(Self::Access),
-        }
-    }
-}
-
-impl fmt::Display for PortVlanMode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Access(id) => write!(f, "{id}"),
-            Self::Trunk(trunk) => write!(f, "{TRUNK_PREFIX}{trunk}"),
-        }
-    }
-}
-
-serde_as_text!(PortVlanMode);
-
-/// The VLAN membership of a bridge port.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PortVlans {
-    /// The VLANs whose frames leave the port with a tag.
-    #[serde(skip_serializing_if = "VlanSet::is_empty", default)]
-    pub tagged: VlanSet,
-    /// The VLANs whose frames leave the port without a tag.
-    #[serde(skip_serializing_if = "VlanSet::is_empty", default)]
-    pub untagged: VlanSet,
-    /// The port VLAN ID: the VLAN that incoming untagged frames are assigned to.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub pvid: Option<VlanId>,
-}
-
-impl PortVlans {
-    /// Returns the membership of an access port: a single VLAN, untagged in both directions.
-    pub fn for_access_port(id: VlanId) -> Self {
-        let mut vlans = Self {
-            pvid: Some(id),
-            ..Self::default()
-        };
-        vlans.untagged.insert(id);
-        vlans
-    }
-
-    /// Returns the membership of an unconfigured port: the bridge's default VLAN, if the bridge has
-    /// a default.
-    pub fn from_default_pvid(default_pvid: Option<VlanId>) -> Self {
-        default_pvid.map(Self::for_access_port).unwrap_or_default()
-    }
-
-    pub fn contains(&self, id: VlanId) -> bool {
-        self.tagged.contains(id) || self.untagged.contains(id)
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.tagged.is_empty() && self.untagged.is_empty()
-    }
-
-    pub fn all_vlans(&self) -> VlanSet {
-        self.tagged.union(&self.untagged)
-    }
-
-    /// Returns the trunk with exactly this membership, or `None` if no trunk can express it.
-    pub fn as_trunk(&self) -> Option<Trunk> {
-        let tagged = self.tagged.clone();
-        let native = self.pvid;
-        let is_trunk = !tagged.is_empty() && self.untagged == native.into_iter().collect();
-        is_trunk.then_some(Trunk { tagged, native })
-    }
-
-    /// Adds the port to the VLANs `ids` as a tagged or untagged member, replacing any earlier
-    /// membership in those VLANs.
-    pub fn add(&mut self, ids: &VlanSet, untagged: bool) {
-        if untagged {
-            self.add_untagged(ids);
-        } else {
-            self.add_tagged(ids);
-        }
-    }
-
-    /// Makes the port a tagged member of the VLANs `ids`, even where it was untagged.
-    pub fn add_tagged(&mut self, ids: &VlanSet) {
-        self.tagged.insert_all(ids);
-        self.untagged.remove_all(ids);
-    }
-
-    /// Makes the port an untagged member of the VLANs `ids`, even where it was tagged.
-    pub fn add_untagged(&mut self, ids: &VlanSet) {
-        self.untagged.insert_all(ids);
-        self.tagged.remove_all(ids);
-    }
-
-    /// Removes the port from the VLANs `ids`, and clears the PVID if it is among them.
-    pub fn remove(&mut self, ids: &VlanSet) {
-        self.tagged.remove_all(ids);
-        self.untagged.remove_all(ids);
-        self.pvid = self.pvid.filter(|pvid| !ids.contains(*pvid));
-    }
-}
-
-/// Formats the membership like `10,20-29 tagged, 5 untagged, PVID 5`, or as `none`.
-impl fmt::Display for PortVlans {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut parts = Vec::new();
-        for (ids, tagging) in [(&self.tagged, "tagged"), (&self.untagged, "untagged")] {
-            if !ids.is_empty() {
-                parts.push(format!("{ids} {tagging}"));
-            }
-        }
-        if let Some(pvid) = self.pvid {
-            parts.push(format!("PVID {pvid}"));
-        }
-
-        if parts.is_empty() {
-            f.write_str("none")
-        } else {
-            f.write_str(&parts.join(", "))
-        }
-    }
-}
-
-impl From<&PortVlanMode> for PortVlans {
-    fn from(port: &PortVlanMode) -> Self {
-        match port {
-            PortVlanMode::Access(id) => Self::for_access_port(*id),
-            PortVlanMode::Trunk(trunk) => Self {
-                tagged: trunk.tagged.clone(),
-                ..Self::from_default_pvid(trunk.native)
-            },
-        }
-    }
-}
-
 /// A set of VLAN IDs, stored as a bitmap. Its text form is a list of IDs and ascending ranges, such
 /// as `10,20-29`, in which no VLAN may appear twice.
 #[derive(Clone, PartialEq, Eq)]
-pub struct VlanSet(Box<[u64; 64]>);
+pub struct VlanSet(Box<[u64; VlanSet::WORD_COUNT]>);
 
 impl Default for VlanSet {
     fn default() -> Self {
-        Self(Box::new([0; 64]))
+        Self(Box::new([0; Self::WORD_COUNT]))
     }
 }
 
 impl VlanSet {
+    const BITS_PER_WORD: u16 = 64;
+
+    /// The number of words that hold one bit for each of the 4096 values of a VLAN tag.
+    const WORD_COUNT: usize = 64;
+
     /// Returns the index of the bitmap's word that holds `id`, and the mask of its bit.
     fn bit_position(id: VlanId) -> (usize, u64) {
         let number = id.get();
-        (usize::from(number / 64), 1 << (number % 64))
+        (
+            usize::from(number / Self::BITS_PER_WORD),
+            1 << (number % Self::BITS_PER_WORD),
+        )
     }
 
     pub fn contains(&self, id: VlanId) -> bool {
@@ -470,14 +217,15 @@ impl FromStr for VlanSet {
 
         let mut set = Self::default();
         for part in text.split(',') {
+            // A part such as `-5` is no range. It is parsed whole, so that the error quotes it.
             let range = part.split_once('-').filter(|(first, _)| !first.is_empty());
             let (first, last) = range.unwrap_or((part, part));
             let (first, last): (VlanId, VlanId) = (first.parse()?, last.parse()?);
             if first > last {
                 return Err(invalid(format!("`{first}-{last}` is not ascending")));
             }
-            // A repeated VLAN is an error, so across all parts each VLAN ID is inserted at most
-            // once, however long the input is.
+            // The first repeated VLAN ends the parsing, so even a very long input causes at most
+            // 4094 insertions.
             for id in (first.get()..=last.get()).filter_map(VlanId::new) {
                 if !set.insert(id) {
                     return Err(invalid(format!("{id} is listed twice")));
@@ -501,6 +249,281 @@ impl fmt::Debug for VlanSet {
 }
 
 serde_as_text!(VlanSet);
+
+keyword_enum! {
+    /// The protocol of a VLAN tag (`IFLA_BR_VLAN_PROTOCOL`, `IFLA_VLAN_PROTOCOL`), named as in
+    /// iproute2.
+    #[derive(Default)]
+    VlanProtocol {
+        /// An ordinary (customer) VLAN tag, IEEE 802.1Q.
+        #[default]
+        Dot1q = "802.1Q",
+        /// The outer (provider) tag of stacked VLANs, IEEE 802.1ad.
+        Dot1ad = "802.1ad",
+    }
+}
+
+impl VlanProtocol {
+    /// Returns the EtherType of the protocol's VLAN tag (`ETH_P_8021Q` or `ETH_P_8021AD` in
+    /// linux/if_ether.h).
+    pub fn ethertype(self) -> u16 {
+        match self {
+            Self::Dot1q => 0x8100,
+            Self::Dot1ad => 0x88a8,
+        }
+    }
+
+    /// Returns the VLAN protocol with the given EtherType, if any.
+    pub fn from_ethertype(number: u16) -> Option<Self> {
+        Self::ALL
+            .into_iter()
+            .find(|protocol| protocol.ethertype() == number)
+    }
+}
+
+impl FromStr for VlanProtocol {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let hint = "write 802.1Q, or 802.1ad for stacked VLANs (QinQ)";
+        Self::ALL
+            .into_iter()
+            .find(|protocol| protocol.as_str().eq_ignore_ascii_case(text))
+            .ok_or_else(|| invalid_value_error(text, "a VLAN protocol", hint))
+    }
+}
+
+/// The VLANs of a trunk port: `10,20-29`, or `10,20-29,native=5`. All VLANs except the native VLAN
+/// are tagged. Untagged frames belong to the native VLAN, or are dropped if the trunk has no native
+/// VLAN.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Trunk {
+    /// The tagged VLANs. The set is never empty, and never contains the native VLAN.
+    tagged: VlanSet,
+    native: Option<VlanId>,
+}
+
+impl Trunk {
+    pub fn tagged(&self) -> &VlanSet {
+        &self.tagged
+    }
+
+    /// Returns the native VLAN, which untagged frames belong to.
+    pub fn native(&self) -> Option<VlanId> {
+        self.native
+    }
+}
+
+const NATIVE_PREFIX: &str = "native=";
+
+impl FromStr for Trunk {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let invalid = |reason: &str, hint: &str| {
+            invalid_value_error(text, format_args!("a trunk: {reason}"), hint)
+        };
+
+        let (list, native) = split_off_native_vlan(text)?;
+        if list.contains(NATIVE_PREFIX) {
+            let reason = "`native=` comes once, after the list";
+            return Err(invalid(reason, "write it as in 10,20-29,native=5"));
+        }
+
+        let mut tagged: VlanSet = list.parse()?;
+        if let Some(native) = native {
+            tagged.remove(native);
+        }
+        if tagged.is_empty() {
+            return Err(invalid(
+                "it has no VLAN but the native one",
+                "for a port in one VLAN, untagged, pass --vlan",
+            ));
+        }
+        Ok(Self { tagged, native })
+    }
+}
+
+/// Splits the text of a trunk into its list of VLANs and the VLAN of a final `,native=N`.
+fn split_off_native_vlan(text: &str) -> Result<(&str, Option<VlanId>)> {
+    if let Some((list, last_item)) = text.rsplit_once(',')
+        && let Some(native) = last_item.strip_prefix(NATIVE_PREFIX)
+    {
+        return Ok((list, Some(native.parse()?)));
+    }
+    Ok((text, None))
+}
+
+impl fmt::Display for Trunk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.tagged)?;
+        match self.native {
+            Some(native) => write!(f, ",native={native}"),
+            None => Ok(()),
+        }
+    }
+}
+
+serde_as_text!(Trunk);
+
+/// The VLANs of an attachment's port: `10` or `trunk:10,20-29,native=5`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PortVlanMode {
+    /// The port is in a single VLAN, and its frames are untagged.
+    Access(VlanId),
+    /// The port carries several VLANs, distinguished by their tags.
+    Trunk(Trunk),
+}
+
+impl PortVlanMode {
+    /// Returns the VLAN of an access port, or `None` for a trunk.
+    pub fn access_vlan(&self) -> Option<VlanId> {
+        match self {
+            Self::Access(id) => Some(*id),
+            Self::Trunk(_) => None,
+        }
+    }
+}
+
+const TRUNK_PREFIX: &str = "trunk:";
+
+impl FromStr for PortVlanMode {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        match text.strip_prefix(TRUNK_PREFIX) {
+            Some(trunk) => trunk.parse().map(Self::Trunk),
+            None => text.parse().map(Self::Access),
+        }
+    }
+}
+
+impl fmt::Display for PortVlanMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Access(id) => write!(f, "{id}"),
+            Self::Trunk(trunk) => write!(f, "{TRUNK_PREFIX}{trunk}"),
+        }
+    }
+}
+
+serde_as_text!(PortVlanMode);
+
+/// The VLAN membership of a bridge port.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PortVlans {
+    /// The VLANs whose frames leave the port with a tag.
+    #[serde(skip_serializing_if = "VlanSet::is_empty", default)]
+    pub tagged: VlanSet,
+    /// The VLANs whose frames leave the port without a tag.
+    #[serde(skip_serializing_if = "VlanSet::is_empty", default)]
+    pub untagged: VlanSet,
+    /// The port VLAN ID: the VLAN that incoming untagged frames are assigned to.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub pvid: Option<VlanId>,
+}
+
+impl PortVlans {
+    /// Returns the membership of an access port: a single VLAN, untagged in both directions.
+    pub fn for_access_port(id: VlanId) -> Self {
+        let mut vlans = Self {
+            pvid: Some(id),
+            ..Self::default()
+        };
+        vlans.untagged.insert(id);
+        vlans
+    }
+
+    /// Returns the membership of an unconfigured port: the bridge's default VLAN, if the bridge has
+    /// a default.
+    pub fn from_default_pvid(default_pvid: Option<VlanId>) -> Self {
+        default_pvid.map(Self::for_access_port).unwrap_or_default()
+    }
+
+    pub fn contains(&self, id: VlanId) -> bool {
+        self.tagged.contains(id) || self.untagged.contains(id)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.tagged.is_empty() && self.untagged.is_empty()
+    }
+
+    pub fn all_vlans(&self) -> VlanSet {
+        self.tagged.union(&self.untagged)
+    }
+
+    /// Returns the trunk with exactly this membership, or `None` if no trunk can express it.
+    pub fn as_trunk(&self) -> Option<Trunk> {
+        let tagged = self.tagged.clone();
+        let native = self.pvid;
+        let only_native_is_untagged = self.untagged == VlanSet::from_iter(native);
+        let is_trunk = !tagged.is_empty() && only_native_is_untagged;
+        is_trunk.then_some(Trunk { tagged, native })
+    }
+
+    /// Adds the port to the VLANs `ids` as a tagged or untagged member, replacing any earlier
+    /// membership in those VLANs.
+    pub fn add(&mut self, ids: &VlanSet, untagged: bool) {
+        if untagged {
+            self.add_untagged(ids);
+        } else {
+            self.add_tagged(ids);
+        }
+    }
+
+    /// Makes the port a tagged member of the VLANs `ids`, even where it was untagged.
+    pub fn add_tagged(&mut self, ids: &VlanSet) {
+        self.tagged.insert_all(ids);
+        self.untagged.remove_all(ids);
+    }
+
+    /// Makes the port an untagged member of the VLANs `ids`, even where it was tagged.
+    pub fn add_untagged(&mut self, ids: &VlanSet) {
+        self.untagged.insert_all(ids);
+        self.tagged.remove_all(ids);
+    }
+
+    /// Removes the port from the VLANs `ids`, and clears the PVID if it is among them.
+    pub fn remove(&mut self, ids: &VlanSet) {
+        self.tagged.remove_all(ids);
+        self.untagged.remove_all(ids);
+        self.pvid = self.pvid.filter(|pvid| !ids.contains(*pvid));
+    }
+}
+
+/// Formats the membership like `10,20-29 tagged, 5 untagged, PVID 5`, or as `none`.
+impl fmt::Display for PortVlans {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut parts = Vec::new();
+        for (ids, tagging) in [(&self.tagged, "tagged"), (&self.untagged, "untagged")] {
+            if !ids.is_empty() {
+                parts.push(format!("{ids} {tagging}"));
+            }
+        }
+        if let Some(pvid) = self.pvid {
+            parts.push(format!("PVID {pvid}"));
+        }
+
+        if parts.is_empty() {
+            f.write_str("none")
+        } else {
+            f.write_str(&parts.join(", "))
+        }
+    }
+}
+
+impl From<&PortVlanMode> for PortVlans {
+    fn from(port: &PortVlanMode) -> Self {
+        match port {
+            PortVlanMode::Access(id) => Self::for_access_port(*id),
+            PortVlanMode::Trunk(trunk) => Self {
+                tagged: trunk.tagged.clone(),
+                untagged: VlanSet::from_iter(trunk.native),
+                pvid: trunk.native,
+            },
+        }
+    }
+}
 
 #[cfg(test)]
 mod tests {
@@ -527,14 +550,14 @@ mod tests {
     #[test]
     fn a_vlan_is_tagged_or_not_and_never_both() {
         let mut vlans = PortVlans::for_access_port(VlanId(1));
-        vlans.add(&"1-3".parse().unwrap(), false);
+        vlans.add_tagged(&"1-3".parse().unwrap());
         assert!(vlans.untagged.is_empty() && vlans.pvid == Some(VlanId(1)));
         vlans.remove(&"1-2".parse().unwrap());
         assert!(vlans.pvid.is_none() && vlans.contains(VlanId(3)));
     }
 
     #[test]
-    fn a_protocol_is_one_of_two() {
+    fn a_protocol_round_trips_through_its_ethertype() {
         for text in ["802.1Q", "802.1ad"] {
             let protocol: VlanProtocol = text.parse().unwrap();
             let decoded = VlanProtocol::from_ethertype(protocol.ethertype());

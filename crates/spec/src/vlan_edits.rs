@@ -1,6 +1,9 @@
 //! The changes that netpipe's commands have made to the VLANs of a bridge port. Only the changes
-//! are recorded, not the port's whole VLAN list, so that a repair does not touch VLANs that
-//! somebody else has set.
+//! are recorded, not the port's whole VLAN list. So when netpipe applies the record to the port
+//! again (a repair), it does not touch VLANs that somebody else has set.
+//!
+//! The PVID is the VLAN to which a port assigns incoming untagged frames. A new port has the
+//! bridge's default VLAN as its untagged PVID.
 
 use serde::{Deserialize, Serialize};
 
@@ -45,7 +48,7 @@ impl VlanEdits {
     /// Returns the membership of `port` after these edits.
     pub fn applied_to(&self, mut port: PortVlans, default_pvid: Option<VlanId>) -> PortVlans {
         if self.no_default {
-            port.remove(&default_pvid.into_iter().collect());
+            port.remove(&VlanSet::from_iter(default_pvid));
         }
         port.add_tagged(&self.added.tagged);
         port.add_untagged(&self.added.untagged);
@@ -60,7 +63,7 @@ impl VlanEdits {
         let changed_default_vlan =
             self.no_default || default_pvid.is_some_and(|id| self.added.contains(id));
         if changed_default_vlan {
-            port.add_untagged(&default_pvid.into_iter().collect());
+            port.add_untagged(&VlanSet::from_iter(default_pvid));
             port.pvid = port.pvid.or(default_pvid);
         }
         port
@@ -78,6 +81,9 @@ impl VlanEdits {
     /// Returns these recorded edits, brought up to date after a command has changed the port's
     /// VLANs. `named_vlans` are the VLANs given to the command, and `current` is the port's
     /// membership afterwards.
+    ///
+    /// For example, if a command adds VLAN 10 to a port that somebody else has put in VLAN 30, the
+    /// result records only VLAN 10.
     #[must_use]
     pub fn updated_for_vlan_command(
         &self,
@@ -85,27 +91,37 @@ impl VlanEdits {
         current: &PortVlans,
         default_pvid: Option<VlanId>,
     ) -> Self {
-        // Decide whether the port counts as removed from the bridge's default VLAN. It does if the
-        // default VLAN is no longer the port's untagged PVID, or if earlier edits removed that VLAN
-        // and then added it again.
-        let is_untagged_pvid = |id| current.pvid == Some(id) && current.untagged.contains(id);
-        let was_added_again = |id| self.no_default && self.added.contains(id);
-        let no_default =
-            default_pvid.is_some_and(|id| !is_untagged_pvid(id) || was_added_again(id));
+        let no_default = default_pvid.is_some_and(|id| self.has_left_default_vlan(current, id));
 
         let mut edited_vlans = self.added.all_vlans().union(named_vlans);
-        // If the port left the default VLAN, also count the default VLAN and the port's current
-        // PVID as edited. The PVID must be recorded because untagged frames need it.
         if no_default {
-            edited_vlans.insert_all(&default_pvid.into_iter().chain(current.pvid).collect());
+            edited_vlans.insert_all(&VlanSet::from_iter(default_pvid));
+            // The PVID must be recorded too, because untagged frames need it.
+            edited_vlans.insert_all(&VlanSet::from_iter(current.pvid));
         }
 
-        // Record the current membership, but only in the VLANs that netpipe has edited.
-        let foreign_vlans = current.all_vlans().without(&edited_vlans);
-        let mut added = current.clone();
-        added.remove(&foreign_vlans);
-        Self { added, no_default }
+        Self {
+            added: membership_within(current, &edited_vlans),
+            no_default,
+        }
     }
+
+    /// Returns whether the port counts as removed from the bridge's default VLAN. It does if that
+    /// VLAN is no longer the port's untagged PVID, or if these edits removed it and added it again.
+    fn has_left_default_vlan(&self, current: &PortVlans, default_vlan: VlanId) -> bool {
+        let is_untagged_pvid =
+            current.pvid == Some(default_vlan) && current.untagged.contains(default_vlan);
+        let was_added_again = self.no_default && self.added.contains(default_vlan);
+        !is_untagged_pvid || was_added_again
+    }
+}
+
+/// Returns the membership of `port` without the VLANs that are outside `vlans`.
+fn membership_within(port: &PortVlans, vlans: &VlanSet) -> PortVlans {
+    let other_vlans = port.all_vlans().without(vlans);
+    let mut membership = port.clone();
+    membership.remove(&other_vlans);
+    membership
 }
 
 #[cfg(test)]
@@ -114,32 +130,68 @@ mod tests {
 
     const DEFAULT_PVID: Option<VlanId> = Some(VlanId::DEFAULT);
 
-    #[test]
-    fn a_new_port_gets_what_any_commands_have_left() {
-        // Try every sequence of three commands. Each base-12 digit selects one of four commands and
-        // one of three VLANs.
-        for mut digits in 0..12_u16.pow(3) {
-            let mut port = PortVlans::from_default_pvid(DEFAULT_PVID);
-            let mut edits = VlanEdits::default();
-            for _ in 0..3 {
-                let id = VlanId::new(1 + digits % 3);
-                let named_vlans: VlanSet = id.into_iter().collect();
-                let command = digits / 3 % 4;
-                match command {
-                    0 => port.remove(&named_vlans),
-                    1 => port.add(&named_vlans, false),
-                    2 => port.add(&named_vlans, true),
-                    _ => {
-                        port.add(&named_vlans, true);
-                        port.pvid = id.or(port.pvid);
-                    }
-                }
+    /// What a command does with the VLAN that it names.
+    #[derive(Clone, Copy)]
+    enum Action {
+        Remove,
+        AddTagged,
+        AddUntagged,
+        SetPvid,
+    }
 
-                edits = edits.updated_for_vlan_command(&named_vlans, &port, DEFAULT_PVID);
-                let new_port = PortVlans::from_default_pvid(DEFAULT_PVID);
-                assert_eq!(edits.reverted_from(port.clone(), DEFAULT_PVID), new_port);
-                assert_eq!(edits.applied_to(new_port, DEFAULT_PVID), port);
-                digits /= 12;
+    #[derive(Clone, Copy)]
+    struct Command {
+        action: Action,
+        vlan: VlanId,
+    }
+
+    /// Returns each action on each of the VLANs 1 to 3.
+    fn all_commands() -> Vec<Command> {
+        let mut commands = Vec::new();
+        for action in [
+            Action::Remove,
+            Action::AddTagged,
+            Action::AddUntagged,
+            Action::SetPvid,
+        ] {
+            for vlan in (1..=3).filter_map(VlanId::new) {
+                commands.push(Command { action, vlan });
+            }
+        }
+        commands
+    }
+
+    /// Runs the commands on a new port, and checks the recorded edits after each of them.
+    fn assert_edits_follow(commands: [Command; 3]) {
+        let mut port = PortVlans::from_default_pvid(DEFAULT_PVID);
+        let mut edits = VlanEdits::default();
+        for Command { action, vlan } in commands {
+            let named_vlans = VlanSet::from_iter([vlan]);
+            match action {
+                Action::Remove => port.remove(&named_vlans),
+                Action::AddTagged => port.add_tagged(&named_vlans),
+                Action::AddUntagged => port.add_untagged(&named_vlans),
+                Action::SetPvid => {
+                    port.add_untagged(&named_vlans);
+                    port.pvid = Some(vlan);
+                }
+            }
+
+            edits = edits.updated_for_vlan_command(&named_vlans, &port, DEFAULT_PVID);
+            let new_port = PortVlans::from_default_pvid(DEFAULT_PVID);
+            assert_eq!(edits.reverted_from(port.clone(), DEFAULT_PVID), new_port);
+            assert_eq!(edits.applied_to(new_port, DEFAULT_PVID), port);
+        }
+    }
+
+    #[test]
+    fn edits_replay_and_revert_any_three_commands() {
+        let commands = all_commands();
+        for &first in &commands {
+            for &second in &commands {
+                for &third in &commands {
+                    assert_edits_follow([first, second, third]);
+                }
             }
         }
     }

@@ -1,7 +1,10 @@
 //! Extends an access list so that it allows the observed traffic, with entries as narrow as the
-//! list's size limits permit. A peer is the other side of a connection: a client for an inbound
-//! list, and a destination for an outbound list. A peer's names are the words by which an entry can
-//! refer to the peer, such as its address, its network or `internet`.
+//! list's size limits permit. Both `extended_to_allow` methods rest on
+//! `build_narrowest_extended_list`.
+//!
+//! A peer is the other side of a connection: a client for an inbound list, and a destination for an
+//! outbound list. A peer's names are the words by which an entry can refer to the peer, such as its
+//! address, its network or `internet`. A list with `watch` blocks nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -75,14 +78,39 @@ pub enum ListExtensionPrecision {
 
 /// One observed connection.
 struct ObservedTraffic<Name> {
-    /// The names that an entry could use for the peer, in the order of `NameWidth`.
-    peer_names: [Name; 4],
+    peer_names: PeerNames<Name>,
     traffic: TrafficProtocolPort,
 }
 
-/// The ports that each peer name needs. An empty list means all ports. `None` means that the peer
-/// had only traffic that needs no port in its entry: pings inbound, or DNS lookups outbound.
-type RequiredPorts<Name> = Vec<(Name, Option<Vec<PortRange>>)>;
+/// The names that an entry could use for a peer, one for each `NameWidth`.
+struct PeerNames<Name> {
+    narrowest: Name,
+    wider: Name,
+    widest: Name,
+    catch_all: Name,
+}
+
+impl<Name> PeerNames<Name> {
+    fn of_width(&self, width: NameWidth) -> &Name {
+        match width {
+            NameWidth::Narrowest => &self.narrowest,
+            NameWidth::Wider => &self.wider,
+            NameWidth::Widest => &self.widest,
+            NameWidth::CatchAll => &self.catch_all,
+        }
+    }
+}
+
+/// The ports that the entry for one peer name must allow.
+enum RequiredPorts {
+    /// The peer had only traffic that any entry allows: pings inbound, or DNS lookups outbound.
+    NoPort,
+    /// The peer had other traffic without a port, which only an entry without ports allows.
+    AllPorts,
+    Ranges(Vec<PortRange>),
+}
+
+type PortsByPeer<Name> = BTreeMap<Name, RequiredPorts>;
 
 impl InboundList {
     /// Returns this list plus the entries needed to allow the `observed` traffic, with `watch`
@@ -125,6 +153,97 @@ impl InboundList {
     }
 }
 
+/// Adds entries for the `observed` traffic to `list`, trying ever broader entries until the list
+/// fits its size limits. `always_allowed` is the traffic, such as ping, that needs no port because
+/// any entry allows it.
+fn build_narrowest_extended_list<Name: Ord + Clone, E: AccessEntryGrammar>(
+    list: &AccessList<E>,
+    observed: &[ObservedTraffic<Name>],
+    always_allowed: TrafficProtocolPort,
+    build_entries: impl Fn(PortsByPeer<Name>) -> Vec<E>,
+) -> (AccessList<E>, ListExtensionPrecision) {
+    for (width, merging) in WIDENING_LEVELS {
+        let new_entries = build_entries(collect_required_ports(
+            observed,
+            always_allowed,
+            width,
+            merging,
+        ));
+        let candidate = AccessList::from_entries([list.entries.clone(), new_entries].concat());
+
+        // Parsing the list's text checks the size limits.
+        let Ok(extended) = AccessList::parse_lenient(&candidate.to_string()) else {
+            continue;
+        };
+        let precision = match (width, merging) {
+            (NameWidth::Narrowest, PortMerging::Adjacent) => ListExtensionPrecision::Exact,
+            _ => ListExtensionPrecision::Widened,
+        };
+        return (extended, precision);
+    }
+
+    let unextended = AccessList::from_entries(list.entries.clone());
+    (unextended, ListExtensionPrecision::Full)
+}
+
+/// Groups the traffic by the peers' names of the given `width`, and returns each name's ports.
+fn collect_required_ports<Name: Ord + Clone>(
+    observed: &[ObservedTraffic<Name>],
+    always_allowed: TrafficProtocolPort,
+    width: NameWidth,
+    merging: PortMerging,
+) -> PortsByPeer<Name> {
+    let mut traffic_by_peer: BTreeMap<&Name, BTreeSet<TrafficProtocolPort>> = BTreeMap::new();
+    for connection in observed {
+        let peer_name = connection.peer_names.of_width(width);
+        let peer_traffic = traffic_by_peer.entry(peer_name).or_default();
+        if connection.traffic != always_allowed {
+            peer_traffic.insert(connection.traffic);
+        }
+    }
+
+    traffic_by_peer
+        .into_iter()
+        .map(|(peer_name, traffic)| (peer_name.clone(), ports_required_by(&traffic, merging)))
+        .collect()
+}
+
+/// Returns the ports that an entry needs in order to allow `traffic`.
+fn ports_required_by(
+    traffic: &BTreeSet<TrafficProtocolPort>,
+    merging: PortMerging,
+) -> RequiredPorts {
+    if traffic.is_empty() {
+        return RequiredPorts::NoPort;
+    }
+
+    let mut single_ports = Vec::new();
+    for item in traffic {
+        let Some(port) = item.ports() else {
+            return RequiredPorts::AllPorts;
+        };
+        single_ports.push(port);
+    }
+    RequiredPorts::Ranges(merge_ports(single_ports, merging))
+}
+
+/// Merges sorted single ports into ranges.
+fn merge_ports(single_ports: Vec<PortRange>, merging: PortMerging) -> Vec<PortRange> {
+    let can_merge = |range: &PortRange, next: &PortRange| {
+        next.protocol == range.protocol
+            && (merging == PortMerging::PerProtocol || next.first - 1 == range.last)
+    };
+
+    let mut ranges: Vec<PortRange> = Vec::new();
+    for next in single_ports {
+        match ranges.last_mut() {
+            Some(range) if can_merge(range, &next) => range.last = next.last,
+            _ => ranges.push(next),
+        }
+    }
+    ranges
+}
+
 fn is_public(client: &InboundClient) -> bool {
     client.matching_sources.contains(&InboundSource::Internet)
 }
@@ -134,7 +253,7 @@ fn is_public(client: &InboundClient) -> bool {
 fn client_names(
     client: &InboundClient,
     public_clients: Option<&BTreeSet<InboundSource>>,
-) -> [InboundSource; 4] {
+) -> PeerNames<InboundSource> {
     let preferred = client.preferred_source();
     let widest = client.matching_sources.last().unwrap_or(&preferred).clone();
     let wider = if is_public(client) {
@@ -143,24 +262,35 @@ fn client_names(
         preferred.clone()
     };
 
-    let is_widely_used = public_clients.is_some_and(|clients| {
-        clients.len() > MAX_LISTED_PUBLIC_CLIENTS || clients.contains(&wider)
-    });
-    let narrowest = if is_widely_used {
+    // If the wider name is a client's preferred name anyway, its entry covers this client too.
+    let is_wider_name_listed = public_clients.is_some_and(|clients| clients.contains(&wider));
+    let has_many_clients =
+        public_clients.is_some_and(|clients| clients.len() > MAX_LISTED_PUBLIC_CLIENTS);
+    let narrowest = if has_many_clients || is_wider_name_listed {
         wider.clone()
     } else {
         preferred
     };
 
-    [narrowest, wider, widest, InboundSource::Any]
+    PeerNames {
+        narrowest,
+        wider,
+        widest,
+        catch_all: InboundSource::Any,
+    }
 }
 
 /// Builds one entry for each group of clients that need the same ports.
-fn build_inbound_entries(required_ports: RequiredPorts<InboundSource>) -> Vec<InboundEntry> {
-    let ping_ports = || vec![PortRange::single(PortProtocol::Tcp, PING_PLACEHOLDER_PORT)];
+fn build_inbound_entries(ports_by_peer: PortsByPeer<InboundSource>) -> Vec<InboundEntry> {
     let mut sources_by_ports: BTreeMap<Vec<PortRange>, Vec<InboundSource>> = BTreeMap::new();
-    for (source, ports) in required_ports {
-        let ports = ports.unwrap_or_else(ping_ports);
+    for (source, required_ports) in ports_by_peer {
+        let ports = match required_ports {
+            RequiredPorts::NoPort => {
+                vec![PortRange::single(PortProtocol::Tcp, PING_PLACEHOLDER_PORT)]
+            }
+            RequiredPorts::AllPorts => Vec::new(),
+            RequiredPorts::Ranges(ranges) => ranges,
+        };
         sources_by_ports.entry(ports).or_default().push(source);
     }
 
@@ -201,30 +331,37 @@ impl OutboundList {
 fn destination_names(
     peer: &OutboundPeer,
     preferred: OutboundDestination,
-) -> [OutboundDestination; 4] {
+) -> PeerNames<OutboundDestination> {
     let catch_all = peer.lan_or_internet();
     let OutboundDestination::Domain(domain) = &preferred else {
-        return [preferred, catch_all.clone(), catch_all.clone(), catch_all];
+        return PeerNames {
+            narrowest: preferred,
+            wider: catch_all.clone(),
+            widest: catch_all.clone(),
+            catch_all,
+        };
     };
 
     let widest = match parent_domain_wildcard(domain) {
         Some(wildcard) if !peer.is_lan => wildcard,
         _ => preferred.clone(),
     };
-    [preferred.clone(), preferred, widest, catch_all]
+    PeerNames {
+        narrowest: preferred.clone(),
+        wider: preferred,
+        widest,
+        catch_all,
+    }
 }
 
 /// Builds one entry per destination and port range, or one without ports if none are listed.
-fn build_outbound_entries(
-    required_ports: RequiredPorts<OutboundDestination>,
-) -> Vec<OutboundEntry> {
+fn build_outbound_entries(ports_by_peer: PortsByPeer<OutboundDestination>) -> Vec<OutboundEntry> {
     let mut entries = Vec::new();
-    for (to, ports) in required_ports {
-        let ranges = ports.unwrap_or_default();
-        if ranges.is_empty() {
+    for (to, required_ports) in ports_by_peer {
+        let RequiredPorts::Ranges(ranges) = required_ports else {
             entries.push(OutboundEntry { to, ports: None });
             continue;
-        }
+        };
         for range in ranges {
             entries.push(OutboundEntry {
                 to: to.clone(),
@@ -249,85 +386,13 @@ fn parent_domain_wildcard(domain: &DomainPattern) -> Option<OutboundDestination>
     }))
 }
 
-/// Adds entries for the `observed` traffic to `list`, trying ever broader entries until the list
-/// fits its size limits. `incidental` is traffic, such as ping, that needs no port because any
-/// entry allows it.
-fn build_narrowest_extended_list<Name: Ord + Clone, E: AccessEntryGrammar>(
-    list: &AccessList<E>,
-    observed: &[ObservedTraffic<Name>],
-    incidental: TrafficProtocolPort,
-    build_entries: impl Fn(RequiredPorts<Name>) -> Vec<E>,
-) -> (AccessList<E>, ListExtensionPrecision) {
-    for (width, merging) in WIDENING_LEVELS {
-        let new_entries =
-            build_entries(collect_required_ports(observed, incidental, width, merging));
-        let candidate = AccessList::from_entries([list.entries.clone(), new_entries].concat());
-
-        // Parsing the list's text checks the size limits.
-        let Ok(extended) = AccessList::parse_lenient(&candidate.to_string()) else {
-            continue;
-        };
-        let precision = match (width, merging) {
-            (NameWidth::Narrowest, PortMerging::Adjacent) => ListExtensionPrecision::Exact,
-            _ => ListExtensionPrecision::Widened,
-        };
-        return (extended, precision);
-    }
-
-    let unextended = AccessList::from_entries(list.entries.clone());
-    (unextended, ListExtensionPrecision::Full)
-}
-
-/// Groups the traffic by the peers' names of the given `width`, and returns each name's ports.
-fn collect_required_ports<Name: Ord + Clone>(
-    observed: &[ObservedTraffic<Name>],
-    incidental: TrafficProtocolPort,
-    width: NameWidth,
-    merging: PortMerging,
-) -> RequiredPorts<Name> {
-    let mut traffic_by_peer: BTreeMap<&Name, BTreeSet<TrafficProtocolPort>> = BTreeMap::new();
-    for connection in observed {
-        let peer_name = &connection.peer_names[width as usize];
-        let peer_traffic = traffic_by_peer.entry(peer_name).or_default();
-        if connection.traffic != incidental {
-            peer_traffic.insert(connection.traffic);
-        }
-    }
-
-    let mut required_ports = Vec::new();
-    for (peer_name, traffic) in traffic_by_peer {
-        let ports = (!traffic.is_empty()).then(|| traffic_to_port_ranges(&traffic, merging));
-        required_ports.push((peer_name.clone(), ports));
-    }
-    required_ports
-}
-
-/// Merges the traffic's ports into ranges. Returns an empty list, meaning all ports, if any of the
-/// traffic has no port.
-fn traffic_to_port_ranges(
-    traffic: &BTreeSet<TrafficProtocolPort>,
-    merging: PortMerging,
-) -> Vec<PortRange> {
-    let can_merge = |range: &PortRange, next: &PortRange| {
-        next.protocol == range.protocol
-            && (merging == PortMerging::PerProtocol || next.first - 1 == range.last)
-    };
-    let single_ports: Option<Vec<PortRange>> = traffic.iter().map(|item| item.ports()).collect();
-
-    let mut ranges: Vec<PortRange> = Vec::new();
-    for next in single_ports.unwrap_or_default() {
-        match ranges.last_mut() {
-            Some(range) if can_merge(range, &next) => range.last = next.last,
-            _ => ranges.push(next),
-        }
-    }
-    ranges
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::matching::tests::{sample_client, sample_destination, tcp_traffic};
     use super::*;
+
+    const UDP: u8 = 17;
+    const GRE: u8 = 47;
 
     fn extended_inbound_text(
         list: &str,
@@ -389,12 +454,12 @@ mod tests {
             (member("web"), tcp_traffic(8001)),
             (
                 member("web"),
-                TrafficProtocolPort::from_protocol_and_port(17, 53),
+                TrafficProtocolPort::from_protocol_and_port(UDP, 53),
             ),
             (member("monitor"), TrafficProtocolPort::Ping),
             (
                 member("vpn"),
-                TrafficProtocolPort::from_protocol_and_port(47, 0),
+                TrafficProtocolPort::from_protocol_and_port(GRE, 0),
             ),
             (member("vpn"), tcp_traffic(1723)),
         ];
@@ -460,18 +525,25 @@ mod tests {
 
     #[test]
     fn too_many_entries_are_widened() {
-        let many = || (0..100u16).map(|index| (index, tcp_traffic(1000 + 2 * index)));
         let member = |index: u16| sample_client("10.1.0.5", &format!("c{index} net:shop"));
-        let clients = Vec::from_iter(many().map(|(index, _)| (member(index), tcp_traffic(80))));
-        let ports = Vec::from_iter(many().map(|(_, port)| (member(0), port)));
-        let clients_and_ports = Vec::from_iter(many().map(|(index, port)| (member(index), port)));
-
         let named_peer =
             |index| sample_destination("203.0.113.1", &format!("n{index}.example.com"));
-        let names = Vec::from_iter(many().map(|(index, _)| (named_peer(index), tcp_traffic(443))));
         let unnamed_peer = |index| sample_destination(&format!("203.0.113.{index}"), "");
-        let addresses =
-            Vec::from_iter(many().map(|(index, _)| (unnamed_peer(index), tcp_traffic(443))));
+
+        // Each list of observations has 100 different values of what it is named after.
+        let mut clients = Vec::new();
+        let mut ports = Vec::new();
+        let mut clients_and_ports = Vec::new();
+        let mut names = Vec::new();
+        let mut addresses = Vec::new();
+        for index in 0..100u16 {
+            let non_adjacent_port = tcp_traffic(1000 + 2 * index);
+            clients.push((member(index), tcp_traffic(80)));
+            ports.push((member(0), non_adjacent_port));
+            clients_and_ports.push((member(index), non_adjacent_port));
+            names.push((named_peer(index), tcp_traffic(443)));
+            addresses.push((unnamed_peer(index), tcp_traffic(443)));
+        }
 
         for (actual, expected) in [
             (extended_inbound_text("watch", &clients), "80 from net:shop"),

@@ -36,8 +36,8 @@ pub enum InboundSource {
     Lan,
     /// A client outside the tenant that does not count as `Lan`.
     Internet,
-    /// The container's host, when it connects through a published port, and every host that is a
-    /// member of the tenant.
+    /// A host: the container's own, when it connects through a published port, or any host that has
+    /// joined one of the tenant's networks.
     Host,
     Subnet(IpNetwork),
     /// All members of one of the tenant's networks.
@@ -58,6 +58,7 @@ impl InboundSource {
                 let hint = format!("`{word}` is a separate entry: put a comma before it");
                 return Err(invalid_value_error(word, "a client", hint));
             }
+            // Network names are case-sensitive, so take the name as it was written.
             _ if word.starts_with("net:") => Self::Network(written["net:".len()..].parse()?),
             _ if looks_like_address(word) => Self::Subnet(parse_subnet(word)?),
             _ if PortRange::looks_like_ports(word) => {
@@ -79,6 +80,21 @@ impl InboundSource {
     }
 }
 
+/// A word of an entry, in lower case and as the user wrote it.
+struct Word<'t> {
+    lower: &'t str,
+    written: &'t str,
+}
+
+/// Splits an entry into the words before `from` and those after it. Without `from`, all words are
+/// clients.
+fn split_at_from<'w, 't>(words: &'w [Word<'t>]) -> (&'w [Word<'t>], &'w [Word<'t>]) {
+    match words.iter().position(|word| word.lower == "from") {
+        Some(from_index) => (&words[..from_index], &words[from_index + 1..]),
+        None => (&[], words),
+    }
+}
+
 impl AccessEntryGrammar for InboundEntry {
     fn split_entries(list: &str) -> Vec<&str> {
         list.split([',', '\n'])
@@ -88,23 +104,20 @@ impl AccessEntryGrammar for InboundEntry {
     }
 
     fn parse_entry(text: &str, written: &str) -> Result<Self> {
-        // Pair each lower-case word with the word as the user wrote it.
-        let words: Vec<_> = text
+        let words: Vec<Word<'_>> = text
             .split_ascii_whitespace()
             .zip(written.split_ascii_whitespace())
+            .map(|(lower, written)| Word { lower, written })
             .collect();
-        let (ports, clients) = match words.iter().position(|(word, _)| *word == "from") {
-            Some(from_index) => (&words[..from_index], &words[from_index + 1..]),
-            None => (&[][..], &words[..]),
-        };
+        let (port_words, client_words) = split_at_from(&words);
 
-        let ports = ports
+        let ports = port_words
             .iter()
-            .map(|(word, _)| word.parse())
+            .map(|word| word.lower.parse())
             .collect::<Result<_>>()?;
-        let from: Vec<InboundSource> = clients
+        let from: Vec<InboundSource> = client_words
             .iter()
-            .map(|(word, written_word)| InboundSource::parse(word, written_word))
+            .map(|word| InboundSource::parse(word.lower, word.written))
             .collect::<Result<_>>()?;
         if from.is_empty() {
             let expected = "an entry: it specifies no client";
@@ -114,6 +127,7 @@ impl AccessEntryGrammar for InboundEntry {
     }
 
     fn rule_count(&self) -> usize {
+        // An entry for all ports still takes one rule per client.
         self.ports.len().max(1) * self.from.len()
     }
 

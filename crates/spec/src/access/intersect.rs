@@ -1,12 +1,14 @@
 //! Intersection of access lists, for lists that may only narrow another list. Container engines do
 //! not distinguish a container's label from the same label in its image, and an image's author must
 //! not be able to open what the host's administrator has closed.
+//!
+//! Start reading at `AccessList::effective_list`. A list in `watch` mode blocks nothing.
 
 use ipnetwork::IpNetwork;
 
 use super::{
-    AccessEntryGrammar, AccessList, DomainPattern, InboundEntry, InboundSource,
-    OutboundDestination, OutboundEntry, PortRange,
+    AccessEntryGrammar, AccessList, InboundEntry, InboundSource, OutboundDestination,
+    OutboundEntry, PortRange,
 };
 
 impl<E: AccessEntryGrammar> AccessList<E> {
@@ -17,27 +19,34 @@ impl<E: AccessEntryGrammar> AccessList<E> {
         let (Some(overriding), Some(replaced)) = (overriding, replaced) else {
             return overriding.or(replaced).cloned();
         };
-        if !overriding.only_narrows {
-            return Some(overriding.clone());
+        if overriding.only_narrows {
+            Some(replaced.narrowed_by(overriding))
+        } else {
+            Some(overriding.clone())
+        }
+    }
+
+    /// Returns the list that allows only what both this list and `narrowing` allow. The result takes
+    /// the place of this list, and so keeps this list's `only_narrows`.
+    fn narrowed_by(&self, narrowing: &Self) -> Self {
+        // If this list is in `watch` mode, even the same entries narrow it, by being enforced.
+        let is_repetition = narrowing.entries == self.entries && !self.watch;
+        if narrowing.watch || is_repetition {
+            return self.clone();
         }
 
-        // Keep `replaced` if `overriding` merely repeats it, or is in `watch` mode and so blocks
-        // nothing.
-        let repeats_replaced = overriding.entries == replaced.entries && !replaced.watch;
-        if overriding.watch || repeats_replaced {
-            return Some(replaced.clone());
-        }
-
-        let entries = overriding.entries_also_allowed_by(replaced);
-
-        // An intersection over the size limits could not be parsed back from a record, so fall back
-        // to `none`.
-        let intersection =
-            Self::parse_lenient(&Self::from_entries(entries).to_string()).unwrap_or(Self::NONE);
-        Some(Self {
-            only_narrows: replaced.only_narrows,
+        let intersection = Self::from_entries_or_none(narrowing.entries_also_allowed_by(self));
+        Self {
+            only_narrows: self.only_narrows,
             ..intersection
-        })
+        }
+    }
+
+    /// Returns the list of `entries`, or `none` if that list could not be parsed back from a record
+    /// because it exceeds the size limits.
+    fn from_entries_or_none(entries: Vec<E>) -> Self {
+        let text = Self::from_entries(entries).to_string();
+        Self::parse_lenient(&text).unwrap_or(Self::NONE)
     }
 
     /// Returns entries, without duplicates, for the traffic that both lists are known to allow. If
@@ -97,32 +106,43 @@ fn contains_subnet(outer: IpNetwork, inner: IpNetwork) -> bool {
 /// Clients are compared only by what is written, so a container name and its network do not
 /// intersect.
 pub(super) fn intersect_inbound_entries(a: &InboundEntry, b: &InboundEntry) -> Vec<InboundEntry> {
-    let covers = |outer: &InboundSource, inner: &InboundSource| match (outer, inner) {
-        (InboundSource::Subnet(outer), InboundSource::Subnet(inner)) => {
-            contains_subnet(*outer, *inner)
-        }
-        _ => *outer == InboundSource::Any,
-    };
-
-    let from = intersect_pairwise(&a.from, &b.from, |a, b| narrower_of(a, b, covers));
+    let from = intersect_pairwise(&a.from, &b.from, |a_source, b_source| {
+        narrower_of(a_source, b_source, source_covers)
+    });
     if from.is_empty() {
         return Vec::new();
     }
 
-    // An entry without ports allows all ports, so an empty intersection must yield no entry.
-    let ports = match (&a.ports[..], &b.ports[..]) {
-        ([], ports) | (ports, []) => ports.to_vec(),
-        (a_ports, b_ports) => {
-            let common_ports =
-                intersect_pairwise(a_ports, b_ports, |a, b| intersect_port_ranges(*a, *b));
-            if common_ports.is_empty() {
-                return Vec::new();
-            }
-            common_ports
-        }
-    };
+    match intersect_port_lists(&a.ports, &b.ports) {
+        Some(ports) => vec![InboundEntry { ports, from }],
+        None => Vec::new(),
+    }
+}
 
-    vec![InboundEntry { ports, from }]
+/// Returns the ports that both lists allow, or `None` if there is no such port. An empty list
+/// allows all ports.
+fn intersect_port_lists(a: &[PortRange], b: &[PortRange]) -> Option<Vec<PortRange>> {
+    if a.is_empty() {
+        return Some(b.to_vec());
+    }
+    if b.is_empty() {
+        return Some(a.to_vec());
+    }
+
+    let common_ports = intersect_pairwise(a, b, |a_range, b_range| {
+        intersect_port_ranges(*a_range, *b_range)
+    });
+    (!common_ports.is_empty()).then_some(common_ports)
+}
+
+/// Returns whether `outer` is known to match every client that `inner` matches.
+fn source_covers(outer: &InboundSource, inner: &InboundSource) -> bool {
+    match (outer, inner) {
+        (InboundSource::Subnet(outer), InboundSource::Subnet(inner)) => {
+            contains_subnet(*outer, *inner)
+        }
+        _ => *outer == InboundSource::Any,
+    }
 }
 
 /// Returns the narrower destination with the common ports. Returns `None` if no port is common, or
@@ -131,24 +151,27 @@ pub(super) fn intersect_outbound_entries(
     a: &OutboundEntry,
     b: &OutboundEntry,
 ) -> Option<OutboundEntry> {
-    let covers = |outer: &OutboundDestination, inner: &OutboundDestination| match (outer, inner) {
-        (OutboundDestination::Subnet(outer), OutboundDestination::Subnet(inner)) => {
-            contains_subnet(*outer, *inner)
-        }
-        (
-            OutboundDestination::Domain(outer),
-            OutboundDestination::Domain(DomainPattern { name, .. }),
-        ) => outer.is_wildcard && outer.matches_name(name.as_str()),
-        (OutboundDestination::Internet, OutboundDestination::Domain(domain)) => domain.is_wildcard,
-        _ => *outer == OutboundDestination::Any,
-    };
-
     let ports = match (a.ports, b.ports) {
         (Some(a_ports), Some(b_ports)) => Some(intersect_port_ranges(a_ports, b_ports)?),
         (a_ports, b_ports) => a_ports.or(b_ports),
     };
-    let to = narrower_of(&a.to, &b.to, covers)?;
+    let to = narrower_of(&a.to, &b.to, destination_covers)?;
     Some(OutboundEntry { to, ports })
+}
+
+/// Returns whether `outer` is known to match every destination that `inner` matches.
+fn destination_covers(outer: &OutboundDestination, inner: &OutboundDestination) -> bool {
+    use OutboundDestination::{Any, Domain, Internet, Subnet};
+
+    match (outer, inner) {
+        (Subnet(outer), Subnet(inner)) => contains_subnet(*outer, *inner),
+        (Domain(outer), Domain(inner)) => {
+            outer.is_wildcard && outer.matches_name(inner.name.as_str())
+        }
+        // A wildcard allows only public addresses, whereas an exact name may also lead into the LAN.
+        (Internet, Domain(domain)) => domain.is_wildcard,
+        _ => *outer == Any,
+    }
 }
 
 /// The serde format of an attachment's access list in its record. A list that may only narrow is
@@ -162,23 +185,25 @@ pub mod record_serde {
         list: &Option<AccessList<E>>,
         out: S,
     ) -> Result<S::Ok, S::Error> {
-        let to_text =
-            |list: &AccessList<E>| format!("{}{list}", if list.only_narrows { "," } else { "" });
-        list.as_ref().map(to_text).serialize(out)
+        let Some(list) = list else {
+            return out.serialize_none();
+        };
+        let marker = if list.only_narrows { "," } else { "" };
+        Some(format!("{marker}{list}")).serialize(out)
     }
 
     pub fn deserialize<'de, E: AccessEntryGrammar, D: Deserializer<'de>>(
         input: D,
     ) -> Result<Option<AccessList<E>>, D::Error> {
-        let parse_stored = |text: String| {
-            let list = AccessList::parse_lenient(text.trim_start_matches(','))
-                .map_err(serde::de::Error::custom)?;
-            let only_narrows = text.starts_with(',');
-            Ok(AccessList {
-                only_narrows,
-                ..list
-            })
+        let Some(text) = Option::<String>::deserialize(input)? else {
+            return Ok(None);
         };
-        Option::deserialize(input)?.map(parse_stored).transpose()
+
+        let list = AccessList::parse_lenient(text.trim_start_matches(','))
+            .map_err(serde::de::Error::custom)?;
+        Ok(Some(AccessList {
+            only_narrows: text.starts_with(','),
+            ..list
+        }))
     }
 }

@@ -21,6 +21,97 @@ const AMBIGUOUS_NEGATION_WORDS: &str = "no never minus exclude block drop reject
 const UNSUPPORTED_KEYWORDS: &str =
     "and or to on only allow port ports tcp udp icmp true false yes no off null";
 
+/// Rejects an entry that tries to exclude a client. An ambiguous word such as `block` is rejected
+/// only directly before `lan`, `internet`, `any` or an address, as in `block internet`.
+pub(super) fn reject_english_negation_words(entry: &InboundEntry) -> Result<()> {
+    let ambiguous_negation = find_ambiguous_negation_of_outsider(&entry.from);
+    let negation = entry
+        .from
+        .iter()
+        .find(|source| is_source_name_one_of(NEGATION_WORDS, source));
+
+    match negation.or(ambiguous_negation) {
+        Some(word) => {
+            let hint = "list only the clients to allow; all others are denied";
+            Err(Error::usage(ineffective_negation_warning(word)).with_hint(hint))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Returns the first ambiguous negation word that directly precedes a client outside the tenant.
+fn find_ambiguous_negation_of_outsider(clients: &[InboundSource]) -> Option<&InboundSource> {
+    for [word, next] in clients.array_windows() {
+        let is_inside_tenant = matches!(
+            next,
+            InboundSource::Name(_) | InboundSource::Network(_) | InboundSource::Host
+        );
+        if is_source_name_one_of(AMBIGUOUS_NEGATION_WORDS, word) && !is_inside_tenant {
+            return Some(word);
+        }
+    }
+    None
+}
+
+/// Returns warnings about entries that parse, but probably allow other clients or ports than
+/// intended.
+pub(super) fn misleading_inbound_entry_warnings(entries: &[InboundEntry]) -> Vec<String> {
+    let clients = entries.iter().flat_map(|entry| &entry.from);
+
+    let mut warnings = Vec::new();
+    warnings.extend(entries.iter().flat_map(ambiguous_negation_warnings));
+    warnings.extend(clients.filter_map(unintended_name_warning));
+    warnings.extend(
+        entries
+            .array_windows()
+            .filter_map(|[previous, entry]| stray_comma_warning(previous, entry)),
+    );
+    warnings
+}
+
+/// Warns about words that look like a negation. The entry's last client is skipped, because a
+/// negation there would negate nothing.
+fn ambiguous_negation_warnings(entry: &InboundEntry) -> Vec<String> {
+    entry
+        .from
+        .iter()
+        .rev()
+        .skip(1)
+        .filter(|source| is_source_name_one_of(AMBIGUOUS_NEGATION_WORDS, source))
+        .map(|source| ineffective_negation_warning(source) + "; put such a name last")
+        .collect()
+}
+
+/// Warns about a word that counts as a container's name, but was hardly meant as one.
+fn unintended_name_warning(source: &InboundSource) -> Option<String> {
+    if is_source_name_one_of(UNSUPPORTED_KEYWORDS, source) {
+        return Some(format!(
+            "`{source}` is not a keyword, and counts as a container's name"
+        ));
+    }
+    if let InboundSource::Name(name) = source
+        && looks_like_address_range(name.as_str())
+    {
+        return Some(format!(
+            "`{source}` counts as a container's name; write a subnet, or each address"
+        ));
+    }
+    None
+}
+
+/// Warns about a list such as `80 from a, b`. The comma starts a new entry, so `b` may connect to
+/// all ports, and not only to port 80.
+fn stray_comma_warning(previous: &InboundEntry, entry: &InboundEntry) -> Option<String> {
+    if previous.ports.is_empty() || !entry.ports.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "`{entry}` may connect to all ports, because a comma starts a new entry; remove \
+         the comma to allow only {}, or put this entry first",
+        join_with_commas(&previous.ports)
+    ))
+}
+
 /// Returns whether `source` is a container name that is one of the space-separated `words`.
 fn is_source_name_one_of(words: &str, source: &InboundSource) -> bool {
     matches!(source, InboundSource::Name(name) if words.split(' ').any(|word| word == name.as_str()))
@@ -49,75 +140,4 @@ fn ineffective_negation_warning(word: &InboundSource) -> String {
         "`{word}` excludes nobody: it counts as a container's name, and each client in its \
          entry is allowed"
     )
-}
-
-/// Rejects an entry that tries to exclude a client. An ambiguous word such as `block` is rejected
-/// only directly before `lan`, `internet`, `any` or an address, as in `block internet`.
-pub(super) fn reject_english_negation_words(entry: &InboundEntry) -> Result<()> {
-    let is_inside_tenant = |source: &InboundSource| {
-        matches!(
-            source,
-            InboundSource::Name(_) | InboundSource::Network(_) | InboundSource::Host
-        )
-    };
-    let ambiguous_negation = entry
-        .from
-        .array_windows()
-        .find(|[word, next]| {
-            is_source_name_one_of(AMBIGUOUS_NEGATION_WORDS, word) && !is_inside_tenant(next)
-        })
-        .map(|[word, _]| word);
-    let negation = entry
-        .from
-        .iter()
-        .find(|source| is_source_name_one_of(NEGATION_WORDS, source));
-
-    match negation.or(ambiguous_negation) {
-        Some(word) => {
-            let hint = "list only the clients to allow; all others are denied";
-            Err(Error::usage(ineffective_negation_warning(word)).with_hint(hint))
-        }
-        None => Ok(()),
-    }
-}
-
-/// Returns warnings about entries that parse, but probably allow other clients or ports than
-/// intended.
-pub(super) fn misleading_inbound_entry_warnings(entries: &[InboundEntry]) -> Vec<String> {
-    // Warn about words that look like a negation. The last client of an entry is skipped, because a
-    // negation there would negate nothing.
-    let mut warnings: Vec<_> = entries
-        .iter()
-        .flat_map(|entry| entry.from.iter().rev().skip(1))
-        .filter(|source| is_source_name_one_of(AMBIGUOUS_NEGATION_WORDS, source))
-        .map(|source| ineffective_negation_warning(source) + "; put such a name last")
-        .collect();
-
-    // Warn about other words that count as a container's name, but were hardly meant as one.
-    for source in entries.iter().flat_map(|entry| &entry.from) {
-        if is_source_name_one_of(UNSUPPORTED_KEYWORDS, source) {
-            warnings.push(format!(
-                "`{source}` is not a keyword, and counts as a container's name"
-            ));
-        } else if matches!(source, InboundSource::Name(name) if looks_like_address_range(name.as_str()))
-        {
-            warnings.push(format!(
-                "`{source}` counts as a container's name; write a subnet, or each address"
-            ));
-        }
-    }
-
-    // Warn about a list such as `80 from a, b`. The comma starts a new entry, so `b` may connect to
-    // all ports, and not only to port 80.
-    for [previous, entry] in entries.array_windows() {
-        if !previous.ports.is_empty() && entry.ports.is_empty() {
-            warnings.push(format!(
-                "`{entry}` may connect to all ports, because a comma starts a new entry; remove \
-                 the comma to allow only {}, or put this entry first",
-                join_with_commas(&previous.ports)
-            ));
-        }
-    }
-
-    warnings
 }

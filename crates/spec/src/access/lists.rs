@@ -1,7 +1,9 @@
 //! The pair of inbound and outbound access lists of an attachment or network, and the check whether
-//! a network can enforce them. A list from a container's label may have been inherited from the
-//! container's image. Such a list has `only_narrows` set: it can restrict the network's default
-//! list, but not widen it.
+//! a network can enforce them. Lists are enforced in the router of a tenant, which is an isolated
+//! group of networks. A list in `watch` mode blocks nothing.
+//!
+//! A list from a container's label may have been inherited from the container's image. Such a list
+//! has `only_narrows` set: it can restrict the network's default list, but not widen it.
 
 use std::fmt::Display;
 
@@ -43,15 +45,14 @@ impl AccessLists {
         }
     }
 
-    /// Returns provisional access lists for a link whose container is not known yet. `candidates`
-    /// are the lists of the containers that are currently starting. The resulting lists can only
-    /// restrict the network's default lists.
+    /// Returns the lists that protect a new link until netpipe knows which container it belongs to.
+    /// `candidates` are the lists of the containers that are currently starting. The result can
+    /// only restrict the network's default lists.
     ///
-    /// The inbound list allows only clients that every candidate allows. That is harmless, because
-    /// inbound packets are dropped and a blocked client retries. The outbound list allows whatever
-    /// any candidate allows, because outbound connections are rejected immediately. netpipe does
-    /// not answer DNS for the link yet, so a domain name is widened to any address, and DNS queries
-    /// are allowed.
+    /// - Inbound, only what every candidate allows is allowed. Too strict a list is harmless here,
+    ///   because packets are dropped silently and the client retries.
+    /// - Outbound, whatever any candidate allows is allowed, because a blocked connection fails at
+    ///   once. Domains are widened by `widen_for_foreign_dns`.
     pub fn provisional_for_starting(candidates: &[Self]) -> Self {
         Self {
             inbound: provisional_inbound_list(candidates),
@@ -63,14 +64,15 @@ impl AccessLists {
     /// (`in` or `out`) and its effective text. Only a list with `only_narrows` set is affected by
     /// the defaults.
     pub fn narrowed_by_defaults(&self, defaults: Self) -> Vec<(&'static str, String)> {
-        let effective = self.clone().with_defaults(defaults).text_by_direction();
+        let effective = self.clone().with_defaults(defaults);
+
         let mut narrowed = Vec::new();
-        for ((key, declared), (_, effective)) in self.text_by_direction().into_iter().zip(effective)
-        {
-            if let (Some(declared), Some(effective)) = (declared, effective)
-                && declared != effective
+        for direction in Direction::ALL {
+            if let Some(declared_text) = self.list_text(direction)
+                && let Some(effective_text) = effective.list_text(direction)
+                && declared_text != effective_text
             {
-                narrowed.push((key, effective));
+                narrowed.push((direction.key(), effective_text));
             }
         }
         narrowed
@@ -89,10 +91,9 @@ impl AccessLists {
     /// image's lists are dropped, so that they do not prevent the container from joining.
     #[must_use]
     pub fn applicable_to_network(self, network: Option<&NetworkSpec>) -> Self {
-        if network.is_some_and(|spec| spec.router_bypass_reason().is_none()) {
-            self
-        } else {
-            self.without_image_lists()
+        match network {
+            Some(spec) if spec.enforces_access_lists() => self,
+            _ => self.without_image_lists(),
         }
     }
 
@@ -137,41 +138,52 @@ impl AccessLists {
 
     /// Returns the keys `in` and `out`, each with the text of its list if that list is set.
     pub fn text_by_direction(&self) -> [(&'static str, Option<String>); 2] {
-        [
-            ("in", self.inbound.as_ref().map(ToString::to_string)),
-            ("out", self.outbound.as_ref().map(ToString::to_string)),
-        ]
+        Direction::ALL.map(|direction| (direction.key(), self.list_text(direction)))
+    }
+
+    /// Returns the text of the list for `direction`, if that list is set.
+    fn list_text(&self, direction: Direction) -> Option<String> {
+        match direction {
+            Direction::Inbound => self.inbound.as_ref().map(ToString::to_string),
+            Direction::Outbound => self.outbound.as_ref().map(ToString::to_string),
+        }
     }
 
     /// Formats the lists as `--in` and `--out` options for a shell. Single quotes are safe, because
     /// no list contains a quote.
     pub fn to_shell_options(&self) -> Vec<String> {
-        let format_option = |(key, text): (_, Option<String>)| Some(format!("--{key} '{}'", text?));
-        self.text_by_direction()
-            .into_iter()
-            .filter_map(format_option)
-            .collect()
+        let mut options = Vec::new();
+        for (key, text) in self.text_by_direction() {
+            if let Some(text) = text {
+                options.push(format!("--{key} '{text}'"));
+            }
+        }
+        options
     }
 
     /// Describes how these lists differ from the `desired` lists, with one phrase per differing
     /// direction.
     pub fn describe_differences(&self, desired: &Self) -> Vec<String> {
-        let pairs = self
-            .text_by_direction()
+        Direction::ALL
             .into_iter()
-            .zip(desired.text_by_direction());
-        pairs
-            .filter_map(|((key, actual), (_, desired))| match (actual, desired) {
-                (Some(actual), Some(desired)) if actual != desired => {
-                    Some(format!("its list `{key}` is `{actual}`, not `{desired}`"))
-                }
-                (Some(actual), None) => Some(format!("it has the list `{key}`: {actual}")),
-                (None, Some(desired)) => {
-                    Some(format!("it does not have the list `{key}`: {desired}"))
-                }
-                _ => None,
-            })
+            .filter_map(|direction| self.describe_difference(desired, direction))
             .collect()
+    }
+
+    /// Describes how the list for `direction` differs from the desired one, if it does.
+    fn describe_difference(&self, desired_lists: &Self, direction: Direction) -> Option<String> {
+        let key = direction.key();
+        match (
+            self.list_text(direction),
+            desired_lists.list_text(direction),
+        ) {
+            (Some(actual), Some(desired)) if actual != desired => {
+                Some(format!("its list `{key}` is `{actual}`, not `{desired}`"))
+            }
+            (Some(actual), None) => Some(format!("it has the list `{key}`: {actual}")),
+            (None, Some(desired)) => Some(format!("it does not have the list `{key}`: {desired}")),
+            _ => None,
+        }
     }
 
     /// Fails if lists are set but the link's packets may bypass a tenant's router, where lists are
@@ -210,10 +222,31 @@ impl AccessLists {
     }
 }
 
+/// Selects one of the two lists of `AccessLists`.
+#[derive(Clone, Copy)]
+enum Direction {
+    Inbound,
+    Outbound,
+}
+
+impl Direction {
+    const ALL: [Self; 2] = [Self::Inbound, Self::Outbound];
+
+    /// Returns the word by which options and messages name the list.
+    fn key(self) -> &'static str {
+        match self {
+            Self::Inbound => "in",
+            Self::Outbound => "out",
+        }
+    }
+}
+
 /// Returns the intersection of the inbound lists that the candidates have.
 fn provisional_inbound_list(candidates: &[AccessLists]) -> Option<InboundList> {
     let mut intersection: Option<InboundList> = None;
     for mut list in candidates.iter().filter_map(|lists| lists.inbound.clone()) {
+        // With this flag, `effective_list` intersects the list with the earlier ones. The result
+        // keeps the flag, so that it can only restrict the network's default list.
         list.only_narrows = true;
         intersection = AccessList::effective_list(Some(&list), intersection.as_ref());
     }
@@ -229,7 +262,10 @@ fn provisional_outbound_list(candidates: &[AccessLists]) -> Option<OutboundList>
 
     let mut entries = Vec::new();
     for candidate in candidates {
-        let list = candidate.outbound.as_ref().filter(|list| !list.watch)?;
+        let list = candidate.outbound.as_ref()?;
+        if list.watch {
+            return None;
+        }
         for entry in list.entries.iter().flat_map(widen_for_foreign_dns) {
             if !entries.contains(&entry) {
                 entries.push(entry);
@@ -246,9 +282,9 @@ fn provisional_outbound_list(candidates: &[AccessLists]) -> Option<OutboundList>
     })
 }
 
-/// Rewrites an outbound `entry` so that it works while another DNS server than netpipe's answers
-/// the container. A domain becomes any address, and DNS queries are allowed unless the entry names
-/// a subnet.
+/// Rewrites an outbound `entry` for a link whose DNS queries netpipe does not answer yet, and for
+/// which it therefore cannot learn a domain's addresses. A domain becomes any address, and DNS
+/// queries are allowed unless the entry names a subnet.
 fn widen_for_foreign_dns(entry: &OutboundEntry) -> Vec<OutboundEntry> {
     const DNS_PORT: u16 = 53;
     let anywhere = |ports| OutboundEntry {
@@ -285,6 +321,10 @@ impl NetworkSpec {
             _ if self.layer2 => Some("is on layer 2, where containers reach each other directly"),
             _ => None,
         }
+    }
+
+    fn enforces_access_lists(&self) -> bool {
+        self.router_bypass_reason().is_none()
     }
 
     /// Returns the network's default access lists for its containers.
@@ -330,6 +370,7 @@ mod tests {
 
     #[test]
     fn lists_hold_only_on_routed_networks_of_tenants() {
+        // Each network comes with a part of the expected error, which is empty for no error.
         for (network, cause) in [
             (json!({ "tenant": "acme" }), ""),
             (json!({ "tenant": "acme", "internal": true }), ""),

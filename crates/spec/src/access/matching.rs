@@ -1,4 +1,6 @@
-//! Finds the access list entry that allows a connection, or suggests an entry that would.
+//! Finds the access list entry that allows a connection (`find_allowing_entry`), or suggests an
+//! entry that would. A client or peer is the actual other side of a connection. A source or
+//! destination is the word in a list that may match it.
 //!
 //! The kernel does the actual filtering. These functions reproduce its verdict in order to explain
 //! it to the user.
@@ -81,6 +83,66 @@ pub struct InboundClient {
     pub matching_sources: Vec<InboundSource>,
 }
 
+impl InboundList {
+    /// Returns the entries that match `client`, regardless of their ports.
+    pub fn entries_for_client<'l>(
+        &'l self,
+        client: &'l InboundClient,
+    ) -> impl Iterator<Item = &'l InboundEntry> {
+        self.entries.iter().filter(|entry| {
+            entry
+                .from
+                .iter()
+                .any(|source| client.matches_source(source))
+        })
+    }
+
+    /// Returns the first entry that allows `traffic` from `client`. Any entry that matches a client
+    /// allows that client to ping.
+    pub fn find_allowing_entry<'l>(
+        &'l self,
+        client: &'l InboundClient,
+        traffic: TrafficProtocolPort,
+    ) -> Option<&'l InboundEntry> {
+        self.entries_for_client(client).find(|entry| {
+            let has_port = entry
+                .ports
+                .iter()
+                .any(|ports| traffic.matches_ports(*ports));
+            has_port || entry.ports.is_empty() || traffic == TrafficProtocolPort::Ping
+        })
+    }
+}
+
+impl OutboundList {
+    /// Returns the entries that match `peer`, regardless of their ports.
+    pub fn entries_for_destination<'l>(
+        &'l self,
+        peer: &'l OutboundPeer,
+    ) -> impl Iterator<Item = &'l OutboundEntry> {
+        self.entries
+            .iter()
+            .filter(|entry| peer.matches_destination(&entry.to))
+    }
+
+    /// Returns the first entry that allows `traffic` to `peer`. For a DNS lookup, ports are
+    /// ignored, `internet` allows every name, and an address or subnet allows none.
+    pub fn find_allowing_entry<'l>(
+        &'l self,
+        peer: &'l OutboundPeer,
+        traffic: TrafficProtocolPort,
+    ) -> Option<&'l OutboundEntry> {
+        if traffic == TrafficProtocolPort::Lookup {
+            return self
+                .entries
+                .iter()
+                .find(|entry| peer.may_be_looked_up_under(&entry.to));
+        }
+        self.entries_for_destination(peer)
+            .find(|entry| entry.ports.is_none_or(|ports| traffic.matches_ports(ports)))
+    }
+}
+
 impl InboundClient {
     fn matches_source(&self, source: &InboundSource) -> bool {
         match source {
@@ -138,6 +200,15 @@ impl OutboundPeer {
         }
     }
 
+    /// Returns whether an entry for `destination` allows a DNS lookup of this peer's name.
+    fn may_be_looked_up_under(&self, destination: &OutboundDestination) -> bool {
+        match destination {
+            OutboundDestination::Internet => true,
+            OutboundDestination::Subnet(_) => false,
+            other => self.matches_destination(other),
+        }
+    }
+
     /// Returns the destinations that new entries should use for this peer: its DNS names, or else
     /// its address.
     pub fn preferred_destinations(&self) -> Vec<OutboundDestination> {
@@ -176,6 +247,7 @@ impl InboundSource {
     /// Returns the source for a container's name, or `None` if a list would read the name as
     /// something else, such as the keyword `lan` or a port, or would warn about it.
     pub fn from_container_name(name: &str) -> Option<Self> {
+        // Parse the name as a whole list, to see what its first client would be.
         let list = name
             .parse::<InboundList>()
             .ok()
@@ -184,68 +256,6 @@ impl InboundSource {
         let is_same_name =
             matches!(&source, Self::Name(parsed) if parsed.as_str().eq_ignore_ascii_case(name));
         is_same_name.then_some(source)
-    }
-}
-
-impl InboundList {
-    /// Returns the entries that match `client`, regardless of their ports.
-    pub fn entries_for_client<'l>(
-        &'l self,
-        client: &'l InboundClient,
-    ) -> impl Iterator<Item = &'l InboundEntry> {
-        self.entries.iter().filter(|entry| {
-            entry
-                .from
-                .iter()
-                .any(|source| client.matches_source(source))
-        })
-    }
-
-    /// Returns the first entry that allows `traffic` from `client`. Any entry that matches a client
-    /// allows that client to ping.
-    pub fn find_allowing_entry<'l>(
-        &'l self,
-        client: &'l InboundClient,
-        traffic: TrafficProtocolPort,
-    ) -> Option<&'l InboundEntry> {
-        self.entries_for_client(client).find(|entry| {
-            let has_port = entry
-                .ports
-                .iter()
-                .any(|ports| traffic.matches_ports(*ports));
-            has_port || entry.ports.is_empty() || traffic == TrafficProtocolPort::Ping
-        })
-    }
-}
-
-impl OutboundList {
-    /// Returns the entries that match `peer`, regardless of their ports.
-    pub fn entries_for_destination<'l>(
-        &'l self,
-        peer: &'l OutboundPeer,
-    ) -> impl Iterator<Item = &'l OutboundEntry> {
-        self.entries
-            .iter()
-            .filter(|entry| peer.matches_destination(&entry.to))
-    }
-
-    /// Returns the first entry that allows `traffic` to `peer`. For a DNS lookup, ports are
-    /// ignored, `internet` allows every name, and an address or subnet allows none.
-    pub fn find_allowing_entry<'l>(
-        &'l self,
-        peer: &'l OutboundPeer,
-        traffic: TrafficProtocolPort,
-    ) -> Option<&'l OutboundEntry> {
-        match traffic {
-            TrafficProtocolPort::Lookup => self.entries.iter().find(|entry| match &entry.to {
-                OutboundDestination::Internet => true,
-                OutboundDestination::Subnet(_) => false,
-                other => peer.matches_destination(other),
-            }),
-            _ => self
-                .entries_for_destination(peer)
-                .find(|entry| entry.ports.is_none_or(|ports| traffic.matches_ports(ports))),
-        }
     }
 }
 
@@ -267,6 +277,7 @@ pub(super) mod tests {
         }
     }
 
+    /// Builds a destination from its address, which may be empty, and its space-separated names.
     pub fn sample_destination(address: &str, names: &str) -> OutboundPeer {
         let names = names.split_whitespace();
         OutboundPeer {
@@ -277,11 +288,11 @@ pub(super) mod tests {
     }
 
     pub fn tcp_traffic(port: u16) -> TrafficProtocolPort {
-        TrafficProtocolPort::from_protocol_and_port(6, port)
+        TrafficProtocolPort::from_protocol_and_port(IPPROTO_TCP, port)
     }
 
     fn udp_traffic(port: u16) -> TrafficProtocolPort {
-        TrafficProtocolPort::from_protocol_and_port(17, port)
+        TrafficProtocolPort::from_protocol_and_port(IPPROTO_UDP, port)
     }
 
     #[test]
@@ -291,7 +302,7 @@ pub(super) mod tests {
         let api = sample_client("10.1.0.5", "api shop-api-1 net:shop");
         let job = sample_client("10.2.0.5", "job net:back");
         let neighbour = sample_client("192.168.1.9", "lan");
-        let icmpv6 = TrafficProtocolPort::from_protocol_and_port(58, 0);
+        let icmpv6 = TrafficProtocolPort::from_protocol_and_port(IPPROTO_ICMPV6, 0);
         let gre = TrafficProtocolPort::from_protocol_and_port(47, 0);
 
         for (client, traffic, expected) in [
@@ -332,6 +343,7 @@ pub(super) mod tests {
         let list = "api.example.com:443, *.example.org, 198.51.100.0/24:25, lan:631";
         let list: OutboundList = list.parse().unwrap();
 
+        // `expected` is the index of the entry that allows the traffic.
         for (address, names, traffic, expected) in [
             ("203.0.113.1", "api.example.com", tcp_traffic(443), Some(0)),
             (

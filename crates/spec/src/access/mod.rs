@@ -1,8 +1,12 @@
 //! Access lists: who may connect to a container (`in`), and where the container may connect outside
-//! its tenant (`out`).
+//! its tenant (`out`). A tenant is an isolated group of networks behind one router.
 //!
-//! A list has only allow entries, and their order does not matter. docs/access.md describes the
-//! grammar.
+//! An inbound list looks like `5432 from api, 22 from lan`, and an outbound list like
+//! `api.example.com:443, lan`. A list has only allow entries, and their order does not matter.
+//! docs/access.md describes the grammar.
+//!
+//! A list can come from a container's label, and so from the container's image. An image is not
+//! trusted, so such a list can only narrow the network's default list.
 
 mod extend;
 mod inbound;
@@ -203,7 +207,16 @@ fn parse_list<E: AccessEntryGrammar>(text: &str) -> Result<AccessList<E>> {
         }
     }
 
-    // Check the list as a whole, starting with the rule that `none` must be its only entry.
+    check_list_as_a_whole(&list, has_none)?;
+    Ok(list)
+}
+
+/// Checks that a list is neither empty nor too large. `has_none` says that its text has the keyword
+/// `none`, which must be its only entry.
+fn check_list_as_a_whole<E: AccessEntryGrammar>(
+    list: &AccessList<E>,
+    has_none: bool,
+) -> Result<()> {
     let count: usize = list.entries.iter().map(E::rule_count).sum();
     if has_none && count > 0 {
         return Err(
@@ -232,10 +245,9 @@ fn parse_list<E: AccessEntryGrammar>(text: &str) -> Result<AccessList<E>> {
     // Records store the list in its printed form, so that form must also be short enough to parse
     // again.
     if list.to_string().len() > MAX_LIST_BYTES {
-        Err(list_exceeds_byte_limit_error())
-    } else {
-        Ok(list)
+        return Err(list_exceeds_byte_limit_error());
     }
+    Ok(())
 }
 
 fn list_exceeds_byte_limit_error() -> Error {

@@ -1,4 +1,6 @@
-//! The outbound access list (`out`), whose entries have the form `DESTINATION[:PORT]`.
+//! The outbound access list (`out`), whose entries have the form `DESTINATION[:PORT]`. It limits
+//! the connections that leave a tenant, the group of networks behind one router. The agent is
+//! netpipe's daemon, which answers the containers' DNS queries.
 
 use std::fmt;
 
@@ -54,10 +56,11 @@ impl DomainPattern {
     /// Returns whether the pattern matches `name`, which must be in lower case and without a
     /// trailing dot. A wildcard matches subdomains of any depth, but not the domain itself.
     pub fn matches_name(&self, name: &str) -> bool {
-        match name.strip_suffix(self.name.as_str()) {
-            Some(prefix) if self.is_wildcard => prefix.len() > 1 && prefix.ends_with('.'),
-            prefix => prefix == Some(""),
+        if !self.is_wildcard {
+            return name == self.name.as_str();
         }
+        name.strip_suffix(self.name.as_str())
+            .is_some_and(|subdomain| subdomain.len() > 1 && subdomain.ends_with('.'))
     }
 }
 
@@ -85,9 +88,13 @@ impl OutboundDestination {
                 "list only the destinations to allow, or write `none`; all others are denied",
             );
         }
+        Self::parse_domain(word)
+    }
 
-        // What remains must be a DNS name or wildcard outside the tenant. A name without a dot
-        // would be a container's.
+    /// Parses a DNS name or wildcard outside the tenant. A name without a dot would be a container's.
+    fn parse_domain(word: &str) -> Result<Self> {
+        let invalid = |hint| Err(invalid_value_error(word, "a destination", hint));
+
         let pattern = word.strip_suffix('.').unwrap_or(word);
         let is_wildcard = pattern.starts_with("*.");
         let domain = pattern.strip_prefix("*.").unwrap_or(pattern);
@@ -223,8 +230,8 @@ impl OutboundList {
     }
 
     /// Returns whether DNS lookups of unlisted names must be refused, because even a query can leak
-    /// data to the owner of the name. They are allowed in `watch` mode, and if the list has `any`
-    /// or `internet`.
+    /// data to the owner of the name. Such lookups are allowed in `watch` mode, and if the list has
+    /// `any` or `internet`.
     pub fn restricts_dns_lookups(&self) -> bool {
         let allows_any_name = self.entries.iter().any(|entry| {
             matches!(

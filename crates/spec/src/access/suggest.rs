@@ -1,19 +1,308 @@
 //! Guesses which access list the user meant by an invalid list. A guess is only shown as a hint,
 //! and never takes effect. Users paste hints, so no guess is made that could allow more than the
 //! user intended.
+//!
+//! The entry points are `corrected_inbound_list`, for entries such as `80 443 from api`, and
+//! `corrected_outbound_list`, for entries such as `api.example.com:443`. Either list may also
+//! contain the keyword `watch`.
 
 use super::outbound::split_host_and_ports;
 use super::{PortRange, format_subnet, parse_subnet_lenient};
 
-/// Returns the keyword of which `word` is a synonym or misspelling. Such a word is never accepted
-/// as a container's name.
-pub(super) fn keyword_for_synonym_or_typo(word: &str) -> Option<&'static str> {
-    match word {
-        "*" | "all" | "anywhere" | "anyone" | "everyone" | "everything" => Some("any"),
-        "localhost" => Some("host"),
-        "nobody" | "nothing" | "deny" => Some("none"),
-        _ if word.len() < 10 && strsim::osa_distance(word, "internet") == 1 => Some("internet"),
-        _ => None,
+/// The role of a word is uncertain, so no guess is made.
+struct Uncertain;
+
+/// Guesses the inbound list that `entries` were meant to be, or returns `None` if that is
+/// uncertain.
+pub(super) fn corrected_inbound_list(entries: &[&str]) -> Option<String> {
+    let mut guess = InboundGuess::default();
+    for part in entries.iter().flat_map(|entry| entry.split(';')) {
+        guess.read_part(part).ok()?;
+    }
+
+    let has_ports_without_client = !guess.current.ports.is_empty();
+    if has_ports_without_client {
+        return None;
+    }
+    Some(guess.entries.join(", "))
+}
+
+/// An inbound list that is being corrected word by word.
+#[derive(Default)]
+struct InboundGuess {
+    /// The text of the finished entries.
+    entries: Vec<String>,
+    current: PartialInboundEntry,
+}
+
+impl InboundGuess {
+    /// Reads a part of the list, which is the text between two commas or semicolons.
+    fn read_part(&mut self, part: &str) -> Result<(), Uncertain> {
+        let words: Vec<String> = part
+            .split_ascii_whitespace()
+            .map(correct_keyword_subnet_or_port)
+            .collect();
+
+        for word in words.iter().filter(|word| *word != "watch") {
+            self.read_word(word, &words)?;
+        }
+        self.finish_part()?;
+
+        if words.iter().any(|word| word == "watch") {
+            self.entries.push("watch".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Reads `word`, which is one of `part_words`.
+    fn read_word(&mut self, word: &str, part_words: &[String]) -> Result<(), Uncertain> {
+        if self.current.is_from_keyword(word) {
+            return self.read_from_keyword();
+        }
+        if let Some((prefix, port)) = split_port_suffix(word) {
+            return self.read_prefixed_port(prefix, port, part_words);
+        }
+        if PortRange::looks_like_ports(word) {
+            return self.read_port(word, part_words);
+        }
+        self.current.clients.push(word.to_owned());
+        Ok(())
+    }
+
+    /// Reads `from`, which may follow only ports. Another word before it, like `icmp`, was meant to
+    /// restrict the entry.
+    fn read_from_keyword(&mut self) -> Result<(), Uncertain> {
+        if !self.current.is_before_clients() {
+            return Err(Uncertain);
+        }
+        self.current.has_from = true;
+        Ok(())
+    }
+
+    /// Reads a word of the form `HOST-PORT:PORT` or `CLIENT:PORT`.
+    fn read_prefixed_port(
+        &mut self,
+        prefix: &str,
+        port: &str,
+        part_words: &[String],
+    ) -> Result<(), Uncertain> {
+        // In `8080:80`, the first port is the published host port. Keep only the second, because
+        // access lists name the container's port.
+        if PortRange::looks_like_ports(prefix) && self.current.clients.is_empty() {
+            self.current.ports.push(port.to_owned());
+            return Ok(());
+        }
+
+        // In `api:80 db:81`, each word is a whole entry.
+        if self.current.ports.is_empty() && part_words.iter().all(|word| word.contains(':')) {
+            self.entries.push(format!("{port} from {prefix}"));
+            return Ok(());
+        }
+        Err(Uncertain)
+    }
+
+    /// Reads a port, which may also start the next entry.
+    fn read_port(&mut self, port: &str, part_words: &[String]) -> Result<(), Uncertain> {
+        if self.current.is_complete() {
+            // A comma is missing, as in `22 from lan 443 from any`.
+            self.entries
+                .push(std::mem::take(&mut self.current).to_text());
+        } else if !self.current.accepts_port(part_words) {
+            return Err(Uncertain);
+        }
+        self.current.ports.push(port.to_owned());
+        Ok(())
+    }
+
+    /// Finishes the current entry at the end of a part, unless the entry has only ports so far.
+    fn finish_part(&mut self) -> Result<(), Uncertain> {
+        // In `80, 443 from any`, the first port belongs to the entry of the next part.
+        if self.current.is_before_clients() {
+            return Ok(());
+        }
+
+        let entry = std::mem::take(&mut self.current);
+        // In `ping anywhere` or `http all`, the first word is a kind of traffic and not a client.
+        let may_name_traffic = entry.ports.is_empty() && !entry.has_from && entry.clients.len() > 1;
+        if entry.clients.is_empty() || may_name_traffic {
+            return Err(Uncertain);
+        }
+
+        if entry.ports.is_empty() && entry.clients == ["none"] {
+            self.entries.push("none".to_owned());
+        } else {
+            self.entries.push(entry.to_text());
+        }
+        Ok(())
+    }
+}
+
+/// The words of an inbound entry that have been read so far.
+#[derive(Default)]
+struct PartialInboundEntry {
+    ports: Vec<String>,
+    clients: Vec<String>,
+    /// Whether the keyword `from` has been read.
+    has_from: bool,
+}
+
+impl PartialInboundEntry {
+    /// Returns whether the entry has nothing but ports so far, if anything.
+    fn is_before_clients(&self) -> bool {
+        !self.has_from && self.clients.is_empty()
+    }
+
+    /// Returns whether the entry has ports, `from` and clients.
+    fn is_complete(&self) -> bool {
+        self.has_from && !self.ports.is_empty() && !self.clients.is_empty()
+    }
+
+    /// Returns whether a port may come next: before the clients, or after a single client, as in
+    /// `api 5432`.
+    fn accepts_port(&self, part_words: &[String]) -> bool {
+        let is_word_pair = matches!(part_words, [_, _]);
+        let follows_only_client = is_word_pair && !self.has_from && self.ports.is_empty();
+        self.is_before_clients() || follows_only_client
+    }
+
+    /// Returns whether `word` is `from`, or a misspelling of it right after the ports.
+    fn is_from_keyword(&self, word: &str) -> bool {
+        let follows_ports = !self.ports.is_empty() && self.clients.is_empty();
+        word == "from" || (follows_ports && is_one_typo_from(word, "from"))
+    }
+
+    fn to_text(&self) -> String {
+        let ports = self.ports.join(" ");
+        let clients = self.clients.join(" ");
+        format!("{ports} from {clients}")
+    }
+}
+
+/// Splits `PREFIX:PORT`. In `net:80`, the number is a network's name and not a port.
+fn split_port_suffix(word: &str) -> Option<(&str, &str)> {
+    word.split_once(':')
+        .filter(|(prefix, port)| *prefix != "net" && PortRange::looks_like_ports(port))
+}
+
+/// Guesses the outbound list that `entries` were meant to be, or returns `None` if that is
+/// uncertain.
+pub(super) fn corrected_outbound_list(entries: &[&str]) -> Option<String> {
+    let mut words = Vec::from_iter(entries.iter().flat_map(|entry| entry.split(';')));
+    move_ports_after_their_destinations(&mut words);
+
+    let mut guesses = Vec::new();
+    let mut has_bare_port = false;
+    for word in words {
+        match OutboundWord::parse(word) {
+            OutboundWord::BarePort(port) => {
+                has_bare_port = true;
+                add_port_to_last_destination(&mut guesses, port).ok()?;
+            }
+            OutboundWord::Destination(guess) => guesses.push(guess),
+            OutboundWord::Filler => {}
+        }
+    }
+
+    // In `443 to a.example b.example`, the port may be meant for both destinations, so make no
+    // guess.
+    let lacks_ports = |guess: &OutboundGuess| guess.ports.is_none() && guess.destination != "watch";
+    if has_bare_port && guesses.iter().any(lacks_ports) {
+        return None;
+    }
+
+    let texts = guesses.into_iter().map(OutboundGuess::into_text);
+    Some(crate::join_with_commas(texts))
+}
+
+/// Reorders `443 to api.example.com` into `api.example.com to 443`.
+fn move_ports_after_their_destinations(words: &mut [&str]) {
+    for destination_index in 2..words.len() {
+        let port_index = destination_index - 2;
+        if PortRange::looks_like_ports(words[port_index]) && words[port_index + 1] == "to" {
+            words.swap(port_index, destination_index);
+        }
+    }
+}
+
+/// The role of a word in an outbound list.
+enum OutboundWord {
+    /// Ports without a destination, such as `443` or `:443`.
+    BarePort(String),
+    Destination(OutboundGuess),
+    /// The word `to`, or an empty word.
+    Filler,
+}
+
+impl OutboundWord {
+    /// Classifies and corrects a word or a URL.
+    fn parse(written: &str) -> Self {
+        let word = written.trim_matches(['"', '\'']).to_ascii_lowercase();
+        let (authority, scheme_port) = match word.split_once("://") {
+            Some(("https" | "wss", rest)) => (rest.split('/').next(), Some("443")),
+            Some(("http" | "ws", rest)) => (rest.split('/').next(), Some("80")),
+            _ => (None, None),
+        };
+
+        let (host, ports) = split_host_and_ports(authority.unwrap_or(&word));
+        let ports = ports.or(scheme_port).map(correct_keyword_subnet_or_port);
+        let host_or_ports = match &ports {
+            Some(ports) if host.is_empty() => ports.clone(),
+            _ => host.to_owned(),
+        };
+
+        if PortRange::looks_like_ports(&host_or_ports) {
+            return Self::BarePort(host_or_ports);
+        }
+        if matches!(host_or_ports.as_str(), "" | "to") {
+            return Self::Filler;
+        }
+        let destination = correct_destination(&host_or_ports);
+        Self::Destination(OutboundGuess { destination, ports })
+    }
+}
+
+/// A destination with its ports, as text.
+struct OutboundGuess {
+    destination: String,
+    ports: Option<String>,
+}
+
+impl OutboundGuess {
+    fn into_text(self) -> String {
+        let Self { destination, ports } = self;
+        match ports {
+            Some(ports) if destination.contains(':') => format!("[{destination}]:{ports}"),
+            Some(ports) => format!("{destination}:{ports}"),
+            None => destination,
+        }
+    }
+}
+
+/// Gives `port` to the last destination, in a further entry if that already has a port. Fails if
+/// there is no destination, because a guess would open the port to every destination.
+fn add_port_to_last_destination(
+    guesses: &mut Vec<OutboundGuess>,
+    port: String,
+) -> Result<(), Uncertain> {
+    let last = guesses.last_mut().ok_or(Uncertain)?;
+    if last.ports.is_none() {
+        last.ports = Some(port);
+    } else {
+        let destination = last.destination.clone();
+        guesses.push(OutboundGuess {
+            destination,
+            ports: Some(port),
+        });
+    }
+    Ok(())
+}
+
+/// Turns `.example.com` and `*example.com` into a wildcard, and corrects keywords and subnets.
+fn correct_destination(destination: &str) -> String {
+    if destination.len() > 1 && destination.starts_with(['.', '*']) {
+        format!("*.{}", destination.trim_start_matches(['.', '*']))
+    } else {
+        correct_keyword_subnet_or_port(destination)
     }
 }
 
@@ -38,236 +327,19 @@ fn correct_keyword_subnet_or_port(written: &str) -> String {
     }
 }
 
-/// The words of an inbound entry that have been read so far.
-#[derive(Default)]
-struct PartialInboundEntry {
-    ports: Vec<String>,
-    clients: Vec<String>,
-    /// Whether the keyword `from` has been read.
-    has_from: bool,
-}
-
-impl PartialInboundEntry {
-    /// Reads `word`, which is one of the `words` between two commas. Appends any entry that the
-    /// word completes to `entries`. Returns `None` if the word's role is uncertain.
-    fn read_word(&mut self, word: &str, words: &[String], entries: &mut Vec<String>) -> Option<()> {
-        if self.is_from_keyword(word) {
-            // Suggest nothing after a second `from`, or if a word before `from` is not a port. Such
-            // a word, like `icmp`, was meant to restrict the entry.
-            if self.has_from || !self.clients.is_empty() {
-                return None;
-            }
-            self.has_from = true;
-        } else if let Some((prefix, port)) = split_port_suffix(word) {
-            self.read_word_with_port(prefix, port, words, entries)?;
-        } else if PortRange::looks_like_ports(word) {
-            self.read_port(word, words, entries)?;
-        } else {
-            self.clients.push(word.to_owned());
-        }
-        Some(())
-    }
-
-    /// Returns whether `word` is `from`, or a misspelling of it right after the ports.
-    fn is_from_keyword(&self, word: &str) -> bool {
-        let resembles_from = word.len() < 6 && strsim::osa_distance(word, "from") <= 1;
-        let follows_ports = !self.ports.is_empty() && self.clients.is_empty();
-        word == "from" || (resembles_from && follows_ports)
-    }
-
-    /// Reads a word of the form `HOST-PORT:PORT` or `CLIENT:PORT`.
-    fn read_word_with_port(
-        &mut self,
-        prefix: &str,
-        port: &str,
-        words: &[String],
-        entries: &mut Vec<String>,
-    ) -> Option<()> {
-        if PortRange::looks_like_ports(prefix) && self.clients.is_empty() {
-            // In `8080:80`, the first port is the published host port. Keep only the second,
-            // because access lists name the container's port.
-            self.ports.push(port.to_owned());
-        } else if self.ports.is_empty() && words.iter().all(|word| word.contains(':')) {
-            // In `api:80 db:81`, each word is a whole entry.
-            entries.push(format!("{port} from {prefix}"));
-        } else {
-            return None;
-        }
-        Some(())
-    }
-
-    /// Reads a port, which may also start the next entry.
-    fn read_port(&mut self, port: &str, words: &[String], entries: &mut Vec<String>) -> Option<()> {
-        let is_before_clients = !self.has_from && self.clients.is_empty();
-        // A port may also follow a single client, as in `api 5432`.
-        let follows_only_client = !self.has_from && self.ports.is_empty() && words.len() == 2;
-        let is_entry_complete = self.has_from && !self.ports.is_empty() && !self.clients.is_empty();
-
-        if is_entry_complete {
-            // A comma is missing, as in `22 from lan 443 from any`.
-            entries.push(std::mem::take(self).to_text());
-        } else if !is_before_clients && !follows_only_client {
-            return None;
-        }
-        self.ports.push(port.to_owned());
-        Some(())
-    }
-
-    fn to_text(&self) -> String {
-        let ports = self.ports.join(" ");
-        let clients = self.clients.join(" ");
-        format!("{ports} from {clients}")
+/// Returns the keyword of which `word` is a synonym or misspelling. Such a word is never accepted
+/// as a container's name.
+pub(super) fn keyword_for_synonym_or_typo(word: &str) -> Option<&'static str> {
+    match word {
+        "*" | "all" | "anywhere" | "anyone" | "everyone" | "everything" => Some("any"),
+        "localhost" => Some("host"),
+        "nobody" | "nothing" | "deny" => Some("none"),
+        _ if is_one_typo_from(word, "internet") => Some("internet"),
+        _ => None,
     }
 }
 
-/// Splits `PREFIX:PORT`. In `net:80`, the number is a network's name and not a port.
-fn split_port_suffix(word: &str) -> Option<(&str, &str)> {
-    word.split_once(':')
-        .filter(|(prefix, port)| *prefix != "net" && PortRange::looks_like_ports(port))
-}
-
-/// Appends to `entries` the corrected entries for the `text` between two commas. `carried_ports`
-/// holds the ports of earlier parts that named no client. Returns `None` if the role of any word is
-/// uncertain.
-fn push_corrected_inbound_entries(
-    text: &str,
-    carried_ports: &mut Vec<String>,
-    entries: &mut Vec<String>,
-) -> Option<()> {
-    let words: Vec<String> = text
-        .split_ascii_whitespace()
-        .map(correct_keyword_subnet_or_port)
-        .collect();
-
-    let mut entry = PartialInboundEntry {
-        ports: std::mem::take(carried_ports),
-        ..PartialInboundEntry::default()
-    };
-    for word in words.iter().filter(|word| *word != "watch") {
-        entry.read_word(word, &words, entries)?;
-    }
-
-    match (&entry.ports[..], &entry.clients[..]) {
-        (_, []) if entry.has_from => return None,
-        // In `80, 443 from any`, the first port belongs to the next entry.
-        (_, []) => *carried_ports = entry.ports,
-        ([], [only_client]) if only_client == "none" => entries.push(only_client.clone()),
-        // In `ping anywhere` or `http all`, the first word is a kind of traffic and not a client,
-        // so make no guess.
-        ([], [_, _, ..]) if !entry.has_from => return None,
-        _ => entries.push(entry.to_text()),
-    }
-
-    if words.iter().any(|word| word == "watch") {
-        entries.push("watch".to_owned());
-    }
-    Some(())
-}
-
-/// Guesses the inbound list that `entries` were meant to be, or returns `None` if that is
-/// uncertain.
-pub(super) fn corrected_inbound_list(entries: &[&str]) -> Option<String> {
-    let mut corrected = Vec::new();
-    let mut carried_ports = Vec::new();
-    for text in entries.iter().flat_map(|entry| entry.split(';')) {
-        push_corrected_inbound_entries(text, &mut carried_ports, &mut corrected)?;
-    }
-    carried_ports.is_empty().then(|| corrected.join(", "))
-}
-
-/// A destination with its ports, as text.
-struct OutboundGuess {
-    destination: String,
-    ports: Option<String>,
-}
-
-impl OutboundGuess {
-    /// Splits a word or a URL into its destination and its ports. A word that has only ports, such
-    /// as `:443`, is treated like the bare port `443`, and so becomes the destination.
-    fn from_word(written: &str) -> Self {
-        let word = written.trim_matches(['"', '\'']).to_ascii_lowercase();
-        let (authority, scheme_port) = match word.split_once("://") {
-            Some(("https" | "wss", rest)) => (rest.split('/').next(), Some("443")),
-            Some(("http" | "ws", rest)) => (rest.split('/').next(), Some("80")),
-            _ => (None, None),
-        };
-
-        let (host, ports) = split_host_and_ports(authority.unwrap_or(&word));
-        let ports = ports.or(scheme_port).map(correct_keyword_subnet_or_port);
-        let destination = match &ports {
-            Some(ports) if host.is_empty() => ports.clone(),
-            _ => host.to_owned(),
-        };
-        Self { destination, ports }
-    }
-
-    fn into_text(self) -> String {
-        let Self { destination, ports } = self;
-        match ports {
-            Some(ports) if destination.contains(':') => format!("[{destination}]:{ports}"),
-            Some(ports) => format!("{destination}:{ports}"),
-            None => destination,
-        }
-    }
-}
-
-/// Guesses the outbound list that `entries` were meant to be, or returns `None` if that is
-/// uncertain.
-pub(super) fn corrected_outbound_list(entries: &[&str]) -> Option<String> {
-    let mut words = Vec::from_iter(entries.iter().flat_map(|entry| entry.split(';')));
-
-    // In `443 to api.example.com`, the port belongs to the destination after it.
-    for index in 2..words.len() {
-        if words[index - 1] == "to" && PortRange::looks_like_ports(words[index - 2]) {
-            words.swap(index - 2, index);
-        }
-    }
-
-    let mut guesses = Vec::new();
-    let mut has_bare_port = false;
-    for word in words {
-        let OutboundGuess { destination, ports } = OutboundGuess::from_word(word);
-        if PortRange::looks_like_ports(&destination) {
-            has_bare_port = true;
-            add_port_to_last_destination(&mut guesses, destination)?;
-        } else if !matches!(destination.as_str(), "" | "to") {
-            let destination = correct_destination(&destination);
-            guesses.push(OutboundGuess { destination, ports });
-        }
-    }
-
-    // In `443 to a.example b.example`, the port may be meant for both destinations, so make no
-    // guess.
-    let lacks_ports = |guess: &OutboundGuess| guess.ports.is_none() && guess.destination != "watch";
-    if has_bare_port && guesses.iter().any(lacks_ports) {
-        return None;
-    }
-
-    let texts = guesses.into_iter().map(OutboundGuess::into_text);
-    Some(crate::join_with_commas(texts))
-}
-
-/// Gives `port` to the last destination, in a further entry if that already has a port. Returns
-/// `None` if there is no destination, because a guess would open the port to every destination.
-fn add_port_to_last_destination(guesses: &mut Vec<OutboundGuess>, port: String) -> Option<()> {
-    let last = guesses.last_mut()?;
-    if last.ports.is_none() {
-        last.ports = Some(port);
-    } else {
-        let destination = last.destination.clone();
-        guesses.push(OutboundGuess {
-            destination,
-            ports: Some(port),
-        });
-    }
-    Some(())
-}
-
-/// Turns `.example.com` and `*example.com` into a wildcard, and corrects keywords and subnets.
-fn correct_destination(destination: &str) -> String {
-    if destination.len() > 1 && destination.starts_with(['.', '*']) {
-        format!("*.{}", destination.trim_start_matches(['.', '*']))
-    } else {
-        correct_keyword_subnet_or_port(destination)
-    }
+/// Returns whether `word` is exactly one edit away from `keyword`, and at most one byte longer.
+fn is_one_typo_from(word: &str, keyword: &str) -> bool {
+    word.len() <= keyword.len() + 1 && strsim::osa_distance(word, keyword) == 1
 }

@@ -31,18 +31,8 @@ impl ComposeIdentity {
     /// is missing or invalid.
     pub fn parse(labels: &BTreeMap<String, String>, has_volume: bool) -> Option<Self> {
         let (project, service) = compose_project_and_service(labels)?;
-        let label: Option<ParsedServiceLabel> =
-            labels.get(SERVICE_LABEL).and_then(|text| text.parse().ok());
-
         let job_of = if is_one_off(labels) {
-            let label_services = label
-                .iter()
-                .flat_map(|label| &label.services)
-                .map(|name| name.as_str());
-            std::iter::once(service.as_str())
-                .chain(label_services)
-                .filter_map(|name| name.parse().ok())
-                .collect()
+            names_of_one_off_container(&service, labels)
         } else {
             Vec::new()
         };
@@ -54,6 +44,25 @@ impl ComposeIdentity {
             has_volume,
         })
     }
+}
+
+/// Returns the Compose `service` and the services in the `netpipe.service` label, as far as they are
+/// valid DNS names.
+fn names_of_one_off_container(
+    service: &ComposeName,
+    labels: &BTreeMap<String, String>,
+) -> Vec<DnsAlias> {
+    let service_label: ParsedServiceLabel = labels
+        .get(SERVICE_LABEL)
+        .and_then(|text| text.parse().ok())
+        .unwrap_or_default();
+
+    let mut names = vec![service.as_str()];
+    names.extend(service_label.services.iter().map(|name| name.as_str()));
+    names
+        .into_iter()
+        .filter_map(|name| name.parse().ok())
+        .collect()
 }
 
 /// Returns the Compose project and service that the labels name. The labels may have been inherited
@@ -76,7 +85,8 @@ pub fn is_one_off(labels: &BTreeMap<String, String>) -> bool {
 /// one-off container, for a container that Compose did not create, and if the name is not a valid
 /// DNS name.
 pub fn compose_dns_alias(labels: &BTreeMap<String, String>) -> Option<DnsAlias> {
-    if !labels.contains_key(COMPOSE_HASH_LABEL) || is_one_off(labels) {
+    let is_created_by_compose = labels.contains_key(COMPOSE_HASH_LABEL);
+    if !is_created_by_compose || is_one_off(labels) {
         return None;
     }
     labels.get(COMPOSE_SERVICE_LABEL)?.parse().ok()

@@ -30,8 +30,8 @@ pub const COMPOSE_HOOK_LABEL: &str = "com.docker.compose.hook";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AttachEntryPointKind {
     DockerNetwork,
-    /// The container is given the device `netpipe/net`, which runs netpipe's OCI hook. The hook
-    /// reads Docker's labels or Podman's annotations.
+    /// The container is started with `--device netpipe/net`. That device makes the engine run
+    /// netpipe's OCI hook, which reads Docker's labels or Podman's annotations.
     Device,
     /// The container joins a Podman network that uses netpipe's driver. This variant also governs
     /// the labels of a Podman container that is attached in any other way.
@@ -39,6 +39,19 @@ pub enum AttachEntryPointKind {
     Cni,
     /// The container is attached by the command `netpipe attach` or `netpipe apply`.
     Attach,
+}
+
+impl AttachEntryPointKind {
+    /// Names the entry point in a message.
+    fn describe(self) -> &'static str {
+        match self {
+            DockerNetwork => "netpipe's Docker networks",
+            Device => "a device netpipe/net (in Podman, as an annotation)",
+            Podman => "netpipe's Podman networks",
+            Cni => "CNI",
+            Attach => "`netpipe attach`",
+        }
+    }
 }
 
 /// The kind of a label's value.
@@ -122,13 +135,7 @@ impl LabelDefinition {
         let supported = self
             .entry_points
             .iter()
-            .map(|entry_point| match entry_point {
-                DockerNetwork => "netpipe's Docker networks",
-                Device => "a device netpipe/net (in Podman, as an annotation)",
-                Podman => "netpipe's Podman networks",
-                Cni => "CNI",
-                Attach => "`netpipe attach`",
-            });
+            .map(|entry_point| entry_point.describe());
 
         let name = self.name;
         Some(format!(
@@ -152,6 +159,8 @@ mod tests {
         let rows = Vec::from_iter(section.lines().filter(|line| line.starts_with("| `")));
         assert_eq!(rows.len(), LabelDefinition::all().count());
 
+        // A row ends with one cell per entry point and the image policy, such as
+        // `| no | yes | no | no | no | ignored |`.
         for definition in LabelDefinition::all() {
             let row = rows
                 .iter()

@@ -1,6 +1,11 @@
-//! Parses a container's labels. Access lists (`netpipe.in`, `netpipe.out`) limit a container's
-//! connections. A backend is a container that serves a load-balanced service (`netpipe.service`). A
-//! one-off container is one that `docker compose run` created.
+//! Parses a container's labels, recognises mistyped label names, and removes the labels that an
+//! image must not set. Start reading at `ContainerLabels::parse`.
+//!
+//! Access lists (`netpipe.in`, `netpipe.out`) limit a container's connections. A backend is a
+//! container that serves a load-balanced service (`netpipe.service`). A one-off container is one
+//! that `docker compose run` created. The discovery API lets a container ask netpipe about other
+//! containers. A `fabric:` port is published on every host of the fabric, the group of joined
+//! hosts.
 
 mod compose;
 mod definitions;
@@ -58,6 +63,83 @@ impl ServicesAndPorts {
     }
 }
 
+/// Parses the `netpipe.in` and `netpipe.out` labels. A mistyped label name is an error, because
+/// ignoring the label would leave the container open.
+fn parse_access_lists(labels: &BTreeMap<String, String>) -> Result<AccessLists> {
+    for (name, value) in labels {
+        if !is_marked_as_image_label(name)
+            && let Some(label) = guess_access_label_from_typo(name)
+            && label != name
+        {
+            return Err(mistyped_access_label_error(name, value, label));
+        }
+    }
+
+    Ok(AccessLists {
+        inbound: parse_access_list(labels, IN_LABEL)?,
+        outbound: parse_access_list(labels, OUT_LABEL)?,
+    })
+}
+
+/// Parses an access list label as if it were a container's only label.
+fn parse_single_access_label(name: &str, value: &str) -> Result<AccessLists> {
+    parse_access_lists(&BTreeMap::from([(name.to_owned(), value.to_owned())]))
+}
+
+/// Parses the list in `label`. Without that label, parses the image's label of the same name, as a
+/// list that may only narrow.
+fn parse_access_list<E: AccessEntryGrammar>(
+    labels: &BTreeMap<String, String>,
+    label: &str,
+) -> Result<Option<AccessList<E>>> {
+    let image_label = format!("{IMAGE_LABEL_PREFIX}{label}");
+    let Some(text) = labels.get(label).or_else(|| labels.get(&image_label)) else {
+        return Ok(None);
+    };
+
+    let list =
+        AccessList::parse_lenient(text).map_err(|error| prefix_error_with_label(label, error))?;
+    Ok(Some(AccessList {
+        only_narrows: !labels.contains_key(label),
+        ..list
+    }))
+}
+
+/// Parses the service and publish labels. If a one-off container (`docker compose run`) names
+/// services, it neither becomes a backend nor gets its service's published ports.
+fn parse_services_and_ports(labels: &BTreeMap<String, String>) -> Result<ServicesAndPorts> {
+    let ParsedServiceLabel { services, .. } = match labels.get(SERVICE_LABEL) {
+        Some(text) => text
+            .parse()
+            .map_err(|error| prefix_error_with_label(SERVICE_LABEL, error))?,
+        None => ParsedServiceLabel::default(),
+    };
+    if !services.is_empty() && is_one_off(labels) {
+        return Ok(ServicesAndPorts::default());
+    }
+
+    let ports = parse_publish_label(labels.get(PUBLISH_LABEL).map_or("", String::as_str))?;
+    Ok(ServicesAndPorts { services, ports })
+}
+
+fn parse_publish_label(text: &str) -> Result<Vec<PortMapping>> {
+    text.split(',')
+        .flat_map(str::split_whitespace)
+        .map(str::parse)
+        .collect::<Result<Vec<PortMapping>>>()
+        .and_then(|ports| PortMapping::validate_list(&ports).map(|()| ports))
+        .map_err(|error| prefix_error_with_label(PUBLISH_LABEL, error))
+}
+
+/// Returns whether the labels are meant to make the container a service backend. A `NAME:PORT`
+/// entry only announces a port, and does not count.
+pub fn declares_service_backend(labels: &BTreeMap<String, String>) -> bool {
+    let is_name = |entry: &str| !entry.contains(':') && !entry.trim().is_empty();
+    labels
+        .get(SERVICE_LABEL)
+        .is_some_and(|value| value.split([',', '\n']).any(is_name))
+}
+
 /// The words that users mistakenly write for the `in` and `out` labels. Words of three or more
 /// letters also match with one typo.
 const ACCESS_LABEL_MISSPELLINGS: [(&str, &str); 2] = [
@@ -73,19 +155,27 @@ const ACCESS_LABEL_MISSPELLINGS: [(&str, &str); 2] = [
 /// start.
 pub fn guess_access_label_from_typo(name: &str) -> Option<&'static str> {
     const LABEL_NAMESPACE: &str = "netpipe";
-    let lower: String = name.chars().take(64).collect::<String>().to_lowercase();
-    let lower = lower.replace(LABEL_NAMESPACE, ".netpipe.");
-    let mut words = lower
-        .split(|c: char| !c.is_alphabetic())
-        .filter(|word| !word.is_empty());
+    const MAX_EXAMINED_CHARS: usize = 64;
+    // One extra word may come before `netpipe` and one before the direction, as in `io.netpipe.in`
+    // and `netpipe.access.in`.
+    const WORDS_TO_SEARCH: usize = 2;
 
-    // Allow one extra word before `netpipe` and one before the direction, as in `io.netpipe.in` and
-    // `netpipe.access.in`.
-    let mut leading_words = words.by_ref().take(2);
-    if !leading_words.any(|word| osa_distance(word, LABEL_NAMESPACE) <= 1) {
-        return None;
-    }
-    words.take(2).find_map(access_label_for_direction_word)
+    let start: String = name.chars().take(MAX_EXAMINED_CHARS).collect();
+    // The added dots separate the words of a name such as `netpipein`.
+    let separated = start.to_lowercase().replace(LABEL_NAMESPACE, ".netpipe.");
+    let words: Vec<&str> = separated
+        .split(|c: char| !c.is_alphabetic())
+        .filter(|word| !word.is_empty())
+        .collect();
+
+    let namespace_index = words
+        .iter()
+        .take(WORDS_TO_SEARCH)
+        .position(|word| osa_distance(word, LABEL_NAMESPACE) <= 1)?;
+    words[namespace_index + 1..]
+        .iter()
+        .take(WORDS_TO_SEARCH)
+        .find_map(|word| access_label_for_direction_word(word))
 }
 
 /// Returns the label whose direction, `in` or `out`, the user probably meant by `word`.
@@ -100,6 +190,8 @@ fn access_label_for_direction_word(word: &str) -> Option<&'static str> {
         }
     }
 
+    // These words are not in the table, because they must match exactly despite their three
+    // letters.
     matches!(word, "inn" | "iin" | "ins").then_some(IN_LABEL)
 }
 
@@ -163,38 +255,75 @@ pub fn remove_unsupported_and_warn(
     entry_point: AttachEntryPointKind,
     warn: &dyn Fn(&str),
 ) {
-    let is_backend = declares_service_backend(labels);
-    let is_one_off_job = is_one_off(labels);
+    let context = LabelContext {
+        entry_point,
+        is_backend: declares_service_backend(labels),
+        is_one_off: is_one_off(labels),
+    };
 
-    labels.retain(|name, value| {
-        if is_access_list_label(name) {
-            return true;
-        }
+    labels.retain(
+        |name, value| match decide_label_fate(name, value, &context) {
+            LabelFate::Keep => true,
+            LabelFate::Remove => false,
+            LabelFate::RemoveWithWarning(warning) => {
+                warn(&warning);
+                false
+            }
+        },
+    );
+}
 
-        // Validate the label's value. Two labels are dropped without a warning: a service label
-        // that has only `NAME:PORT` entries, and the publish label of a `docker compose run`
-        // container.
-        let definition = LabelDefinition::find(name);
-        let validation = match definition.map(|definition| definition.value_kind) {
-            Some(LabelValueKind::Services) => return is_backend,
-            Some(LabelValueKind::Ports) if is_one_off_job => return false,
-            Some(LabelValueKind::Ports) if !is_backend => parse_publish_label(value).map(drop),
-            _ => check_known_name_and_bool_value(name, value),
+/// What the fate of a label depends on, besides the label itself.
+struct LabelContext {
+    entry_point: AttachEntryPointKind,
+    is_backend: bool,
+    is_one_off: bool,
+}
+
+/// What `remove_unsupported_and_warn` does with a label.
+enum LabelFate {
+    Keep,
+    Remove,
+    RemoveWithWarning(String),
+}
+
+fn decide_label_fate(name: &str, value: &str, context: &LabelContext) -> LabelFate {
+    if is_access_list_label(name) {
+        return LabelFate::Keep;
+    }
+
+    let definition = LabelDefinition::find(name);
+    let value_kind = definition.map(|definition| definition.value_kind);
+    if value_kind == Some(LabelValueKind::Services) {
+        // The service label of a container that is no backend has only `NAME:PORT` entries.
+        return if context.is_backend {
+            LabelFate::Keep
+        } else {
+            LabelFate::Remove
         };
-        if let Err(error) = validation {
-            warn(&error.to_string());
-            return false;
-        }
+    }
 
-        let Some(definition) = definition else {
-            return false;
-        };
-        if let Some(warning) = definition.no_effect_warning(&[entry_point]) {
-            warn(&warning);
-            return false;
-        }
-        true
-    });
+    let is_publish_label = value_kind == Some(LabelValueKind::Ports);
+    if is_publish_label && context.is_one_off {
+        return LabelFate::Remove;
+    }
+
+    let error = if is_publish_label && !context.is_backend {
+        parse_publish_label(value).err()
+    } else {
+        check_known_name_and_bool_value(name, value).err()
+    };
+    if let Some(error) = error {
+        return LabelFate::RemoveWithWarning(error.to_string());
+    }
+
+    let Some(definition) = definition else {
+        return LabelFate::Remove;
+    };
+    match definition.no_effect_warning(&[context.entry_point]) {
+        Some(warning) => LabelFate::RemoveWithWarning(warning),
+        None => LabelFate::Keep,
+    }
 }
 
 /// Parses a label's value as `true` or `false`, ignoring case. Returns `None` for any other text.
@@ -240,8 +369,8 @@ pub fn strip_image_labels(
             continue;
         }
 
-        let single_label = BTreeMap::from([(name.clone(), value.clone())]);
-        let is_valid_list = parse_access_lists(&single_label).is_ok_and(|lists| !lists.is_empty());
+        let is_valid_list =
+            parse_single_access_label(&name, &value).is_ok_and(|lists| !lists.is_empty());
         if is_valid_list {
             labels.insert(format!("{IMAGE_LABEL_PREFIX}{name}"), value);
         }
@@ -257,15 +386,6 @@ pub fn is_marked_as_image_label(name: &str) -> bool {
 /// Returns whether `name` is an access list label or a misspelling of such a label.
 pub fn is_access_list_label(name: &str) -> bool {
     guess_access_label_from_typo(name).is_some()
-}
-
-/// Returns whether the labels are meant to make the container a service backend. A `NAME:PORT`
-/// entry only announces a port, and does not count.
-pub fn declares_service_backend(labels: &BTreeMap<String, String>) -> bool {
-    let is_name = |entry: &str| !entry.contains(':') && !entry.trim().is_empty();
-    labels
-        .get(SERVICE_LABEL)
-        .is_some_and(|value| value.split([',', '\n']).any(is_name))
 }
 
 /// Adds a label's ports to the ports that the engine publishes, skipping any that conflict with a
@@ -288,74 +408,10 @@ pub fn prefix_error_with_label(label: &str, error: Error) -> Error {
     error.with_prefix(&format!("label {label}"))
 }
 
-/// Parses the `netpipe.in` and `netpipe.out` labels. A mistyped label name is an error, because
-/// ignoring the label would leave the container open.
-fn parse_access_lists(labels: &BTreeMap<String, String>) -> Result<AccessLists> {
-    for (name, value) in labels {
-        if !is_marked_as_image_label(name)
-            && let Some(label) = guess_access_label_from_typo(name)
-            && label != name
-        {
-            return Err(mistyped_access_label_error(name, value, label));
-        }
-    }
-
-    Ok(AccessLists {
-        inbound: parse_access_list(labels, IN_LABEL)?,
-        outbound: parse_access_list(labels, OUT_LABEL)?,
-    })
-}
-
-/// Parses the list in `label`. Without that label, parses the image's label of the same name, as a
-/// list that may only narrow.
-fn parse_access_list<E: AccessEntryGrammar>(
-    labels: &BTreeMap<String, String>,
-    label: &str,
-) -> Result<Option<AccessList<E>>> {
-    let image_label = format!("{IMAGE_LABEL_PREFIX}{label}");
-    let Some(text) = labels.get(label).or_else(|| labels.get(&image_label)) else {
-        return Ok(None);
-    };
-
-    let list =
-        AccessList::parse_lenient(text).map_err(|error| prefix_error_with_label(label, error))?;
-    Ok(Some(AccessList {
-        only_narrows: !labels.contains_key(label),
-        ..list
-    }))
-}
-
-/// Parses the service and publish labels. If a one-off container (`docker compose run`) names
-/// services, it neither becomes a backend nor gets its service's published ports.
-fn parse_services_and_ports(labels: &BTreeMap<String, String>) -> Result<ServicesAndPorts> {
-    let ParsedServiceLabel { services, .. } = match labels.get(SERVICE_LABEL) {
-        Some(text) => text
-            .parse()
-            .map_err(|error| prefix_error_with_label(SERVICE_LABEL, error))?,
-        None => ParsedServiceLabel::default(),
-    };
-    if !services.is_empty() && is_one_off(labels) {
-        return Ok(ServicesAndPorts::default());
-    }
-
-    let ports = parse_publish_label(labels.get(PUBLISH_LABEL).map_or("", String::as_str))?;
-    Ok(ServicesAndPorts { services, ports })
-}
-
-fn parse_publish_label(text: &str) -> Result<Vec<PortMapping>> {
-    text.split(',')
-        .flat_map(str::split_whitespace)
-        .map(str::parse)
-        .collect::<Result<Vec<PortMapping>>>()
-        .and_then(|ports| PortMapping::validate_list(&ports).map(|()| ports))
-        .map_err(|error| prefix_error_with_label(PUBLISH_LABEL, error))
-}
-
 /// Builds the error for the label `name`, which is a misspelling of `label`. If `value` is a valid
 /// list, a hint shows the whole corrected label.
 fn mistyped_access_label_error(name: &str, value: &str, label: &str) -> Error {
-    let corrected = parse_access_lists(&BTreeMap::from([(label.to_owned(), value.to_owned())]));
-    let AccessLists { inbound, outbound } = corrected
+    let AccessLists { inbound, outbound } = parse_single_access_label(label, value)
         .and_then(AccessLists::reject_misleading)
         .unwrap_or_default();
     let list = inbound.map(|list| list.to_string());
@@ -377,7 +433,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mistakes_are_told_from_other_labels() {
+    fn mistyped_access_labels_are_recognised_and_other_labels_are_not() {
         let inbound = "netpipe.in|netpipe.inn|netpipe.In|NETPIPE_IN|netpipe-in|netpipein|netpipe.ingres|\
                        netpip.in|io.netpipe.in|netpipe.in.1|netpipe.access.in|netpipe.in: 80 from any";
         let outbound = "netpipe.out|netpipe.otu|netpipe.ou|netpipe.egress|netpipe/out| netpipe.out";
@@ -408,6 +464,7 @@ mod tests {
         }
     }
 
+    /// Parses `KEY=VALUE` labels that are separated by `|`.
     fn labels_from_text(text: &str) -> BTreeMap<String, String> {
         let pairs = text.split('|').filter_map(|label| label.split_once('='));
         pairs
@@ -446,7 +503,8 @@ mod tests {
     }
 
     #[test]
-    fn a_job_has_the_names_of_its_service_unless_an_image_claims_that() {
+    fn a_one_off_container_keeps_its_service_names_unless_all_labels_come_from_the_image() {
+        // `@` abbreviates the prefix of Compose's labels.
         let text = "@project=shop|@service=app|@oneoff=True|netpipe.service=api";
         let mut labels = labels_from_text(&text.replace('@', "com.docker.compose."));
 
@@ -518,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_in_one_part_leaves_the_other() {
+    fn access_lists_and_services_fail_independently() {
         let parsed =
             ContainerLabels::parse(&labels_from_text("netpipe.in=none|netpipe.service=a b"));
         assert!(parsed.lists.unwrap().inbound.is_some());

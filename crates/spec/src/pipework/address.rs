@@ -1,4 +1,5 @@
-//! The ADDRESS of pipework: an address with its gateway, `0/0`, or a DHCP client.
+//! The ADDRESS of pipework: an address with its gateway, `0/0`, or a DHCP client. "The script" is
+//! the original pipework, whose option `-a` states the address family.
 
 use std::net::IpAddr;
 
@@ -42,7 +43,11 @@ impl PipeworkAddress {
             }
             return Ok((Self::Dhcp(dhcp), warnings));
         }
+        Ok((Self::parse_static(arg, family)?, Vec::new()))
+    }
 
+    /// Parses `ADDRESS/LENGTH[@GATEWAY]` or `0/0[@GATEWAY]`.
+    fn parse_static(arg: &str, family: Option<PipeworkIpFamily>) -> Result<Self> {
         let mut parts = arg.split('@');
         let ip = parse_ip_with_prefix(parts.next().unwrap_or_default())?;
         // As in the script, the gateway is the text between the first two `@`, and the rest is
@@ -52,13 +57,11 @@ impl PipeworkAddress {
             .map(|text| parse_gateway(text, ip))
             .transpose()?;
 
-        if let Some(family) = family
-            && let Some(address) = ip.map(|ip| ip.ip()).or(gateway)
-        {
+        let host_or_gateway_ip = ip.map(|ip| ip.ip()).or(gateway);
+        if let (Some(family), Some(address)) = (family, host_or_gateway_ip) {
             check_family(arg, address, family)?;
         }
-
-        Ok((Self::Static { ip, gateway }, Vec::new()))
+        Ok(Self::Static { ip, gateway })
     }
 }
 
@@ -98,6 +101,7 @@ fn parse_ip_with_prefix(text: &str) -> Result<Option<IpNetwork>> {
 /// be outside its subnet.
 fn parse_gateway(text: &str, address: Option<IpNetwork>) -> Result<IpAddr> {
     let hint = "write it after the address, as in 10.0.0.5/24@10.0.0.1";
+    // The error reads like "`x` is not an IP address, so not a gateway".
     let expected = "an IP address, so not a gateway";
     let gateway: IpAddr = text
         .parse()

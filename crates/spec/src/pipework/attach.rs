@@ -1,5 +1,8 @@
 //! Translates the arguments of a pipework attach command into an `AttachRequest`, depending on the
-//! links that exist on this host.
+//! links that exist on this host. Start reading at `into_attach_request`.
+//!
+//! pipework is the older shell script whose command line netpipe accepts:
+//! `pipework LINK GUEST ADDRESS [MAC][@VLAN]`. The guest is the container.
 
 use std::fmt;
 
@@ -86,17 +89,16 @@ impl PipeworkAttachArgs {
         options: InterfaceOptions,
         guest: Target,
         address: PipeworkAddress,
-        mac: &str,
+        mac_and_vlan: &str,
     ) -> Result<Self> {
         let link = match link.strip_prefix("mac:") {
-            Some(mac) => HostLinkArg::Nic(mac.parse()?),
+            Some(nic_mac) => HostLinkArg::Nic(nic_mac.parse()?),
             None => HostLinkArg::Name(link.parse()?),
         };
 
-        // As in the script, the VLAN is the text between the first two `@`, and the rest is
-        // ignored.
-        let mut parts = mac.split('@');
-        let mac = parts.next().filter(|text| !text.is_empty());
+        // As in pipework, the VLAN is the text between the first two `@`, and the rest is ignored.
+        let mut parts = mac_and_vlan.split('@');
+        let mac_text = parts.next().filter(|text| !text.is_empty());
         let vlan = parts.next().filter(|text| !text.is_empty());
 
         Ok(Self {
@@ -105,7 +107,7 @@ impl PipeworkAttachArgs {
             options,
             guest,
             address,
-            mac: mac.map(str::parse).transpose()?,
+            mac: mac_text.map(str::parse).transpose()?,
             vlan: vlan.map(str::to_owned),
         })
     }
@@ -131,47 +133,63 @@ impl PipeworkAttachArgs {
         name: &IfName,
         mut lookup_link: impl FnMut(&IfName) -> Result<ExistingLinkKind>,
     ) -> Result<TranslatedAttachRequest> {
-        // Find out what the host has under the name, and under `<NIC>.<VLAN>` for `--direct-phys`.
         let existing_kind = lookup_link(name)?;
         let kind = self.infer_link_kind(name, existing_kind)?;
-        let warnings = self.ignored_arg_warnings(name, kind);
-        let mut existing_vlan_link = None;
-        if kind == LinkKind::Phys
-            && let Some(vlan_link) = self.direct_phys_vlan_ifname(name)
-        {
-            let vlan_link_kind = lookup_link(&vlan_link)?;
-            if vlan_link_kind == ExistingLinkKind::Nic {
-                existing_vlan_link = Some(vlan_link);
-            }
-        }
+        self.reject_mac_on_infiniband(name, kind)?;
+        let existing_vlan_link = self.find_vlan_link_to_move(name, kind, lookup_link)?;
 
+        let mut request = self.build_request_with_names(name, kind)?;
+        request.mac.clone_from(&self.mac);
+        self.apply_vlan_arg(&mut request, kind, existing_vlan_link)?;
+        // pipework has no `--vlan-filtering`, so requesting a VLAN on an existing Linux bridge
+        // implies that option.
+        request.vlan_filtering =
+            existing_kind == ExistingLinkKind::Bridge && request.vlan.is_some();
+        self.apply_address_arg(&mut request);
+
+        Ok(TranslatedAttachRequest {
+            request: request.validated()?,
+            keeps_renewing: matches!(&self.address, PipeworkAddress::Dhcp(dhcp) if dhcp.keeps_renewing),
+            warnings: self.ignored_arg_warnings(name, kind),
+        })
+    }
+
+    /// Returns the VLAN link `<NIC>.<VLAN>` if `--direct-phys` is to move it and it exists.
+    fn find_vlan_link_to_move(
+        &self,
+        nic: &IfName,
+        kind: LinkKind,
+        mut lookup_link: impl FnMut(&IfName) -> Result<ExistingLinkKind>,
+    ) -> Result<Option<IfName>> {
+        if kind != LinkKind::Phys {
+            return Ok(None);
+        }
+        let Some(vlan_link) = self.direct_phys_vlan_ifname(nic) else {
+            return Ok(None);
+        };
+
+        let exists = lookup_link(&vlan_link)? == ExistingLinkKind::Nic;
+        Ok(exists.then_some(vlan_link))
+    }
+
+    /// Builds a request that has only the target, the link and the names of the new interfaces.
+    fn build_request_with_names(&self, name: &IfName, kind: LinkKind) -> Result<AttachRequest> {
         let link = build_link_spec(kind, name);
         let mut request = AttachRequest::new(self.guest.clone(), link, Vec::new());
         request.ifname = Some(self.guest_ifname(kind)?);
         request.is_from_pipework = true;
         if kind.has_host_end() {
+            // Without `-l`, pipework names the host's end after the guest's PID, as in `veth1pl4242`.
             request.pid_names = self.options.host_ifname.is_none();
             request.host_ifname.clone_from(&self.options.host_ifname);
         }
-
-        request.mac.clone_from(&self.mac);
-        self.set_request_vlan(&mut request, kind, existing_vlan_link)?;
-        // pipework has no `--vlan-filtering`, so requesting a VLAN on an existing Linux bridge
-        // implies that option.
-        request.vlan_filtering =
-            existing_kind == ExistingLinkKind::Bridge && request.vlan.is_some();
-        let keeps_renewing = self.set_request_address(&mut request);
-
-        Ok(TranslatedAttachRequest {
-            request: request.validated()?,
-            keeps_renewing,
-            warnings,
-        })
+        Ok(request)
     }
 
     /// Returns warnings about the arguments that have no effect on a link of this kind.
     fn ignored_arg_warnings(&self, name: &IfName, kind: LinkKind) -> Vec<String> {
         let mut warnings = Vec::new();
+        // A warning reads like "-l is ignored: it is for a bridge, and `eth0` is not".
         let mut warn_ignored = |argument: &str, reason: &str| {
             warnings.push(format!(
                 "{argument} is ignored: {reason}, and `{name}` is not"
@@ -222,19 +240,23 @@ impl PipeworkAttachArgs {
                 ));
             }
         };
+        Ok(kind)
+    }
 
+    fn reject_mac_on_infiniband(&self, name: &IfName, kind: LinkKind) -> Result<()> {
         if kind == LinkKind::Ipoib && self.mac.is_some() {
             return Err(Error::usage(format!(
                 "`{name}` is an InfiniBand interface, whose MAC cannot be set"
             ))
             .with_hint("omit the MAC; `@8001` alone is a partition"));
         }
-        Ok(kind)
+        Ok(())
     }
 
-    /// Sets the request's VLAN, or on InfiniBand its partition key. `existing_vlan_link` is the
-    /// NIC's VLAN link that `--direct-phys` moves, if that link exists.
-    fn set_request_vlan(
+    /// Sets the request's VLAN, or on InfiniBand its partition key. With `--direct-phys`, a VLAN
+    /// also replaces the request's link: by `existing_vlan_link`, the NIC's VLAN link, or by a
+    /// macvlan if that link does not exist.
+    fn apply_vlan_arg(
         &self,
         request: &mut AttachRequest,
         kind: LinkKind,
@@ -271,9 +293,8 @@ impl PipeworkAttachArgs {
         Ok(())
     }
 
-    /// Sets the request's address, gateway and DHCP options. Returns whether the DHCP client is to
-    /// keep renewing its lease.
-    fn set_request_address(&self, request: &mut AttachRequest) -> bool {
+    /// Sets the request's address, gateway and DHCP options.
+    fn apply_address_arg(&self, request: &mut AttachRequest) {
         match &self.address {
             PipeworkAddress::Static { ip, gateway } => {
                 request.addresses = vec![match *ip {
@@ -284,7 +305,6 @@ impl PipeworkAttachArgs {
                     request.gateways.push(gateway);
                     request.routes = Vec::from_iter(onlink_route_for_gateway(*ip, gateway));
                 }
-                false
             }
             PipeworkAddress::Dhcp(dhcp) => {
                 request.addresses = vec![if dhcp.v6 {
@@ -295,7 +315,6 @@ impl PipeworkAttachArgs {
                 request.dhcp_client_id.clone_from(&dhcp.options.client_id);
                 request.dhcp_hostname.clone_from(&dhcp.options.hostname);
                 request.dhcp_timeout = dhcp.options.timeout;
-                dhcp.keeps_renewing
             }
         }
     }

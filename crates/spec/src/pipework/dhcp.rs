@@ -1,5 +1,6 @@
 //! Translates pipework's DHCP client names and their options into options for netpipe's built-in
-//! client.
+//! client. pipework is the older script that netpipe can stand in for. Start reading at
+//! `DhcpClientArgs::parse`.
 
 use super::super::{
     DhcpClientId, DhcpOptions, DhcpTimeout, escape_and_truncate, parse_digits_only_number,
@@ -14,6 +15,34 @@ pub struct DhcpClientArgs {
     pub keeps_renewing: bool,
     /// Whether the client requests an IPv6 address (`-6`).
     pub v6: bool,
+}
+
+impl DhcpClientArgs {
+    /// Parses an ADDRESS argument as `CLIENT[:OPTIONS]`. Returns the settings and warnings about
+    /// unsupported options, or `None` if the argument names no DHCP client.
+    ///
+    /// # Errors
+    /// A usage error for an option value that netpipe's client cannot accept.
+    pub(super) fn parse(arg: &str) -> Result<Option<(Self, Vec<String>)>> {
+        let (name, options) = arg.split_once(':').unwrap_or((arg, ""));
+        let Some((client, keeps_renewing)) = DhcpClientProgram::from_name(name) else {
+            return Ok(None);
+        };
+
+        let mut parser = DhcpArgParser {
+            client,
+            name,
+            args: Self {
+                keeps_renewing,
+                ..Self::default()
+            },
+            tries: None,
+            pause_secs: None,
+            warnings: Vec::new(),
+        };
+        parser.parse_options(options)?;
+        Ok(Some((parser.args, parser.warnings)))
+    }
 }
 
 /// The DHCP client programs that the pipework script supports.
@@ -68,8 +97,9 @@ impl DhcpClientProgram {
     /// Returns the client program for `name`, and whether the name alone makes the client keep
     /// renewing its lease, as names that end in `-f` do.
     ///
-    /// For `dhcp`, pipework runs the client in a helper container, which stops as soon as the
-    /// client has a lease and goes to the background (pipework's README.md, *DHCP Options*).
+    /// `dhcp` does not keep renewing: pipework runs that client in a helper container, which stops
+    /// as soon as the client has a lease and goes to the background (pipework's README.md, *DHCP
+    /// Options*).
     fn from_name(name: &str) -> Option<(Self, bool)> {
         Some(match name {
             "dhcp" | "udhcpc" => (Self::Udhcpc, false),
@@ -168,34 +198,6 @@ const UDHCPC_DEFAULT_TRIES_AND_PAUSE: u32 = 3;
 
 /// The longest timeout that `DhcpTimeout` allows.
 const MAX_TIMEOUT_SECS: u32 = 3600;
-
-impl DhcpClientArgs {
-    /// Parses an ADDRESS argument as `CLIENT[:OPTIONS]`. Returns the settings and warnings about
-    /// unsupported options, or `None` if the argument names no DHCP client.
-    ///
-    /// # Errors
-    /// A usage error for an option value that netpipe's client cannot accept.
-    pub(super) fn parse(arg: &str) -> Result<Option<(Self, Vec<String>)>> {
-        let (name, options) = arg.split_once(':').unwrap_or((arg, ""));
-        let Some((client, keeps_renewing)) = DhcpClientProgram::from_name(name) else {
-            return Ok(None);
-        };
-
-        let mut parser = DhcpArgParser {
-            client,
-            name,
-            args: Self {
-                keeps_renewing,
-                ..Self::default()
-            },
-            tries: None,
-            pause_secs: None,
-            warnings: Vec::new(),
-        };
-        parser.parse_options(options)?;
-        Ok(Some((parser.args, parser.warnings)))
-    }
-}
 
 /// The state of parsing the OPTIONS in `CLIENT:OPTIONS`.
 struct DhcpArgParser<'a> {
@@ -328,6 +330,7 @@ impl DhcpArgParser<'_> {
     /// value of a client ID is in hex digits.
     fn apply_udhcpc_x_option(&mut self, text: &str) -> Result<()> {
         let (option, value) = text.split_once(':').unwrap_or((text, ""));
+        // In RFC 2132, option 12 is the host name, and option 61 the client ID.
         match option {
             "hostname" | "12" | "0x0c" | "0xc" => {
                 self.args.options.hostname = Some(value.parse()?);
@@ -369,9 +372,12 @@ fn parse_flag_value_as_number(option: &str, text: &str) -> Result<u32> {
 
 /// Parses a client ID written in hex digits, with or without colons.
 fn parse_hex_client_id(text: &str) -> Result<DhcpClientId> {
+    // Non-ASCII text cannot be cut into pairs of bytes. The parser rejects it as it is.
     if text.contains(':') || !text.is_ascii() {
         return text.parse();
     }
+
+    // The parser recognises hex octets by their colons, so turn `0102` into `01:02`.
     let pairs: Vec<_> = text
         .as_bytes()
         .chunks(2)

@@ -117,13 +117,7 @@ fn parse_args_into_action(reader: &mut ArgReader) -> Result<PipeworkAction> {
     };
 
     if first_arg == "--wait" {
-        let options = reader.parse_options()?;
-        reader.skip_rest_with_warnings("behind --wait");
-        let ifname = match options.ifname {
-            Some(ifname) => ifname,
-            None => DEFAULT_IFNAME.parse()?,
-        };
-        return Ok(PipeworkAction::Wait(ifname));
+        return parse_wait_form(reader);
     }
 
     // The other forms all start with `[--direct-phys] FIRST [OPTIONS] GUEST`.
@@ -141,22 +135,51 @@ fn parse_args_into_action(reader: &mut ArgReader) -> Result<PipeworkAction> {
     };
 
     if let Some(program) = iproute_command_for(&first_arg) {
-        let mut command: Vec<OsString> = program.iter().map(Into::into).collect();
-        command.extend(reader.remaining.by_ref());
-        if command.len() == program.len() {
-            return Err(usage_error_with_synopsis(format!(
-                "`{first_arg}` needs arguments after GUEST"
-            )));
-        }
-        return Ok(PipeworkAction::Run(GuestIprouteCommand { guest, command }));
+        return parse_iproute_form(reader, &first_arg, program, guest);
     }
 
     // The first argument names a link, so `ADDRESS [MAC][@VLAN]` follows.
     let address = reader.parse_address(options.family)?;
-    let mac = reader.next_arg()?.unwrap_or_default();
+    let mac_and_vlan = reader.next_arg()?.unwrap_or_default();
     reader.skip_rest_with_warnings("after the MAC and VLAN");
-    let args = PipeworkAttachArgs::parse(direct_phys, &first_arg, options, guest, address, &mac)?;
+    let args = PipeworkAttachArgs::parse(
+        direct_phys,
+        &first_arg,
+        options,
+        guest,
+        address,
+        &mac_and_vlan,
+    )?;
     Ok(PipeworkAction::Attach(Box::new(args)))
+}
+
+/// Parses the arguments after `--wait`.
+fn parse_wait_form(reader: &mut ArgReader) -> Result<PipeworkAction> {
+    let options = reader.parse_options()?;
+    reader.skip_rest_with_warnings("behind --wait");
+    let ifname = match options.ifname {
+        Some(ifname) => ifname,
+        None => DEFAULT_IFNAME.parse()?,
+    };
+    Ok(PipeworkAction::Wait(ifname))
+}
+
+/// Passes all arguments after GUEST to `program`, which `first_arg` has selected.
+fn parse_iproute_form(
+    reader: &mut ArgReader,
+    first_arg: &str,
+    program: &[&str],
+    guest: Target,
+) -> Result<PipeworkAction> {
+    if reader.remaining.as_slice().is_empty() {
+        return Err(usage_error_with_synopsis(format!(
+            "`{first_arg}` needs arguments after GUEST"
+        )));
+    }
+
+    let mut command: Vec<OsString> = program.iter().map(Into::into).collect();
+    command.extend(reader.remaining.by_ref());
+    Ok(PipeworkAction::Run(GuestIprouteCommand { guest, command }))
 }
 
 impl ArgReader {
@@ -175,19 +198,7 @@ impl ArgReader {
     /// shell variable, counts as an absent option.
     fn parse_options(&mut self) -> Result<InterfaceOptions> {
         let mut options = InterfaceOptions::default();
-        while let Some(arg) = self.remaining.as_slice().first() {
-            let option = match arg.to_str() {
-                Some(option @ ("-i" | "-l" | "-a")) => option.to_owned(),
-                Some(option) if option.starts_with('-') && option.len() > 1 => {
-                    return Err(usage_error_with_synopsis(format!(
-                        "unknown option `{}`",
-                        escape_and_truncate(option)
-                    )));
-                }
-                _ => break,
-            };
-
-            self.remaining.next();
+        while let Some(option) = self.next_option()? {
             let value = self
                 .next_arg()?
                 .ok_or_else(|| usage_error_with_synopsis(format!("{option} needs a value")))?;
@@ -210,6 +221,26 @@ impl ArgReader {
             }
         }
         Ok(options)
+    }
+
+    /// Takes the next argument if it is `-i`, `-l` or `-a`, and fails for any other option. Returns
+    /// `None` and takes nothing if no option comes next.
+    fn next_option(&mut self) -> Result<Option<String>> {
+        let upcoming = self
+            .remaining
+            .as_slice()
+            .first()
+            .and_then(|arg| arg.to_str());
+        match upcoming {
+            Some("-i" | "-l" | "-a") => self.next_arg(),
+            Some(option) if option.starts_with('-') && option.len() > 1 => {
+                Err(usage_error_with_synopsis(format!(
+                    "unknown option `{}`",
+                    escape_and_truncate(option)
+                )))
+            }
+            _ => Ok(None),
+        }
     }
 
     fn parse_address(&mut self, family: Option<PipeworkIpFamily>) -> Result<PipeworkAddress> {

@@ -1,5 +1,13 @@
-//! Parses the `attachments` section of a topology file, whose keys are mostly the options of
-//! `netpipe attach`.
+//! Parses the `attachments` section of a topology file, and writes an attachment's options for
+//! `export`. An attachment connects a target, such as a container, to a link. Its keys are mostly
+//! the options of `netpipe attach`. Start reading at `parse_attachments`.
+//!
+//! The section is a mapping from targets, or a list:
+//!
+//! ```yaml
+//! attachments: { web: [{ link: br0, address: auto }] }
+//! attachments: [{ target: web, link: br0, address: auto }]
+//! ```
 
 use std::sync::LazyLock;
 
@@ -17,6 +25,8 @@ use crate::{
     Target, TargetArg, TrafficShape, VethPeerSpec,
 };
 use netpipe_base::{Error, Result};
+
+const SECTION_KEY: &str = "attachments";
 
 /// How long `wait: true` waits, in seconds.
 const DEFAULT_WAIT_SECS: u32 = 60;
@@ -39,12 +49,6 @@ pub(super) static ATTACHMENT_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
     ]
     .concat()
 });
-
-/// The order in which `export` writes an attachment's keys. Unlisted keys come last.
-const EXPORT_KEY_ORDER: &str = "link ifname address reserved dhcp-client-id dhcp-hostname dhcp-timeout vlan
-    trunk svlan vlan-filtering mode source-mac host-shim pkey host-ifname mac mtu gateway
-    default-route metric route sysctl publish alias service in out no-register network same-subnet no-announce
-    no-firewall peer-ifname peer-address peer-mac peer-shape take-default-route shape";
 
 /// One attachment from a topology file.
 #[derive(Debug, Clone)]
@@ -69,53 +73,57 @@ pub(super) fn parse_attachments(
     node: Option<&YamlNode>,
     problems: &mut FileProblems,
 ) -> Vec<AttachmentItem> {
-    const SECTION_KEY: &str = "attachments";
-    let Some(node) = node else {
+    let Some(section) = node else {
         return Vec::new();
     };
 
-    let entries = match &node.value {
-        YamlValue::Empty => return Vec::new(),
+    match &section.value {
+        YamlValue::Empty => Vec::new(),
         YamlValue::List(_) => {
-            return parse_one_or_many(node, SECTION_KEY, |node, path| {
-                parse_attachment(node, path, None, problems)
-            });
+            let parent_target = None;
+            parse_one_or_many(section, SECTION_KEY, |item, path| {
+                parse_attachment(item, path, parent_target, problems)
+            })
         }
-        YamlValue::Map(entries) => entries,
+        YamlValue::Map(entries) => entries
+            .iter()
+            .flat_map(|entry| parse_attachments_of_target(entry, problems))
+            .collect(),
         YamlValue::Text(_) => {
             let error = Error::usage("expected attachments, found a string")
                 .with_hint("write targets as keys, and below each its attachments: web: - link: …");
-            problems.add(node.position, SECTION_KEY, error);
-            return Vec::new();
-        }
-    };
-
-    // In the mapping form, each key is a target, and its value is one attachment or a list.
-    let mut items = Vec::new();
-    for entry in entries {
-        let YamlMapEntry {
-            position,
-            key,
-            node,
-        } = entry;
-        let path = join_key_path(SECTION_KEY, key);
-        let Some(target) = problems.ok_or_add(*position, SECTION_KEY, key.parse()) else {
-            continue;
-        };
-        if let YamlValue::List(_) | YamlValue::Map(_) = &node.value {
-            items.extend(parse_one_or_many(node, &path, |node, path| {
-                parse_attachment(node, path, Some(&target), problems)
-            }));
-        } else {
-            let error = Error::usage(format!(
-                "expected a list, found {}",
-                node.type_description()
-            ))
-            .with_hint("list the target's attachments, each with its keys: - link: …");
-            problems.add(node.position, &path, error);
+            problems.add(section.position, SECTION_KEY, error);
+            Vec::new()
         }
     }
-    items
+}
+
+/// Parses an entry of the mapping form. Its key is a target, and its value is one attachment or a
+/// list of them.
+fn parse_attachments_of_target(
+    entry: &YamlMapEntry,
+    problems: &mut FileProblems,
+) -> Vec<AttachmentItem> {
+    let path = join_key_path(SECTION_KEY, &entry.key);
+    let Some(target) =
+        problems.ok_or_add(entry.position, SECTION_KEY, entry.key.parse::<TargetArg>())
+    else {
+        return Vec::new();
+    };
+
+    if !matches!(entry.node.value, YamlValue::List(_) | YamlValue::Map(_)) {
+        let error = Error::usage(format!(
+            "expected a list, found {}",
+            entry.node.type_description()
+        ))
+        .with_hint("list the target's attachments, each with its keys: - link: …");
+        problems.add(entry.node.position, &path, error);
+        return Vec::new();
+    }
+
+    parse_one_or_many(&entry.node, &path, |item, item_path| {
+        parse_attachment(item, item_path, Some(&target), problems)
+    })
 }
 
 /// Parses and validates one attachment. `target` is the mapping key above the attachment, or `None`
@@ -156,19 +164,15 @@ fn parse_attachment(
         None => reject_peer_keys(&fields, problems),
     }
 
-    if problems.count() > initial_problem_count {
+    let has_new_problems = problems.count() > initial_problem_count;
+    if has_new_problems {
         return None;
     }
-
-    // For a `net:NAME` link, set `default_route` temporarily so that validation accepts `metric`,
-    // which needs a default route. A network with a tenant or NAT provides that route, but the file
-    // alone does not show whether the network is of that kind.
-    let requested_default_route = request.default_route;
-    if matches!(link, LinkArg::Network(_)) {
-        request.default_route = true;
-    }
-    let mut request = problems.ok_or_add(fields.position, &fields.path, request.validated())?;
-    request.default_route = requested_default_route;
+    let request = problems.ok_or_add(
+        fields.position,
+        &fields.path,
+        validate_request(request, &link),
+    )?;
 
     Some(AttachmentItem {
         position: fields.position,
@@ -178,6 +182,22 @@ fn parse_attachment(
         is_host_word,
         wait,
     })
+}
+
+/// Validates the request as far as is possible without looking at the host.
+fn validate_request(mut request: AttachRequest, link: &LinkArg) -> Result<AttachRequest> {
+    if !matches!(link, LinkArg::Network(_)) {
+        return request.validated();
+    }
+
+    // Validate a `net:NAME` link as if it had a default route, which `metric` needs. A network with
+    // a tenant or NAT provides that route, but the file alone does not show whether the network is
+    // of that kind.
+    let requested_default_route = request.default_route;
+    request.default_route = true;
+    let mut validated = request.validated()?;
+    validated.default_route = requested_default_route;
+    Ok(validated)
 }
 
 /// Parses the `address` key. The key is required, except that `net:NAME` defaults to `auto`.
@@ -264,7 +284,8 @@ fn parse_attach_link_options(
 ) -> AttachLinkOptions {
     // `metric` and `sysctl` are parsed separately: files have their own message for an invalid
     // number, and may give sysctls as a mapping.
-    let options = ATTACH_OPTIONS.read_options(fields, &["metric", "sysctl"], problems);
+    let skipped_keys = ["metric", "sysctl"];
+    let options = ATTACH_OPTIONS.read_options(fields, &skipped_keys, problems);
     let config = AttachLinkOptions {
         metric: fields.parse_one_with("metric", problems, parse_u32),
         sysctls: parse_sysctls(fields, problems),
@@ -277,13 +298,6 @@ fn parse_attach_link_options(
         fields.report_error_at_key("trunk", problems, error);
     }
     config
-}
-
-/// Adds the options that are set to an attachment's YAML mapping, and sorts the keys into export
-/// order.
-pub fn add_link_config_to_yaml(out: &mut MappingBuilder, config: &AttachLinkOptions) {
-    out.add_options(config);
-    out.sort_keys(EXPORT_KEY_ORDER);
 }
 
 /// Parses the `sysctl` key, which is either a list of `KEY=VALUE` strings or a mapping.
@@ -323,12 +337,26 @@ fn parse_traffic_shape(
     let path = fields.key_path(key);
     let initial_problem_count = problems.count();
     let fields = parse_mapping_with_known_keys(node, &path, &SHAPE_OPTIONS.list_keys(), problems)?;
-    let shape = SHAPE_OPTIONS.read_options(&fields, &[], problems)?;
+    let skipped_keys = [];
+    let shape = SHAPE_OPTIONS.read_options(&fields, &skipped_keys, problems)?;
 
     if problems.count() > initial_problem_count {
         return None;
     }
     problems.ok_or_add(node.position, &path, shape.validated())
+}
+
+/// The order in which `export` writes an attachment's keys. Unlisted keys come last.
+const EXPORT_KEY_ORDER: &str = "link ifname address reserved dhcp-client-id dhcp-hostname dhcp-timeout vlan
+    trunk svlan vlan-filtering mode source-mac host-shim pkey host-ifname mac mtu gateway
+    default-route metric route sysctl publish alias service in out no-register network same-subnet no-announce
+    no-firewall peer-ifname peer-address peer-mac peer-shape take-default-route shape";
+
+/// Adds the options that are set to an attachment's YAML mapping, and sorts the keys into export
+/// order.
+pub fn add_link_config_to_yaml(out: &mut MappingBuilder, config: &AttachLinkOptions) {
+    out.add_options(config);
+    out.sort_keys(EXPORT_KEY_ORDER);
 }
 
 #[cfg(test)]

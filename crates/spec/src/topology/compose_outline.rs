@@ -1,5 +1,6 @@
 //! Reads the few facts from Compose files that do not depend on Compose's rules for variables,
-//! profiles and includes.
+//! profiles and includes. One is the number of each service's `post_start` hooks, which shows
+//! whether Compose has run all of them. The other is a service's `mac_address`.
 
 use std::collections::BTreeMap;
 
@@ -11,46 +12,6 @@ use crate::{ComposeName, Mac};
 /// `post_start` hooks.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct PostStartHookCountByService(pub BTreeMap<ComposeName, usize>);
-
-fn find_yaml_mapping_value<'n>(node: &'n YamlNode, key: &str) -> Option<&'n YamlNode> {
-    let YamlValue::Map(entries) = &node.value else {
-        return None;
-    };
-    entries
-        .iter()
-        .find(|entry| entry.key == key)
-        .map(|entry| &*entry.node)
-}
-
-/// Returns a service's `mac_address` from the last of the project's files that sets it, or `None`
-/// if that file does not state it literally. `files` holds the files' contents. Compose does not
-/// pass this setting to Docker for a service with `network_mode`.
-pub fn find_mac_address(files: &[String], service: &ComposeName) -> Option<Mac> {
-    for text in files.iter().rev() {
-        let Some(root) = yaml_tree::parse(text, &mut FileProblems::default()) else {
-            // The parser rejects tags such as `!reset`, with which the file may remove the address.
-            if text.contains("mac_address") {
-                return None;
-            }
-            continue;
-        };
-
-        let setting = find_yaml_mapping_value(&root, "services")
-            .and_then(|services| find_yaml_mapping_value(services, service.as_str()))
-            .and_then(|settings| find_yaml_mapping_value(settings, "mac_address"));
-        if let Some(YamlValue::Text(address)) = setting.map(|node| &node.value) {
-            return address.parse().ok();
-        }
-    }
-    None
-}
-
-fn count_post_start_hooks(service: &YamlNode) -> usize {
-    match find_yaml_mapping_value(service, "post_start").map(|node| &node.value) {
-        Some(YamlValue::List(hooks)) => hooks.len(),
-        _ => 0,
-    }
-}
 
 impl PostStartHookCountByService {
     /// Parses the contents of a project's files, and keeps each service's largest hook count.
@@ -76,6 +37,49 @@ impl PostStartHookCountByService {
     }
 }
 
+fn count_post_start_hooks(service: &YamlNode) -> usize {
+    match find_yaml_mapping_value(service, "post_start").map(|node| &node.value) {
+        Some(YamlValue::List(hooks)) => hooks.len(),
+        _ => 0,
+    }
+}
+
+/// Returns a service's `mac_address` from the last of the project's files that sets it, or `None`
+/// if that file does not state it literally. `files` holds the files' contents.
+///
+/// Docker cannot be asked instead: for a service with `network_mode`, Compose does not pass the
+/// setting on.
+pub fn find_mac_address(files: &[String], service: &ComposeName) -> Option<Mac> {
+    for text in files.iter().rev() {
+        let Some(root) = yaml_tree::parse(text, &mut FileProblems::default()) else {
+            // The parser rejects tags such as `!reset`. If such a file mentions the setting, it may
+            // remove or replace the address, so earlier files cannot be trusted.
+            if text.contains("mac_address") {
+                return None;
+            }
+            continue;
+        };
+
+        let setting = find_yaml_mapping_value(&root, "services")
+            .and_then(|services| find_yaml_mapping_value(services, service.as_str()))
+            .and_then(|settings| find_yaml_mapping_value(settings, "mac_address"));
+        if let Some(YamlValue::Text(address)) = setting.map(|node| &node.value) {
+            return address.parse().ok();
+        }
+    }
+    None
+}
+
+fn find_yaml_mapping_value<'n>(node: &'n YamlNode, key: &str) -> Option<&'n YamlNode> {
+    let YamlValue::Map(entries) = &node.value else {
+        return None;
+    };
+    entries
+        .iter()
+        .find(|entry| entry.key == key)
+        .map(|entry| &*entry.node)
+}
+
 #[cfg(test)]
 mod tests {
     use super::{PostStartHookCountByService, find_mac_address};
@@ -94,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outline_never_has_more_than_the_project() {
+    fn hook_counts_are_lower_bounds_or_unknown() {
         let base = "x-net: &net {post_start: [{command: a}, {command: $B}]}\nservices: {web: {profiles: [x]}, net: {<<: *net}}";
 
         assert_eq!(hook_counts_as_text(&[base]).unwrap(), "net=2 web=0 ");

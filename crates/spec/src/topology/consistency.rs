@@ -1,9 +1,14 @@
-//! Checks that the items of a topology file do not contradict each other.
+//! Checks that the items of a topology file do not contradict each other. A topology file declares
+//! networks, bridges, tunnels and attachments. An attachment connects a target, such as a
+//! container, to a link. `check_topology` lists the checks.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
+use ipnetwork::IpNetwork;
+
 use super::problem::{FilePosition, FileProblems};
+use super::sections::NetworkItem;
 use super::{AttachmentItem, Topology};
 use crate::{IfName, LinkArg, NetworkName, Target, VlanId};
 use netpipe_base::Error;
@@ -22,19 +27,13 @@ pub(super) fn check_topology(topology: &Topology, problems: &mut FileProblems) {
 /// Checks that no interface name is used twice within a target, and no `host-ifname` twice on the
 /// host.
 fn check_unique_ifnames(topology: &Topology, problems: &mut FileProblems) {
-    let mut target_ifnames: HashMap<(&Target, &IfName), &str> = HashMap::new();
+    let mut target_ifnames: HashMap<TargetIfName<'_>, &str> = HashMap::new();
     let mut host_ifnames: HashMap<&IfName, &str> = HashMap::new();
 
     for item in &topology.attachments {
-        let request = &item.request;
-        let target_end = request.ifname.as_ref().map(|name| (&request.target, name));
-        let peer_end = request
-            .peer
-            .as_ref()
-            .map(|peer| &peer.target)
-            .zip(request.peer_ifname.as_ref());
-        for (target, ifname) in target_end.into_iter().chain(peer_end) {
-            if let Some(first_path) = target_ifnames.insert((target, ifname), &item.path) {
+        for target_ifname in named_interfaces(item) {
+            let TargetIfName { target, ifname } = target_ifname;
+            if let Some(first_path) = target_ifnames.insert(target_ifname, &item.path) {
                 let error = Error::usage(format!(
                     "`{ifname}` of `{target}` is already the interface of {first_path}"
                 ))
@@ -43,7 +42,7 @@ fn check_unique_ifnames(topology: &Topology, problems: &mut FileProblems) {
             }
         }
 
-        if let Some(name) = &request.host_ifname
+        if let Some(name) = &item.request.host_ifname
             && let Some(first_path) = host_ifnames.insert(name, &item.path)
         {
             let error = Error::usage(format!(
@@ -53,6 +52,34 @@ fn check_unique_ifnames(topology: &Topology, problems: &mut FileProblems) {
             problems.add(item.position, &item.path, error);
         }
     }
+}
+
+/// An interface name within a target.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct TargetIfName<'t> {
+    target: &'t Target,
+    ifname: &'t IfName,
+}
+
+/// Returns the interfaces that an attachment names: in its target, and in its veth peer.
+fn named_interfaces(item: &AttachmentItem) -> Vec<TargetIfName<'_>> {
+    let request = &item.request;
+    let mut interfaces = Vec::new();
+    if let Some(ifname) = &request.ifname {
+        interfaces.push(TargetIfName {
+            target: &request.target,
+            ifname,
+        });
+    }
+    if let Some(peer) = &request.peer
+        && let Some(ifname) = &request.peer_ifname
+    {
+        interfaces.push(TargetIfName {
+            target: &peer.target,
+            ifname,
+        });
+    }
+    interfaces
 }
 
 /// Checks that no veth pair is defined at both of its ends. Two targets may each list a veth to the
@@ -124,9 +151,13 @@ impl<'t> NetworkIndex<'t> {
         if let Some(name) = &item.request.network {
             return Some(name.to_string());
         }
-        let (LinkArg::Link(link), None) = (&item.link, item.request.svlan) else {
+        let LinkArg::Link(link) = &item.link else {
             return None;
         };
+        // The lookup below knows only single VLANs, not those inside an outer VLAN tag.
+        if item.request.svlan.is_some() {
+            return None;
+        }
 
         // If the file declares exactly one network on this bridge and VLAN, use that network. Use
         // the link's default network (such as `br0.10`) in all other cases, or if the file declares
@@ -191,16 +222,7 @@ fn check_network_bridges_and_subnets(topology: &Topology, problems: &mut FilePro
             continue;
         }
 
-        let mut conflicting_network = None;
-        for subnet in &spec.subnets {
-            let owner = *subnet_owners
-                .entry((bridge, spec.vlan, *subnet))
-                .or_insert(&network.name);
-            if *owner != network.name {
-                conflicting_network.get_or_insert(owner);
-            }
-        }
-        if let Some(other) = conflicting_network {
+        if let Some(other) = claim_subnets(&mut subnet_owners, network, bridge) {
             let error = Error::usage(format!(
                 "network `{other}` has the same subnet on the same bridge"
             ))
@@ -210,25 +232,59 @@ fn check_network_bridges_and_subnets(topology: &Topology, problems: &mut FilePro
     }
 }
 
-/// Returns the name, file position and section of each bridge and tunnel that the file declares.
-fn declared_host_links(
-    topology: &Topology,
-) -> impl Iterator<Item = (&IfName, FilePosition, &'static str)> {
-    let bridges = topology
-        .bridges
-        .iter()
-        .map(|bridge| (&bridge.name, bridge.position, "bridges"));
-    let tunnels = topology
-        .tunnels
-        .iter()
-        .map(|tunnel| (&tunnel.spec.name, tunnel.position, "tunnels"));
+/// The network that first declared each subnet on a bridge and VLAN.
+type SubnetOwners<'t> = HashMap<(&'t IfName, Option<VlanId>, IpNetwork), &'t NetworkName>;
+
+/// Records `network` as the owner of its subnets that have no owner yet. Returns the first other
+/// network that owns one of its subnets.
+fn claim_subnets<'t>(
+    owners: &mut SubnetOwners<'t>,
+    network: &'t NetworkItem,
+    bridge: &'t IfName,
+) -> Option<&'t NetworkName> {
+    let spec = &network.request.spec;
+    let mut first_other_owner = None;
+    for subnet in &spec.subnets {
+        let owner = *owners
+            .entry((bridge, spec.vlan, *subnet))
+            .or_insert(&network.name);
+        if *owner != network.name && first_other_owner.is_none() {
+            first_other_owner = Some(owner);
+        }
+    }
+    first_other_owner
+}
+
+/// A bridge or tunnel that the file declares.
+struct DeclaredLink<'t> {
+    name: &'t IfName,
+    position: FilePosition,
+    section: &'static str,
+}
+
+fn declared_host_links(topology: &Topology) -> impl Iterator<Item = DeclaredLink<'_>> {
+    let bridges = topology.bridges.iter().map(|bridge| DeclaredLink {
+        name: &bridge.name,
+        position: bridge.position,
+        section: "bridges",
+    });
+    let tunnels = topology.tunnels.iter().map(|tunnel| DeclaredLink {
+        name: &tunnel.spec.name,
+        position: tunnel.position,
+        section: "tunnels",
+    });
     bridges.chain(tunnels)
 }
 
 /// Checks that bridges and tunnels have distinct names.
 fn check_unique_host_link_names(topology: &Topology, problems: &mut FileProblems) {
     let mut sections: HashMap<&IfName, &str> = HashMap::new();
-    for (name, position, section) in declared_host_links(topology) {
+    for DeclaredLink {
+        name,
+        position,
+        section,
+    } in declared_host_links(topology)
+    {
         let Some(first_section) = sections.get(name) else {
             sections.insert(name, section);
             continue;
@@ -290,27 +346,34 @@ fn collect_lower_links(topology: &Topology) -> HashMap<&IfName, Vec<&IfName>> {
 /// Reports the cycles in which a link would be stacked on itself, directly or through other links.
 fn check_link_stacking_cycles(topology: &Topology, problems: &mut FileProblems) {
     let lower_links = collect_lower_links(topology);
-    let declarations: HashMap<&IfName, (FilePosition, &str)> = declared_host_links(topology)
-        .map(|(name, position, section)| (name, (position, section)))
+    let declarations: HashMap<&IfName, DeclaredLink<'_>> = declared_host_links(topology)
+        .map(|link| (link.name, link))
         .collect();
 
     let mut visited = HashSet::new();
-    for (name, ..) in declared_host_links(topology) {
-        for mut cycle in find_link_stacking_cycles(name, &lower_links, &mut visited) {
-            // Start the cycle at a link that the file declares, so that the problem has a position
-            // to point at.
-            let first_declared = cycle
-                .iter()
-                .position(|name| declarations.contains_key(name));
-            cycle.rotate_left(first_declared.unwrap_or_default());
-            let Some((top, others)) = cycle.split_first() else {
-                continue;
-            };
+    for link in declared_host_links(topology) {
+        for cycle in find_link_stacking_cycles(link.name, &lower_links, &mut visited) {
+            report_cycle(&cycle, &declarations, problems);
+        }
+    }
+}
 
-            if let Some((position, section)) = declarations.get(top) {
-                let error = stacking_cycle_error(top, others);
-                problems.add(*position, &format!("{section}.{top}"), error);
-            }
+/// Reports `cycle` at the first of its links that the file declares, because only those links have
+/// a position to point at.
+fn report_cycle(
+    cycle: &[&IfName],
+    declarations: &HashMap<&IfName, DeclaredLink<'_>>,
+    problems: &mut FileProblems,
+) {
+    for (index, top) in cycle.iter().enumerate() {
+        if let Some(DeclaredLink {
+            position, section, ..
+        }) = declarations.get(top)
+        {
+            let others = [&cycle[index + 1..], &cycle[..index]].concat();
+            let error = stacking_cycle_error(top, &others);
+            problems.add(*position, &format!("{section}.{top}"), error);
+            return;
         }
     }
 }
@@ -320,16 +383,15 @@ fn stacking_cycle_error(top: &IfName, others: &[&IfName]) -> Error {
     let via = if others.is_empty() {
         String::new()
     } else {
-        let names = crate::join_with_commas(others.iter().take(CYCLE_REPORT_LIMIT));
+        let names = crate::join_with_commas(others.iter().take(MAX_LINKS_NAMED_PER_CYCLE));
         format!(", by way of {names}")
     };
     Error::usage(format!("`{top}` would be on top of itself{via}"))
         .with_hint("change the parent or the bridge of one of them")
 }
 
-/// The maximum number of links named in a cycle's message, and of cycles reported from one starting
-/// link.
-const CYCLE_REPORT_LIMIT: usize = 8;
+const MAX_LINKS_NAMED_PER_CYCLE: usize = 8;
+const MAX_CYCLES_PER_STARTING_LINK: usize = 8;
 
 /// Finds cycles reachable from `start` by a depth-first search of the lower links. Each cycle
 /// begins at the link that the search reached first. `visited` is shared between calls, so each
@@ -344,30 +406,63 @@ fn find_link_stacking_cycles<'t>(
         return cycles;
     }
 
-    // The stack holds the current path, with the index of each link's next child to visit.
-    // `stack_indexes` maps each link on the path to its position.
-    let mut stack: Vec<(&IfName, usize)> = vec![(start, 0)];
-    let mut stack_indexes = HashMap::from([(start, 0)]);
-    while let Some((name, next_child)) = stack.last_mut() {
-        let child = lower_links
-            .get(*name)
-            .and_then(|children| children.get(*next_child));
-        *next_child += 1;
-        let Some(&child) = child else {
-            stack_indexes.remove(*name);
-            stack.pop();
+    let mut path = SearchPath::default();
+    path.push(start);
+    while let Some(step) = path.steps.last_mut() {
+        let Some(child) = step.take_next_child(lower_links) else {
+            path.pop();
             continue;
         };
 
-        if let Some(&index) = stack_indexes.get(child) {
+        if let Some(&index) = path.index_by_link.get(child) {
             // The child is already on the path, so it closes a cycle.
-            if cycles.len() < CYCLE_REPORT_LIMIT {
-                cycles.push(stack[index..].iter().map(|(name, _)| *name).collect());
+            if cycles.len() < MAX_CYCLES_PER_STARTING_LINK {
+                cycles.push(path.steps[index..].iter().map(|step| step.link).collect());
             }
         } else if visited.insert(child) {
-            stack_indexes.insert(child, stack.len());
-            stack.push((child, 0));
+            path.push(child);
         }
     }
     cycles
+}
+
+/// The links from the start of the search down to the current link.
+#[derive(Default)]
+struct SearchPath<'t> {
+    steps: Vec<SearchStep<'t>>,
+    /// The position of each link in `steps`, to test in constant time whether it is on the path.
+    index_by_link: HashMap<&'t IfName, usize>,
+}
+
+impl<'t> SearchPath<'t> {
+    fn push(&mut self, link: &'t IfName) {
+        self.index_by_link.insert(link, self.steps.len());
+        self.steps.push(SearchStep {
+            link,
+            next_child: 0,
+        });
+    }
+
+    fn pop(&mut self) {
+        if let Some(step) = self.steps.pop() {
+            self.index_by_link.remove(step.link);
+        }
+    }
+}
+
+/// A link on the search path, with the index of the lower link to visit next.
+struct SearchStep<'t> {
+    link: &'t IfName,
+    next_child: usize,
+}
+
+impl<'t> SearchStep<'t> {
+    fn take_next_child(
+        &mut self,
+        lower_links: &HashMap<&'t IfName, Vec<&'t IfName>>,
+    ) -> Option<&'t IfName> {
+        let child = *lower_links.get(self.link)?.get(self.next_child)?;
+        self.next_child += 1;
+        Some(child)
+    }
 }

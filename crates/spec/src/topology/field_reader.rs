@@ -1,6 +1,17 @@
 //! Reads typed values from the YAML tree, checking that keys are known and that values parse. Each
 //! error is recorded with its position and parsing continues, so that all errors in a file are
 //! reported at once.
+//!
+//! `parse_mapping_with_known_keys` returns `MappingFields`, whose methods read one key each:
+//!
+//! | Method | Reads |
+//! |---|---|
+//! | `parse_one` | a single value |
+//! | `parse_list` | one value or a list |
+//! | `parse_comma_list` | the same, with each value also split at commas |
+//! | `parse_joined_list` | a list whose items together are one value |
+//!
+//! The variants that end in `_with` take a parser instead of using `FromStr`.
 
 use std::str::FromStr;
 use std::sync::LazyLock;
@@ -41,30 +52,6 @@ pub(super) fn allowed_keys_from_names(names: &'static str) -> Vec<AllowedYamlKey
         .collect()
 }
 
-/// The minimum Jaro-Winkler similarity, from 0 to 1, at which an unknown key counts as a typo of a
-/// known key.
-const MIN_TYPO_SIMILARITY: f64 = 0.75;
-
-/// The maximum length of an unknown key for which a similar key is suggested.
-const MAX_TYPO_KEY_BYTES: usize = 64;
-
-/// Returns the known key that is most similar to `key`, if any is similar enough.
-pub(super) fn find_similar_key<'w>(
-    key: &str,
-    known_keys: impl Iterator<Item = &'w str>,
-) -> Option<&'w str> {
-    if key.len() > MAX_TYPO_KEY_BYTES {
-        return None;
-    }
-
-    let key = key.to_lowercase().replace('_', "-");
-    known_keys
-        .map(|known_key| (strsim::jaro_winkler(&key, known_key), known_key))
-        .filter(|(score, _)| *score >= MIN_TYPO_SIMILARITY)
-        .max_by(|(a, _), (b, _)| a.total_cmp(b))
-        .map(|(_, known_key)| known_key)
-}
-
 /// The entries of a YAML mapping whose keys have been checked against the allowed keys.
 pub(super) struct MappingFields<'n> {
     pub position: FilePosition,
@@ -72,16 +59,6 @@ pub(super) struct MappingFields<'n> {
     pub path: String,
     /// The entries with known keys, each under the key's singular name.
     entries: Vec<(&'static str, &'n YamlMapEntry)>,
-}
-
-fn not_a_mapping_error(node: &YamlNode, allowed_keys: &[AllowedYamlKey]) -> Error {
-    let example_keys: Vec<_> = allowed_keys.iter().take(3).map(|key| key.name).collect();
-    let example_keys = example_keys.join(": …, ");
-    Error::usage(format!(
-        "expected a mapping, found {}",
-        node.type_description()
-    ))
-    .with_hint(format!("write keys with values: {example_keys}: …"))
 }
 
 /// Reads a mapping, and adds a problem for each unknown or repeated key. Returns `None` if the node
@@ -130,30 +107,6 @@ pub(super) fn parse_mapping_with_known_keys<'n>(
         path: path.to_owned(),
         entries: known_entries,
     })
-}
-
-fn unknown_key_error(key: &str, allowed_keys: &[AllowedYamlKey]) -> Error {
-    let names = allowed_keys
-        .iter()
-        .flat_map(|key| [Some(key.name), key.plural])
-        .flatten();
-    let error = Error::usage(format!("unknown key `{}`", escape_and_truncate(key)));
-    match find_similar_key(key, names.clone()) {
-        Some(similar_key) => error.with_hint(format!("did you mean `{similar_key}`?")),
-        None => {
-            let names = join_with_commas(allowed_keys.iter().map(|key| key.name));
-            error.with_hint(format!("the keys are: {names}"))
-        }
-    }
-}
-
-/// Parses a boolean as YAML's core schema spells it (YAML 1.2.2 section 10.3.2).
-pub(super) fn parse_yaml_bool(text: &str) -> Option<bool> {
-    match text {
-        "true" | "True" | "TRUE" => Some(true),
-        "false" | "False" | "FALSE" => Some(false),
-        _ => None,
-    }
 }
 
 impl<'n> MappingFields<'n> {
@@ -296,6 +249,65 @@ impl<'n> MappingFields<'n> {
             .value_node(key)
             .map_or(self.position, |node| node.position);
         problems.add(position, &self.key_path(key), error);
+    }
+}
+
+fn not_a_mapping_error(node: &YamlNode, allowed_keys: &[AllowedYamlKey]) -> Error {
+    let example_keys: Vec<_> = allowed_keys.iter().take(3).map(|key| key.name).collect();
+    // The hint lists the keys as `a: …, b: …, c: …`.
+    let example_keys = example_keys.join(": …, ");
+    Error::usage(format!(
+        "expected a mapping, found {}",
+        node.type_description()
+    ))
+    .with_hint(format!("write keys with values: {example_keys}: …"))
+}
+
+fn unknown_key_error(key: &str, allowed_keys: &[AllowedYamlKey]) -> Error {
+    let names = allowed_keys
+        .iter()
+        .flat_map(|allowed| [Some(allowed.name), allowed.plural])
+        .flatten();
+    let error = Error::usage(format!("unknown key `{}`", escape_and_truncate(key)));
+    match find_similar_key(key, names.clone()) {
+        Some(similar_key) => error.with_hint(format!("did you mean `{similar_key}`?")),
+        None => {
+            let names = join_with_commas(allowed_keys.iter().map(|allowed| allowed.name));
+            error.with_hint(format!("the keys are: {names}"))
+        }
+    }
+}
+
+/// The minimum Jaro-Winkler similarity, from 0 to 1, at which an unknown key counts as a typo of a
+/// known key.
+const MIN_TYPO_SIMILARITY: f64 = 0.75;
+
+/// The maximum length of an unknown key for which a similar key is suggested.
+const MAX_TYPO_KEY_BYTES: usize = 64;
+
+/// Returns the known key that is most similar to `key`, if any is similar enough.
+pub(super) fn find_similar_key<'w>(
+    key: &str,
+    known_keys: impl Iterator<Item = &'w str>,
+) -> Option<&'w str> {
+    if key.len() > MAX_TYPO_KEY_BYTES {
+        return None;
+    }
+
+    let key = key.to_lowercase().replace('_', "-");
+    known_keys
+        .map(|known_key| (strsim::jaro_winkler(&key, known_key), known_key))
+        .filter(|(score, _)| *score >= MIN_TYPO_SIMILARITY)
+        .max_by(|(a, _), (b, _)| a.total_cmp(b))
+        .map(|(_, known_key)| known_key)
+}
+
+/// Parses a boolean as YAML's core schema spells it (YAML 1.2.2 section 10.3.2).
+pub(super) fn parse_yaml_bool(text: &str) -> Option<bool> {
+    match text {
+        "true" | "True" | "TRUE" => Some(true),
+        "false" | "False" | "FALSE" => Some(false),
+        _ => None,
     }
 }
 

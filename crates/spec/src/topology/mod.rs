@@ -1,5 +1,11 @@
 //! Parses topology files, which describe a host's networks, bridges, tunnels and attachments in one
-//! YAML file.
+//! YAML file. Start reading at `Topology::parse`.
+//!
+//! ```yaml
+//! version: 1
+//! bridges: { br0: {} }
+//! attachments: { web: { link: br0, address: 10.0.0.5/24 } }
+//! ```
 
 mod attachment;
 mod compose_outline;
@@ -63,15 +69,15 @@ impl Topology {
         let root = yaml_tree::parse(text, &mut problems);
         let topology = root.and_then(|root| Self::from_yaml_node(&root, &mut problems));
 
-        match topology {
-            Some(topology) if problems.is_empty() => Ok(topology),
-            _ if problems.is_empty() => {
-                // The key path is `""`, because the problem concerns the whole file.
-                problems.add(FilePosition { line: 1, column: 1 }, "", empty_file_error());
-                Err(problems)
-            }
-            _ => Err(problems),
+        if !problems.is_empty() {
+            return Err(problems);
         }
+        let Some(topology) = topology else {
+            // The text has no YAML document. The key path is `""`, because that concerns the whole file.
+            problems.add(FilePosition { line: 1, column: 1 }, "", empty_file_error());
+            return Err(problems);
+        };
+        Ok(topology)
     }
 
     /// Reads the topology from the file's root node, adding any errors to `problems`. The result is
@@ -83,14 +89,7 @@ impl Topology {
         }
 
         let fields = parse_mapping_with_known_keys(root, "", &TOP_LEVEL_KEYS, problems)?;
-        fields.parse_one_with("version", problems, |text| match text {
-            FORMAT_VERSION => Ok(()),
-            _ => Err(Error::usage(format!(
-                "unknown version `{}`",
-                crate::escape_and_truncate(text)
-            ))
-            .with_hint(format!("this netpipe reads version {FORMAT_VERSION}"))),
-        });
+        fields.parse_one_with("version", problems, check_version);
         fields.require_key("version", "start the file with version: 1", problems);
 
         let mut topology = Self {
@@ -102,19 +101,33 @@ impl Topology {
             attachments: attachment::parse_attachments(fields.value_node("attachment"), problems),
         };
 
-        // Fold each `vlans` item that names one of the file's tunnels into that tunnel.
-        for TunnelItem { spec, .. } in &mut topology.tunnels {
-            let is_for_tunnel = |item: &mut PortVlanItem| {
-                item.port == spec.name && spec.bridge.as_ref() == Some(&item.bridge)
-            };
-            for item in topology.vlans.extract_if(.., is_for_tunnel) {
-                spec.vlans = spec.vlans.merged_with(&item.edits);
-            }
-        }
-
+        topology.fold_vlans_into_tunnels();
         consistency::check_topology(&topology, problems);
         Some(topology)
     }
+
+    /// Moves each `vlans` item that names one of the file's tunnels into that tunnel.
+    fn fold_vlans_into_tunnels(&mut self) {
+        for TunnelItem { spec, .. } in &mut self.tunnels {
+            let is_for_tunnel = |item: &mut PortVlanItem| {
+                item.port == spec.name && spec.bridge.as_ref() == Some(&item.bridge)
+            };
+            for item in self.vlans.extract_if(.., is_for_tunnel) {
+                spec.vlans = spec.vlans.merged_with(&item.edits);
+            }
+        }
+    }
+}
+
+fn check_version(text: &str) -> Result<(), Error> {
+    if text == FORMAT_VERSION {
+        return Ok(());
+    }
+    Err(Error::usage(format!(
+        "unknown version `{}`",
+        crate::escape_and_truncate(text)
+    ))
+    .with_hint(format!("this netpipe reads version {FORMAT_VERSION}")))
 }
 
 /// Returns the keys allowed in an item of the section `networks`, `bridges` or `tunnels`. Any other

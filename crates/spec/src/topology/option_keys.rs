@@ -9,18 +9,27 @@ use netpipe_base::Result;
 
 /// The command-line options of `T` as YAML keys, prepared once and reused for all mappings.
 pub(super) struct CliOptionsAsYamlKeys<T> {
-    /// Each option, with the name of its struct field in kebab case.
-    args: Vec<(Arg, String)>,
+    args: Vec<OptionField>,
     /// The options with nothing given. `None` if clap cannot parse an empty command line for `T`.
     defaults: Option<T>,
+}
+
+/// A command-line option, with the name of its struct field in kebab case.
+struct OptionField {
+    arg: Arg,
+    field: String,
 }
 
 impl<T: SettableOptions + Clone> CliOptionsAsYamlKeys<T> {
     pub fn new() -> Self {
         let command = T::augment_args(Command::new("netpipe"));
-        let with_field = |arg: &Arg| (arg.clone(), arg.get_id().as_str().replace('_', "-"));
+        let with_field = |arg: &Arg| OptionField {
+            arg: arg.clone(),
+            field: arg.get_id().as_str().replace('_', "-"),
+        };
         Self {
             args: command.get_arguments().map(with_field).collect(),
+            // Taking the options from an empty set of driver options yields their defaults.
             defaults: DriverOptions::default().take_options().ok(),
         }
     }
@@ -31,10 +40,12 @@ impl<T: SettableOptions + Clone> CliOptionsAsYamlKeys<T> {
     pub fn list_keys(&'static self) -> Vec<AllowedYamlKey> {
         self.args
             .iter()
-            .map(|(arg, field)| {
+            .map(|OptionField { arg, field }| {
                 let name = arg.get_long().unwrap_or_default();
                 let plural = match name {
+                    // Their fields, `inbound` and `outbound`, are no plurals.
                     "in" | "out" => None,
+                    // Its field is singular, although it holds several values.
                     "remote" => Some("remotes"),
                     _ => (field != name).then_some(field.as_str()),
                 };
@@ -52,7 +63,7 @@ impl<T: SettableOptions + Clone> CliOptionsAsYamlKeys<T> {
         problems: &mut FileProblems,
     ) -> Option<T> {
         let mut options = self.defaults.clone()?;
-        for (arg, _) in &self.args {
+        for OptionField { arg, .. } in &self.args {
             let key = arg.get_long().unwrap_or_default();
             if fields.value_node(key).is_some() && !skipped_keys.contains(&key) {
                 let mut reader = YamlOptionValue {
@@ -101,6 +112,7 @@ impl OptionValueReader for YamlOptionValue<'_> {
             ..
         } = self;
         // An access list or a trunk is one value, but may be written as a YAML list of its entries.
+        // Each is joined in the way that it is printed.
         let value = match *key {
             "in" | "out" => fields.parse_joined_list(key, ", ", problems, parse),
             "trunk" => fields.parse_joined_list(key, ",", problems, parse),

@@ -36,6 +36,16 @@ attachments:
 const YAML_SPECIAL_CHARS: &str =
     "a1<<:-#'\"\\ \t\n,[]{}&*!|>%@`~?=./é\0\x1b\x7f\u{85}\u{2028}\u{feff}";
 
+const TEXT_CASES: u32 = 400;
+const GENERATED_CASES: u32 = 300;
+
+/// The number of problems after which the parser stops reporting.
+const MAX_REPORTED_PROBLEMS: usize = 50;
+
+// The size of generated YAML trees.
+const MAX_CHILDREN: usize = 3;
+const MAX_DEPTH: usize = 3;
+
 /// A file either parses, or each of its problems names a line in the file or just past its end.
 #[test]
 fn files_parse_or_report_located_problems() {
@@ -47,31 +57,40 @@ fn files_parse_or_report_located_problems() {
         Topology::parse(sample).unwrap();
     }
 
-    netpipe_fuzz::fuzz_text(400, &samples, &|text| match Topology::parse(text) {
-        Ok(topology) => {
-            for network in topology.networks {
-                network.request.validated().unwrap();
-            }
-            for mut attachment in topology.attachments {
-                attachment.request.default_route |= matches!(attachment.link, LinkArg::Network(_));
-                attachment.request.validated().unwrap();
-            }
-        }
-        Err(problems) => {
-            let lines = text.split(['\n', '\r']).count();
-            let problems = problems.into_sorted();
-            assert!((1..=50).contains(&problems.len()));
-            for problem in problems {
-                assert!(
-                    (1..=lines + 1).contains(&problem.position.line),
-                    "{problem:?}"
-                );
-                assert_error_printable(&problem.into_located_error("file"));
-            }
-        }
+    netpipe_fuzz::fuzz_text(TEXT_CASES, &samples, &|text| match Topology::parse(text) {
+        Ok(topology) => assert_requests_are_valid(topology),
+        Err(problems) => assert_problems_are_located(problems, text),
     });
 }
 
+fn assert_requests_are_valid(topology: Topology) {
+    for network in topology.networks {
+        network.request.validated().unwrap();
+    }
+    for mut attachment in topology.attachments {
+        // Like the parser, assume that a `net:NAME` link gets the default route that `metric` needs.
+        if matches!(attachment.link, LinkArg::Network(_)) {
+            attachment.request.default_route = true;
+        }
+        attachment.request.validated().unwrap();
+    }
+}
+
+fn assert_problems_are_located(problems: FileProblems, text: &str) {
+    let lines = text.split(['\n', '\r']).count();
+    let problems = problems.into_sorted();
+    assert!((1..=MAX_REPORTED_PROBLEMS).contains(&problems.len()));
+    for problem in problems {
+        assert!(
+            (1..=lines + 1).contains(&problem.position.line),
+            "{problem:?}"
+        );
+        assert_error_printable(&problem.into_located_error("file"));
+    }
+}
+
+/// Generates a short text of special characters, a plainer text, or a word that YAML treats
+/// specially.
 fn arbitrary_scalar(generator: &mut ValueGenerator<'_>) -> String {
     match generator.gen_below(3) {
         0 => generator.gen_string(4, YAML_SPECIAL_CHARS),
@@ -82,29 +101,38 @@ fn arbitrary_scalar(generator: &mut ValueGenerator<'_>) -> String {
     }
 }
 
+/// Generates a mapping with at most `depth` levels of mappings below it.
 fn arbitrary_mapping(generator: &mut ValueGenerator<'_>, depth: usize) -> YamlOutputNode {
-    let arbitrary_item = |generator: &mut ValueGenerator<'_>| {
-        if depth > 0 && generator.gen_bool() {
-            arbitrary_mapping(generator, depth - 1)
-        } else {
-            YamlOutputNode::Text(arbitrary_scalar(generator))
-        }
-    };
+    let mut entries =
+        generator.gen_vec(MAX_CHILDREN, |generator| arbitrary_entry(generator, depth));
 
-    let mut entries = generator.gen_vec(3, |generator| {
-        if generator.gen_bool() {
-            (
-                arbitrary_scalar(generator),
-                YamlOutputNode::List(generator.gen_vec(3, arbitrary_item)),
-            )
-        } else {
-            (arbitrary_scalar(generator), arbitrary_item(generator))
-        }
-    });
-
-    entries.sort_by(|a, b| a.0.cmp(&b.0));
-    entries.dedup_by(|a, b| a.0 == b.0);
+    // The keys of a mapping must be distinct.
+    entries.sort_by(|(key, _), (other_key, _)| key.cmp(other_key));
+    entries.dedup_by(|(key, _), (other_key, _)| key == other_key);
     YamlOutputNode::Map(entries)
+}
+
+/// Generates a key with its value, which is one item or a list of items.
+fn arbitrary_entry(generator: &mut ValueGenerator<'_>, depth: usize) -> (String, YamlOutputNode) {
+    let is_list = generator.gen_bool();
+    let key = arbitrary_scalar(generator);
+    let value = if is_list {
+        YamlOutputNode::List(
+            generator.gen_vec(MAX_CHILDREN, |generator| arbitrary_item(generator, depth)),
+        )
+    } else {
+        arbitrary_item(generator, depth)
+    };
+    (key, value)
+}
+
+/// Generates a scalar or, if `depth` allows it, a mapping.
+fn arbitrary_item(generator: &mut ValueGenerator<'_>, depth: usize) -> YamlOutputNode {
+    if depth > 0 && generator.gen_bool() {
+        arbitrary_mapping(generator, depth - 1)
+    } else {
+        YamlOutputNode::Text(arbitrary_scalar(generator))
+    }
 }
 
 fn parsed_node_to_output_node(node: &YamlNode) -> YamlOutputNode {
@@ -127,8 +155,8 @@ fn parsed_node_to_output_node(node: &YamlNode) -> YamlOutputNode {
 
 #[test]
 fn written_yaml_trees_parse_back() {
-    netpipe_fuzz::fuzz_generated(300, &|generator| {
-        let written = arbitrary_mapping(generator, 3);
+    netpipe_fuzz::fuzz_generated(GENERATED_CASES, &|generator| {
+        let written = arbitrary_mapping(generator, MAX_DEPTH);
         for text in [written.to_yaml(), serde_json::to_string(&written).unwrap()] {
             let mut problems = FileProblems::default();
             let parsed = yaml_tree::parse(&text, &mut problems)
@@ -142,35 +170,16 @@ fn written_yaml_trees_parse_back() {
 /// keys or values, and parsed again.
 #[test]
 fn written_option_values_parse_back() {
-    netpipe_fuzz::fuzz_generated(300, &|generator| {
-        let name = arbitrary_scalar(generator)
-            .parse()
-            .unwrap_or(IfName::eth_numbered(1));
-        let kind = generator.pick_one(&["", "netns:", "cgroup:", "/"]);
-        let target = format!("{kind}{}", arbitrary_scalar(generator));
-        let target = target.parse().unwrap_or(Target::Pid(1));
-        let id: Option<DhcpClientId> = arbitrary_scalar(generator).parse().ok();
-        let sysctl: Option<Sysctl> = format!("net.core.x={}", arbitrary_scalar(generator))
-            .parse()
-            .ok();
+    netpipe_fuzz::fuzz_generated(GENERATED_CASES, &|generator| {
+        let values = OptionValues::arbitrary(generator);
+        let text = values.to_topology_yaml();
+        let OptionValues {
+            name,
+            target,
+            id,
+            sysctl,
+        } = values;
 
-        let mut attachment = MappingBuilder::new();
-        attachment.add_value("link", format!("bridge:{name}"));
-        attachment.add_value("address", "dhcp");
-        attachment.add_value("ifname", &name);
-        attachment.add_optional("dhcp-client-id", id.as_ref());
-        attachment.add_values("sysctl", &sysctl);
-
-        let mut file = MappingBuilder::new();
-        let mut bridges = MappingBuilder::new();
-        let mut targets = MappingBuilder::new();
-        bridges.add_node(format!("bridge:{name}"), MappingBuilder::new().into());
-        targets.add_node(&target, YamlOutputNode::List(vec![attachment.into()]));
-        file.add_value("version", 1);
-        file.add_section("bridges", bridges);
-        file.add_section("attachments", targets);
-
-        let text = YamlOutputNode::from(file).to_yaml();
         let topology =
             Topology::parse(&text).unwrap_or_else(|problems| panic!("{text}\n{problems:?}"));
         assert_eq!(topology.bridges[0].name, name);
@@ -180,4 +189,64 @@ fn written_option_values_parse_back() {
         assert_eq!(request.dhcp_client_id, id);
         assert_eq!(request.sysctls, Vec::from_iter(sysctl));
     });
+}
+
+/// The values of a file with one bridge and one attachment.
+struct OptionValues {
+    /// The name of both the bridge and the target's interface.
+    name: IfName,
+    target: Target,
+    id: Option<DhcpClientId>,
+    sysctl: Option<Sysctl>,
+}
+
+impl OptionValues {
+    /// Generates the values. Where the generated text is invalid, a value is fixed or absent.
+    fn arbitrary(generator: &mut ValueGenerator<'_>) -> Self {
+        let name = arbitrary_scalar(generator)
+            .parse()
+            .unwrap_or(IfName::eth_numbered(1));
+        let kind = generator.pick_one(&["", "netns:", "cgroup:", "/"]);
+        let target = format!("{kind}{}", arbitrary_scalar(generator))
+            .parse()
+            .unwrap_or(Target::Pid(1));
+        let id = arbitrary_scalar(generator).parse().ok();
+        let sysctl = format!("net.core.x={}", arbitrary_scalar(generator))
+            .parse()
+            .ok();
+        Self {
+            name,
+            target,
+            id,
+            sysctl,
+        }
+    }
+
+    fn to_topology_yaml(&self) -> String {
+        let Self {
+            name,
+            target,
+            id,
+            sysctl,
+        } = self;
+
+        let mut bridges = MappingBuilder::new();
+        bridges.add_node(format!("bridge:{name}"), MappingBuilder::new().into());
+
+        let mut attachment = MappingBuilder::new();
+        attachment.add_value("link", format!("bridge:{name}"));
+        attachment.add_value("address", "dhcp");
+        attachment.add_value("ifname", name);
+        attachment.add_optional("dhcp-client-id", id.as_ref());
+        attachment.add_values("sysctl", sysctl);
+
+        let mut targets = MappingBuilder::new();
+        targets.add_node(target, YamlOutputNode::List(vec![attachment.into()]));
+
+        let mut file = MappingBuilder::new();
+        file.add_value("version", 1);
+        file.add_section("bridges", bridges);
+        file.add_section("attachments", targets);
+        YamlOutputNode::from(file).to_yaml()
+    }
 }

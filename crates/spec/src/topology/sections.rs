@@ -1,4 +1,17 @@
-//! Parses the `networks`, `bridges`, `tunnels` and `vlans` sections of a topology file.
+//! Parses the `networks`, `bridges`, `tunnels` and `vlans` sections of a topology file. Each section
+//! maps names to items:
+//!
+//! ```yaml
+//! networks: { lan: { bridge: br0, subnet: 10.1.0.0/24 } }
+//! bridges: { br0: { ports: [eth1] } }
+//! tunnels: { gr: { kind: gre, remote: 192.0.2.3 } }
+//! vlans: { eth1: { bridge: br0, tagged: 10 } }
+//! ```
+//!
+//! The file has one block per section: its item type, its allowed keys and its parser. To report
+//! all of an item's mistakes at once, a parser adds each mistake to `problems` and carries on. So
+//! a value that failed to parse stays an `Option`, and gets its `?` only after the other keys have
+//! been read. A grown `problems.count()` shows that one of those keys was invalid.
 
 use std::sync::LazyLock;
 
@@ -16,45 +29,11 @@ use crate::{
 };
 use netpipe_base::Error;
 
-static NETWORK_OPTIONS: LazyLock<CliOptionsAsYamlKeys<NetworkAddOptions>> =
-    LazyLock::new(CliOptionsAsYamlKeys::new);
-static BRIDGE_OPTIONS: LazyLock<CliOptionsAsYamlKeys<BridgeOptions>> =
-    LazyLock::new(CliOptionsAsYamlKeys::new);
-static TUNNEL_ENCAP_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TunnelEncapOptions>> =
-    LazyLock::new(CliOptionsAsYamlKeys::new);
-static TUNNEL_LINK_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TunnelBridgeAndIpOptions>> =
-    LazyLock::new(CliOptionsAsYamlKeys::new);
+/// The argument of `read_options` for an item whose keys all have their command-line syntax.
+const NO_SKIPPED_KEYS: &[&str] = &[];
 
-/// The keys allowed in a network.
-pub(super) static NETWORK_KEYS: AllowedYamlKeys =
-    AllowedYamlKeys::new(|| NETWORK_OPTIONS.list_keys());
-
-/// The keys allowed in a bridge.
-pub(super) static BRIDGE_KEYS: AllowedYamlKeys =
-    AllowedYamlKeys::new(|| BRIDGE_OPTIONS.list_keys());
-
-/// The keys allowed in a bridge port that is written as a mapping instead of a plain name.
-static BRIDGE_PORT_KEYS: AllowedYamlKeys =
-    AllowedYamlKeys::new(|| allowed_keys_from_names("name take-address confirm"));
-
-/// The keys allowed in a tunnel.
-pub(super) static TUNNEL_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
-    let option_keys = [
-        TUNNEL_ENCAP_OPTIONS.list_keys(),
-        TUNNEL_LINK_OPTIONS.list_keys(),
-    ]
-    .concat();
-    [
-        allowed_keys_from_names("kind"),
-        option_keys,
-        allowed_keys_from_names("peer/peers"),
-    ]
-    .concat()
-});
-
-/// The keys allowed in an item of the `vlans` section.
-static VLAN_KEYS: AllowedYamlKeys =
-    AllowedYamlKeys::new(|| allowed_keys_from_names("bridge tagged untagged pvid no-default"));
+/// The maximum value of a bridge port's `confirm`.
+const MAX_CONFIRM_SECS: u32 = 3600;
 
 /// A network declared in a topology file.
 #[derive(Debug, Clone)]
@@ -64,6 +43,45 @@ pub struct NetworkItem {
     /// The network's settings. A managed network, which has a tenant or NAT, may omit its subnets
     /// and gateways, and netpipe then chooses them.
     pub request: NetworkRequest,
+}
+
+/// The keys allowed in a network.
+pub(super) static NETWORK_KEYS: AllowedYamlKeys =
+    AllowedYamlKeys::new(|| NETWORK_OPTIONS.list_keys());
+
+pub(super) fn parse_networks(
+    node: Option<&YamlNode>,
+    problems: &mut FileProblems,
+) -> Vec<NetworkItem> {
+    parse_named_entries(node, "networks", problems, parse_network)
+}
+
+fn parse_network(
+    entry: &YamlMapEntry,
+    path: &str,
+    problems: &mut FileProblems,
+) -> Option<NetworkItem> {
+    let name: Option<NetworkName> = problems.ok_or_add(entry.position, path, entry.key.parse());
+    let fields = parse_mapping_with_known_keys(&entry.node, path, &NETWORK_KEYS, problems)?;
+
+    let initial_problem_count = problems.count();
+    let options = NETWORK_OPTIONS.read_options(&fields, NO_SKIPPED_KEYS, problems)?;
+    let is_managed = options.nat || fields.value_node("tenant").is_some();
+    if !is_managed {
+        let hint = "specify one, such as subnet: 10.1.0.0/24, or a list for dual stack";
+        fields.require_key("subnet", hint, problems);
+    }
+    if problems.count() > initial_problem_count {
+        return None;
+    }
+
+    let request = options.into_request().and_then(NetworkRequest::validated);
+    let request = problems.ok_or_add(fields.position, path, request)?;
+    Some(NetworkItem {
+        position: entry.position,
+        name: name?,
+        request,
+    })
 }
 
 /// A bridge declared in a topology file.
@@ -106,84 +124,13 @@ impl From<IfName> for BridgePortItem {
     }
 }
 
-/// A tunnel declared in a topology file.
-#[derive(Debug, Clone)]
-pub struct TunnelItem {
-    pub position: FilePosition,
-    pub spec: TunnelSpec,
-}
+/// The keys allowed in a bridge.
+pub(super) static BRIDGE_KEYS: AllowedYamlKeys =
+    AllowedYamlKeys::new(|| BRIDGE_OPTIONS.list_keys());
 
-/// An item of the `vlans` section: the VLAN settings of one bridge port.
-#[derive(Debug, Clone)]
-pub struct PortVlanItem {
-    pub bridge: IfName,
-    pub port: IfName,
-    pub edits: VlanEdits,
-}
-
-/// Parses a section that maps names to items, calling `parse_entry` for each entry.
-fn parse_named_entries<T>(
-    node: Option<&YamlNode>,
-    path: &str,
-    problems: &mut FileProblems,
-    parse_entry: impl Fn(&YamlMapEntry, &str, &mut FileProblems) -> Option<T>,
-) -> Vec<T> {
-    let Some(node) = node else {
-        return Vec::new();
-    };
-
-    match &node.value {
-        YamlValue::Empty => Vec::new(),
-        YamlValue::Map(entries) => entries
-            .iter()
-            .filter_map(|entry| parse_entry(entry, &join_key_path(path, &entry.key), problems))
-            .collect(),
-        _ => {
-            let error = Error::usage(format!(
-                "expected a mapping, found {}",
-                node.type_description()
-            ))
-            .with_hint("write each name as a key, and its properties below");
-            problems.add(node.position, path, error);
-            Vec::new()
-        }
-    }
-}
-
-pub(super) fn parse_networks(
-    node: Option<&YamlNode>,
-    problems: &mut FileProblems,
-) -> Vec<NetworkItem> {
-    parse_named_entries(node, "networks", problems, parse_network)
-}
-
-fn parse_network(
-    entry: &YamlMapEntry,
-    path: &str,
-    problems: &mut FileProblems,
-) -> Option<NetworkItem> {
-    let name: Option<NetworkName> = problems.ok_or_add(entry.position, path, entry.key.parse());
-    let fields = parse_mapping_with_known_keys(&entry.node, path, &NETWORK_KEYS, problems)?;
-
-    let initial_problem_count = problems.count();
-    let options = NETWORK_OPTIONS.read_options(&fields, &[], problems)?;
-    let is_managed = options.nat || fields.value_node("tenant").is_some();
-    if !is_managed {
-        let hint = "specify one, such as subnet: 10.1.0.0/24, or a list for dual stack";
-        fields.require_key("subnet", hint, problems);
-    }
-    if problems.count() > initial_problem_count {
-        return None;
-    }
-
-    let request = options.into_request().and_then(NetworkRequest::validated);
-    let request = problems.ok_or_add(fields.position, path, request)?;
-    Some(NetworkItem {
-        position: entry.position,
-        name: name?,
-        request,
-    })
-}
+/// The keys allowed in a bridge port that is written as a mapping instead of a plain name.
+static BRIDGE_PORT_KEYS: AllowedYamlKeys =
+    AllowedYamlKeys::new(|| allowed_keys_from_names("name take-address confirm"));
 
 pub(super) fn parse_bridges(
     node: Option<&YamlNode>,
@@ -200,7 +147,8 @@ fn parse_bridge(
     let initial_problem_count = problems.count();
     let name: Option<LinkSpec> = problems.ok_or_add(entry.position, path, entry.key.parse());
     let fields = parse_mapping_with_known_keys(&entry.node, path, &BRIDGE_KEYS, problems)?;
-    let options = BRIDGE_OPTIONS.read_options(&fields, &["port"], problems)?;
+    let skipped_keys = ["port"];
+    let options = BRIDGE_OPTIONS.read_options(&fields, &skipped_keys, problems)?;
     let ports = parse_bridge_ports(&fields, problems);
 
     if fields.value_node("vlan-protocol").is_some() && !options.vlan_filtering {
@@ -247,7 +195,11 @@ fn parse_bridge_port(
     fields.require_key("name", "specify the link: name: eth0", problems);
     let take_address = fields.parse_flag("take-address", problems);
     let confirm = fields.parse_one_with("confirm", problems, |text| {
-        parse_wait_seconds(text, 3600, "write a number of seconds from 1 to 3600")
+        parse_wait_seconds(
+            text,
+            MAX_CONFIRM_SECS,
+            "write a number of seconds from 1 to 3600",
+        )
     });
     if confirm.is_some() && !take_address {
         let error = Error::usage("`confirm` needs `take-address`")
@@ -262,29 +214,66 @@ fn parse_bridge_port(
     })
 }
 
+/// A tunnel declared in a topology file.
+#[derive(Debug, Clone)]
+pub struct TunnelItem {
+    pub position: FilePosition,
+    pub spec: TunnelSpec,
+}
+
+static NETWORK_OPTIONS: LazyLock<CliOptionsAsYamlKeys<NetworkAddOptions>> =
+    LazyLock::new(CliOptionsAsYamlKeys::new);
+static BRIDGE_OPTIONS: LazyLock<CliOptionsAsYamlKeys<BridgeOptions>> =
+    LazyLock::new(CliOptionsAsYamlKeys::new);
+static TUNNEL_ENCAP_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TunnelEncapOptions>> =
+    LazyLock::new(CliOptionsAsYamlKeys::new);
+static TUNNEL_LINK_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TunnelBridgeAndIpOptions>> =
+    LazyLock::new(CliOptionsAsYamlKeys::new);
+
+/// The keys allowed in a tunnel.
+pub(super) static TUNNEL_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
+    let option_keys = [
+        TUNNEL_ENCAP_OPTIONS.list_keys(),
+        TUNNEL_LINK_OPTIONS.list_keys(),
+    ]
+    .concat();
+    [
+        allowed_keys_from_names("kind"),
+        option_keys,
+        allowed_keys_from_names("peer/peers"),
+    ]
+    .concat()
+});
+
 pub(super) fn parse_tunnels(
     node: Option<&YamlNode>,
     problems: &mut FileProblems,
 ) -> Vec<TunnelItem> {
-    parse_named_entries(node, "tunnels", problems, |entry, path, problems| {
-        let initial_problem_count = problems.count();
-        let name: Option<IfName> = problems.ok_or_add(entry.position, path, entry.key.parse());
-        let fields = parse_mapping_with_known_keys(&entry.node, path, &TUNNEL_KEYS, problems)?;
-        let spec = parse_tunnel(&fields, name, problems)?;
-        if problems.count() > initial_problem_count {
-            return None;
-        }
+    parse_named_entries(node, "tunnels", problems, parse_tunnel)
+}
 
-        Some(TunnelItem {
-            position: entry.position,
-            spec: problems.ok_or_add(fields.position, path, spec.validated())?,
-        })
+fn parse_tunnel(
+    entry: &YamlMapEntry,
+    path: &str,
+    problems: &mut FileProblems,
+) -> Option<TunnelItem> {
+    let initial_problem_count = problems.count();
+    let name: Option<IfName> = problems.ok_or_add(entry.position, path, entry.key.parse());
+    let fields = parse_mapping_with_known_keys(&entry.node, path, &TUNNEL_KEYS, problems)?;
+    let spec = read_tunnel_spec(&fields, name, problems)?;
+    if problems.count() > initial_problem_count {
+        return None;
+    }
+
+    Some(TunnelItem {
+        position: entry.position,
+        spec: problems.ok_or_add(fields.position, path, spec.validated())?,
     })
 }
 
 /// Reads a tunnel's keys into a request that is not validated yet. `name` is `None` if the tunnel's
 /// name was invalid, and the result is then `None` too.
-fn parse_tunnel(
+fn read_tunnel_spec(
     fields: &MappingFields<'_>,
     name: Option<IfName>,
     problems: &mut FileProblems,
@@ -292,14 +281,26 @@ fn parse_tunnel(
     let kind: Option<TunnelKind> = fields.parse_one("kind", problems);
     let hint = "it is gre, gretap, ip6gretap, vxlan or geneve";
     fields.require_key("kind", hint, problems);
-    let encap_options = TUNNEL_ENCAP_OPTIONS.read_options(fields, &[], problems)?;
-    let link_options = TUNNEL_LINK_OPTIONS.read_options(fields, &[], problems)?;
+    let encap_options = TUNNEL_ENCAP_OPTIONS.read_options(fields, NO_SKIPPED_KEYS, problems)?;
+    let link_options = TUNNEL_LINK_OPTIONS.read_options(fields, NO_SKIPPED_KEYS, problems)?;
 
     let mut spec = link_options.merge_into_spec(encap_options.into_spec(kind?, name?));
     spec.peers
         .extend(fields.parse_comma_list_with("peer", problems, parse_ip));
     Some(spec)
 }
+
+/// An item of the `vlans` section: the VLAN settings of one bridge port.
+#[derive(Debug, Clone)]
+pub struct PortVlanItem {
+    pub bridge: IfName,
+    pub port: IfName,
+    pub edits: VlanEdits,
+}
+
+/// The keys allowed in an item of the `vlans` section.
+static VLAN_KEYS: AllowedYamlKeys =
+    AllowedYamlKeys::new(|| allowed_keys_from_names("bridge tagged untagged pvid no-default"));
 
 pub(super) fn parse_port_vlans(
     node: Option<&YamlNode>,
@@ -335,4 +336,33 @@ fn parse_port_vlan_item(
         port: port?,
         edits: VlanEdits { added, no_default },
     })
+}
+
+/// Parses a section that maps names to items, calling `parse_entry` for each entry.
+fn parse_named_entries<T>(
+    node: Option<&YamlNode>,
+    path: &str,
+    problems: &mut FileProblems,
+    parse_entry: impl Fn(&YamlMapEntry, &str, &mut FileProblems) -> Option<T>,
+) -> Vec<T> {
+    let Some(node) = node else {
+        return Vec::new();
+    };
+
+    match &node.value {
+        YamlValue::Empty => Vec::new(),
+        YamlValue::Map(entries) => entries
+            .iter()
+            .filter_map(|entry| parse_entry(entry, &join_key_path(path, &entry.key), problems))
+            .collect(),
+        _ => {
+            let error = Error::usage(format!(
+                "expected a mapping, found {}",
+                node.type_description()
+            ))
+            .with_hint("write each name as a key, and its properties below");
+            problems.add(node.position, path, error);
+            Vec::new()
+        }
+    }
 }

@@ -80,84 +80,6 @@ impl YamlNode {
     }
 }
 
-/// A fully parsed node, with its node count and depth for the size limits.
-#[derive(Clone)]
-struct CompletedNode {
-    node: Rc<YamlNode>,
-    node_count: usize,
-    depth: usize,
-}
-
-/// A list or mapping whose end has not been reached yet.
-struct OpenCollection {
-    position: FilePosition,
-    /// The parser's ID for the collection's anchor (`&NAME`), or `NO_ANCHOR`.
-    anchor: usize,
-    /// The number of nodes in the collection so far, including itself, with aliases expanded.
-    node_count: usize,
-    /// The number of levels in the collection so far, including itself.
-    depth: usize,
-    items: CollectionItems,
-}
-
-enum CollectionItems {
-    List(Vec<Rc<YamlNode>>),
-    Map(OpenMapping),
-}
-
-/// A mapping key whose value has not been parsed yet.
-struct PendingKey {
-    position: FilePosition,
-    text: String,
-    is_merge_key: bool,
-}
-
-/// A mapping whose entries are still being read.
-#[derive(Default)]
-struct OpenMapping {
-    entries: Vec<YamlMapEntry>,
-    keys: HashSet<String>,
-    pending_key: Option<PendingKey>,
-    /// The values of `<<` keys, which are merged once all of the mapping's explicit keys are known.
-    merge_values: Vec<(FilePosition, Rc<YamlNode>)>,
-}
-
-impl OpenMapping {
-    /// Adds the mapping's next node, which is alternately a key and a value.
-    fn push_key_or_value(
-        &mut self,
-        node: Rc<YamlNode>,
-        problems: &mut FileProblems,
-    ) -> Result<(), FatalParseError> {
-        let Some(pending_key) = self.pending_key.take() else {
-            self.pending_key = Some(PendingKey {
-                position: node.position,
-                text: key_text(&node)?,
-                is_merge_key: node.is_merge_key,
-            });
-            return Ok(());
-        };
-
-        let position = pending_key.position;
-        let key = pending_key.text;
-        if pending_key.is_merge_key {
-            self.merge_values.push((position, node));
-        } else if self.keys.contains(&key) {
-            let error = Error::usage(format!("`{}` is given twice", escape_and_truncate(&key)))
-                .with_hint("use only one of them");
-            problems.add(position, "", error);
-        } else {
-            self.keys.insert(key.clone());
-            self.entries.push(YamlMapEntry {
-                position,
-                key,
-                node,
-            });
-        }
-        Ok(())
-    }
-}
-
 /// An error that stops parsing, with its position.
 type FatalParseError = (FilePosition, Error);
 
@@ -228,20 +150,7 @@ impl TreeBuilder<'_> {
         match event {
             Event::Scalar(text, style, anchor, tag) => {
                 reject_unsupported_yaml_tag(position, tag.as_deref())?;
-                let value = YamlValue::from_scalar(&text, style);
-                let is_merge_key = style == ScalarStyle::Plain && text == "<<";
-                let node = Rc::new(YamlNode {
-                    position,
-                    value,
-                    is_merge_key,
-                });
-                let completed = CompletedNode {
-                    node,
-                    node_count: 1,
-                    depth: 1,
-                };
-                self.add_to_node_count(position, 1)?;
-                self.add_completed_node(completed, anchor)
+                self.add_scalar(position, &text, style, anchor)
             }
             Event::SequenceStart(anchor, tag) => {
                 reject_unsupported_yaml_tag(position, tag.as_deref())?;
@@ -259,6 +168,27 @@ impl TreeBuilder<'_> {
             Event::Alias(anchor) => self.expand_alias(position, anchor),
             _ => Ok(()),
         }
+    }
+
+    fn add_scalar(
+        &mut self,
+        position: FilePosition,
+        text: &str,
+        style: ScalarStyle,
+        anchor: usize,
+    ) -> Result<(), FatalParseError> {
+        let node = Rc::new(YamlNode {
+            position,
+            value: YamlValue::from_scalar(text, style),
+            is_merge_key: style == ScalarStyle::Plain && text == "<<",
+        });
+        let completed = CompletedNode {
+            node,
+            node_count: 1,
+            depth: 1,
+        };
+        self.add_to_node_count(position, 1)?;
+        self.add_completed_node(completed, anchor)
     }
 
     /// Adds the node that `anchor` names in the place of an alias (`*NAME`).
@@ -378,7 +308,8 @@ impl TreeBuilder<'_> {
         collection.node_count += completed.node_count;
         collection.depth = collection.depth.max(completed.depth + 1);
         // Check the depth again. `open_collection` limits only the nesting written in the file, but
-        // an alias (`*NAME`) can insert a deep subtree.
+        // an alias (`*NAME`) can insert a deep subtree. `MAX_DEPTH` counts collections, and the
+        // scalars in the innermost one add a level.
         if open_depth + completed.depth > MAX_DEPTH + 1 {
             return Err(too_deep_error(completed.node.position));
         }
@@ -386,6 +317,84 @@ impl TreeBuilder<'_> {
         match &mut collection.items {
             CollectionItems::List(list) => list.push(completed.node),
             CollectionItems::Map(map) => map.push_key_or_value(completed.node, self.problems)?,
+        }
+        Ok(())
+    }
+}
+
+/// A fully parsed node, with its node count and depth for the size limits.
+#[derive(Clone)]
+struct CompletedNode {
+    node: Rc<YamlNode>,
+    node_count: usize,
+    depth: usize,
+}
+
+/// A list or mapping whose end has not been reached yet.
+struct OpenCollection {
+    position: FilePosition,
+    /// The parser's ID for the collection's anchor (`&NAME`), or `NO_ANCHOR`.
+    anchor: usize,
+    /// The number of nodes in the collection so far, including itself, with aliases expanded.
+    node_count: usize,
+    /// The number of levels in the collection so far, including itself.
+    depth: usize,
+    items: CollectionItems,
+}
+
+enum CollectionItems {
+    List(Vec<Rc<YamlNode>>),
+    Map(OpenMapping),
+}
+
+/// A mapping key whose value has not been parsed yet.
+struct PendingKey {
+    position: FilePosition,
+    text: String,
+    is_merge_key: bool,
+}
+
+/// A mapping whose entries are still being read.
+#[derive(Default)]
+struct OpenMapping {
+    entries: Vec<YamlMapEntry>,
+    keys: HashSet<String>,
+    pending_key: Option<PendingKey>,
+    /// The values of `<<` keys, which are merged once all of the mapping's explicit keys are known.
+    merge_values: Vec<(FilePosition, Rc<YamlNode>)>,
+}
+
+impl OpenMapping {
+    /// Adds the mapping's next node, which is alternately a key and a value.
+    fn push_key_or_value(
+        &mut self,
+        node: Rc<YamlNode>,
+        problems: &mut FileProblems,
+    ) -> Result<(), FatalParseError> {
+        let Some(pending_key) = self.pending_key.take() else {
+            self.pending_key = Some(PendingKey {
+                position: node.position,
+                text: key_text(&node)?,
+                is_merge_key: node.is_merge_key,
+            });
+            return Ok(());
+        };
+
+        let position = pending_key.position;
+        let key = pending_key.text;
+        if pending_key.is_merge_key {
+            self.merge_values.push((position, node));
+        } else if self.keys.contains(&key) {
+            let error = Error::usage(format!("`{}` is given twice", escape_and_truncate(&key)))
+                .with_hint("use only one of them");
+            problems.add(position, "", error);
+        } else {
+            self.keys.insert(key.clone());
+            self.entries.push(YamlMapEntry {
+                position,
+                key,
+                node,
+            });
         }
         Ok(())
     }

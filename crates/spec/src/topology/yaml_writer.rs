@@ -79,6 +79,7 @@ impl MappingBuilder {
     /// Sorts the entries by the position of their keys in the whitespace-separated `order`.
     /// Unlisted keys come last.
     pub fn sort_keys(&mut self, order: &str) {
+        // An unlisted key counts all words, and so ranks behind every listed key.
         let rank = |key: &str| {
             order
                 .split_whitespace()
@@ -102,7 +103,7 @@ impl From<MappingBuilder> for YamlOutputNode {
 impl YamlOutputNode {
     pub fn to_yaml(&self) -> String {
         let mut out = String::new();
-        self.append_yaml(&mut out, 0, false);
+        self.append_yaml(&mut out, 0, LineState::Empty);
         out
     }
 
@@ -116,38 +117,17 @@ impl YamlOutputNode {
         }
     }
 
-    /// Appends the node to `out`, indented by `indent` spaces. `inline` means that the current line
-    /// has already been started.
-    fn append_yaml(&self, out: &mut String, indent: usize, inline: bool) {
-        let pad = " ".repeat(indent);
+    /// Appends the node to `out`, indented by `indent` spaces.
+    fn append_yaml(&self, out: &mut String, indent: usize, line: LineState) {
         match self {
             Self::Text(text) => out.push_str(&quote_if_needed(text)),
             Self::List(list) if self.is_single_line() => {
-                let items = list.iter().map(|node| match node {
-                    Self::Text(text) => quote_if_needed(text),
-                    _ => String::new(),
-                });
+                let items = list.iter().map(Self::to_yaml);
                 let _ = write!(out, "[{}]", join_with_commas(items));
             }
-            Self::List(list) => {
-                for item in list {
-                    let _ = write!(out, "{pad}- ");
-                    item.append_yaml(out, indent + 2, true);
-                    if item.is_single_line() {
-                        out.push('\n');
-                    }
-                }
-            }
+            Self::List(list) => append_block_list(list, out, indent),
             Self::Map(entries) if entries.is_empty() => out.push_str("{}"),
-            Self::Map(entries) => {
-                for (index, (key, node)) in entries.iter().enumerate() {
-                    if index > 0 || !inline {
-                        out.push_str(&pad);
-                    }
-                    let _ = write!(out, "{}:", quote_if_needed(key));
-                    node.append_as_mapping_value(out, indent);
-                }
-            }
+            Self::Map(entries) => append_block_mapping(entries, out, indent, line),
         }
     }
 
@@ -155,24 +135,63 @@ impl YamlOutputNode {
     fn append_as_mapping_value(&self, out: &mut String, indent: usize) {
         if self.is_single_line() {
             out.push(' ');
-            self.append_yaml(out, indent, true);
+            self.append_yaml(out, indent, LineState::Started);
             out.push('\n');
         } else {
             out.push('\n');
-            self.append_yaml(out, indent + 2, false);
+            self.append_yaml(out, indent + 2, LineState::Empty);
         }
+    }
+}
+
+/// Whether the current output line already has its indentation, or other text such as `- `.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LineState {
+    Empty,
+    Started,
+}
+
+/// Appends each item on its own lines, after `- `.
+fn append_block_list(list: &[YamlOutputNode], out: &mut String, indent: usize) {
+    let pad = " ".repeat(indent);
+    for item in list {
+        let _ = write!(out, "{pad}- ");
+        item.append_yaml(out, indent + 2, LineState::Started);
+        if item.is_single_line() {
+            out.push('\n');
+        }
+    }
+}
+
+/// Appends each entry on its own lines. `first_line` is the state of the first entry's line.
+fn append_block_mapping(
+    entries: &[(String, YamlOutputNode)],
+    out: &mut String,
+    indent: usize,
+    first_line: LineState,
+) {
+    let mut line = first_line;
+    for (key, node) in entries {
+        if line == LineState::Empty {
+            out.push_str(&" ".repeat(indent));
+        }
+        let _ = write!(out, "{}:", quote_if_needed(key));
+        node.append_as_mapping_value(out, indent);
+        line = LineState::Empty;
     }
 }
 
 /// Formats a string as a YAML scalar: unquoted if netpipe's parser reads it back as the same text,
 /// and otherwise as a JSON string. Words such as `true` and numbers stay unquoted.
 fn quote_if_needed(text: &str) -> String {
-    let is_plain = text
+    let has_only_safe_chars = text
         .chars()
-        .all(|c| c.is_ascii_alphanumeric() || "._/:@=+-%".contains(c))
-        && text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')
-        && !text.ends_with(':')
-        && !["null", "Null", "NULL"].contains(&text);
+        .all(|c| c.is_ascii_alphanumeric() || "._/:@=+-%".contains(c));
+    let has_safe_start = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/');
+    let reads_as_key = text.ends_with(':');
+    let reads_as_null = ["null", "Null", "NULL"].contains(&text);
+
+    let is_plain = has_only_safe_chars && has_safe_start && !reads_as_key && !reads_as_null;
     if is_plain {
         text.to_owned()
     } else {
@@ -219,6 +238,7 @@ mod tests {
                      *x &x !x << 02:00:00:00:00:01";
         let others = ["", "a: b", "- x", "x #y", "a\nb"];
 
+        // With T for the text, the tree is `kT: [{key: T, list: [T, T], mixed: [T, {T: T}]}]`.
         for text in words.split_whitespace().chain(others) {
             let mut item = MappingBuilder::new();
             item.add_value("key", text);
