@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
+use ipnetwork::IpNetwork;
+
 use netpipe_attach::attach::managed_network;
 use netpipe_attach::link::names;
 use netpipe_base::{Error, Result};
@@ -24,7 +26,7 @@ use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::topology::{MappingBuilder, YamlOutputNode, add_link_config_to_yaml};
 use netpipe_spec::{
     AttachLinkOptions, AttachRequest, BridgeOptions, HOST_KEYWORD, HOST_NETNS_PATH, IfName,
-    LinkKind, LinkMode, LinkSpec, LiteralOrHashedMac, Mtu, NetworkAddOptions, NetworkName,
+    LinkKind, LinkMode, LinkSpec, LiteralOrHashedMac, Mac, Mtu, NetworkAddOptions, NetworkName,
     NetworkSpec, NicSubinterfaceMode, OvsDatapath, Target, TopologyName, TrafficShape,
     TunnelBridgeAndIpOptions, TunnelEncapOptions, TunnelKey, TunnelKind, TunnelTos, TunnelTtl,
     UdpPort, VlanEdits, VlanProtocol, Vni, has_ovs_prefix,
@@ -87,9 +89,9 @@ pub fn host_state_to_topology_yaml(
 }
 
 impl Exporter<'_> {
-    /// Returns whether an object that belongs to `topology` is exported. If so, also records that
-    /// topology.
-    fn select_if_in_topology(&mut self, topology: Option<&TopologyName>) -> bool {
+    /// Counts an object that belongs to `topology` as exported, if the filter admits it. Returns
+    /// whether it did.
+    fn try_select_object(&mut self, topology: Option<&TopologyName>) -> bool {
         let is_selected = self.topology_filter.is_none() || self.topology_filter == topology;
         if is_selected {
             self.exported_topologies.push(topology.cloned());
@@ -110,7 +112,7 @@ impl Exporter<'_> {
     fn networks_section(&mut self) -> Result<MappingBuilder> {
         let mut section = MappingBuilder::new();
         for (name, record) in self.ctx.registry()?.network_records()? {
-            if !self.select_if_in_topology(record.topology.as_ref()) {
+            if !self.try_select_object(record.topology.as_ref()) {
                 continue;
             }
             let mut network = MappingBuilder::new();
@@ -140,7 +142,7 @@ impl Exporter<'_> {
             if !needs_bridge_entry(ctx, &name, &linux_bridge)? {
                 continue;
             }
-            if self.select_if_in_topology(topology_by_bridge.get(&name)) {
+            if self.try_select_object(topology_by_bridge.get(&name)) {
                 let entry = linux_bridge_to_yaml(ctx, &name, &linux_bridge)?;
                 section.add_node(&name, entry.into());
             }
@@ -156,7 +158,7 @@ impl Exporter<'_> {
                 if !is_netpipe_bridge(&state.bridge) || !is_permanent {
                     continue;
                 }
-                if self.select_if_in_topology(topology_by_bridge.get(&name)) {
+                if self.try_select_object(topology_by_bridge.get(&name)) {
                     section.add_node(&name, ovs_bridge_to_yaml(ctx, &name, &state)?.into());
                 }
             }
@@ -179,32 +181,45 @@ impl Exporter<'_> {
             ));
         }
 
-        for record in records
-            .into_iter()
-            .flatten()
-            .filter(|record| !record.port_vlans.is_empty())
-        {
-            let linux_bridge = bridge::find(ctx, &record.name)?;
-            let links = || {
-                linux_bridge
-                    .iter()
-                    .flat_map(|linux_bridge| linux_bridge.ports.iter().chain([&linux_bridge.link]))
-            };
-            for port_vlans in &record.port_vlans {
-                if !links().any(|link| link.name == port_vlans.port.as_str()) {
-                    ctx.warn(format!(
-                        "left out: the VLANs of `{}`, which is no longer a port of `{}`",
-                        port_vlans.port, record.name
-                    ));
-                } else if self.select_if_in_topology(port_vlans.topology.as_ref()) {
-                    section.add_node(
-                        &port_vlans.port,
-                        port_vlans_to_yaml(&record.name, &port_vlans.edits),
-                    );
-                }
+        for record in records.into_iter().flatten() {
+            if !record.port_vlans.is_empty() {
+                self.add_port_vlans_of_bridge(&mut section, &record)?;
             }
         }
         Ok(section)
+    }
+
+    /// Adds the recorded VLANs of a bridge's ports, and of the bridge's own link, to `section`.
+    fn add_port_vlans_of_bridge(
+        &mut self,
+        section: &mut MappingBuilder,
+        record: &BridgeRecord,
+    ) -> Result<()> {
+        let mut link_names = Vec::new();
+        if let Some(linux_bridge) = bridge::find(self.ctx, &record.name)? {
+            link_names.extend(linux_bridge.ports.into_iter().map(|port| port.name));
+            link_names.push(linux_bridge.link.name);
+        }
+
+        for port_vlans in &record.port_vlans {
+            if !link_names
+                .iter()
+                .any(|name| name == port_vlans.port.as_str())
+            {
+                self.ctx.warn(format!(
+                    "left out: the VLANs of `{}`, which is no longer a port of `{}`",
+                    port_vlans.port, record.name
+                ));
+                continue;
+            }
+            if self.try_select_object(port_vlans.topology.as_ref()) {
+                section.add_node(
+                    &port_vlans.port,
+                    port_vlans_to_yaml(&record.name, &port_vlans.edits),
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Builds the `tunnels` section. VLAN settings that `trunk` cannot express are added to the
@@ -224,7 +239,7 @@ impl Exporter<'_> {
                     continue;
                 }
             };
-            if !self.select_if_in_topology(record.topology.as_ref()) {
+            if !self.try_select_object(record.topology.as_ref()) {
                 continue;
             }
 
@@ -254,7 +269,7 @@ impl Exporter<'_> {
             if record.detaching || is_engine_link {
                 continue;
             }
-            if !self.select_if_in_topology(record.topology.as_ref()) {
+            if !self.try_select_object(record.topology.as_ref()) {
                 continue;
             }
 
@@ -323,47 +338,20 @@ fn linux_bridge_to_yaml(
     name: &IfName,
     linux_bridge: &LinuxBridge,
 ) -> Result<MappingBuilder> {
-    // Addresses that moved from a NIC are exported with its port, as `take-address`.
     let records = port::list_nic_port_records_of_bridge(ctx, name)?;
-    let moved_configs: Vec<_> = records
-        .iter()
-        .filter_map(|record| record.moved.as_ref())
-        .collect();
-    let is_moved_from_port = |ip| {
-        let mut addresses = moved_configs.iter().flat_map(|moved| &moved.addresses);
-        addresses.any(|address| address.ip == ip)
-    };
-
-    // Omit gateways that a NAT network adds to the bridge, unless the bridge's own record lists
-    // them too.
-    let registry = ctx.registry()?;
-    let record: Option<BridgeRecord> = registry.get_record(&keys::bridge_key(&ctx.host, name))?;
-    let recorded_addresses = record
-        .and_then(|record| record.config)
-        .map(|config| config.addresses)
-        .unwrap_or_default();
-    let networks = registry.networks()?;
-    let mut nat_gateways = netpipe_tenants::managed_network::nat_gateways_on_bridge(
-        networks.iter().map(|(_, spec)| spec),
-        name,
-    );
-    nat_gateways.retain(|ip| !recorded_addresses.contains(ip));
-
+    let nat_gateways = list_gateways_only_for_nat(ctx, name)?;
     let own_addresses = linux_bridge
         .addresses
         .iter()
         .map(|address| address.ip)
-        .filter(|ip| !is_moved_from_port(*ip) && !nat_gateways.contains(ip));
+        .filter(|ip| !is_moved_from_port(*ip, &records) && !nat_gateways.contains(ip));
 
     let link = &linux_bridge.link;
     let custom_mac = link.mac.filter(|mac| *mac != default_mac(ctx, name));
     // Do not export the MAC of a bridge that took over a NIC's addresses, because the MAC came from
     // that NIC too.
-    let mac = if moved_configs.is_empty() {
-        custom_mac
-    } else {
-        None
-    };
+    let has_taken_over_nic = records.iter().any(|record| record.moved.is_some());
+    let mac = if has_taken_over_nic { None } else { custom_mac };
     let protocol = link.vlan_filtering.then_some(link.vlan_protocol);
     let mut out = MappingBuilder::new();
     out.add_options(&BridgeOptions {
@@ -385,6 +373,35 @@ fn linux_bridge_to_yaml(
         list_unrecorded_ports(linux_bridge, &records),
     );
     Ok(out)
+}
+
+/// Returns whether a bridge's address came from one of its NIC ports. Such an address is exported
+/// with that port, as `take-address`.
+fn is_moved_from_port(ip: IpNetwork, ports: &[NicPortRecord]) -> bool {
+    ports
+        .iter()
+        .filter_map(|port| port.moved.as_ref())
+        .flat_map(|moved| &moved.addresses)
+        .any(|address| address.ip == ip)
+}
+
+/// Returns the gateways that NAT networks add to a bridge, except those that the bridge's own record
+/// lists too.
+fn list_gateways_only_for_nat(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
+    let registry = ctx.registry()?;
+    let record: Option<BridgeRecord> = registry.get_record(&keys::bridge_key(&ctx.host, name))?;
+    let recorded_addresses = record
+        .and_then(|record| record.config)
+        .map(|config| config.addresses)
+        .unwrap_or_default();
+
+    let networks = registry.networks()?;
+    let mut nat_gateways = netpipe_tenants::managed_network::nat_gateways_on_bridge(
+        networks.iter().map(|(_, spec)| spec),
+        name,
+    );
+    nat_gateways.retain(|ip| !recorded_addresses.contains(ip));
+    Ok(nat_gateways)
 }
 
 /// Returns the ports that have neither netpipe's owner mark nor a record, such as the ports added
@@ -482,6 +499,8 @@ fn port_vlans_to_yaml(
 
 fn tunnel_to_yaml(record: &TunnelRecord) -> MappingBuilder {
     let encap = &record.encap;
+    // A mesh has one link per remote host, and exports all of those hosts as `remote`. Any other
+    // tunnel exports its further hosts as `peer`, below.
     let remotes = record
         .per_link_records()
         .into_iter()
@@ -550,23 +569,19 @@ fn attachment_to_yaml(
     let gateway_network =
         network.filter(|(_, spec)| managed_network::is_on_gateway_link(record, spec));
 
-    // Find the network that `attach` would choose by default.
-    let link = LinkSpec {
-        kind: None,
-        name: record.link.clone(),
-    };
-    let mut request = AttachRequest::new(record.owner.target.clone(), link, Vec::new());
-    request.config = without_defaults.to_link_config();
-    let default_network =
-        network::choose_network_name_by_link_and_vlan(networks, &request, &record.link).ok();
+    let mut config = without_defaults.to_link_config();
+    let default_network = default_network_of_link(record, &config, networks);
 
-    // Omit the settings that the link argument implies.
-    let mut config = request.config;
+    // Omit the settings that the link argument implies. An attachment on the link that has its
+    // network's gateway gets the link `net:NAME`, which implies the network and its VLAN. The VLAN
+    // stays with `vlan-filtering`, which is invalid without one.
     if gateway_network.is_some() || config.network == default_network {
         config.network = None;
     }
     if gateway_network.is_some() && !config.vlan_filtering {
-        (config.vlan, config.trunk, config.svlan) = (None, None, None);
+        config.vlan = None;
+        config.trunk = None;
+        config.svlan = None;
     }
     clear_default_link_options(&mut config, record, mtus)?;
 
@@ -586,6 +601,21 @@ fn attachment_to_yaml(
     );
     add_link_config_to_yaml(&mut out, &config);
     Ok(out)
+}
+
+/// Returns the network that `attach` would choose by default for the attachment's link and options.
+fn default_network_of_link(
+    record: &AttachmentRecord,
+    config: &AttachLinkOptions,
+    networks: &[(NetworkName, NetworkSpec)],
+) -> Option<NetworkName> {
+    let link = LinkSpec {
+        kind: None,
+        name: record.link.clone(),
+    };
+    let mut request = AttachRequest::new(record.owner.target.clone(), link, Vec::new());
+    request.config = config.clone();
+    network::choose_network_name_by_link_and_vlan(networks, &request, &record.link).ok()
 }
 
 /// Formats the attachment's ADDRESS arguments: its addresses and kinds of lease, or else `none`.
@@ -637,28 +667,44 @@ fn clear_default_link_options(
     let default_mode = NicSubinterfaceMode::default_for_link_kind(record.kind).map(LinkMode::Nic);
     config.mode.take_if(|mode| Some(*mode) == default_mode);
 
-    config.mac.take_if(|mac| match record.kind {
+    config
+        .mac
+        .take_if(|LiteralOrHashedMac(mac)| is_default_mac(record, *mac));
+    if let Some(peer) = &record.peer {
+        let derived = names::derive_target_mac(&peer.attachment_id(&record.owner.host));
+        config
+            .peer_mac
+            .take_if(|LiteralOrHashedMac(mac)| *mac == derived);
+    }
+
+    let default_mtu = default_attachment_mtu(record, mtus);
+    config.mtu.take_if(|Mtu(mtu)| *mtu == default_mtu);
+    Ok(())
+}
+
+/// Returns whether the attachment's interface would get `mac` even without `--mac`.
+fn is_default_mac(record: &AttachmentRecord, mac: Mac) -> bool {
+    match record.kind {
         LinkKind::Ipoib => true,
         LinkKind::Phys => record
             .original_nic_state
             .as_ref()
-            .is_none_or(|original| original.mac == mac.0),
-        _ => record.shares_parent_mac() || mac.0 == names::derive_target_mac(&record.owner),
-    });
-    if let Some(peer) = &record.peer {
-        let derived = names::derive_target_mac(&peer.attachment_id(&record.owner.host));
-        config.peer_mac.take_if(|mac| mac.0 == derived);
+            .is_none_or(|original| original.mac == mac),
+        _ => record.shares_parent_mac() || mac == names::derive_target_mac(&record.owner),
     }
+}
 
-    let default_mtu = match &record.original_nic_state {
-        Some(original) => original.mtu,
-        None if record.kind == LinkKind::Routed => DEFAULT_MTU,
-        None => *mtus
-            .get(record.parent_link().as_str())
-            .unwrap_or(&DEFAULT_MTU),
-    };
-    config.mtu.take_if(|mtu| mtu.0 == default_mtu);
-    Ok(())
+/// Returns the MTU that the attachment would get without `--mtu`.
+fn default_attachment_mtu(record: &AttachmentRecord, mtus: &HashMap<String, u32>) -> u32 {
+    if let Some(original) = &record.original_nic_state {
+        return original.mtu;
+    }
+    if record.kind == LinkKind::Routed {
+        return DEFAULT_MTU;
+    }
+    mtus.get(record.parent_link().as_str())
+        .copied()
+        .unwrap_or(DEFAULT_MTU)
 }
 
 fn shape_to_yaml(shape: Option<TrafficShape>) -> MappingBuilder {

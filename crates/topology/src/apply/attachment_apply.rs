@@ -2,8 +2,13 @@
 //! of one target (a container or namespace). Targets that need only plain new attachments are
 //! batched, and all other targets are handled one by one. Either way, a target gets all of its
 //! changes or none.
+//!
+//! `apply_plans` is the entry point. Batching comes first in the file, then `apply_target_plan` for
+//! a single target, then the steps that undo its tasks (`AttachmentUndo`). Before any of that, the
+//! caller frees reassigned ports with `unpublish_reassigned_ports`.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
 
 use super::attachment_plan::{AttachmentAction, AttachmentTask, TargetChangePlan};
 use super::{ApplyOptions, ApplyReport, ChangeResult, error_to_signal, repairs};
@@ -21,7 +26,7 @@ use netpipe_lookup::ResolvedTarget;
 use netpipe_reconcile::ObjectId;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AttachmentRecord, RecordState};
-use netpipe_spec::{IfName, PortMapping, Target, TrafficShape};
+use netpipe_spec::{AccessLists, IfName, PortMapping, Target, TrafficShape};
 use netpipe_sys::lock;
 use netpipe_tenants::services;
 use netpipe_tenants::services::allocate::CreatedServiceIds;
@@ -129,39 +134,57 @@ fn attach_batch(
     batch_queue: &mut VecDeque<TargetChangePlan>,
     report: &mut ApplyReport,
 ) -> usize {
-    // Only batchable plans get here, so every target has been resolved.
+    // The jobs need to own the resolved targets, so take those out of the plans. Only batchable
+    // plans get here, so every target has been resolved.
     let mut resolved_targets = Vec::new();
-    let mut tasks = Vec::new();
-    let mut waits = Vec::new();
-    for plan in batch {
-        resolved_targets.extend(plan.resolved_target);
-        tasks.push(plan.tasks);
-        waits.push(plan.wait);
+    let mut plans = Vec::new();
+    for TargetChangePlan {
+        resolved_target,
+        wait,
+        tasks,
+    } in batch
+    {
+        resolved_targets.extend(resolved_target);
+        plans.push(PlanWithoutTarget { wait, tasks });
     }
 
-    let jobs: Vec<TargetAttachJob<'_>> = resolved_targets
-        .into_iter()
-        .zip(&tasks)
-        .map(|(resolved_target, tasks)| TargetAttachJob {
-            resolved_target,
-            requests: tasks.iter().map(|task| &task.request).collect(),
-        })
+    let jobs: Vec<TargetAttachJob<'_>> = std::iter::zip(&plans, resolved_targets)
+        .map(|(plan, resolved_target)| plan.to_job(resolved_target))
         .collect();
     let outcomes = group::try_attach_targets(ctx, &jobs);
     let resolved_targets: Vec<ResolvedTarget> =
         jobs.into_iter().map(|job| job.resolved_target).collect();
 
-    let Some(outcomes) = outcomes else {
-        let plans = resolved_targets.into_iter().zip(tasks).zip(waits).map(
-            |((resolved_target, tasks), wait)| TargetChangePlan {
-                resolved_target: Ok(resolved_target),
-                wait,
-                tasks,
-            },
-        );
-        return apply_first_and_requeue_rest(ctx, plans.collect(), batch_queue, report);
-    };
-    add_batch_results_to_report(tasks, outcomes, report)
+    if let Some(outcomes) = outcomes {
+        return add_batch_results_to_report(plans, outcomes, report);
+    }
+    let batch = std::iter::zip(plans, resolved_targets)
+        .map(|(plan, resolved_target)| plan.with_target(resolved_target))
+        .collect();
+    apply_first_and_requeue_rest(ctx, batch, batch_queue, report)
+}
+
+/// A `TargetChangePlan` whose resolved target has been taken out.
+struct PlanWithoutTarget {
+    wait: Option<Duration>,
+    tasks: Vec<AttachmentTask>,
+}
+
+impl PlanWithoutTarget {
+    fn to_job(&self, resolved_target: ResolvedTarget) -> TargetAttachJob<'_> {
+        TargetAttachJob {
+            resolved_target,
+            requests: self.tasks.iter().map(|task| &task.request).collect(),
+        }
+    }
+
+    fn with_target(self, resolved_target: ResolvedTarget) -> TargetChangePlan {
+        TargetChangePlan {
+            resolved_target: Ok(resolved_target),
+            wait: self.wait,
+            tasks: self.tasks,
+        }
+    }
 }
 
 /// Runs the first plan alone, and puts the other plans back at the front of the queue. Returns the
@@ -186,12 +209,12 @@ fn apply_first_and_requeue_rest(
 
 /// Adds a batch's results to the report, target by target. Returns the number of finished tasks.
 fn add_batch_results_to_report(
-    tasks: Vec<Vec<AttachmentTask>>,
+    plans: Vec<PlanWithoutTarget>,
     outcomes: Vec<Result<Vec<AttachOutcome>>>,
     report: &mut ApplyReport,
 ) -> usize {
     let mut finished_count = 0;
-    for (tasks, outcome) in tasks.into_iter().zip(outcomes) {
+    for (PlanWithoutTarget { tasks, .. }, outcome) in plans.into_iter().zip(outcomes) {
         finished_count += tasks.len();
         let changes = tasks.into_iter().map(|task| task.change);
         match outcome {
@@ -250,8 +273,11 @@ fn apply_target_plan(
 
     // A target that could not be found fails all of its tasks.
     if let Err(error) = plan.resolved_target {
-        let target = plan.tasks.first().map(|task| task.request.target.clone());
-        let target = target.map(|target| target.to_string()).unwrap_or_default();
+        let target = plan
+            .tasks
+            .first()
+            .map(|task| task.request.target.to_string())
+            .unwrap_or_default();
         let error = error.with_prefix(&format!("cannot attach `{target}`"));
         let changes = plan.tasks.into_iter().map(|task| task.change);
         return add_target_failure_to_report(changes, error, report);
@@ -328,63 +354,92 @@ fn apply_one_attachment_change(
     options: &ApplyOptions,
     undos: &mut Vec<AttachmentUndo>,
 ) -> Result<AttachOutcome> {
-    let request = &task.request;
-    let missing_record_error = || Error::failed("there is no record of it");
-    let mut record = task.record.clone();
-
     // The attach creates any missing services, so a rollback must remove them.
     let new_services = services::allocate::find_missing_services(
         ctx,
-        request.network.as_ref(),
-        &request.services,
+        task.request.network.as_ref(),
+        &task.request.services,
     )?;
     if !new_services.is_empty() {
         undos.push(AttachmentUndo::Unclaim(new_services));
     }
 
-    // Change the access lists first, separately from the task's action.
-    if let Some((before, lists)) = task.record.as_ref().zip(task.lists.clone()) {
-        record = Some(access::set_access_lists_and_names(
-            ctx,
-            before,
-            lists,
-            |_| {},
-        )?);
-        undos.push(AttachmentUndo::Relist(Box::new(before.clone())));
-    }
-
-    // Attach, replace or repair the interface, as the task's action says. A change of services
-    // requires running the attach again.
-    let require_record = || record.as_ref().ok_or_else(missing_record_error);
-    let outcome = match &task.action {
-        AttachmentAction::Rejected(error) => return Err(clone_error(error)),
-        AttachmentAction::New => attach::attach_target(ctx, request, options.wait)?,
-        _ if task.services.is_some() => {
-            rerun_attach_and_update_services(ctx, task, options, undos)?
-        }
-        AttachmentAction::Reattach => rerun_attach_and_update_services(ctx, task, options, undos)?,
-        AttachmentAction::Replace => {
-            let mut request = request.clone();
-            request.replace = true;
-            if let Some(record) = &task.record {
-                request.ifname = Some(record.owner.ifname.clone());
-            }
-            attach::attach_dropping_omitted_settings(ctx, &request, options.wait)?
-        }
-        AttachmentAction::Repair => repair_attachment(ctx, require_record()?)?,
-        AttachmentAction::Reshape => {
-            AttachOutcome::new(AttachChangeKind::Reshaped, require_record()?.clone())
-        }
-        AttachmentAction::Update => {
-            AttachOutcome::new(AttachChangeKind::Updated, require_record()?.clone())
-        }
-        AttachmentAction::Unchanged => {
-            AttachOutcome::new(AttachChangeKind::Unchanged, require_record()?.clone())
-        }
-    };
-
+    let current_record = apply_access_lists(ctx, task, undos)?;
+    let outcome = run_task_action(ctx, task, current_record, options, undos)?;
     undos.extend(AttachmentUndo::from_outcome(&outcome, task.record.as_ref()));
     apply_traffic_shaping(ctx, task, outcome, undos)
+}
+
+/// Sets the task's new access lists, if it has any. Returns the attachment's record as it is
+/// afterwards, or `None` for a new attachment.
+fn apply_access_lists(
+    ctx: &Context,
+    task: &AttachmentTask,
+    undos: &mut Vec<AttachmentUndo>,
+) -> Result<Option<AttachmentRecord>> {
+    let (Some(before), Some(lists)) = (&task.record, &task.lists) else {
+        return Ok(task.record.clone());
+    };
+
+    let updated = set_access_lists(ctx, before, lists.clone())?;
+    undos.push(AttachmentUndo::Relist(Box::new(before.clone())));
+    Ok(Some(updated))
+}
+
+/// Sets an attachment's access lists, and leaves its names as they are.
+fn set_access_lists(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    lists: AccessLists,
+) -> Result<AttachmentRecord> {
+    access::set_access_lists_and_names(ctx, record, lists, |_| {})
+}
+
+/// Attaches, replaces or repairs the interface, as the task's action says.
+fn run_task_action(
+    ctx: &Context,
+    task: &AttachmentTask,
+    current_record: Option<AttachmentRecord>,
+    options: &ApplyOptions,
+    undos: &mut Vec<AttachmentUndo>,
+) -> Result<AttachOutcome> {
+    let require_record = || current_record.ok_or_else(|| Error::failed("there is no record of it"));
+
+    match &task.action {
+        AttachmentAction::Rejected(error) => Err(clone_error(error)),
+        AttachmentAction::New => attach::attach_target(ctx, &task.request, options.wait),
+        AttachmentAction::Reattach => rerun_attach_and_update_services(ctx, task, options, undos),
+        // A change of services turns any of the remaining actions into an attach.
+        _ if task.services.is_some() => rerun_attach_and_update_services(ctx, task, options, undos),
+        AttachmentAction::Replace => replace_attachment(ctx, task, options),
+        AttachmentAction::Repair => repair_attachment(ctx, &require_record()?),
+        AttachmentAction::Reshape => Ok(AttachOutcome::new(
+            AttachChangeKind::Reshaped,
+            require_record()?,
+        )),
+        AttachmentAction::Update => Ok(AttachOutcome::new(
+            AttachChangeKind::Updated,
+            require_record()?,
+        )),
+        AttachmentAction::Unchanged => Ok(AttachOutcome::new(
+            AttachChangeKind::Unchanged,
+            require_record()?,
+        )),
+    }
+}
+
+/// Gives the task's attachment exactly the request's settings, under its existing name.
+fn replace_attachment(
+    ctx: &Context,
+    task: &AttachmentTask,
+    options: &ApplyOptions,
+) -> Result<AttachOutcome> {
+    let mut request = task.request.clone();
+    request.replace = true;
+    if let Some(record) = &task.record {
+        request.ifname = Some(record.owner.ifname.clone());
+    }
+    attach::attach_dropping_omitted_settings(ctx, &request, options.wait)
 }
 
 /// Attaches an existing attachment again, with its new services if they change. The attach first
@@ -427,18 +482,19 @@ fn repair_attachment(ctx: &Context, recorded: &AttachmentRecord) -> Result<Attac
     };
 
     // Read the record again. The link has a new name if the restarted target already used the
-    // recorded name, so also match by MAC.
-    let mut candidates = ctx
+    // recorded name, so fall back to the MAC.
+    let records = ctx
         .registry()?
         .attachment_list_of_target(&recorded.owner.target)?
         .records;
-    candidates
-        .retain(|candidate| candidate.owner == recorded.owner || candidate.mac == recorded.mac);
-    let record = candidates
-        .into_iter()
-        .max_by_key(|candidate| candidate.owner == recorded.owner);
-    let record = record.ok_or_else(|| Error::failed("it was detached in the meantime"))?;
-    Ok(AttachOutcome::new(change, record))
+    let by_name = records
+        .iter()
+        .rfind(|record| record.owner == recorded.owner);
+    let by_mac = records.iter().rfind(|record| record.mac == recorded.mac);
+    let record = by_name
+        .or(by_mac)
+        .ok_or_else(|| Error::failed("it was detached in the meantime"))?;
+    Ok(AttachOutcome::new(change, record.clone()))
 }
 
 /// Applies the requested traffic shaping to both ends of an attachment, unless the attachment was
@@ -449,12 +505,11 @@ fn apply_traffic_shaping(
     mut outcome: AttachOutcome,
     undos: &mut Vec<AttachmentUndo>,
 ) -> Result<AttachOutcome> {
-    let was_created = [
-        attach::AttachChangeKind::Attached,
-        attach::AttachChangeKind::Replaced,
-    ]
-    .contains(&outcome.change);
-    if was_created && outcome.changed_in_place.is_none() {
+    let has_new_link = matches!(
+        outcome.change,
+        AttachChangeKind::Attached | AttachChangeKind::Replaced
+    ) && outcome.changed_in_place.is_none();
+    if has_new_link {
         return Ok(outcome);
     }
 
@@ -576,8 +631,7 @@ impl AttachmentUndo {
                 .map(drop)
             }
             Self::Relist(before) => {
-                access::set_access_lists_and_names(ctx, &before, before.own_access_lists(), |_| {})
-                    .map(drop)
+                set_access_lists(ctx, &before, before.own_access_lists()).map(drop)
             }
             Self::Rejoin(before) => backend::roll_back_services_and_health(ctx, &before).map(drop),
             Self::Unclaim(new_services) => {

@@ -1,6 +1,11 @@
 //! Decides what each attachment of a file needs, by comparing it with its record and having the
-//! reconciler compare the record with the kernel. To prune settings is to remove from an attachment
-//! the settings that the file omits. Drift is a difference between a record and the kernel.
+//! reconciler compare the record with the kernel. `plan_attachments` is the entry point. For each
+//! target, it pairs the file's requests with the existing records (`match_requests_to_records`),
+//! and then chooses an action for each pair (`decide_attachment_action`).
+//!
+//! To prune settings is to remove from an attachment the settings that the file omits.
+//! `PruneMode::Settings` is the option `--exact`. Drift is a difference between a record and the
+//! kernel.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -47,6 +52,21 @@ pub(super) enum AttachmentAction {
     Rejected(Error),
 }
 
+/// An action, with the differences that call for it as phrases for the user.
+struct Decision {
+    action: AttachmentAction,
+    reasons: Vec<String>,
+}
+
+impl Decision {
+    fn without_reasons(action: AttachmentAction) -> Self {
+        Self {
+            action,
+            reasons: Vec::new(),
+        }
+    }
+}
+
 /// One attachment of a file, with the action that it needs.
 #[derive(Debug)]
 pub(super) struct AttachmentTask {
@@ -73,17 +93,6 @@ pub(super) struct TargetChangePlan {
     pub wait: Option<Duration>,
     /// The target's attachments that need a change, in file order.
     pub tasks: Vec<AttachmentTask>,
-}
-
-/// Returns the longest time to wait for a target's container that its attachments or the options
-/// request.
-fn longest_container_wait(items: &[&AttachmentItem], options: &ApplyOptions) -> Option<Duration> {
-    items
-        .iter()
-        .filter_map(|item| item.wait)
-        .map(|seconds| Duration::from_secs(seconds.into()))
-        .chain(options.wait)
-        .max()
 }
 
 /// Plans the changes for all attachments of a file, and adds the number of unchanged attachments to
@@ -132,19 +141,189 @@ pub(super) fn group_by_target(topology: &Topology) -> Vec<(Target, Vec<&Attachme
     groups
 }
 
-/// Builds the task for a request, or returns `None` if the attachment is unchanged. If the
-/// comparison failed, the task is rejected with that error.
+/// Plans the changes for the `items` of one target. Waits for the target's container if requested.
+fn plan_attachments_of_target(
+    host_records: &HostRecordsSnapshot<'_>,
+    checker: &mut DriftChecker<'_>,
+    target: &Target,
+    items: &[&AttachmentItem],
+) -> TargetChangePlan {
+    let wait = longest_container_wait(items, host_records.options);
+    let resolved_target = host_records.ctx.resolve_target(target, wait);
+    let requests: Vec<Result<AttachRequest>> = items
+        .iter()
+        .map(|item| build_request(host_records, item))
+        .collect();
+
+    let canonical_target = resolved_target
+        .as_ref()
+        .map_or(target, |resolved_target| &resolved_target.target);
+    let records = host_records
+        .attachments
+        .get(canonical_target)
+        .cloned()
+        .unwrap_or_default();
+    let record_indexes = match_requests_to_records(host_records, &requests, &records);
+
+    let kernel_state = TargetKernelState::load(checker, resolved_target.as_ref().ok(), &records);
+    let mut tasks = Vec::new();
+    for (position, request) in requests.into_iter().enumerate() {
+        let record = record_indexes[position].map(|index| &records[index]);
+        tasks.extend(plan_one_attachment(
+            host_records,
+            checker,
+            &kernel_state,
+            items[position],
+            request,
+            record,
+        ));
+    }
+
+    if let Ok(resolved_target) = &resolved_target {
+        assign_ifnames_to_new_links(host_records, resolved_target, &records, &mut tasks);
+    }
+    TargetChangePlan {
+        resolved_target,
+        wait,
+        tasks,
+    }
+}
+
+fn build_request(
+    host_records: &HostRecordsSnapshot<'_>,
+    item: &AttachmentItem,
+) -> Result<AttachRequest> {
+    let mut request = file_item_to_attach_request(host_records, item)?;
+    move_request_off_pruned_network(host_records, &mut request)?;
+    Ok(request)
+}
+
+/// Whether the drift checker has loaded a target's state from the kernel.
+enum TargetKernelState<'t> {
+    Loaded(&'t ResolvedTarget),
+    Unreadable(&'t ResolvedTarget, Error),
+    TargetNotFound,
+}
+
+impl<'t> TargetKernelState<'t> {
+    fn load(
+        checker: &mut DriftChecker<'_>,
+        resolved_target: Option<&'t ResolvedTarget>,
+        records: &[AttachmentRecord],
+    ) -> Self {
+        let Some(resolved_target) = resolved_target else {
+            return Self::TargetNotFound;
+        };
+        match checker.preload_target(resolved_target, records) {
+            Ok(()) => Self::Loaded(resolved_target),
+            Err(error) => Self::Unreadable(resolved_target, error),
+        }
+    }
+
+    fn resolved_target(&self) -> Option<&'t ResolvedTarget> {
+        match self {
+            Self::Loaded(target) | Self::Unreadable(target, _) => Some(*target),
+            Self::TargetNotFound => None,
+        }
+    }
+}
+
+/// Returns the task for one attachment, or `None` if it is unchanged. An error rejects only this
+/// attachment.
+fn plan_one_attachment(
+    host_records: &HostRecordsSnapshot<'_>,
+    checker: &mut DriftChecker<'_>,
+    kernel_state: &TargetKernelState<'_>,
+    item: &AttachmentItem,
+    request: Result<AttachRequest>,
+    record: Option<&AttachmentRecord>,
+) -> Option<AttachmentTask> {
+    let reject = |error: Error| Decision::without_reasons(AttachmentAction::Rejected(error));
+
+    let request = request.and_then(|request| {
+        with_label_access_lists(host_records.ctx, kernel_state.resolved_target(), request)
+    });
+    let request = match request {
+        Ok(request) => request,
+        Err(error) => {
+            return build_attachment_task(
+                host_records,
+                item.request.clone(),
+                record,
+                reject(error),
+            );
+        }
+    };
+
+    let decision = match (kernel_state, record) {
+        (TargetKernelState::Unreadable(_, error), _) => reject(Error::failed(error.to_string())),
+        (TargetKernelState::Loaded(target), Some(record)) => {
+            decide_attachment_action(host_records, checker, target, &request, record)
+                .unwrap_or_else(reject)
+        }
+        _ => Decision::without_reasons(AttachmentAction::New),
+    };
+    build_attachment_task(host_records, request, record, decision)
+}
+
+/// Returns the longest time to wait for a target's container that its attachments or the options
+/// request.
+fn longest_container_wait(items: &[&AttachmentItem], options: &ApplyOptions) -> Option<Duration> {
+    items
+        .iter()
+        .filter_map(|item| item.wait)
+        .map(|seconds| Duration::from_secs(seconds.into()))
+        .chain(options.wait)
+        .max()
+}
+
+/// Adds the access lists from the container's labels to the request, so that they are not pruned.
+fn with_label_access_lists(
+    ctx: &Context,
+    resolved_target: Option<&ResolvedTarget>,
+    mut request: AttachRequest,
+) -> Result<AttachRequest> {
+    if let Some(resolved_target) = resolved_target {
+        let AccessLists { inbound, outbound } =
+            labels::merge_option_and_label_lists(ctx, resolved_target, request.access_lists())?;
+        (request.config.inbound, request.config.outbound) = (inbound, outbound);
+    }
+    Ok(request)
+}
+
+/// Sets the network explicitly in a request whose link's current default network is about to be
+/// pruned.
+fn move_request_off_pruned_network(
+    host_records: &HostRecordsSnapshot<'_>,
+    request: &mut AttachRequest,
+) -> Result<()> {
+    if host_records.pruned_networks.is_empty() || request.no_register || request.network.is_some() {
+        return Ok(());
+    }
+
+    let mut networks = host_records.network_specs();
+    let current_network =
+        network::choose_network_name_by_link_and_vlan(&networks, request, &request.link.name)?;
+    if host_records.pruned_networks.contains(&current_network) && request.peer.is_none() {
+        networks.retain(|(name, _)| !host_records.pruned_networks.contains(name));
+        let next_network =
+            network::choose_network_name_by_link_and_vlan(&networks, request, &request.link.name)?;
+        request.network =
+            Some(next_network).filter(|next_network| *next_network != current_network);
+    }
+    Ok(())
+}
+
+/// Builds the task for a request, or returns `None` if the attachment is unchanged.
 fn build_attachment_task(
     host_records: &HostRecordsSnapshot<'_>,
     mut request: AttachRequest,
     record: Option<&AttachmentRecord>,
-    decision: Result<(AttachmentAction, Vec<String>)>,
+    Decision { action, reasons }: Decision,
 ) -> Option<AttachmentTask> {
-    let (action, reasons) = match decision {
-        Ok((AttachmentAction::Unchanged, _)) => return None,
-        Ok(decision) => decision,
-        Err(error) => (AttachmentAction::Rejected(error), Vec::new()),
-    };
+    if matches!(action, AttachmentAction::Unchanged) {
+        return None;
+    }
 
     // Work out the new access lists and services. When the attachment is replaced, they go into the
     // attach request. For any other action, they are changed in a separate step.
@@ -213,95 +392,6 @@ pub(super) fn desired_services(
         request.services.clone()
     } else {
         compare::compute_desired_services(request, record)
-    }
-}
-
-/// Adds the access lists from the container's labels to the request, so that they are not pruned.
-fn with_label_access_lists(
-    ctx: &Context,
-    resolved_target: Option<&ResolvedTarget>,
-    mut request: AttachRequest,
-) -> Result<AttachRequest> {
-    if let Some(resolved_target) = resolved_target {
-        let AccessLists { inbound, outbound } =
-            labels::merge_option_and_label_lists(ctx, resolved_target, request.access_lists())?;
-        (request.config.inbound, request.config.outbound) = (inbound, outbound);
-    }
-    Ok(request)
-}
-
-/// Plans the changes for the `items` of one target. Waits for the target's container if requested.
-fn plan_attachments_of_target(
-    host_records: &HostRecordsSnapshot<'_>,
-    checker: &mut DriftChecker<'_>,
-    target: &Target,
-    items: &[&AttachmentItem],
-) -> TargetChangePlan {
-    let ctx = host_records.ctx;
-    let options = host_records.options;
-    let wait = longest_container_wait(items, options);
-    let resolved_target = ctx.resolve_target(target, wait);
-
-    let requests: Vec<Result<AttachRequest>> = items
-        .iter()
-        .map(|item| {
-            let mut request = file_item_to_attach_request(host_records, item)?;
-            move_request_off_pruned_network(host_records, &mut request)?;
-            Ok(request)
-        })
-        .collect();
-
-    // Pair each request with an existing record, and load the target's kernel state.
-    let canonical_target = resolved_target
-        .as_ref()
-        .map_or(target, |resolved_target| &resolved_target.target);
-    let records = host_records
-        .attachments
-        .get(canonical_target)
-        .cloned()
-        .unwrap_or_default();
-    let record_indexes = match_requests_to_records(host_records, &requests, &records);
-    let preload_result = match &resolved_target {
-        Ok(resolved_target) => checker.preload_target(resolved_target, &records),
-        Err(_) => Ok(()),
-    };
-
-    // Decide each attachment's action. An error rejects only that attachment.
-    let mut tasks: Vec<AttachmentTask> = Vec::new();
-    for ((request, index), item) in requests.into_iter().zip(record_indexes).zip(items) {
-        let record = index.and_then(|index| records.get(index));
-        let request = request.and_then(|request| {
-            with_label_access_lists(ctx, resolved_target.as_ref().ok(), request)
-        });
-        let (request, decision) = match request {
-            Err(error) => (item.request.clone(), Err(error)),
-            Ok(request) => {
-                let decision = match (&preload_result, &resolved_target, record) {
-                    (Err(error), ..) => Err(Error::failed(error.to_string())),
-                    (Ok(()), Ok(resolved_target), Some(record)) => decide_attachment_action(
-                        host_records,
-                        checker,
-                        resolved_target,
-                        &request,
-                        record,
-                    ),
-                    _ => Ok((AttachmentAction::New, Vec::new())),
-                };
-                (request, decision)
-            }
-        };
-        if let Some(task) = build_attachment_task(host_records, request, record, decision) {
-            tasks.push(task);
-        }
-    }
-
-    if let Ok(resolved_target) = &resolved_target {
-        assign_ifnames_to_new_links(host_records, resolved_target, &records, &mut tasks);
-    }
-    TargetChangePlan {
-        resolved_target,
-        wait,
-        tasks,
     }
 }
 
@@ -435,16 +525,29 @@ fn blocks_other_attachment(
             .static_addresses()
             .all(|address| address.ip != *freed_address)
     });
-    host_records.topology.attachments.iter().any(|item| {
-        let is_sibling =
-            item.request.target == request.target && item.request.addresses != request.addresses;
-        let is_needed = |freed_address: &IpNetwork| {
-            item.request
-                .static_ips_of_both_ends()
-                .any(|ip| ip == freed_address.ip() || (is_sibling && freed_address.contains(ip)))
-        };
-        freed_addresses.iter().any(is_needed)
-    })
+    let mut other_requests = host_records
+        .topology
+        .attachments
+        .iter()
+        .map(|item| &item.request);
+    other_requests.any(|other| needs_freed_address(other, request, &freed_addresses))
+}
+
+/// Returns whether the request `other` needs one of the addresses that `request` frees.
+fn needs_freed_address(
+    other: &AttachRequest,
+    request: &AttachRequest,
+    freed_addresses: &[IpNetwork],
+) -> bool {
+    let is_sibling = other.target == request.target && other.addresses != request.addresses;
+    for ip in other.static_ips_of_both_ends() {
+        for freed in freed_addresses {
+            if ip == freed.ip() || (is_sibling && freed.contains(ip)) {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 /// Returns whether the apply neither creates, changes nor prunes the attachment's network.
@@ -503,7 +606,7 @@ fn describe_addresses_to_add(diff: &AttachRequestDiff) -> Vec<String> {
 
 /// Compares a request with its record. If settings are pruned, any setting beyond the request and
 /// its network counts as a conflict too.
-fn diff_request_with_record(
+fn diff_including_pruned_settings(
     host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -564,7 +667,7 @@ fn shares_port_with_other_backend(
 
 /// Returns whether the attachment may be recreated: it belongs to this topology, or `replace` is
 /// set for the apply or the attachment.
-fn may_replace(
+pub(super) fn may_replace(
     host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -582,73 +685,153 @@ pub(super) fn will_overwrite_conflicting_settings(
     record: &AttachmentRecord,
 ) -> bool {
     may_replace(host_records, request, record)
-        && !diff_request_with_record(host_records, request, record)
+        && !diff_including_pruned_settings(host_records, request, record)
             .conflicts
             .is_empty()
 }
 
-/// Decides the action for an attachment that has a record, and returns it with the reasons.
+/// Decides the action for an attachment that has a record.
 fn decide_attachment_action(
     host_records: &HostRecordsSnapshot<'_>,
     checker: &mut DriftChecker<'_>,
     resolved_target: &ResolvedTarget,
     request: &AttachRequest,
     record: &AttachmentRecord,
-) -> Result<(AttachmentAction, Vec<String>)> {
+) -> Result<Decision> {
     if resolved_target.container != record.container {
-        let reason = "it belongs to an earlier container".into();
-        return Ok((AttachmentAction::Reattach, vec![reason]));
+        return Ok(Decision {
+            action: AttachmentAction::Reattach,
+            reasons: vec!["it belongs to an earlier container".into()],
+        });
     }
-
-    // If the record has an interrupted operation, choose `Replace` or `Reattach`, because both
-    // recover the record first.
-    let prunes_settings = host_records.should_prune_settings_of(record.topology.as_ref());
-    let is_replaceable = may_replace(host_records, request, record);
-    let is_exact = prunes_settings && is_replaceable;
     if record.is_unfinished() {
-        let action = if is_exact {
-            AttachmentAction::Replace
-        } else {
-            AttachmentAction::Reattach
-        };
-        return Ok((action, vec![format!("it is {}", record.state_label())]));
+        return Ok(decide_for_unfinished_record(host_records, request, record));
     }
 
-    // Compare the record with the file.
-    let diff = diff_request_with_record(host_records, request, record);
-    let list_differences = describe_list_differences(host_records, request, record);
-    let shape_difference = describe_shape_difference(request, record, prunes_settings);
-    let mut reasons = describe_addresses_to_add(&diff);
+    let differences = FileDifferences::find(host_records, request, record);
+    let is_replaceable = may_replace(host_records, request, record);
+    if needs_replacement(host_records, request, record, &differences) {
+        if !is_replaceable {
+            return Err(not_owned_error(record, &differences.settings.conflicts));
+        }
+        return Ok(Decision {
+            action: AttachmentAction::Replace,
+            reasons: differences.into_reasons(),
+        });
+    }
+    if !differences.lists_and_services.is_empty() && record.topology.is_some() && !is_replaceable {
+        return Err(not_owned_error(record, &differences.lists_and_services));
+    }
+
+    decide_without_replacement(checker, request, record, differences)
+}
+
+/// Chooses `Replace` or `Reattach` for a record with an interrupted operation, because both recover
+/// the record first.
+fn decide_for_unfinished_record(
+    host_records: &HostRecordsSnapshot<'_>,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> Decision {
+    let action = if gets_exact_settings(host_records, request, record) {
+        AttachmentAction::Replace
+    } else {
+        AttachmentAction::Reattach
+    };
+    Decision {
+        action,
+        reasons: vec![format!("it is {}", record.state_label())],
+    }
+}
+
+/// Returns whether the attachment is to have the file's settings and no others.
+fn gets_exact_settings(
+    host_records: &HostRecordsSnapshot<'_>,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> bool {
+    host_records.should_prune_settings_of(record.topology.as_ref())
+        && may_replace(host_records, request, record)
+}
+
+/// How an attachment's record differs from the file.
+struct FileDifferences {
+    settings: AttachRequestDiff,
+    lists_and_services: Vec<String>,
+    shaping: Option<String>,
+}
+
+impl FileDifferences {
+    fn find(
+        host_records: &HostRecordsSnapshot<'_>,
+        request: &AttachRequest,
+        record: &AttachmentRecord,
+    ) -> Self {
+        let prunes_settings = host_records.should_prune_settings_of(record.topology.as_ref());
+        Self {
+            settings: diff_including_pruned_settings(host_records, request, record),
+            lists_and_services: describe_list_and_service_differences(
+                host_records,
+                request,
+                record,
+            ),
+            shaping: describe_shape_difference(request, record, prunes_settings),
+        }
+    }
+
+    fn into_reasons(self) -> Vec<String> {
+        let missing_addresses = describe_addresses_to_add(&self.settings);
+        [
+            self.settings.conflicts,
+            missing_addresses,
+            self.lists_and_services,
+            Vec::from_iter(self.shaping),
+        ]
+        .concat()
+    }
+}
+
+/// Returns whether the action must be `Replace`, which changes the link in place if it can.
+fn needs_replacement(
+    host_records: &HostRecordsSnapshot<'_>,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+    differences: &FileDifferences,
+) -> bool {
+    if !differences.settings.conflicts.is_empty() {
+        return true;
+    }
 
     // Prefer an in-place change to running the attach again: an in-place change also updates the
     // routes of addresses and services, and is finished after a crash.
-    let changes_in_place = is_exact
-        && (diff.adds_addresses() || !list_differences.is_empty())
-        && omitted_options::can_change_in_place(request, record, &host_records.network_specs());
-    if !diff.conflicts.is_empty() || changes_in_place {
-        if !is_replaceable {
-            return Err(not_owned_error(record, &diff.conflicts));
-        }
-        let shape_differences = Vec::from_iter(shape_difference);
-        let reasons = [diff.conflicts, reasons, list_differences, shape_differences].concat();
-        return Ok((AttachmentAction::Replace, reasons));
-    }
-    if !list_differences.is_empty() && record.topology.is_some() && !is_replaceable {
-        return Err(not_owned_error(record, &list_differences));
-    }
+    let has_changes =
+        differences.settings.adds_addresses() || !differences.lists_and_services.is_empty();
+    has_changes
+        && gets_exact_settings(host_records, request, record)
+        && omitted_options::can_change_in_place(request, record, &host_records.network_specs())
+}
 
-    // The record does not contradict the file, so compare the record with the kernel.
+/// Decides the action for a record that does not contradict the file, by also comparing the record
+/// with the kernel.
+fn decide_without_replacement(
+    checker: &mut DriftChecker<'_>,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+    differences: FileDifferences,
+) -> Result<Decision> {
     let drift = netpipe_reconcile::compare_object_with_host(
         checker,
         &netpipe_reconcile::AttachmentObject(record.clone()),
     )?;
+    let mut reasons = describe_addresses_to_add(&differences.settings);
 
     // Attach again instead of repairing if the file newly fixes the interface name or turns address
     // probing off, because a repair does not know the file's settings. Also, only an attach waits
     // for the veth peer's target.
     let pins_ifname = drift.restarted && request.ifname.is_some() && record.named != Some(true);
     let turns_probing_off = request.no_probe && !record.leasing.no_probe;
-    let needs_attach = pins_ifname || turns_probing_off || !reasons.is_empty();
+    let adds_addresses = !reasons.is_empty();
+    let needs_attach = pins_ifname || turns_probing_off || adds_addresses;
     let can_repair = matches!(drift.remedy, Some(DriftRemedy::Repair)) && !needs_attach;
     reasons.extend(drift.lines);
 
@@ -658,19 +841,20 @@ fn decide_attachment_action(
         } else {
             AttachmentAction::Reattach
         }
-    } else if let Some(reason) = shape_difference {
+    } else if let Some(reason) = differences.shaping {
         reasons.push(reason);
         AttachmentAction::Reshape
-    } else if !list_differences.is_empty() {
+    } else if !differences.lists_and_services.is_empty() {
         AttachmentAction::Update
     } else {
         AttachmentAction::Unchanged
     };
-    Ok((action, [reasons, list_differences].concat()))
+    reasons.extend(differences.lists_and_services);
+    Ok(Decision { action, reasons })
 }
 
 /// Describes how the attachment's access lists and services differ from those that it is to have.
-fn describe_list_differences(
+fn describe_list_and_service_differences(
     host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -750,27 +934,4 @@ fn assign_ifnames_to_new_links(
         task.request.ifname = Some(name.clone());
         used_names.push(name);
     }
-}
-
-/// Sets the network explicitly in a request whose link's current default network is about to be
-/// pruned.
-fn move_request_off_pruned_network(
-    host_records: &HostRecordsSnapshot<'_>,
-    request: &mut AttachRequest,
-) -> Result<()> {
-    if host_records.pruned_networks.is_empty() || request.no_register || request.network.is_some() {
-        return Ok(());
-    }
-
-    let mut networks = host_records.network_specs();
-    let current_network =
-        network::choose_network_name_by_link_and_vlan(&networks, request, &request.link.name)?;
-    if host_records.pruned_networks.contains(&current_network) && request.peer.is_none() {
-        networks.retain(|(name, _)| !host_records.pruned_networks.contains(name));
-        let next_network =
-            network::choose_network_name_by_link_and_vlan(&networks, request, &request.link.name)?;
-        request.network =
-            Some(next_network).filter(|next_network| *next_network != current_network);
-    }
-    Ok(())
 }

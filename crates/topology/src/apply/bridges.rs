@@ -1,6 +1,8 @@
-//! Compares and applies a file's bridges, each with its ports. A plain port is listed by name only,
-//! in the bridge's record. A NIC port has options and a record of its own. To prune is to remove
-//! what the file omits.
+//! Compares and applies a file's bridges, each with its ports. `plan_creation_or_change` builds a
+//! `BridgeTask`, and `apply_planned_bridge_change` carries it out.
+//!
+//! A plain port is listed by name only, in the bridge's record; its `take_address` is `None`. A NIC
+//! port has options and a record of its own. To prune is to remove what the file omits.
 
 use std::net::IpAddr;
 
@@ -24,14 +26,14 @@ use netpipe_spec::{AttachRequest, IfName, join_with_commas};
 #[derive(Debug)]
 pub(super) struct BridgeTask {
     name: IfName,
-    /// The settings that the file has and the bridge's record lacks. `None` if nothing is missing.
-    additions: Option<DesiredBridgeConfig>,
+    /// The settings to give to the bridge. These are all of its settings if it is created or has an
+    /// `exact_change`, and otherwise only those that its record lacks. `None` if nothing is missing.
+    settings: Option<DesiredBridgeConfig>,
     /// The addresses that are added only after the file's attachments have released them.
     pub deferred_addresses: Option<DesiredBridgeConfig>,
     /// The NIC ports to add, because they have no record, or no record that can be repaired.
     ports: Vec<port::NicPortAddRequest>,
     /// The planned reconfiguration, if pruning removes settings from the existing bridge.
-    /// `additions` then holds all of the bridge's settings.
     exact_change: Option<PlannedBridgeChange>,
     /// The recorded plain ports that are no longer in the file and no longer exist on the host.
     vanished_ports: Vec<IfName>,
@@ -86,6 +88,52 @@ pub(super) fn plan_creation_or_change(
     Some((change, task))
 }
 
+fn build_bridge_task(
+    host_records: &HostRecordsSnapshot<'_>,
+    item: &BridgeItem,
+) -> Result<BridgeTask> {
+    let ctx = host_records.ctx;
+    let name = &item.name;
+    let record = host_records
+        .bridges
+        .iter()
+        .find(|record| record.name == *name);
+
+    let mut task = BridgeTask {
+        name: name.clone(),
+        settings: Some(DesiredBridgeConfig::from(item)),
+        deferred_addresses: None,
+        ports: Vec::new(),
+        exact_change: None,
+        vanished_ports: Vec::new(),
+        pruned_ports: list_ports_to_prune(host_records, item)?,
+        repairs: PendingRepairs::default(),
+        commands: Vec::new(),
+    };
+
+    // If settings are pruned, reconfigure the bridge. Otherwise add only what its record lacks.
+    let is_owned =
+        record.is_some_and(|record| host_records.is_owned_by_topology(record.topology.as_ref()));
+    let exact_config = build_exact_config(item, record);
+    if host_records.should_prune_settings(is_owned) {
+        task.exact_change = plan_exact_change(host_records, &exact_config, record)?;
+    }
+    if task.exact_change.is_some() {
+        task.settings = Some(exact_config);
+    } else if let Some(record) = record {
+        plan_additions_to_record(host_records, item, record, &exact_config, &mut task)?;
+    }
+
+    if let Some(settings) = &mut task.settings {
+        task.deferred_addresses = split_off_deferred_addresses(host_records, settings);
+    }
+    if !item.ports.is_empty() {
+        plan_nic_port_adds_and_repairs(ctx, item, &mut task)?;
+    }
+    task.commands = dry_run_commands(ctx, &task)?;
+    Ok(task)
+}
+
 /// Returns the part of a desired configuration that the recorded configuration lacks, or `None` if
 /// nothing is missing.
 fn options_missing_from_record(
@@ -116,63 +164,17 @@ fn options_missing_from_record(
     (sets_value || adds_items || additions.stp || additions.vlans.is_some()).then_some(additions)
 }
 
-fn build_bridge_task(
-    host_records: &HostRecordsSnapshot<'_>,
-    item: &BridgeItem,
-) -> Result<BridgeTask> {
-    let ctx = host_records.ctx;
-    let name = &item.name;
-    let record = host_records
-        .bridges
-        .iter()
-        .find(|record| record.name == *name);
-
-    let mut task = BridgeTask {
-        name: name.clone(),
-        additions: Some(DesiredBridgeConfig::from(item)),
-        deferred_addresses: None,
-        ports: Vec::new(),
-        exact_change: None,
-        vanished_ports: Vec::new(),
-        pruned_ports: list_ports_to_prune(host_records, item)?,
-        repairs: PendingRepairs::default(),
-        commands: Vec::new(),
-    };
-
-    // If settings are pruned, reconfigure the bridge. Otherwise add only what its record lacks.
-    let is_owned =
-        record.is_some_and(|record| host_records.is_owned_by_topology(record.topology.as_ref()));
-    let all_options = build_exact_request(item, record);
-    if host_records.should_prune_settings(is_owned) {
-        task.exact_change = plan_exact_change(host_records, &all_options, record)?;
-    }
-    if task.exact_change.is_some() {
-        task.additions = Some(all_options);
-    } else if let Some(record) = record {
-        plan_additions_to_record(host_records, item, record, &all_options, &mut task)?;
-    }
-
-    if let Some(additions) = &mut task.additions {
-        task.deferred_addresses = split_off_deferred_addresses(host_records, additions);
-    }
-    if !item.ports.is_empty() {
-        plan_nic_port_adds_and_repairs(ctx, item, &mut task)?;
-    }
-    task.commands = dry_run_commands(ctx, &task)?;
-    Ok(task)
-}
-
-/// Plans the reconfiguration that gives a bridge exactly `all_options`, except for addresses that
+/// Plans the reconfiguration that gives a bridge exactly `exact_config`, except for addresses that
 /// attachments have yet to release. Returns `None` if the bridge needs no reconfiguration.
 fn plan_exact_change(
     host_records: &HostRecordsSnapshot<'_>,
-    all_options: &DesiredBridgeConfig,
+    exact_config: &DesiredBridgeConfig,
     record: Option<&BridgeRecord>,
 ) -> Result<Option<PlannedBridgeChange>> {
-    let mut config = all_options.clone();
+    let mut config = exact_config.clone();
     config
         .addresses
-        .retain(|ip| !will_attachment_release_ip(host_records, &all_options.name, ip.ip()));
+        .retain(|ip| !will_attachment_release_ip(host_records, &exact_config.name, ip.ip()));
 
     let Some(exact) = change::reclaim_ips_and_plan_change(host_records.ctx, &config)? else {
         return Ok(None);
@@ -189,34 +191,35 @@ fn plan_additions_to_record(
     host_records: &HostRecordsSnapshot<'_>,
     item: &BridgeItem,
     record: &BridgeRecord,
-    all_options: &DesiredBridgeConfig,
+    exact_config: &DesiredBridgeConfig,
     task: &mut BridgeTask,
 ) -> Result<()> {
     let ctx = host_records.ctx;
-    let recorded = match &record.config {
-        Some(recorded) if recorded.ovs == item.ovs => recorded,
-        _ => return Ok(()),
+    let Some(recorded) = &record.config else {
+        return Ok(());
     };
+    if recorded.ovs != item.ovs {
+        return Ok(());
+    }
 
-    // Decide whether to keep the bridge's record. If the file changes a bridge that is missing or
-    // was created automatically, the bridge is created from the file's settings and its record is
-    // replaced.
+    // If the file changes a bridge that is missing or was created automatically, the bridge is
+    // created from the file's settings and its record is replaced.
     let additions = options_missing_from_record(recorded, DesiredBridgeConfig::from(item));
     let exists = !host_records.is_bridge_to_be_created(&item.name);
-    let keeps_record = match &additions {
-        Some(additions) => exists && bridge::is_existing_permanent_bridge(ctx, additions)?,
-        None => {
-            exists
-                || !host_records.should_prune_settings_of(record.topology.as_ref())
-                || change::describe_options_not_in_request(recorded, all_options).is_empty()
-        }
+    let is_created_anew = if let Some(additions) = &additions {
+        !exists || !bridge::is_existing_permanent_bridge(ctx, additions)?
+    } else {
+        // The file adds nothing, but pruning may still remove something.
+        !exists
+            && host_records.should_prune_settings_of(record.topology.as_ref())
+            && !change::describe_options_not_in_request(recorded, exact_config).is_empty()
     };
-    if !keeps_record {
+    if is_created_anew {
         return Ok(());
     }
 
     task.vanished_ports = list_vanished_ports(ctx, item, recorded)?;
-    task.additions = additions;
+    task.settings = additions;
 
     // Read the record again, because applying the file's VLANs may have changed it since the
     // snapshot.
@@ -259,31 +262,44 @@ fn will_attachment_release_ip(
     bridge: &IfName,
     ip: IpAddr,
 ) -> bool {
-    let has_ip = |record: &&AttachmentRecord| {
+    let has_ip = |record: &AttachmentRecord| {
         record.link == *bridge && record.addresses.iter().any(|address| address.ip() == ip)
     };
 
-    let mut records = host_records.attachments.values().flatten().filter(has_ip);
-    records.any(|record| {
-        let requests: Vec<_> = host_records
-            .topology
-            .attachments
-            .iter()
-            .map(|item| &item.request)
-            .filter(|request| canonicalize_netns_path(&request.target) == record.owner.target)
-            .collect();
-        let keeps_ip = |request: &&AttachRequest| {
-            request.wants_auto_address()
-                || request
-                    .static_addresses()
-                    .any(|address| address.ip.ip() == ip)
-        };
+    let mut records = host_records.attachments.values().flatten();
+    records.any(|record| has_ip(record) && will_lose_ip(host_records, record, ip))
+}
 
-        let is_owned = host_records.is_owned_by_topology(record.topology.as_ref());
-        let may_change = !requests.is_empty() && (is_owned || host_records.options.replace);
-        (may_change || host_records.should_prune_settings(is_owned))
-            && !requests.iter().any(keeps_ip)
-    })
+/// Returns whether applying the file takes `ip` from the attachment, by changing or pruning it.
+fn will_lose_ip(
+    host_records: &HostRecordsSnapshot<'_>,
+    record: &AttachmentRecord,
+    ip: IpAddr,
+) -> bool {
+    let target_requests: Vec<_> = host_records
+        .topology
+        .attachments
+        .iter()
+        .map(|item| &item.request)
+        .filter(|request| canonicalize_netns_path(&request.target) == record.owner.target)
+        .collect();
+    if target_requests
+        .iter()
+        .any(|request| may_keep_ip(request, ip))
+    {
+        return false;
+    }
+
+    let is_owned = host_records.is_owned_by_topology(record.topology.as_ref());
+    let may_be_replaced = !target_requests.is_empty() && (is_owned || host_records.options.replace);
+    may_be_replaced || host_records.should_prune_settings(is_owned)
+}
+
+fn may_keep_ip(request: &AttachRequest, ip: IpAddr) -> bool {
+    request.wants_auto_address()
+        || request
+            .static_addresses()
+            .any(|address| address.ip.ip() == ip)
 }
 
 /// Returns the recorded plain ports that the file no longer lists, and that no longer exist.
@@ -363,86 +379,102 @@ fn plan_nic_port_adds_and_repairs(
 /// are not recorded, because that would make them permanent.
 fn only_restates_current_settings(
     host_records: &HostRecordsSnapshot<'_>,
-    request: &DesiredBridgeConfig,
+    config: &DesiredBridgeConfig,
     record: Option<&BridgeRecord>,
 ) -> Result<bool> {
     let Some(recorded) = record.and_then(|record| record.config.as_ref()) else {
         return Ok(false);
     };
-    let link = links::find(&mut host_records.ctx.open_host_netlink()?, &request.name)?;
-    Ok(host_records.options.prune != PruneMode::Settings
-        && change::describe_options_not_in_request(recorded, request).is_empty()
-        && (request.mtu == recorded.mtu || request.mtu == link.map(|link| link.mtu)))
+    let link = links::find(&mut host_records.ctx.open_host_netlink()?, &config.name)?;
+
+    // With `--exact`, even a restated setting is recorded.
+    let is_exact = host_records.options.prune == PruneMode::Settings;
+    let removes_nothing = change::describe_options_not_in_request(recorded, config).is_empty();
+    let keeps_mtu = config.mtu == recorded.mtu || config.mtu == link.map(|link| link.mtu);
+    Ok(!is_exact && removes_nothing && keeps_mtu)
 }
 
 /// Builds the full configuration for a bridge whose settings are pruned. A port that was recorded
 /// by name only stays in the bridge if the file now lists it with options.
-fn build_exact_request(item: &BridgeItem, record: Option<&BridgeRecord>) -> DesiredBridgeConfig {
-    let mut request = DesiredBridgeConfig::from(item);
+fn build_exact_config(item: &BridgeItem, record: Option<&BridgeRecord>) -> DesiredBridgeConfig {
+    let mut config = DesiredBridgeConfig::from(item);
     if let Some(recorded) = record.and_then(|record| record.config.as_ref()) {
         let staying = item
             .ports
             .iter()
             .filter(|port| port.take_address.is_some() && recorded.ports.contains(&port.name));
-        request.ports.extend(staying.map(|port| port.name.clone()));
+        config.ports.extend(staying.map(|port| port.name.clone()));
     }
-    request
+    config
 }
 
 /// Returns the commands that are equivalent to `task`.
 fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
-    let name = &task.name;
-    let mut commands = Vec::new();
-    for port::NicPortAddRequest { nic, .. } in &task.pruned_ports {
-        commands.push(format!("netpipe bridge port del {name} {nic}"));
-    }
+    let mut commands = bridge_commands(ctx, task)?;
+    let changes_bridge = !commands.is_empty() || !task.repairs.is_empty();
 
-    commands.extend(match (&task.exact_change, &task.additions) {
-        (Some(exact), _) => exact.commands.clone(),
-        (None, Some(additions)) => bridge::dry_run_add(ctx, additions)?,
-        (None, None) => Vec::new(),
-    });
-    let vanished = task.vanished_ports.iter();
-    commands.extend(vanished.map(|nic| format!("netpipe bridge port del {name} {nic}")));
-
-    // Append the commands for repairs and NIC ports, without duplicates.
     let mut follow_up_commands = task.repairs.dry_run_commands(ctx)?;
-    let is_changed = !commands.is_empty() || !task.repairs.is_empty();
     for request in &task.ports {
         match port::dry_run_add(ctx, request) {
             Ok(port_commands) => follow_up_commands.extend(port_commands),
-            // Planning the port can fail because the bridge's other changes have not been applied
-            // yet. Show the equivalent `netpipe bridge port add` command instead.
-            Err(_) if is_changed => {
-                let option = if request.take_addresses {
-                    " --take-address"
-                } else {
-                    ""
-                };
-                follow_up_commands.push(format!(
-                    "netpipe bridge port add {name} {}{option}",
-                    request.nic
-                ));
+            // Planning the port can fail because the bridge's other changes have not been applied yet.
+            Err(_) if changes_bridge => {
+                follow_up_commands.push(port_add_command(&task.name, request))
             }
             Err(error) => return Err(error),
         }
     }
-
     for command in follow_up_commands {
         if !commands.contains(&command) {
             commands.push(command);
         }
     }
 
-    // Finally, add the commands for the addresses that attachments must release first. `true` says
-    // that the bridge is already up, and `""` that no command runs inside a target.
     if let Some(deferred) = &task.deferred_addresses {
-        commands.extend(steps_to_shell_commands(
-            &bridge::plan_addresses_and_link_up(deferred, &[], true),
-            "",
-        ));
+        commands.extend(deferred_address_commands(deferred));
     }
     Ok(commands)
+}
+
+/// Returns the commands that remove ports and change the bridge itself.
+fn bridge_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
+    let name = &task.name;
+    let port_del_command = |nic: &IfName| format!("netpipe bridge port del {name} {nic}");
+
+    let mut commands = Vec::new();
+    commands.extend(
+        task.pruned_ports
+            .iter()
+            .map(|port| port_del_command(&port.nic)),
+    );
+    if let Some(exact) = &task.exact_change {
+        commands.extend(exact.commands.iter().cloned());
+    } else if let Some(settings) = &task.settings {
+        commands.extend(bridge::dry_run_add(ctx, settings)?);
+    }
+    commands.extend(task.vanished_ports.iter().map(port_del_command));
+    Ok(commands)
+}
+
+/// Returns the `netpipe` command that adds a NIC port to the bridge `name`.
+fn port_add_command(name: &IfName, request: &port::NicPortAddRequest) -> String {
+    let option = if request.take_addresses {
+        " --take-address"
+    } else {
+        ""
+    };
+    format!("netpipe bridge port add {name} {}{option}", request.nic)
+}
+
+/// Returns the commands that add the addresses which attachments must release first.
+fn deferred_address_commands(deferred: &DesiredBridgeConfig) -> Vec<String> {
+    let existing_addresses = [];
+    let is_bridge_up = true;
+    let steps = bridge::plan_addresses_and_link_up(deferred, &existing_addresses, is_bridge_up);
+
+    // No command runs inside a target.
+    let no_target = "";
+    steps_to_shell_commands(&steps, no_target)
 }
 
 pub(super) fn apply_planned_bridge_change(ctx: &Context, task: &BridgeTask) -> Result<()> {
@@ -476,14 +508,14 @@ fn restore_pruned_ports_on_error(
 /// Creates or updates the bridge and its ports. The record is changed before the repair, which
 /// would otherwise restore settings that are being removed.
 fn create_or_update_bridge(ctx: &Context, task: &BridgeTask) -> Result<()> {
-    if let Some(additions) = &task.additions {
+    if let Some(settings) = &task.settings {
         if task.exact_change.is_some() {
-            return change::create_or_reconfigure_bridge_then(ctx, additions, || {
+            return change::create_or_reconfigure_bridge_then(ctx, settings, || {
                 add_and_repair_nic_ports(ctx, task)
             })
             .map(drop);
         }
-        bridge::add(ctx, additions)?;
+        bridge::add(ctx, settings)?;
     }
 
     for nic in &task.vanished_ports {

@@ -94,11 +94,7 @@ impl ExactObjectRequest {
                     error.with_hint("to add another interface, pass -i with a new name")
                 })?;
             request.ifname = Some(record.owner.ifname.clone());
-            // Keep the existing shaping: `attach` has no options for shaping, so omitting them
-            // cannot mean "remove it".
-            let shaped = compare::with_previous_shape_and_security(&request, record);
-            request.shape = shaped.shape;
-            request.peer = shaped.peer;
+            keep_existing_shaping(&mut request, record);
         }
 
         let mut topology = Topology::default();
@@ -114,18 +110,20 @@ impl ExactObjectRequest {
     }
 
     fn new(ctx: &Context, topology: Topology, record: Option<AttachmentRecord>) -> Result<Self> {
-        let topology =
-            resolve_and_validate(ctx, topology, &EXACT_APPLY_OPTIONS)?.map_err(|problems| {
-                let first = problems.into_sorted().into_iter().next();
-                first.map_or_else(|| Error::usage("invalid options"), |problem| problem.error)
-            })?;
+        let validation = resolve_and_validate(ctx, topology, &EXACT_APPLY_OPTIONS)?;
+        let topology = validation.map_err(|problems| {
+            // Report only the first problem.
+            let first = problems.into_sorted().into_iter().next();
+            first.map_or_else(|| Error::usage("invalid options"), |problem| problem.error)
+        })?;
         Ok(Self { topology, record })
     }
 
     /// Creates or changes the object. Unlike `apply::apply`, this returns the change's own error
     /// instead of a report.
     pub fn apply(self, ctx: &Context) -> Result<ExactApplyOutcome> {
-        let mut report = apply(ctx, &self.topology, &EXACT_APPLY_OPTIONS, &|_, _| {})?;
+        let ignore_progress = |_finished: usize, _total: usize| {};
+        let mut report = apply(ctx, &self.topology, &EXACT_APPLY_OPTIONS, &ignore_progress)?;
         let Some((change, result)) = report.changes.pop() else {
             // An empty report may also mean that a signal interrupted the comparison.
             ctx.interrupt.fail_if_interrupted()?;
@@ -148,6 +146,8 @@ impl ExactObjectRequest {
             }
         };
 
+        // A container that declares the attachment itself recreates it at each start, which undoes
+        // this change.
         if self.record.is_some_and(|record| record.at_start.is_some()) {
             ctx.warn(
                 "the container's device or label defines this interface, and applies again at \
@@ -173,6 +173,15 @@ impl ExactObjectRequest {
         }
         Ok(report)
     }
+}
+
+/// Copies the attachment's traffic shaping into the request. `attach` has no options for shaping,
+/// so omitting them cannot mean "remove it".
+fn keep_existing_shaping(request: &mut AttachRequest, record: &AttachmentRecord) {
+    let shaped = compare::with_previous_shape_and_security(request, record);
+    request.shape = shaped.shape;
+    // The other end of a veth pair has its own shaping, which is part of `peer`.
+    request.peer = shaped.peer;
 }
 
 /// Selects the attachment that a request changes: the named interface, the target's only attachment

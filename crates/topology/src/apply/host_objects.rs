@@ -1,4 +1,9 @@
-//! Compares and applies a file's networks, bridges and tunnels.
+//! Compares and applies a file's networks, bridges, port VLANs and tunnels. Start reading at
+//! `apply_network_and_link_sections`.
+//!
+//! A network is managed if netpipe provides its gateway, for a tenant or with NAT. Managed networks
+//! come after the bridges. A bridge's address is deferred if an attachment still has it: the bridge
+//! gets it only after the attachments have been applied.
 
 use super::snapshot::HostRecordsSnapshot;
 use super::{
@@ -18,28 +23,46 @@ pub(super) enum HostObjectTask {
     Vlan(Box<PortVlanItem>),
 }
 
-/// The functions that plan the file's sections: unmanaged networks, bridges, VLANs, tunnels and
-/// managed networks. An apply calls each function only after applying the previous section. It
-/// follows this order, except that VLANs come before bridges.
-pub(super) const SECTION_PLANNERS: [fn(&HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask>;
-    5] = [
-    |host_records| plan_networks(host_records, false),
+/// The functions that plan the file's sections, in the order for a dry run.
+pub(super) const SECTION_PLANNERS: [SectionPlanner; 5] = [
+    plan_unmanaged_networks,
     plan_bridges,
     plan_vlans,
     plan_tunnels,
-    |host_records| plan_networks(host_records, true),
+    plan_managed_networks,
 ];
 
-/// The addresses that bridges get after the attachments have been applied, each with the index of
-/// the bridge's change in the report.
-pub(super) struct DeferredBridgeAddresses(Vec<(usize, DesiredBridgeConfig)>);
+/// The order in which an apply plans and applies the sections. VLANs are recorded before their ports
+/// join a bridge, because a port in the default VLAN could form a loop.
+const APPLY_ORDER: [SectionPlanner; 5] = [
+    plan_unmanaged_networks,
+    plan_vlans,
+    plan_bridges,
+    plan_tunnels,
+    plan_managed_networks,
+];
+
+type SectionPlanner = fn(&HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask>;
+
+/// The addresses that bridges get after the attachments have been applied.
+pub(super) struct DeferredBridgeAddresses(Vec<DeferredChange>);
+
+struct DeferredChange {
+    /// The position of the bridge's entry in the report's `changes`.
+    report_index: usize,
+    config: DesiredBridgeConfig,
+}
 
 impl DeferredBridgeAddresses {
     /// Adds the deferred addresses. A failure turns the bridge's entry in `report` into a failure.
     pub fn add_to_bridges(self, ctx: &Context, report: &mut ApplyReport) {
-        for (index, config) in self.0 {
+        for DeferredChange {
+            report_index,
+            config,
+        } in self.0
+        {
             if let Err(error) = ctx.run_unless_interrupted(|| bridge::add(ctx, &config))
-                && let Some((_, result)) = report.changes.get_mut(index)
+                && let Some((_, result)) = report.changes.get_mut(report_index)
             {
                 *result = ChangeResult::Failed(error.with_hint("the bridge has its other changes"));
             }
@@ -56,10 +79,8 @@ pub(super) fn apply_network_and_link_sections(
     let ctx = host_records.ctx;
     let mut deferred = Vec::new();
 
-    // Record VLANs before their ports join a bridge, because a port in the default VLAN could form
-    // a loop.
-    let [networks, bridges, vlans, tunnels, managed_networks] = SECTION_PLANNERS;
-    for plan_section in [networks, vlans, bridges, tunnels, managed_networks] {
+    // Each section is planned only after the previous one has been applied.
+    for plan_section in APPLY_ORDER {
         let (tasks, unchanged_count) = plan_section(host_records);
         report.unchanged += unchanged_count;
         for (change, task) in tasks {
@@ -74,9 +95,12 @@ pub(super) fn apply_network_and_link_sections(
             };
             let result = ctx.run_unless_interrupted(|| apply_network_or_link_change(ctx, &task?));
             if result.is_ok()
-                && let Some(addresses) = deferred_addresses
+                && let Some(config) = deferred_addresses
             {
-                deferred.push((report.changes.len(), addresses));
+                deferred.push(DeferredChange {
+                    report_index: report.changes.len(),
+                    config,
+                });
             }
             report.add_result(change, result);
         }
@@ -85,16 +109,25 @@ pub(super) fn apply_network_and_link_sections(
     DeferredBridgeAddresses(deferred)
 }
 
-/// Plans the managed networks, which have a tenant or NAT, if `after_bridges`, and otherwise the
-/// other networks.
+fn plan_unmanaged_networks(host_records: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
+    let after_bridges = false;
+    plan_networks(host_records, after_bridges)
+}
+
+fn plan_managed_networks(host_records: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
+    let after_bridges = true;
+    plan_networks(host_records, after_bridges)
+}
+
 fn plan_networks(
     host_records: &HostRecordsSnapshot<'_>,
     after_bridges: bool,
 ) -> SectionPlan<HostObjectTask> {
     let (changes, unchanged_count) = networks::plan_changes(host_records, after_bridges);
-    let to_task =
-        |(change, task): (_, Result<_>)| (change, task.map(Box::new).map(HostObjectTask::Network));
-    (changes.into_iter().map(to_task).collect(), unchanged_count)
+    (
+        wrap_tasks(changes, HostObjectTask::Network),
+        unchanged_count,
+    )
 }
 
 fn plan_bridges(host_records: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
@@ -123,10 +156,20 @@ fn collect_section_plan<T>(
     to_task: fn(Box<T>) -> HostObjectTask,
 ) -> SectionPlan<HostObjectTask> {
     let total = planned.len();
-    let with_task = |(change, task): (_, Result<T>)| (change, task.map(Box::new).map(to_task));
-    let tasks: Vec<_> = planned.flatten().map(with_task).collect();
+    let tasks = wrap_tasks(planned.flatten(), to_task);
     let unchanged_count = total - tasks.len();
     (tasks, unchanged_count)
+}
+
+/// Wraps the task of each change in the variant `to_task`.
+fn wrap_tasks<T>(
+    changes: impl IntoIterator<Item = (ResourceChange, Result<T>)>,
+    to_task: fn(Box<T>) -> HostObjectTask,
+) -> Vec<(ResourceChange, Result<HostObjectTask>)> {
+    changes
+        .into_iter()
+        .map(|(change, task)| (change, task.map(Box::new).map(to_task)))
+        .collect()
 }
 
 fn apply_network_or_link_change(ctx: &Context, task: &HostObjectTask) -> Result<()> {
@@ -135,7 +178,8 @@ fn apply_network_or_link_change(ctx: &Context, task: &HostObjectTask) -> Result<
         HostObjectTask::Bridge(task) => bridges::apply_planned_bridge_change(ctx, task),
         HostObjectTask::Tunnel(task) => tunnels::apply_planned_tunnel_change(ctx, task),
         HostObjectTask::Vlan(item) => {
-            vlan::replace_port_vlans(ctx, &item.bridge, &item.port, &item.edits, false).map(drop)
+            let dry_run = false;
+            vlan::replace_port_vlans(ctx, &item.bridge, &item.port, &item.edits, dry_run).map(drop)
         }
     }
 }

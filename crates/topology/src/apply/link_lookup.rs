@@ -1,5 +1,8 @@
 //! Resolves the LINK of each attachment in a file, including bridges and networks that the file has
 //! yet to create.
+//!
+//! A managed network has a tenant or NAT, so netpipe provides its gateway. A tenant is an isolated
+//! set of networks, and has its own router on each host.
 
 use super::snapshot::HostRecordsSnapshot;
 use netpipe_attach::attach::host_target;
@@ -7,7 +10,7 @@ use netpipe_base::{Error, Result};
 use netpipe_host::bridge::ovs_bridge;
 use netpipe_plan::router::{allocation, names};
 use netpipe_spec::topology::{AttachmentItem, NetworkItem};
-use netpipe_spec::{AttachRequest, IfName, LinkArg, LinkKind, LinkSpec, Topology};
+use netpipe_spec::{AttachRequest, IfName, LinkArg, LinkKind, LinkSpec, Topology, VlanId};
 use netpipe_tenants::ipam::network;
 
 /// Returns the link kind of a bridge that the file defines, or `None` if the file has no such
@@ -95,37 +98,63 @@ pub(super) fn file_item_to_attach_request(
     host_records: &HostRecordsSnapshot<'_>,
     item: &AttachmentItem,
 ) -> Result<AttachRequest> {
-    let ctx = host_records.ctx;
-    let topology = host_records.topology;
     let mut request = item.request.clone();
+    let resolved = resolve_item_link(host_records, item)?;
+    request.link = resolved.link;
 
-    // Resolve the link, and learn the VLAN and default route that a network implies.
-    let declared_network = match &item.link {
-        LinkArg::Network(name) => topology
-            .networks
-            .iter()
-            .find(|network| network.name == *name),
-        _ => None,
-    };
-    let (vlan, gives_default_route) = if let Some(network) = declared_network {
-        request.link = bridge_or_router_of_declared_network(host_records, network)?;
-        let spec = &network.request.spec;
-        (spec.vlan, spec.gives_default_route())
-    } else if let LinkArg::Link(link) = &item.link {
-        request.link.kind = link
-            .kind
-            .or_else(|| declared_bridge_kind(topology, &link.name));
-        (None, false)
-    } else {
-        let resolved = network::resolve_attach_link_arg(ctx, item.link.clone())?;
-        request.link = resolved.link;
-        (resolved.vlan, resolved.gives_default_route)
-    };
-
-    if gives_default_route && request.metric.is_some() {
+    // If the network gives a default route, a metric in the request is meant for that route.
+    if resolved.gives_default_route && request.metric.is_some() {
         request.default_route = true;
     }
-    request.inherit_network_vlan(vlan)?;
+    request.inherit_network_vlan(resolved.vlan)?;
     host_target::validate_and_adapt_request(&mut request)?;
     request.validated()
+}
+
+/// The link of a file's attachment, with the settings that its network implies.
+struct ItemLink {
+    link: LinkSpec,
+    vlan: Option<VlanId>,
+    gives_default_route: bool,
+}
+
+/// Resolves an attachment's LINK. The file's networks and bridges take precedence over the host's.
+fn resolve_item_link(
+    host_records: &HostRecordsSnapshot<'_>,
+    item: &AttachmentItem,
+) -> Result<ItemLink> {
+    let topology = host_records.topology;
+
+    if let LinkArg::Network(name) = &item.link
+        && let Some(network) = topology
+            .networks
+            .iter()
+            .find(|network| network.name == *name)
+    {
+        let spec = &network.request.spec;
+        return Ok(ItemLink {
+            link: bridge_or_router_of_declared_network(host_records, network)?,
+            vlan: spec.vlan,
+            gives_default_route: spec.gives_default_route(),
+        });
+    }
+
+    if let LinkArg::Link(link) = &item.link {
+        let kind = link
+            .kind
+            .or_else(|| declared_bridge_kind(topology, &link.name));
+        let name = item.request.link.name.clone();
+        return Ok(ItemLink {
+            link: LinkSpec { kind, name },
+            vlan: None,
+            gives_default_route: false,
+        });
+    }
+
+    let resolved = network::resolve_attach_link_arg(host_records.ctx, item.link.clone())?;
+    Ok(ItemLink {
+        link: resolved.link,
+        vlan: resolved.vlan,
+        gives_default_route: resolved.gives_default_route,
+    })
 }

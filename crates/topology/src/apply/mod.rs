@@ -1,7 +1,9 @@
 //! Applies a topology file, in this order: unmanaged networks, VLANs, bridges, tunnels, managed
-//! networks, attachments. Each change runs the same operation as the matching command. This module
-//! compares the file with the records and orders the changes. Comparing the host with a record, and
-//! repairing the host, is left to the reconciler.
+//! networks, attachments. Start reading at `apply`; `plan` is its dry run.
+//!
+//! Each change runs the same operation as the matching command. This module compares the file with
+//! the records and orders the changes. Comparing the host with a record, and repairing the host, is
+//! left to the reconciler, the crate `netpipe_reconcile`.
 //!
 //! To prune is to remove the objects that the file does not list. A managed network has a tenant or
 //! NAT, so netpipe provides its gateway. Objects whose names or addresses a new object may need are
@@ -36,9 +38,76 @@ use netpipe_spec::Topology;
 pub use preflight::{ResolvedTopology, resolve_and_validate};
 use snapshot::HostRecordsSnapshot;
 
+/// Applies a topology. Each target gets all of its attachments or none. A failed change is added to
+/// the report, and the other changes continue. A signal rolls back the current change and prevents
+/// further changes. `progress` gets the numbers of finished and of all attachment changes.
+///
+/// # Errors
+/// Fails if the store or the kernel cannot be read before anything has been changed.
+pub fn apply(
+    ctx: &Context,
+    ResolvedTopology(topology): &ResolvedTopology,
+    options: &ApplyOptions,
+    progress: &dyn Fn(usize, usize),
+) -> Result<ApplyReport> {
+    let ctx = &context_with_topology_as_owner(ctx, topology);
+    let mut report = ApplyReport::default();
+
+    // Prune the objects whose names or addresses a new object may need.
+    let mut host_records = HostRecordsSnapshot::read(ctx, topology, options)?;
+    let to_prune = prune::select_objects_to_prune(&host_records)?;
+    if to_prune.has_early_removals() {
+        to_prune.remove_before_apply(ctx, &mut report);
+        host_records = HostRecordsSnapshot::read(ctx, topology, options)?;
+    }
+    host_records.pruned_networks.clone_from(&to_prune.networks);
+
+    // Apply the networks, bridges, tunnels and VLANs.
+    let deferred_ports = host_objects::apply_network_and_link_sections(&host_records, &mut report);
+    ownership::claim_shared_objects_in_file(&host_records, &mut report);
+
+    if !report.changes.is_empty() && !topology.attachments.is_empty() {
+        // Read the records again: changing a network, bridge or tunnel may have updated its
+        // attachments.
+        let current = HostRecordsSnapshot::read(ctx, topology, options)?;
+        host_records.networks = current.networks;
+        host_records.attachments = current.attachments;
+    }
+    host_records.are_networks_applied = true;
+
+    let mut plans = attachment_plan::plan_attachments(&host_records, &mut report);
+    attachment_apply::unpublish_reassigned_ports(ctx, &mut plans);
+    attachment_apply::apply_plans(ctx, plans, options, &mut report, progress);
+
+    // Finish with the changes that had to wait for the attachments.
+    services::prune_services_left_by_backends(&host_records, &report);
+    deferred_ports.add_to_bridges(ctx, &mut report);
+    to_prune.remove_after_apply(ctx, &mut report);
+
+    // With `PruneMode::Settings`, the topology is the single object of `--exact`. NAT is then
+    // synchronised only if that object is a bridge.
+    if options.prune != PruneMode::Settings || !topology.bridges.is_empty() {
+        netpipe_tenants::sync_nat_with_host_routing(ctx);
+    }
+    Ok(report)
+}
+
+/// Returns the changes that [`apply`] would make, as commands, without changing anything.
+pub fn plan(
+    ctx: &Context,
+    ResolvedTopology(topology): &ResolvedTopology,
+    options: &ApplyOptions,
+) -> Result<ApplyPlan> {
+    let ctx = &context_with_topology_as_owner(ctx, topology);
+    let mut plan = preview::build_plan(ctx, topology, options)?;
+    plan.prunable = preview::list_prunable_objects(ctx, topology, options, &plan);
+    Ok(plan)
+}
+
 /// What happens to objects that are not in the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum PruneMode {
+    /// Remove nothing: keep the objects and the settings that the file omits.
     #[default]
     No,
     /// Keep the objects that the file does not list, but remove from the listed objects any
@@ -148,8 +217,8 @@ type ChangeWithCommands = (ResourceChange, Result<Vec<String>>);
 /// The result of a dry run: the changes that `apply` would make.
 #[derive(Debug, Default)]
 pub struct ApplyPlan {
-    /// The changes, in the order in which they would run, except that VLANs are listed after
-    /// bridges.
+    /// The changes in the order of the preview. This is the order in which they would run, except
+    /// that VLANs are listed after bridges.
     pub changes: Vec<ChangeWithCommands>,
     /// The number of objects that already match the file.
     pub unchanged: usize,
@@ -215,68 +284,4 @@ fn context_with_topology_as_owner(ctx: &Context, topology: &Topology) -> Context
         Some(name) => ctx.for_origin(RequestOrigin::Topology(name.clone())),
         None => ctx.clone(),
     }
-}
-
-/// Applies a topology. Each target gets all of its attachments or none. A failed change is added to
-/// the report, and the other changes continue. A signal rolls back the current change and prevents
-/// further changes. `progress` gets the numbers of finished and of all attachment changes.
-///
-/// # Errors
-/// Fails if the store or the kernel cannot be read before anything has been changed.
-pub fn apply(
-    ctx: &Context,
-    ResolvedTopology(topology): &ResolvedTopology,
-    options: &ApplyOptions,
-    progress: &dyn Fn(usize, usize),
-) -> Result<ApplyReport> {
-    let ctx = &context_with_topology_as_owner(ctx, topology);
-    let mut report = ApplyReport::default();
-
-    // Prune the objects whose names or addresses a new object may need.
-    let mut host_records = HostRecordsSnapshot::read(ctx, topology, options)?;
-    let to_prune = prune::select_objects_to_prune(&host_records)?;
-    if to_prune.has_early_removals() {
-        to_prune.remove_before_apply(ctx, &mut report);
-        host_records = HostRecordsSnapshot::read(ctx, topology, options)?;
-    }
-    host_records.pruned_networks.clone_from(&to_prune.networks);
-
-    // Apply the networks, bridges, tunnels and VLANs.
-    let deferred_ports = host_objects::apply_network_and_link_sections(&host_records, &mut report);
-    ownership::claim_shared_objects_in_file(&host_records, &mut report);
-
-    if !report.changes.is_empty() && !topology.attachments.is_empty() {
-        // Read the records again: changing a network, bridge or tunnel may have updated its
-        // attachments.
-        let current = HostRecordsSnapshot::read(ctx, topology, options)?;
-        host_records.networks = current.networks;
-        host_records.attachments = current.attachments;
-    }
-    host_records.are_networks_applied = true;
-
-    let mut plans = attachment_plan::plan_attachments(&host_records, &mut report);
-    attachment_apply::unpublish_reassigned_ports(ctx, &mut plans);
-    attachment_apply::apply_plans(ctx, plans, options, &mut report, progress);
-
-    // Finish with the changes that had to wait for the attachments.
-    services::prune_services_left_by_backends(&host_records, &report);
-    deferred_ports.add_to_bridges(ctx, &mut report);
-    to_prune.remove_after_apply(ctx, &mut report);
-
-    if options.prune != PruneMode::Settings || !topology.bridges.is_empty() {
-        netpipe_tenants::sync_nat_with_host_routing(ctx);
-    }
-    Ok(report)
-}
-
-/// Returns the changes that [`apply`] would make, as commands, without changing anything.
-pub fn plan(
-    ctx: &Context,
-    ResolvedTopology(topology): &ResolvedTopology,
-    options: &ApplyOptions,
-) -> Result<ApplyPlan> {
-    let ctx = &context_with_topology_as_owner(ctx, topology);
-    let mut plan = preview::build_plan(ctx, topology, options)?;
-    plan.prunable = preview::list_prunable_objects(ctx, topology, options, &plan);
-    Ok(plan)
 }

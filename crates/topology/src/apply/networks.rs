@@ -1,9 +1,13 @@
 //! Compares and applies a file's networks, including the routers and NAT of managed networks, which
-//! have a tenant or NAT. A network's members are its attachments.
+//! have a tenant or NAT. A network's members are its attachments. `plan_changes` builds the tasks,
+//! and `apply_planned_network_change` carries one out.
+//!
+//! To prune is to remove what the file omits. `PruneMode::Settings` is the option `--exact`.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
-use super::attachment_plan::{group_by_target, match_requests_to_records};
+use super::attachment_plan::{group_by_target, match_requests_to_records, may_replace};
 use super::link_lookup::file_item_to_attach_request;
 use super::repairs::PendingRepairs;
 use super::snapshot::HostRecordsSnapshot;
@@ -14,9 +18,9 @@ use netpipe_attach::network_change::{
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_reconcile::{ObjectId, ObjectKind};
-use netpipe_registry::record::{AttachmentId, NetworkRecord};
-use netpipe_spec::topology::NetworkItem;
-use netpipe_spec::{NetworkName, NetworkSpec, join_with_commas};
+use netpipe_registry::record::{AttachmentId, AttachmentRecord, NetworkRecord};
+use netpipe_spec::topology::{AttachmentItem, NetworkItem};
+use netpipe_spec::{AttachRequest, NetworkName, NetworkSpec, Target, join_with_commas};
 use netpipe_tenants::ipam::network;
 use netpipe_tenants::ipam::network_update::{
     change_affects_attachments, network_baseline_for_legacy_members,
@@ -63,96 +67,115 @@ pub(super) fn plan_changes(
 
     let items = host_records.topology.networks.iter();
     for item in items.filter(|item| is_applied_after_bridges(host_records, item) == after_bridges) {
-        let name = &item.name;
-        let spec = &with_kept_access_lists_and_excludes(
-            host_records,
-            host_records.find_network(name),
-            &item.request.spec,
-        );
-        let mut change = ResourceChange::new(
-            ChangeAction::Change,
-            ResourceKind::Network,
-            name,
-            join_with_commas(&spec.subnets),
-        );
-
-        let task = match host_records.find_network(name) {
-            None => {
-                change.action = ChangeAction::Add;
-                Ok(NetworkTask::Add(name.clone(), Box::new(spec.clone())))
-            }
-            Some(record) if specs_match(host_records.ctx, &record.spec, spec) => {
-                let repairs_result = plan_repairs(
-                    host_records,
-                    name,
-                    record,
-                    spec,
-                    &mut compared_objects,
-                    &mut change.reasons,
-                );
-                let needs_no_repair = repairs_result.as_ref().is_ok_and(PendingRepairs::is_empty);
-                if needs_no_repair && change.reasons.is_empty() {
-                    unchanged_count += 1;
-                    continue;
-                }
-                repairs_result.map(|repairs| NetworkTask::Repair(name.clone(), repairs))
-            }
-            Some(record) => {
-                change.reasons = record.spec.describe_differences(spec);
-                plan_existing_network_edit(host_records, name, record, spec, &mut change.reasons)
-            }
-        };
-        tasks.push((change, task));
+        match plan_network(host_records, item, &mut compared_objects) {
+            Some(planned) => tasks.push(planned),
+            None => unchanged_count += 1,
+        }
     }
     (tasks, unchanged_count)
 }
 
-/// Plans the repairs of a network whose record matches the file. Adds the reasons for them, and for
-/// updates of this host's attachments, to `reasons`.
+/// Plans the creation, repair or change of one network. Returns `None` if it is unchanged.
+/// `compared_objects` are the routers and NAT that were compared for earlier networks.
+fn plan_network(
+    host_records: &HostRecordsSnapshot<'_>,
+    item: &NetworkItem,
+    compared_objects: &mut BTreeSet<ObjectId>,
+) -> Option<(ResourceChange, Result<NetworkTask>)> {
+    let name = &item.name;
+    let record = host_records.find_network(name);
+    let spec = with_kept_access_lists_and_excludes(host_records, record, &item.request.spec);
+    let mut change = ResourceChange::new(
+        ChangeAction::Change,
+        ResourceKind::Network,
+        name,
+        join_with_commas(&spec.subnets),
+    );
+
+    let Some(record) = record else {
+        change.action = ChangeAction::Add;
+        return Some((change, Ok(NetworkTask::Add(name.clone(), Box::new(spec)))));
+    };
+
+    let planned = if specs_match(host_records.ctx, &record.spec, &spec) {
+        plan_repairs(host_records, name, record, &spec, compared_objects)
+    } else {
+        change.reasons = record.spec.describe_differences(&spec);
+        plan_existing_network_edit(host_records, name, record, &spec)
+    };
+    match planned {
+        Ok(planned) if planned.changes_nothing() => None,
+        Ok(TaskWithReasons { task, reasons }) => {
+            change.reasons.extend(reasons);
+            Some((change, Ok(task)))
+        }
+        Err(error) => Some((change, Err(error))),
+    }
+}
+
+/// A task for a registered network, with its effects on this host as phrases for the user.
+struct TaskWithReasons {
+    task: NetworkTask,
+    reasons: Vec<String>,
+}
+
+impl TaskWithReasons {
+    fn changes_nothing(&self) -> bool {
+        self.reasons.is_empty()
+            && matches!(&self.task, NetworkTask::Repair(_, repairs) if repairs.is_empty())
+    }
+}
+
+/// Plans the repairs of a network whose record matches the file, and the updates of this host's
+/// attachments.
 fn plan_repairs(
     host_records: &HostRecordsSnapshot<'_>,
     name: &NetworkName,
     record: &NetworkRecord,
     spec: &NetworkSpec,
     compared_objects: &mut BTreeSet<ObjectId>,
-    reasons: &mut Vec<String>,
-) -> Result<PendingRepairs> {
+) -> Result<TaskWithReasons> {
     let repairs = plan_router_and_nat_repairs(host_records, spec, compared_objects)?;
-    reasons.extend(describe_member_updates(host_records.ctx, name, record)?);
+    let mut reasons = describe_member_updates(host_records.ctx, name, record)?;
     reasons.extend_from_slice(&repairs.reasons);
-    Ok(repairs)
+    Ok(TaskWithReasons {
+        task: NetworkTask::Repair(name.clone(), repairs),
+        reasons,
+    })
 }
 
-/// Plans the change of a registered network, and adds the change's effects on this host's
-/// attachments to `reasons`.
+/// Plans the change of a registered network to `spec`.
 fn plan_existing_network_edit(
     host_records: &HostRecordsSnapshot<'_>,
     name: &NetworkName,
     record: &NetworkRecord,
     spec: &NetworkSpec,
-    reasons: &mut Vec<String>,
-) -> Result<NetworkTask> {
+) -> Result<TaskWithReasons> {
     check_ownership_allows_change(host_records, name, record, spec)?;
 
     let mut after = record.clone();
     after.spec.clone_from(spec);
     // Make this topology the network's owner if anything changes besides the access lists and the
     // `exit` setting. With `--exact`, the owner stays the same.
-    if !record.spec.eq_ignoring_access_and_exit(spec)
-        && host_records.options.prune != PruneMode::Settings
-    {
+    let is_exact = host_records.options.prune == PruneMode::Settings;
+    if !record.spec.eq_ignoring_access_and_exit(spec) && !is_exact {
         after.topology = host_records.ctx.origin.topology_name().cloned();
     }
 
+    // Some attachments do not record which settings they inherited. For them, the network's record
+    // keeps its earlier settings.
     after.original = network_baseline_for_legacy_members(host_records.ctx, name, record, spec)?;
-    reasons.extend(describe_member_updates(host_records.ctx, name, &after)?);
+    let reasons = describe_member_updates(host_records.ctx, name, &after)?;
 
     let edit = NetworkEdit {
         before: record.clone(),
         after,
         moved_by_file: list_members_given_new_link_or_route(host_records, &record.spec, spec),
     };
-    Ok(NetworkTask::Change(name.clone(), Box::new(edit)))
+    Ok(TaskWithReasons {
+        task: NetworkTask::Change(name.clone(), Box::new(edit)),
+        reasons,
+    })
 }
 
 /// Returns the attachments that a network's change need not update, because the file itself gives
@@ -169,38 +192,55 @@ pub(super) fn list_members_given_new_link_or_route(
 
     let keeps_segment = old.bridge == new.bridge && old.vlan == new.vlan;
     for (target, items) in group_by_target(host_records.topology) {
-        let resolved_target = host_records.ctx.resolve_target(&target, None).ok();
-        let Some(records) =
-            resolved_target.and_then(|resolved| host_records.attachments.get(&resolved.target))
-        else {
-            continue;
-        };
-        let requests = Vec::from_iter(
-            items
-                .iter()
-                .map(|item| file_item_to_attach_request(host_records, item)),
-        );
-
-        let record_indexes = match_requests_to_records(host_records, &requests, records);
-        for (request, index) in requests.iter().zip(record_indexes) {
-            let (Ok(request), Some(record)) = (request, index.and_then(|index| records.get(index)))
-            else {
-                continue;
-            };
-
-            let is_owned = host_records.is_owned_by_topology(record.topology.as_ref());
-            let may_replace = is_owned || host_records.options.replace || request.replace;
+        for (request, record) in pair_requests_with_records(host_records, &target, &items) {
             let changes_link =
                 request.link.name != record.link || request.vlan != record.access_vlan();
-            let drops_route = record.default_route
-                && !request.default_route
-                && host_records.should_prune_settings(is_owned);
-            if may_replace && (changes_link || (keeps_segment && drops_route)) {
+            let loses_route = keeps_segment && drops_default_route(host_records, &request, record);
+            if may_replace(host_records, &request, record) && (changes_link || loses_route) {
                 moved.push(record.owner.clone());
             }
         }
     }
     moved
+}
+
+/// Returns the valid requests among a target's `items` that have a record, each with that record.
+fn pair_requests_with_records<'r>(
+    host_records: &'r HostRecordsSnapshot<'_>,
+    target: &Target,
+    items: &[&AttachmentItem],
+) -> Vec<(AttachRequest, &'r AttachmentRecord)> {
+    let wait = None;
+    let Ok(resolved_target) = host_records.ctx.resolve_target(target, wait) else {
+        return Vec::new();
+    };
+    let Some(records) = host_records.attachments.get(&resolved_target.target) else {
+        return Vec::new();
+    };
+
+    let requests: Vec<_> = items
+        .iter()
+        .map(|item| file_item_to_attach_request(host_records, item))
+        .collect();
+    let record_indexes = match_requests_to_records(host_records, &requests, records);
+
+    let mut pairs = Vec::new();
+    for (request, index) in requests.into_iter().zip(record_indexes) {
+        if let (Ok(request), Some(index)) = (request, index) {
+            pairs.push((request, &records[index]));
+        }
+    }
+    pairs
+}
+
+/// Returns whether pruning removes the attachment's `--default-route`, because the file omits it.
+fn drops_default_route(
+    host_records: &HostRecordsSnapshot<'_>,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> bool {
+    let is_owned = host_records.is_owned_by_topology(record.topology.as_ref());
+    record.default_route && !request.default_route && host_records.should_prune_settings(is_owned)
 }
 
 /// Returns the network as the file defines it, plus recorded settings that must stay. Access lists
@@ -217,20 +257,7 @@ pub(super) fn with_kept_access_lists_and_excludes(
     };
 
     for exclusion in &record.engine_exclusions {
-        let ip = exclusion.ip;
-        let is_excluded =
-            spec.gateways.contains(&ip) || spec.exclude.iter().any(|range| range.contains(ip));
-        if is_excluded {
-            continue;
-        }
-        let Some(subnet) = spec.subnets.iter().find(|subnet| subnet.contains(ip)) else {
-            continue;
-        };
-        if record.spec.gateways.contains(&ip) && spec.gateway_for(*subnet).is_none() {
-            spec.gateways.push(ip);
-        } else {
-            spec.exclude.push(ip.into());
-        }
+        withhold_address(&mut spec, exclusion.ip, &record.spec);
     }
 
     if host_records.should_prune_settings_of(record.topology.as_ref()) {
@@ -240,6 +267,25 @@ pub(super) fn with_kept_access_lists_and_excludes(
         spec.default_access_lists()
             .with_defaults(record.spec.default_access_lists()),
     )
+}
+
+/// Keeps `spec` from allocating `ip`. The address stays a gateway if it is one in `recorded` and its
+/// subnet has no other. Otherwise it is excluded.
+fn withhold_address(spec: &mut NetworkSpec, ip: IpAddr, recorded: &NetworkSpec) {
+    let is_withheld =
+        spec.gateways.contains(&ip) || spec.exclude.iter().any(|range| range.contains(ip));
+    if is_withheld {
+        return;
+    }
+    let Some(subnet) = spec.subnets.iter().find(|subnet| subnet.contains(ip)) else {
+        return;
+    };
+
+    if recorded.gateways.contains(&ip) && spec.gateway_for(*subnet).is_none() {
+        spec.gateways.push(ip);
+    } else {
+        spec.exclude.push(ip.into());
+    }
 }
 
 /// Plans the repairs of a network's router and NAT. Networks share these objects, so each is
@@ -294,7 +340,8 @@ fn list_unused_routers_and_nat(host_records: &HostRecordsSnapshot<'_>) -> Result
     }
 
     if netpipe_host::nat_undo::state_file_exists(ctx) && !specs().any(NetworkSpec::is_managed) {
-        ids.extend(ObjectId::for_nat_and_router(None));
+        let no_tenant = None;
+        ids.extend(ObjectId::for_nat_and_router(no_tenant));
     }
     Ok(ids)
 }

@@ -1,5 +1,9 @@
-//! Plans a dry run of `apply` as equivalent commands. Each attachment of a target is planned
-//! against the state that the target's earlier attachments would leave.
+//! Plans a dry run of `apply` as equivalent commands. Start reading at `build_plan`. Each
+//! attachment of a target (a container or namespace) is planned against the state that the target's
+//! earlier attachments would leave.
+//!
+//! An attach point is the bridge or router on this host that an attachment is plugged into. A
+//! managed network has a tenant or NAT.
 
 use std::collections::HashMap;
 
@@ -106,9 +110,11 @@ fn predict_new_bridge_links(
     let specs = topology.networks.iter().map(|item| &item.request.spec);
     for spec in specs.filter(|spec| spec.is_managed()) {
         let Some(name) = &spec.bridge else { continue };
-        let is_missing = !host_records.is_bridge_to_be_created(name)
-            && links::find(&mut ctx.open_host_netlink()?, name)?.is_none();
-        if is_missing && !ovs_bridge::name_refers_to_ovs(ctx, name)? {
+        // A managed network creates its bridge if that is missing, unless the file's bridges do.
+        let is_created_by_network = !host_records.is_bridge_to_be_created(name)
+            && links::find(&mut ctx.open_host_netlink()?, name)?.is_none()
+            && !ovs_bridge::name_refers_to_ovs(ctx, name)?;
+        if is_created_by_network {
             bridges
                 .entry(name.clone())
                 .or_insert_with(|| new_bridge_link(name));
@@ -127,14 +133,7 @@ fn dry_run_target_changes(
 ) -> Vec<ChangeWithCommands> {
     let resolved_target = match plan.resolved_target {
         Ok(resolved_target) => resolved_target,
-        Err(error) => {
-            // The target could not be resolved. Report the error with its first change only, and
-            // list its other changes without commands.
-            let commands =
-                std::iter::once(Err(error)).chain(std::iter::repeat_with(|| Ok(Vec::new())));
-            let changes = plan.tasks.into_iter().map(|task| task.change);
-            return changes.zip(commands).collect();
-        }
+        Err(error) => return list_changes_of_unresolved_target(plan.tasks, error),
     };
 
     let requests: Vec<_> = plan.tasks.iter().map(|task| &task.request).collect();
@@ -152,6 +151,22 @@ fn dry_run_target_changes(
         (task.change, commands)
     });
     changes.collect()
+}
+
+/// Lists the changes of a target that could not be resolved. Only the first has the `error`, and the
+/// others have no commands.
+fn list_changes_of_unresolved_target(
+    tasks: Vec<AttachmentTask>,
+    error: Error,
+) -> Vec<ChangeWithCommands> {
+    let mut changes: Vec<ChangeWithCommands> = tasks
+        .into_iter()
+        .map(|task| (task.change, Ok(Vec::new())))
+        .collect();
+    if let Some((_, commands)) = changes.first_mut() {
+        *commands = Err(error);
+    }
+    changes
 }
 
 /// A target's predicted state, updated as each attachment is simulated.
@@ -278,13 +293,26 @@ impl<'a> SimulatedTarget<'a> {
             &planned.record,
             &planned.steps,
         );
+        let bridge = &request.link.name;
         self.records.push(planned.record);
+
+        // Only the target's first attachment on a missing bridge creates that bridge. The count includes
+        // the record that was just added.
+        let attachments_on_bridge = self
+            .records
+            .iter()
+            .filter(|record| record.link == *bridge)
+            .count();
+        let is_duplicate = |step: &Step| {
+            attachments_on_bridge > 1
+                && matches!(step, Step::AddBridge { name, .. } if name == bridge)
+        };
 
         let nsenter_command = resolved_target.nsenter_command();
         Ok(planned
             .steps
             .iter()
-            .filter(|step| !is_duplicate_bridge_step(step, &request.link.name, self))
+            .filter(|step| !is_duplicate(step))
             .map(|step| step.to_shell_command(&nsenter_command))
             .collect())
     }
@@ -306,35 +334,20 @@ fn predict_planned_bridge_or_router(
         Some(LinkKind::Routed) => {
             let spec = host_snapshot.network_by_name(request.network.as_ref())?;
             let store = ctx.store_id()?;
-            let gateway = request.network.as_ref().zip(spec);
-            let gateway = gateway.and_then(|(name, spec)| {
-                netpipe_tenants::managed_network::network_to_router_attach_point(
-                    name,
-                    spec,
-                    store,
-                    ctx.fabric_overlay(),
-                )
-            });
-            gateway.map(AttachPoint::Router)
+            let (Some(name), Some(spec)) = (&request.network, spec) else {
+                return Ok(None);
+            };
+            let router = netpipe_tenants::managed_network::network_to_router_attach_point(
+                name,
+                spec,
+                store,
+                ctx.fabric_overlay(),
+            );
+            router.map(AttachPoint::Router)
         }
         Some(_) => None,
     };
     Ok(attach_point.map(AttachPointAndMissingRules::without_firewall_rules))
-}
-
-/// Returns whether the step creates a bridge that an earlier attachment of the same target already
-/// creates.
-fn is_duplicate_bridge_step(
-    step: &Step,
-    bridge: &IfName,
-    simulated_target: &SimulatedTarget<'_>,
-) -> bool {
-    let creates_bridge = matches!(step, Step::AddBridge { name, .. } if name == bridge);
-    let users = simulated_target
-        .records
-        .iter()
-        .filter(|record| record.link == *bridge);
-    creates_bridge && users.count() > 1
 }
 
 /// Returns the additional objects that `--prune` would remove. The list is empty if the apply
@@ -356,12 +369,7 @@ pub(super) fn list_prunable_objects(
     };
 
     // Discard the second plan's warnings, because they repeat the first plan's.
-    let warnings = ctx.take_warnings();
-    let prune_plan = build_plan(ctx, topology, &prune_options);
-    let _ = ctx.take_warnings();
-    for warning in warnings {
-        ctx.warn(warning);
-    }
+    let prune_plan = without_new_warnings(ctx, || build_plan(ctx, topology, &prune_options));
 
     let prune_changes = prune_plan.map_or_else(|_| Vec::new(), |plan| plan.changes);
     prune_changes
@@ -370,38 +378,54 @@ pub(super) fn list_prunable_objects(
         .collect()
 }
 
+/// Runs `action`, and discards the warnings that it adds.
+fn without_new_warnings<T>(ctx: &Context, action: impl FnOnce() -> T) -> T {
+    let earlier_warnings = ctx.take_warnings();
+    let result = action();
+    let _ = ctx.take_warnings();
+    for warning in earlier_warnings {
+        ctx.warn(warning);
+    }
+    result
+}
+
 /// Describes the part of a change under `--prune` that the `planned` changes do not include.
 fn describe_prune_only_changes(
     (change, commands): &ChangeWithCommands,
     planned: &[ChangeWithCommands],
 ) -> Vec<String> {
+    // A section's name is the plural of its objects' kind.
     let kind_name = change.kind.section_name().trim_end_matches('s');
     if change.action == ChangeAction::Remove {
         let text = format!("{kind_name} {} {}", change.name, change.what);
         return vec![text.trim_end().to_owned()];
     }
 
-    let is_same_object =
-        |(other, _): &&ChangeWithCommands| (other.kind, &other.name) == (change.kind, &change.name);
-    let planned_change = planned.iter().find(is_same_object);
-    let is_planned =
-        |reason: &String| planned_change.is_some_and(|(other, _)| other.reasons.contains(reason));
-    let mut details: Vec<&String> = change.reasons.iter().collect();
-    details.retain(|reason| !is_planned(reason));
+    let planned_change = planned
+        .iter()
+        .find(|(other, _)| other.kind == change.kind && other.name == change.name);
 
-    if change.kind == ResourceKind::Bridge || change.reasons.is_empty() {
-        // Find the extra changes by comparing commands instead of reasons. A bridge's reasons do
-        // not cover all of its changes, and other changes may have no reasons at all.
-        let planned_commands = planned_change.and_then(|(_, commands)| commands.as_ref().ok());
-        details = commands
-            .iter()
-            .flatten()
-            .filter(|command| planned_commands.is_none_or(|planned| !planned.contains(command)))
-            .collect();
-    }
+    // A bridge's reasons do not cover all of its changes, and other changes may have no reasons at
+    // all. Compare the commands of those instead.
+    let (details, planned_details) = if change.kind == ResourceKind::Bridge
+        || change.reasons.is_empty()
+    {
+        let planned_commands = planned_change.and_then(|(_, commands)| commands.as_deref().ok());
+        (
+            commands.as_deref().unwrap_or_default(),
+            planned_commands.unwrap_or_default(),
+        )
+    } else {
+        let planned_reasons = planned_change.map(|(other, _)| other.reasons.as_slice());
+        (
+            change.reasons.as_slice(),
+            planned_reasons.unwrap_or_default(),
+        )
+    };
 
     details
-        .into_iter()
+        .iter()
+        .filter(|detail| !planned_details.contains(detail))
         .map(|detail| format!("{kind_name} {}: {detail}", change.name))
         .collect()
 }

@@ -1,5 +1,8 @@
-//! Removes objects that are no longer in the file. A managed network has a tenant or NAT. A claim
-//! records that a topology needs an object that it shares with other users.
+//! Removes objects that are no longer in the file. `select_objects_to_prune` builds a `PruneSet`,
+//! which is removed in two phases: `remove_before_apply` and `remove_after_apply`.
+//!
+//! A managed network has a tenant or NAT. A claim records that a topology needs an object that it
+//! shares with other users.
 
 use std::collections::BTreeMap;
 
@@ -40,6 +43,7 @@ pub(super) struct PruneSet {
     /// The bridge and port of each recorded VLAN setting to remove.
     vlans: Vec<(IfName, IfName)>,
     bridges: Vec<IfName>,
+    /// All networks to remove, including those in `early_managed` and `late_managed`.
     pub networks: Vec<NetworkName>,
     /// The managed networks among `networks` that will have no attachments. They are removed before
     /// new objects are created, because a managed network occupies subnets and VLANs, and has links
@@ -49,48 +53,9 @@ pub(super) struct PruneSet {
     late_managed: Vec<NetworkName>,
     /// The objects that stay because they have other users.
     shared: Vec<(NetworkBridgeOrTunnelName, ResourceChange)>,
-    /// The topology whose claims on the pruned objects are released. `None` if the objects are
-    /// removed even if they have other users.
+    /// The topology whose claims on the pruned objects are released. `None` with `--prune=all`,
+    /// which removes the objects even if they have other users.
     user: Option<TopologyName>,
-}
-
-impl PruneSet {
-    /// Adds the Linux bridges that `bridge add` or a topology created, and all of netpipe's Open
-    /// vSwitch bridges, even if they have no record.
-    fn include_unrecorded_bridges(&mut self, host_records: &HostRecordsSnapshot<'_>) -> Result<()> {
-        let links = links::list(&mut host_records.ctx.open_host_netlink()?)?;
-        let linux_bridges = links
-            .iter()
-            .filter(|link| link.is_bridge())
-            .filter(|link| link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK))
-            .filter_map(|link| link.name.parse().ok());
-        self.bridges.extend(linux_bridges);
-
-        if host_records.ctx.has_ovs() {
-            let ovs_bridges = ovs_bridge::list(host_records.ctx)?
-                .into_iter()
-                .filter(|state| ovs_port_owner::is_netpipe_bridge(&state.bridge))
-                .filter_map(|state| state.bridge.name.parse().ok());
-            self.bridges.extend(ovs_bridges);
-        }
-        Ok(())
-    }
-
-    /// Divides the pruned managed networks into those removed before and after the apply.
-    fn schedule_managed_networks(&mut self, host_records: &HostRecordsSnapshot<'_>) {
-        for name in &self.networks {
-            let record = host_records.find_network(name);
-            if !record.is_some_and(|record| record.spec.is_managed()) {
-                continue;
-            }
-
-            if will_network_be_unused(host_records, self, name) {
-                self.early_managed.push(name.clone());
-            } else {
-                self.late_managed.push(name.clone());
-            }
-        }
-    }
 }
 
 /// Decides which objects the apply removes. The set is empty unless the prune mode removes objects.
@@ -142,6 +107,45 @@ pub(super) fn select_objects_to_prune(host_records: &HostRecordsSnapshot<'_>) ->
 
     to_prune.schedule_managed_networks(host_records);
     Ok(to_prune)
+}
+
+impl PruneSet {
+    /// Adds the Linux bridges that `bridge add` or a topology created, and all of netpipe's Open
+    /// vSwitch bridges, even if they have no record.
+    fn include_unrecorded_bridges(&mut self, host_records: &HostRecordsSnapshot<'_>) -> Result<()> {
+        let links = links::list(&mut host_records.ctx.open_host_netlink()?)?;
+        let linux_bridges = links
+            .iter()
+            .filter(|link| link.is_bridge())
+            .filter(|link| link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK))
+            .filter_map(|link| link.name.parse().ok());
+        self.bridges.extend(linux_bridges);
+
+        if host_records.ctx.has_ovs() {
+            let ovs_bridges = ovs_bridge::list(host_records.ctx)?
+                .into_iter()
+                .filter(|state| ovs_port_owner::is_netpipe_bridge(&state.bridge))
+                .filter_map(|state| state.bridge.name.parse().ok());
+            self.bridges.extend(ovs_bridges);
+        }
+        Ok(())
+    }
+
+    /// Divides the pruned managed networks into those removed before and after the apply.
+    fn schedule_managed_networks(&mut self, host_records: &HostRecordsSnapshot<'_>) {
+        for name in &self.networks {
+            let record = host_records.find_network(name);
+            if !record.is_some_and(|record| record.spec.is_managed()) {
+                continue;
+            }
+
+            if will_network_be_unused(host_records, self, name) {
+                self.early_managed.push(name.clone());
+            } else {
+                self.late_managed.push(name.clone());
+            }
+        }
+    }
 }
 
 fn is_bridge_or_tunnel_in_file(host_records: &HostRecordsSnapshot<'_>, name: &IfName) -> bool {
@@ -240,6 +244,7 @@ fn select_attachments_to_prune(
             });
             continue;
         }
+        // Detach a target's attachments from the last record to the first.
         for record in pruned.into_iter().rev() {
             detaches.push(PlannedDetach {
                 target: target.clone(),
@@ -308,9 +313,8 @@ impl PruneSet {
         }
 
         for name in &self.tunnels {
-            let result = ctx.run_unless_interrupted(|| {
-                self.delete_host_object(ctx, &NetworkBridgeOrTunnelName::Tunnel(name.clone()))
-            });
+            let object = NetworkBridgeOrTunnelName::Tunnel(name.clone());
+            let result = self.delete_host_object(ctx, &object);
             report.add_result(
                 build_removal_report_entry(ResourceKind::Tunnel, name),
                 result,
@@ -329,8 +333,9 @@ impl PruneSet {
 
         self.remove_networks(ctx, self.late_managed.iter(), report);
         for (bridge, port) in &self.vlans {
-            let result =
-                ctx.run_unless_interrupted(|| remove_recorded_port_vlans(ctx, bridge, port, false));
+            let dry_run = false;
+            let result = ctx
+                .run_unless_interrupted(|| remove_recorded_port_vlans(ctx, bridge, port, dry_run));
             report.add_result(
                 build_removal_report_entry(ResourceKind::Vlan, port),
                 result.map(drop),
@@ -338,9 +343,8 @@ impl PruneSet {
         }
 
         for name in &self.bridges {
-            let result = ctx.run_unless_interrupted(|| {
-                self.delete_host_object(ctx, &NetworkBridgeOrTunnelName::Bridge(name.clone()))
-            });
+            let object = NetworkBridgeOrTunnelName::Bridge(name.clone());
+            let result = self.delete_host_object(ctx, &object);
             report.add_result(
                 build_removal_report_entry(ResourceKind::Bridge, name),
                 result,
@@ -351,13 +355,16 @@ impl PruneSet {
         for (object, change) in &self.shared {
             report.add_result(
                 change.clone(),
-                ctx.run_unless_interrupted(|| self.release_object_claim(ctx, object).map(drop)),
+                ctx.run_unless_interrupted(|| {
+                    self.release_and_delete_if_unused(ctx, object).map(drop)
+                }),
             );
         }
 
         // A stopped Compose project may have been waiting for a tunnel to leave its bridge, so
         // retry its cleanup.
-        if !(self.tunnels.is_empty() && self.shared.is_empty())
+        let may_have_freed_bridge = !self.tunnels.is_empty() || !self.shared.is_empty();
+        if may_have_freed_bridge
             && let Err(error) = compose_provider::delete_all_stopped_service_leftovers(ctx)
         {
             ctx.warn(format!("{error}; `netpipe gc` tries again"));
@@ -371,9 +378,8 @@ impl PruneSet {
         report: &mut ApplyReport,
     ) {
         for name in names {
-            let result = ctx.run_unless_interrupted(|| {
-                self.delete_host_object(ctx, &NetworkBridgeOrTunnelName::Network(name.clone()))
-            });
+            let object = NetworkBridgeOrTunnelName::Network(name.clone());
+            let result = self.delete_host_object(ctx, &object);
             report.add_result(
                 build_removal_report_entry(ResourceKind::Network, name),
                 result,
@@ -381,27 +387,31 @@ impl PruneSet {
         }
     }
 
-    /// Deletes an object that was found to be unused. Fails if it has gained another user since.
+    /// Deletes an object that was found to be unused, unless a signal is pending. Fails if the object
+    /// has gained another user since.
     fn delete_host_object(&self, ctx: &Context, object: &NetworkBridgeOrTunnelName) -> Result<()> {
-        if self.release_object_claim(ctx, object)? {
-            return Ok(());
-        }
-        Err(Error::conflict(format!(
-            "{object} has just got another user, so it was not removed"
-        )))
+        ctx.run_unless_interrupted(|| {
+            if self.release_and_delete_if_unused(ctx, object)? {
+                return Ok(());
+            }
+            Err(Error::conflict(format!(
+                "{object} has just got another user, so it was not removed"
+            )))
+        })
     }
 
     /// Releases the topology's claim on an object, and deletes the object if the topology was its
     /// last user. With `--prune=all`, deletes it regardless of its users. Returns whether it was
     /// deleted.
-    fn release_object_claim(
+    fn release_and_delete_if_unused(
         &self,
         ctx: &Context,
         object: &NetworkBridgeOrTunnelName,
     ) -> Result<bool> {
         let Some(user) = self.user.clone().map(ObjectUser::Topology) else {
-            check_net_strays_or_unplug_bridge_nics(ctx, object)?;
-            return object_claims::delete_object_despite_claims(ctx, object).map(|_| true);
+            prepare_deletion(ctx, object)?;
+            object_claims::delete_object_despite_claims(ctx, object)?;
+            return Ok(true);
         };
 
         let _lock = object_claims::lock_all_claims_on_host(ctx)?;
@@ -414,10 +424,10 @@ impl PruneSet {
         let is_last = usage.is_removed_when_released_by(&user, is_owner);
 
         if is_last {
-            check_net_strays_or_unplug_bridge_nics(ctx, object)?;
+            prepare_deletion(ctx, object)?;
         }
-        object_claims::release_and_delete_if_last_user(ctx, object, &user, is_owner)
-            .map(|_| is_last)
+        object_claims::release_and_delete_if_last_user(ctx, object, &user, is_owner)?;
+        Ok(is_last)
     }
 
     /// Returns the removals as commands, in two lists: before and after new objects are created.
@@ -425,43 +435,56 @@ impl PruneSet {
         &self,
         ctx: &Context,
     ) -> (Vec<ChangeWithCommands>, Vec<ChangeWithCommands>) {
-        let network_removal = |name: &NetworkName| {
-            let change = build_removal_report_entry(ResourceKind::Network, name);
-            (change, Ok(vec![format!("netpipe network del {name}")]))
-        };
+        (
+            self.dry_run_early_removals(ctx),
+            self.dry_run_late_removals(ctx),
+        )
+    }
 
-        let mut early = Vec::new();
+    fn dry_run_early_removals(&self, ctx: &Context) -> Vec<ChangeWithCommands> {
+        let mut removals = Vec::new();
         for planned in &self.attachments {
             // The first record's entry carries the commands of the whole detach.
-            let mut commands =
-                dry_run::plan_detach_commands(ctx, &planned.target, &planned.selector);
-            for record in &planned.records {
-                early.push((build_detach_report_entry(record), commands));
-                commands = Ok(Vec::new());
+            let commands = dry_run::plan_detach_commands(ctx, &planned.target, &planned.selector);
+            let mut entries = planned.records.iter().map(build_detach_report_entry);
+            if let Some(first) = entries.next() {
+                removals.push((first, commands));
             }
+            removals.extend(entries.map(|entry| (entry, Ok(Vec::new()))));
         }
         for name in &self.tunnels {
             let change = build_removal_report_entry(ResourceKind::Tunnel, name);
-            early.push((change, tunnels::dry_run_delete(ctx, name)));
+            removals.push((change, tunnels::dry_run_delete(ctx, name)));
         }
-        early.extend(self.early_managed.iter().map(network_removal));
+        removals.extend(self.early_managed.iter().map(dry_run_network_removal));
+        removals
+    }
 
-        let mut late = Vec::from_iter(self.late_managed.iter().map(network_removal));
+    fn dry_run_late_removals(&self, ctx: &Context) -> Vec<ChangeWithCommands> {
+        let mut removals = Vec::from_iter(self.late_managed.iter().map(dry_run_network_removal));
         for (bridge, port) in &self.vlans {
             let change = build_removal_report_entry(ResourceKind::Vlan, port);
-            late.push((change, remove_recorded_port_vlans(ctx, bridge, port, true)));
+            let dry_run = true;
+            removals.push((
+                change,
+                remove_recorded_port_vlans(ctx, bridge, port, dry_run),
+            ));
         }
         for name in &self.bridges {
             let change = build_removal_report_entry(ResourceKind::Bridge, name);
-            late.push((change, dry_run_bridge_deletion(ctx, name)));
+            removals.push((change, dry_run_bridge_deletion(ctx, name)));
         }
-        late.extend(self.unmanaged_networks().map(network_removal));
+        removals.extend(self.unmanaged_networks().map(dry_run_network_removal));
         for (_, change) in &self.shared {
-            late.push((change.clone(), Ok(Vec::new())));
+            removals.push((change.clone(), Ok(Vec::new())));
         }
-
-        (early, late)
+        removals
     }
+}
+
+fn dry_run_network_removal(name: &NetworkName) -> ChangeWithCommands {
+    let change = build_removal_report_entry(ResourceKind::Network, name);
+    (change, Ok(vec![format!("netpipe network del {name}")]))
 }
 
 /// Reports one result for several changes. On failure, only the first change carries the error.
@@ -497,10 +520,7 @@ fn remove_recorded_port_vlans(
 
 /// Prepares an object's deletion. For a network, fails if it has stray links, which exist in the
 /// kernel without a record. For a bridge, removes its recorded NIC ports.
-fn check_net_strays_or_unplug_bridge_nics(
-    ctx: &Context,
-    object: &NetworkBridgeOrTunnelName,
-) -> Result<()> {
+fn prepare_deletion(ctx: &Context, object: &NetworkBridgeOrTunnelName) -> Result<()> {
     match object {
         NetworkBridgeOrTunnelName::Network(name) => {
             stray_links::refuse_network_removal_if_strays(ctx, |other, _| other == name)?;

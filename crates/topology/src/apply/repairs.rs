@@ -1,5 +1,6 @@
-//! Uses the reconciler during an apply: finds how the host differs from the records of the objects
-//! in a file, and repairs those objects.
+//! Finds how the host differs from the records of the objects in a topology file, and repairs those
+//! objects. Such a difference is called drift. The comparing and repairing itself is done by the
+//! reconciler, the crate `netpipe_reconcile`.
 
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::Result;
@@ -22,6 +23,8 @@ impl PendingRepairs {
         kind: ObjectKind,
         object: &dyn ReconciledObject,
     ) -> Result<()> {
+        // This checker suits a single object: it looks up only the links that it needs, and skips
+        // shared firewall rules.
         let diff = netpipe_reconcile::compare_object_with_host(
             &mut DriftChecker::for_single_attachment(ctx),
             object,
@@ -64,17 +67,18 @@ pub(crate) fn reconcile_object_with_record(ctx: &Context, id: &ObjectId) -> Resu
     };
 
     let error_prefix = format!("cannot repair {}", object.label());
-    // The final `true` requests a repair, and not only a check.
+    let should_repair = true;
     let outcome = netpipe_reconcile::check_or_repair_object(
         ctx,
         &mut DriftChecker::new(ctx),
         id.kind,
         object,
-        true,
+        should_repair,
     )?;
 
-    let repair_result = outcome.repair.transpose();
-    Ok(repair_result
-        .map_err(|error| error.with_prefix(&error_prefix))?
-        .is_some())
+    match outcome.repair {
+        None => Ok(false),
+        Some(Ok(())) => Ok(true),
+        Some(Err(error)) => Err(error.with_prefix(&error_prefix)),
+    }
 }

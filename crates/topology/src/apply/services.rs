@@ -1,4 +1,6 @@
-//! When pruning, removes a service once the file takes its last backend out of the service.
+//! When pruning, removes a service once the file takes its last backend out of the service. A
+//! service is a virtual address whose connections are balanced across attachments, its backends. To
+//! prune is to remove what the topology file omits.
 //!
 //! A backend that is only detached or stopped may come back, so in that case the service keeps its
 //! address until `gc`.
@@ -9,6 +11,7 @@ use super::snapshot::HostRecordsSnapshot;
 use super::{ApplyReport, ChangeResult, PruneMode};
 use netpipe_base::Result;
 use netpipe_context::Context;
+use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::ServiceId;
 use netpipe_tenants::services::allocate;
 
@@ -19,34 +22,46 @@ pub(super) fn prune_services_left_by_backends(
     host_records: &HostRecordsSnapshot<'_>,
     report: &ApplyReport,
 ) {
-    let dropped = list_services_left_by_backends(host_records, report);
-    if dropped.is_empty() || host_records.options.prune == PruneMode::No {
+    let abandoned = list_services_that_lost_a_backend(host_records, report);
+    if abandoned.is_empty() || host_records.options.prune == PruneMode::No {
         return;
     }
 
-    if let Err(error) = remove_services_without_backends(host_records.ctx, &dropped) {
+    if let Err(error) = remove_services_without_backends(host_records.ctx, &abandoned) {
         host_records.ctx.warn(format!(
             "a service without backends may remain until `netpipe gc`: {error}"
         ));
     }
 }
 
-fn list_services_left_by_backends(
+/// Returns the services that a changed attachment belonged to before its change, but not after.
+fn list_services_that_lost_a_backend(
     host_records: &HostRecordsSnapshot<'_>,
     report: &ApplyReport,
 ) -> BTreeSet<ServiceId> {
-    let mut dropped = BTreeSet::new();
+    let mut abandoned = BTreeSet::new();
     for (_, result) in &report.changes {
-        if let ChangeResult::Attached(outcome) = result
-            && let after = &outcome.record
-            && let Some(records) = host_records.attachments.get(&after.owner.target)
-            && let Some(before) = records.iter().find(|record| record.owner == after.owner)
-        {
-            let kept = BTreeSet::from_iter(after.service_ids());
-            dropped.extend(before.service_ids().filter(|id| !kept.contains(id)));
-        }
+        let ChangeResult::Attached(outcome) = result else {
+            continue;
+        };
+        let after = &outcome.record;
+        let Some(before) = find_record_before_change(host_records, after) else {
+            continue;
+        };
+
+        let kept = BTreeSet::from_iter(after.service_ids());
+        abandoned.extend(before.service_ids().filter(|id| !kept.contains(id)));
     }
-    dropped
+    abandoned
+}
+
+/// Returns the earlier record of the attachment `after`, or `None` if the attachment is new.
+fn find_record_before_change<'r>(
+    host_records: &'r HostRecordsSnapshot<'_>,
+    after: &AttachmentRecord,
+) -> Option<&'r AttachmentRecord> {
+    let records = host_records.attachments.get(&after.owner.target)?;
+    records.iter().find(|record| record.owner == after.owner)
 }
 
 fn remove_services_without_backends(ctx: &Context, services: &BTreeSet<ServiceId>) -> Result<()> {

@@ -39,6 +39,32 @@ pub(super) struct HostRecordsSnapshot<'a> {
     missing_bridges: Vec<&'a IfName>,
 }
 
+/// The fields `attachments` and `veth_peers` of a `HostRecordsSnapshot`.
+#[derive(Default)]
+struct GroupedAttachments {
+    attachments: BTreeMap<Target, Vec<AttachmentRecord>>,
+    veth_peers: BTreeMap<Target, Vec<(IfName, AttachmentId)>>,
+}
+
+/// Groups the attachments, and the peer ends of veth pairs, by their target. Skips the links that a
+/// container engine manages.
+fn group_by_target(records: Vec<AttachmentRecord>) -> GroupedAttachments {
+    let mut grouped = GroupedAttachments::default();
+    for record in records {
+        if record.engine_network.is_some() {
+            continue;
+        }
+
+        if let Some(peer) = &record.peer {
+            let peer_ends = grouped.veth_peers.entry(peer.target.clone()).or_default();
+            peer_ends.push((peer.ifname.clone(), record.owner.clone()));
+        }
+        let target = record.owner.target.clone();
+        grouped.attachments.entry(target).or_default().push(record);
+    }
+    grouped
+}
+
 impl<'a> HostRecordsSnapshot<'a> {
     /// Reads the snapshot, with a warning for each unreadable attachment record.
     pub fn read(
@@ -52,23 +78,10 @@ impl<'a> HostRecordsSnapshot<'a> {
             ctx.warn(unreadable.to_string());
         }
 
-        let mut attachments: BTreeMap<Target, Vec<AttachmentRecord>> = BTreeMap::new();
-        let mut veth_peers: BTreeMap<Target, Vec<_>> = BTreeMap::new();
-        for record in list.records {
-            if record.engine_network.is_some() {
-                // Skip links that a container engine manages.
-                continue;
-            }
-            if let Some(peer) = &record.peer {
-                let peer_end = (peer.ifname.clone(), record.owner.clone());
-                veth_peers
-                    .entry(peer.target.clone())
-                    .or_default()
-                    .push(peer_end);
-            }
-            let target_records = attachments.entry(record.owner.target.clone());
-            target_records.or_default().push(record);
-        }
+        let GroupedAttachments {
+            attachments,
+            veth_peers,
+        } = group_by_target(list.records);
 
         let bridges =
             registry.list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
@@ -87,6 +100,8 @@ impl<'a> HostRecordsSnapshot<'a> {
             attachments,
             veth_peers,
             networks: registry.network_records()?,
+            // Only a fabric, a group of hosts joined by tunnels, records which tenant numbers are
+            // taken.
             tenant_numbers: match ctx.fabric_overlay() {
                 Some(_) => registry.used_tenant_numbers()?,
                 None => UsedOrRetiredTenantNumbers::default(),
@@ -152,12 +167,16 @@ impl<'a> HostRecordsSnapshot<'a> {
     /// Returns whether applying the file may free an address that currently has an owner.
     pub fn may_free_address(&self, record: &AddressRecord) -> bool {
         let Some(owner) = &record.owner else {
+            // No attachment has the address. If a link of the host has it, pruning may remove that
+            // link.
             return record.host_link.is_some() && self.options.prune.removes_objects();
         };
+        // In a dry run, the attachment that has the address may already count as pruned.
         if self.detached.contains(owner) {
             return true;
         }
 
+        // The file may change the attachments of any target that it lists on this host.
         let mut items = self.topology.attachments.iter();
         owner.host == self.ctx.host && items.any(|item| item.request.target == owner.target)
     }
@@ -173,13 +192,13 @@ impl<'a> HostRecordsSnapshot<'a> {
     }
 
     /// Returns whether the settings that the file omits are removed from an object that belongs to
-    /// the topology `owner`.
-    pub fn should_prune_settings_of(&self, owner: Option<&TopologyName>) -> bool {
-        self.should_prune_settings(self.is_owned_by_topology(owner))
+    /// the topology `owning_topology`.
+    pub fn should_prune_settings_of(&self, owning_topology: Option<&TopologyName>) -> bool {
+        self.should_prune_settings(self.is_owned_by_topology(owning_topology))
     }
 
-    /// Returns whether an object recorded for `owner` belongs to the topology being applied.
-    pub fn is_owned_by_topology(&self, owner: Option<&TopologyName>) -> bool {
-        owner.is_some() && owner == self.ctx.origin.topology_name()
+    /// Returns whether `owning_topology`, from an object's record, is the topology being applied.
+    pub fn is_owned_by_topology(&self, owning_topology: Option<&TopologyName>) -> bool {
+        owning_topology.is_some() && owning_topology == self.ctx.origin.topology_name()
     }
 }

@@ -1,4 +1,6 @@
-//! Compares and applies a file's tunnels.
+//! Compares and applies a file's tunnels. `plan_change` builds a `TunnelTask`, which
+//! `apply_planned_tunnel_change` carries out and `dry_run_commands` prints. To prune settings is to
+//! remove from a tunnel what the file omits.
 
 use super::repairs::PendingRepairs;
 use super::snapshot::HostRecordsSnapshot;
@@ -11,18 +13,34 @@ use netpipe_host::tunnel::exact;
 use netpipe_host::vlan;
 use netpipe_reconcile::ObjectKind;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::topology::TunnelItem;
+use netpipe_spec::topology::{BridgeItem, TunnelItem};
 use netpipe_spec::{TunnelSpec, VlanEdits, join_with_commas};
 
 /// The planned change to one tunnel.
 #[derive(Debug)]
 pub(super) struct TunnelTask {
     spec: TunnelSpec,
-    /// Whether the recorded tunnel loses the settings that `spec` omits.
-    is_exact: bool,
-    /// The repairs to run before the tunnel is extended. Set only if the record agrees with the
-    /// file.
-    repairs: Option<PendingRepairs>,
+    mode: TunnelChangeMode,
+}
+
+#[derive(Debug)]
+enum TunnelChangeMode {
+    /// Adds a tunnel that has no record, or whose last operation was interrupted.
+    Add,
+    /// Gives the recorded tunnel exactly the task's settings, and removes any others.
+    Exact,
+    /// Runs these repairs, and then adds the missing peers and VLANs. The record agrees with the file.
+    Extend(PendingRepairs),
+}
+
+impl TunnelTask {
+    fn is_exact(&self) -> bool {
+        matches!(self.mode, TunnelChangeMode::Exact)
+    }
+
+    fn existing_tunnel_policy(&self) -> tunnels::ExistingTunnelPolicy {
+        tunnels::ExistingTunnelPolicy::ignore_if(self.is_exact())
+    }
 }
 
 fn describe_tunnel(spec: &TunnelSpec) -> String {
@@ -46,92 +64,107 @@ pub(super) fn plan_change(
         name,
         describe_tunnel(&item.spec),
     );
-    let task = TunnelTask {
-        spec: item.spec.clone(),
-        is_exact: false,
-        repairs: None,
-    };
-
-    let Some(record) = host_records
-        .tunnels
-        .iter()
-        .find(|record| record.name == *name)
-    else {
+    let Some(record) = find_tunnel_record(host_records, &item.spec) else {
+        let task = TunnelTask {
+            spec: item.spec.clone(),
+            mode: TunnelChangeMode::Add,
+        };
         return Some((change, Ok(task)));
     };
+
     change.action = ChangeAction::Change;
-    plan_existing_tunnel_change(host_records, item, record, task, change)
+    let task = plan_existing_tunnel_change(host_records, item, record, &mut change.reasons);
+    if task.is_ok() && change.reasons.is_empty() {
+        return None;
+    }
+    Some((change, task))
 }
 
-/// Plans the change for a tunnel that has a record. Returns `None` if the tunnel is unchanged.
+fn find_tunnel_record<'r>(
+    host_records: &'r HostRecordsSnapshot<'_>,
+    spec: &TunnelSpec,
+) -> Option<&'r TunnelRecord> {
+    host_records
+        .tunnels
+        .iter()
+        .find(|record| record.name == spec.name)
+}
+
+/// Plans the change for a tunnel that has a record. Adds the differences that it finds to `reasons`,
+/// even if it then fails.
 fn plan_existing_tunnel_change(
     host_records: &HostRecordsSnapshot<'_>,
     item: &TunnelItem,
     record: &TunnelRecord,
-    mut task: TunnelTask,
-    mut change: ResourceChange,
-) -> Option<(ResourceChange, Result<TunnelTask>)> {
+    reasons: &mut Vec<String>,
+) -> Result<TunnelTask> {
+    let ctx = host_records.ctx;
     let is_owned = host_records.is_owned_by_topology(record.topology.as_ref());
     let prunes_settings = host_records.should_prune_settings(is_owned);
     let error_prefix = format!("cannot change tunnel `{}`", item.spec.name);
-    let difference = tunnels::find_request_mismatch(record, &task.spec);
-    let contradicts = difference.is_some();
 
-    // If the file conflicts with the tunnel's record, fail unless this topology owns the tunnel or
-    // `--replace` is given.
-    if let Some(difference) = difference {
-        change.reasons.push(difference.to_string());
+    let mut spec = item.spec.clone();
+    if let Some(conflict) = tunnels::find_request_mismatch(record, &spec) {
         if !is_owned && !host_records.options.replace {
-            let error = difference
+            reasons.push(conflict.to_string());
+            return Err(conflict
                 .with_prefix(&error_prefix)
-                .with_hint("this topology does not own it, so `apply` also needs --replace");
-            return Some((change, Err(error)));
+                .with_hint("this topology does not own it, so `apply` also needs --replace"));
         }
         if !prunes_settings {
-            task.spec = with_existing_peers_and_vlans(host_records.ctx, record, &item.spec);
+            spec = with_existing_peers_and_vlans(ctx, record, &spec);
         }
+        // Ignore an error for now: the tunnel's new bridge may not exist yet. Any other error recurs
+        // when the commands are planned or the change is applied.
+        reasons.extend(
+            describe_exact_change(ctx, record, &spec)
+                .unwrap_or_else(|_| vec![conflict.to_string()]),
+        );
+    } else if prunes_settings {
+        reasons.extend(
+            describe_exact_change(ctx, record, &spec)
+                .map_err(|error| error.with_prefix(&error_prefix))?,
+        );
     }
 
-    // Give the tunnel exactly the task's settings, if they differ from the record.
-    if contradicts || prunes_settings {
-        match exact::build_new_record_if_options_differ(host_records.ctx, record, &task.spec) {
-            Ok(planned) => {
-                change.reasons = planned.map(|planned| planned.reasons).unwrap_or_default();
-            }
-            // Ignore the error for now: the tunnel's new bridge may not exist yet. Any other error
-            // recurs when the commands are planned or the change is applied.
-            Err(_) if contradicts => {}
-            Err(error) => return Some((change, Err(error.with_prefix(&error_prefix)))),
-        }
-        if !change.reasons.is_empty() {
-            task.is_exact = true;
-            return Some((change, Ok(task)));
-        }
-    }
-
-    // No setting has to be changed or removed, so plan only to add missing peers and VLANs, and to
-    // repair the tunnel.
-    change
-        .reasons
-        .extend(describe_missing_peers_and_vlans(record, &task.spec));
-
-    let mut repairs = PendingRepairs::default();
-    if let Err(error) = repairs.add_if_drifted(host_records.ctx, ObjectKind::Tunnel, record) {
-        return Some((change, Err(error)));
-    }
-    change.reasons.extend(repairs.reasons.iter().cloned());
-    if record.is_unfinished() {
-        // Do not repair a tunnel whose last operation was interrupted, because a repair might roll
-        // that operation back. Adding the tunnel again recovers the record, and then creates the
-        // tunnel.
-        change
-            .reasons
-            .push(format!("it is {}", record.state_label()));
+    let mode = if reasons.is_empty() {
+        plan_extension(ctx, record, &spec, reasons)?
     } else {
-        task.repairs = Some(repairs);
-    }
+        TunnelChangeMode::Exact
+    };
+    Ok(TunnelTask { spec, mode })
+}
 
-    (!change.reasons.is_empty()).then_some((change, Ok(task)))
+/// Describes the settings that must be changed or removed for the tunnel to match `spec` exactly.
+fn describe_exact_change(
+    ctx: &Context,
+    record: &TunnelRecord,
+    spec: &TunnelSpec,
+) -> Result<Vec<String>> {
+    let planned = exact::build_new_record_if_options_differ(ctx, record, spec)?;
+    Ok(planned.map(|planned| planned.reasons).unwrap_or_default())
+}
+
+/// Plans only to add missing peers and VLANs, and to repair the tunnel. Adds what it finds to
+/// `reasons`.
+fn plan_extension(
+    ctx: &Context,
+    record: &TunnelRecord,
+    spec: &TunnelSpec,
+    reasons: &mut Vec<String>,
+) -> Result<TunnelChangeMode> {
+    reasons.extend(describe_missing_peers_and_vlans(record, spec));
+    let mut repairs = PendingRepairs::default();
+    repairs.add_if_drifted(ctx, ObjectKind::Tunnel, record)?;
+    reasons.extend(repairs.reasons.iter().cloned());
+
+    // Do not repair a tunnel whose last operation was interrupted, because a repair might roll that
+    // operation back. Adding the tunnel again recovers the record, and then creates the tunnel.
+    if record.is_unfinished() {
+        reasons.push(format!("it is {}", record.state_label()));
+        return Ok(TunnelChangeMode::Add);
+    }
+    Ok(TunnelChangeMode::Extend(repairs))
 }
 
 /// Describes the peers and VLANs that `spec` adds to the recorded tunnel.
@@ -161,11 +194,11 @@ fn with_existing_peers_and_vlans(
         merged.vlans.added.tagged = extended.vlans.added.tagged;
     }
 
-    let unrecorded = vlan::list_unrecorded_port_vlans(ctx)
-        .unwrap_or_default()
-        .into_iter();
-    for (.., vlans) in unrecorded.filter(|(_, port, _)| *port == record.name) {
-        merged.vlans.added.add(&vlans.tagged, false);
+    // Also keep the tagged VLANs that the tunnel's port has in the kernel without a record.
+    for (_bridge, port, vlans) in vlan::list_unrecorded_port_vlans(ctx).unwrap_or_default() {
+        if port == record.name {
+            merged.vlans.added.add_tagged(&vlans.tagged);
+        }
     }
 
     match merged.validated() {
@@ -175,18 +208,119 @@ fn with_existing_peers_and_vlans(
 }
 
 pub(super) fn apply_planned_tunnel_change(ctx: &Context, task: &TunnelTask) -> Result<()> {
-    if task.is_exact {
+    if task.is_exact() {
         return netpipe_tenants::guarded_host_tunnel::apply_exact_options(ctx, &task.spec)
             .map(drop);
     }
-    if let Some(repairs) = &task.repairs {
+    if let TunnelChangeMode::Extend(repairs) = &task.mode {
         repairs.repair_objects_of_kind(ctx, ObjectKind::Tunnel)?;
     }
     netpipe_tenants::guarded_host_tunnel::add_with_container_drop_rules(ctx, &task.spec).map(drop)
 }
 
-/// Returns the dry-run commands for a tunnel whose bridge has yet to be created.
-fn dry_run_with_future_bridge(ctx: &Context, task: &TunnelTask) -> Result<Vec<String>> {
+pub(super) fn dry_run_commands(
+    host_records: &HostRecordsSnapshot<'_>,
+    task: &TunnelTask,
+) -> Result<Vec<String>> {
+    let ctx = host_records.ctx;
+    let spec = &task.spec;
+    let new_bridge = find_bridge_to_be_created(host_records, spec);
+
+    let mut commands = Vec::new();
+    if let Some(record) = find_tunnel_record(host_records, spec) {
+        match task.mode {
+            TunnelChangeMode::Extend(_) => return dry_run_extension(ctx, record, spec),
+            TunnelChangeMode::Exact if new_bridge.is_none() => {
+                return dry_run_exact_change(ctx, record, spec);
+            }
+            // A tunnel that moves to a bridge that does not exist yet is deleted and created again.
+            TunnelChangeMode::Exact => commands.extend(tunnels::dry_run_delete(ctx, &spec.name)?),
+            TunnelChangeMode::Add => {}
+        }
+    }
+
+    commands.extend(match new_bridge {
+        Some(bridge) => dry_run_add_to_new_bridge(ctx, task, bridge)?,
+        None => tunnels::dry_run_add(ctx, spec, task.existing_tunnel_policy())?,
+    });
+    Ok(commands)
+}
+
+/// Returns the tunnel's bridge if the file defines it and it does not exist yet.
+fn find_bridge_to_be_created<'r>(
+    host_records: &'r HostRecordsSnapshot<'_>,
+    spec: &TunnelSpec,
+) -> Option<&'r BridgeItem> {
+    let name = spec.bridge.as_ref()?;
+    if !host_records.is_bridge_to_be_created(name) {
+        return None;
+    }
+    host_records
+        .topology
+        .bridges
+        .iter()
+        .find(|bridge| bridge.name == *name)
+}
+
+fn dry_run_extension(
+    ctx: &Context,
+    record: &TunnelRecord,
+    spec: &TunnelSpec,
+) -> Result<Vec<String>> {
+    let extended = amend::with_requested_peers_and_vlans(record, spec);
+    let steps = PeerAndVlanChange::new(ctx, record, extended)?.plan_steps(ctx)?;
+    let no_target = "";
+    Ok(messages::steps_to_shell_commands(&steps, no_target))
+}
+
+fn dry_run_exact_change(
+    ctx: &Context,
+    record: &TunnelRecord,
+    spec: &TunnelSpec,
+) -> Result<Vec<String>> {
+    let name = &spec.name;
+    messages::with_error_context(&format!("cannot change tunnel `{name}`"), || {
+        match exact::build_new_record_if_options_differ(ctx, record, spec)? {
+            Some(planned) => planned.dry_run_commands(ctx, record),
+            None => Ok(Vec::new()),
+        }
+    })
+}
+
+/// Returns the commands that create a tunnel on a bridge that the same apply creates.
+fn dry_run_add_to_new_bridge(
+    ctx: &Context,
+    task: &TunnelTask,
+    bridge: &BridgeItem,
+) -> Result<Vec<String>> {
+    let spec = &task.spec;
+    let name = &spec.name;
+    let mut commands = if bridge.ovs {
+        vec![format!(
+            "ovs-vsctl add-port {} {name} -- set Interface {name} type={}",
+            bridge.name, spec.kind
+        )]
+    } else {
+        dry_run_add_to_new_linux_bridge(ctx, task)?
+    };
+
+    let is_bridge_itself = false;
+    commands.extend(super::vlans::dry_run_for_new_port(
+        name,
+        is_bridge_itself,
+        &spec.vlans,
+    ));
+    commands.extend(
+        spec.peers
+            .iter()
+            .map(|ip| format!("netpipe tunnel peer add {name} {ip}")),
+    );
+    Ok(commands)
+}
+
+/// Returns the commands that create the tunnel's link and plug it into a Linux bridge that has yet
+/// to be created.
+fn dry_run_add_to_new_linux_bridge(ctx: &Context, task: &TunnelTask) -> Result<Vec<String>> {
     let TunnelSpec { name, .. } = &task.spec;
     let without_bridge = TunnelSpec {
         bridge: None,
@@ -195,11 +329,7 @@ fn dry_run_with_future_bridge(ctx: &Context, task: &TunnelTask) -> Result<Vec<St
         peers: Vec::new(),
         ..task.spec.clone()
     };
-    let mut commands = tunnels::dry_run_add(
-        ctx,
-        &without_bridge,
-        tunnels::ExistingTunnelPolicy::ignore_if(task.is_exact),
-    )?;
+    let mut commands = tunnels::dry_run_add(ctx, &without_bridge, task.existing_tunnel_policy())?;
 
     if let Some(bridge) = &task.spec.bridge {
         commands.push(format!("ip link set {name} master {bridge}"));
@@ -208,76 +338,6 @@ fn dry_run_with_future_bridge(ctx: &Context, task: &TunnelTask) -> Result<Vec<St
         commands.push(format!(
             "bridge vlan add dev {name} vid {vlan} pvid untagged"
         ));
-    }
-    Ok(commands)
-}
-
-pub(super) fn dry_run_commands(
-    host_records: &HostRecordsSnapshot<'_>,
-    task: &TunnelTask,
-) -> Result<Vec<String>> {
-    let ctx = host_records.ctx;
-    let name = &task.spec.name;
-    let mut commands = Vec::new();
-    let spec = &task.spec;
-
-    let mut bridges = host_records.topology.bridges.iter();
-    let new_bridge = bridges.find(|bridge| {
-        Some(&bridge.name) == spec.bridge.as_ref()
-            && host_records.is_bridge_to_be_created(&bridge.name)
-    });
-    let existing = host_records
-        .tunnels
-        .iter()
-        .find(|record| record.name == *name);
-
-    // An exact change happens in place, unless the tunnel moves to a bridge that does not exist yet.
-    if task.is_exact
-        && let Some(record) = existing
-    {
-        if new_bridge.is_none() {
-            return messages::with_error_context(&format!("cannot change tunnel `{name}`"), || {
-                let planned = exact::build_new_record_if_options_differ(ctx, record, spec)?;
-                planned.map_or(Ok(Vec::new()), |planned| {
-                    planned.dry_run_commands(ctx, record)
-                })
-            });
-        }
-        commands.extend(tunnels::dry_run_delete(ctx, name)?);
-    }
-
-    // Show the additions to an existing tunnel, or else the tunnel's creation.
-    match (existing, new_bridge) {
-        (Some(record), _) if task.repairs.is_some() => {
-            let steps = PeerAndVlanChange::new(
-                ctx,
-                record,
-                amend::with_requested_peers_and_vlans(record, spec),
-            )?
-            .plan_steps(ctx)?;
-            commands.extend(messages::steps_to_shell_commands(&steps, ""));
-        }
-        (_, None) => commands.extend(tunnels::dry_run_add(
-            ctx,
-            spec,
-            tunnels::ExistingTunnelPolicy::ignore_if(task.is_exact),
-        )?),
-        (_, Some(bridge)) => {
-            commands.extend(if bridge.ovs {
-                vec![format!(
-                    "ovs-vsctl add-port {} {name} -- set Interface {name} type={}",
-                    bridge.name, spec.kind
-                )]
-            } else {
-                dry_run_with_future_bridge(ctx, task)?
-            });
-            commands.extend(super::vlans::dry_run_for_new_port(name, false, &spec.vlans));
-            commands.extend(
-                spec.peers
-                    .iter()
-                    .map(|ip| format!("netpipe tunnel peer add {name} {ip}")),
-            );
-        }
     }
     Ok(commands)
 }

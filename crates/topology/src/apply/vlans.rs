@@ -1,4 +1,6 @@
-//! Compares and applies the VLANs of a file's bridge ports.
+//! Compares and applies the VLANs of a topology file's bridge ports. A port's edits are the changes
+//! to its VLANs that netpipe has recorded. The PVID is the VLAN that a port's untagged frames
+//! belong to.
 
 use super::snapshot::HostRecordsSnapshot;
 use super::{ChangeAction, ResourceChange, ResourceKind};
@@ -30,28 +32,46 @@ pub(super) fn plan_change(
         change.action = ChangeAction::Change;
     }
 
+    let desired = item_with_kept_edits(host_records, item, &recorded);
+
+    // The port is unchanged if its record has the desired edits, and the kernel needs no command.
+    let commands = dry_run_commands(host_records, &desired);
+    let is_unchanged = desired.edits == recorded && commands.as_ref().is_ok_and(Vec::is_empty);
+    if is_unchanged {
+        return None;
+    }
+    Some((change, commands.map(|_| desired)))
+}
+
+/// Returns `item` with the port's `recorded` edits merged in, unless the apply prunes those.
+fn item_with_kept_edits(
+    host_records: &HostRecordsSnapshot<'_>,
+    item: &PortVlanItem,
+    recorded: &VlanEdits,
+) -> PortVlanItem {
     let record = host_records
         .bridges
         .iter()
         .find(|record| record.name == item.bridge);
     let topology = record.and_then(|record| record.vlans_of_port(&item.port)?.topology.as_ref());
     let mut desired = item.clone();
-    if !host_records.should_prune_settings_of(topology) {
-        // Keep the port's recorded VLANs, but drop the old PVID's VLAN if the file sets a PVID.
-        // Otherwise frames of the tenant in the old VLAN would still leave the port.
-        let mut kept = recorded.clone();
-        if item.edits.added.pvid.is_some() {
-            kept.added
-                .remove(&recorded.added.pvid.into_iter().collect());
-        }
-        desired.edits = kept.merged_with(&item.edits);
+    if host_records.should_prune_settings_of(topology) {
+        return desired;
     }
 
-    let commands = dry_run_commands(host_records, &desired);
-    let is_unchanged = desired.edits == recorded && commands.as_ref().is_ok_and(Vec::is_empty);
-    (!is_unchanged).then(|| (change, commands.map(|_| desired)))
+    // If the file sets a PVID, drop the old PVID's VLAN. Otherwise that VLAN's frames, which may
+    // belong to another tenant, would still leave through the port.
+    let mut kept = recorded.clone();
+    if item.edits.added.pvid.is_some() {
+        let old_pvid_vlans = recorded.added.pvid.into_iter().collect();
+        kept.added.remove(&old_pvid_vlans);
+    }
+    desired.edits = kept.merged_with(&item.edits);
+    desired
 }
 
+/// Returns the commands that would give the port the edits of `item`. The port need not exist yet
+/// if the file defines it.
 pub(super) fn dry_run_commands(
     host_records: &HostRecordsSnapshot<'_>,
     item: &PortVlanItem,
@@ -61,21 +81,24 @@ pub(super) fn dry_run_commands(
         port,
         edits,
     } = item;
+    let is_bridge_itself = port == bridge;
     let is_in_file = host_records.topology.bridges.iter().any(|bridge_item| {
         let has_port = bridge_item
             .ports
             .iter()
             .any(|port_item| port_item.name == *port);
-        bridge_item.name == *bridge && (port == bridge || has_port)
+        bridge_item.name == *bridge && (is_bridge_itself || has_port)
     });
 
     match vlan::require_editable_port(host_records.ctx, bridge, port) {
         Err(error) if error.kind() == ErrorKind::NotFound && is_in_file => {
-            Ok(dry_run_for_new_port(port, port == bridge, edits))
+            Ok(dry_run_for_new_port(port, is_bridge_itself, edits))
         }
         Err(error) => Err(error),
-        // `true` makes this a dry run.
-        Ok(_) => vlan::replace_port_vlans(host_records.ctx, bridge, port, edits, true),
+        Ok(_) => {
+            let is_dry_run = true;
+            vlan::replace_port_vlans(host_records.ctx, bridge, port, edits, is_dry_run)
+        }
     }
 }
 

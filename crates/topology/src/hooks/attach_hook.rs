@@ -1,6 +1,14 @@
 //! Applies an `attach` hook to one running target, replacing outdated links that conflict with the
-//! hook. A link is outdated if it belongs to the project, but no current hook requests it.
-//! `position` is always the hook's index in the project's record.
+//! hook. Start reading at `LockedProjectHooks::attach_target`.
+//!
+//! A hook is a netpipe command that a Compose file runs for its project. netpipe records the hooks
+//! so that it can apply them to later containers too. `position` is always the hook's index in the
+//! project's record (`self.record`).
+//!
+//! - A hook *claims* the links in its `links`. A claim is *stale* if the hook must be applied to
+//!   that link again.
+//! - A hook is *expired* once a later run of the project's hooks has replaced or omitted it.
+//! - A link is *outdated* if it belongs to the project, but no current hook claims it.
 
 use clap::{Args as _, FromArgMatches as _};
 
@@ -25,63 +33,12 @@ use netpipe_spec::{AttachLinkArgs, AttachLinkOptions, AttachRequest, Target};
 
 /// How a hook's request is applied to its target.
 enum AttachMode<'r> {
-    /// Like a plain `attach`: creates a link, or adds to the given existing attachment.
-    AsTyped(Option<&'r AttachmentRecord>),
+    /// Like a plain `attach`: creates a link.
+    Create,
+    /// Like a plain `attach`: adds to this existing attachment.
+    Extend(&'r AttachmentRecord),
     /// Like `attach --exact`: gives the existing attachment exactly the requested settings.
     Overwrite(&'r AttachmentRecord),
-}
-
-pub(super) fn parse_hook_args(hook: &AttachHook) -> Result<AttachLinkArgs> {
-    let command = clap::Command::new("attach")
-        .no_binary_name(true)
-        .disable_help_flag(true);
-    let matches = AttachLinkArgs::augment_args(command).try_get_matches_from(&hook.args);
-    matches
-        .and_then(|matches| AttachLinkArgs::from_arg_matches(&matches))
-        .map_err(|error| Error::usage(format_clap_error(&error)))
-}
-
-/// Detaches an attachment, and updates the MTU of the other attachments on its link that inherited
-/// its MTU.
-pub(super) fn detach_and_update_neighbour_mtus(ctx: &Context, owner: &AttachmentId) -> Result<()> {
-    let Some(record) = ctx.registry()?.attachment(owner)? else {
-        return Ok(());
-    };
-
-    let run_detach = || {
-        detach::detach_interfaces(
-            ctx,
-            &owner.target,
-            &InterfaceSelector::Named(owner.ifname.clone()),
-        )
-        .map(drop)
-    };
-
-    match NeighbourMtuUpdate::plan_for_detach(ctx, &record)? {
-        Some(mtu_update) => mtu_update.apply_then_run(ctx, run_detach),
-        None => run_detach(),
-    }
-}
-
-/// Returns whether the user chose the interface's name with `-i`, and the name is not of the
-/// default form `ethN` or `npN`.
-fn has_custom_ifname(record: &AttachmentRecord) -> bool {
-    let stem = record
-        .owner
-        .ifname
-        .as_str()
-        .trim_end_matches(|c: char| c.is_ascii_digit());
-    record.named == Some(true) && !matches!(stem, "eth" | "np") && !record.is_host_target()
-}
-
-/// Copies the access lists and port security from another hook of the same link, so that the link
-/// is never unprotected between the two hooks.
-fn copy_security_options(request: &mut AttachRequest, other: AttachLinkOptions) {
-    request.inbound = other.inbound.or(request.inbound.take());
-    request.outbound = other.outbound.or(request.outbound.take());
-    if other.port_security && !request.no_port_security {
-        request.port_security = true;
-    }
 }
 
 impl LockedProjectHooks {
@@ -126,29 +83,46 @@ impl LockedProjectHooks {
 
         let mode = self.choose_attach_mode(position, &request_with_network, &records);
         let reused = match mode {
-            AttachMode::AsTyped(record) => record,
-            AttachMode::Overwrite(record) => Some(record),
+            AttachMode::Create => None,
+            AttachMode::Extend(record) | AttachMode::Overwrite(record) => Some(record),
         };
         self.remove_outdated_conflicts(position, &request_with_network, reused)?;
 
-        let mut request = request_with_network.request.clone();
+        let request = &request_with_network.request;
         let mut outcome = match mode {
-            AttachMode::AsTyped(_) if !hook.exact => attach::attach_target(ctx, &request, None)?,
-            AttachMode::AsTyped(_) => attach_with_exact_options(ctx, request)?,
             AttachMode::Overwrite(record) => {
-                request.ifname = Some(record.owner.ifname.clone());
-                let additions =
-                    self.list_hooks_extending_link(position, &request_with_network, record);
-                for addition in &additions {
-                    copy_security_options(&mut request, parse_hook_args(addition)?.options);
-                }
-                let outcome = attach_with_exact_options(ctx, request)?;
-                self.expire_overwritten_hooks(position, &record.owner, &additions);
-                outcome
+                self.overwrite_link(position, &request_with_network, record)?
             }
+            _ if hook.exact => attach_with_exact_options(ctx, request.clone())?,
+            _ => attach::attach_target(ctx, request, None)?,
         };
 
-        // Record the change for a rollback, and make the project the link's owner if it may be.
+        self.remember_for_rollback(&outcome);
+        self.adopt_if_unowned(&mut outcome.record)?;
+        Ok(outcome)
+    }
+
+    /// Gives the link in `record` exactly the request's settings, and expires the hooks that it
+    /// replaces.
+    fn overwrite_link(
+        &mut self,
+        position: usize,
+        request_with_network: &AttachRequestWithNetwork,
+        record: &AttachmentRecord,
+    ) -> Result<AttachOutcome> {
+        let mut request = request_with_network.request.clone();
+        request.ifname = Some(record.owner.ifname.clone());
+        let additions = self.list_hooks_extending_link(position, request_with_network, record);
+        for addition in &additions {
+            copy_security_options(&mut request, parse_hook_args(addition)?.options);
+        }
+
+        let outcome = attach_with_exact_options(&self.ctx, request)?;
+        self.expire_overwritten_hooks(position, &record.owner, &additions);
+        Ok(outcome)
+    }
+
+    fn remember_for_rollback(&mut self, outcome: &AttachOutcome) {
         if !matches!(
             outcome.change,
             AttachChangeKind::Unchanged | AttachChangeKind::Repaired
@@ -158,14 +132,19 @@ impl LockedProjectHooks {
         if outcome.change == AttachChangeKind::Attached {
             self.created.push(outcome.record.owner.clone());
         }
+    }
 
-        if self.may_adopt_attachment(&outcome.record) {
-            outcome.record.topology = Some(self.record.topology.clone());
-            record_update::update_attachment_record_only(ctx, &outcome.record.owner, |record| {
-                record.topology.clone_from(&outcome.record.topology);
-            })?;
+    /// Makes the project the owner of `attachment`, here and in the store, if it may adopt it.
+    fn adopt_if_unowned(&self, attachment: &mut AttachmentRecord) -> Result<()> {
+        if !self.may_adopt_attachment(attachment) {
+            return Ok(());
         }
-        Ok(outcome)
+
+        attachment.topology = Some(self.record.topology.clone());
+        record_update::update_attachment_record_only(&self.ctx, &attachment.owner, |stored| {
+            stored.topology.clone_from(&attachment.topology);
+        })?;
+        Ok(())
     }
 
     /// Returns the other `attach` hooks that add settings to the link in `record`, or none if the
@@ -182,11 +161,7 @@ impl LockedProjectHooks {
         }
 
         let current_hook = &self.record.hooks[position];
-        let has_predecessor = current_hook.find_requested_link(&record.owner).is_none();
-
-        // Keep expired hooks until the replaced hook has been skipped: that hook expires as soon as
-        // the service's first replica has been handled.
-        let other_hooks = self.record.hooks.iter().filter(|hook| {
+        let mut other_hooks = self.record.hooks.iter().filter(|hook| {
             *hook != current_hook
                 && hook.as_attach().is_some()
                 && hook
@@ -195,8 +170,13 @@ impl LockedProjectHooks {
                     .any(|link| link.matches_attachment(&record.owner))
         });
 
+        // If the current hook does not claim the link yet, the first other hook is the one that it
+        // replaces. That hook may already have expired, when the service's first replica was handled.
+        // So drop it before the expired hooks are filtered out.
+        if current_hook.find_requested_link(&record.owner).is_none() {
+            other_hooks.next();
+        }
         other_hooks
-            .skip(has_predecessor.into())
             .filter(|hook| !hook.expired)
             .filter_map(|hook| hook.as_attach().cloned())
             .collect()
@@ -278,36 +258,57 @@ impl LockedProjectHooks {
         let matching = find_matching_attachment(request, records)
             .filter(|(_, diff)| diff.conflicts.is_empty())
             .map(|(record, _)| record);
-        let hook = &self.record.hooks[position];
 
-        // A repeated hook only adds settings, because later hooks may have given the hook's link
-        // access lists or more addresses.
-        let mut owned_records = records.iter().filter(|record| self.owns_attachment(record));
-        if let Some((record, claim)) = owned_records
-            .find_map(|record| Some((record, hook.find_requested_link(&record.owner)?)))
-        {
-            let mut other_claims = self
-                .list_other_current_hooks(position)
-                .filter_map(|other_hook| other_hook.find_requested_link(&record.owner));
-            let is_intact = !claim.stale && matching == Some(record);
-            if is_intact || other_claims.any(|claim| !claim.stale) {
-                return AttachMode::AsTyped(Some(record));
-            }
-            return AttachMode::Overwrite(record);
+        if let Some(mode) = self.choose_mode_for_claimed_link(position, records, matching) {
+            return mode;
         }
-
-        if matching.is_some_and(|record| !self.is_attachment_outdated(position, record)) {
-            return AttachMode::AsTyped(matching);
+        if let Some(record) = matching
+            && !self.is_attachment_outdated(position, record)
+        {
+            return AttachMode::Extend(record);
         }
         match self.find_link_to_overwrite(position, request_with_network, records, matching) {
             Some(record) => AttachMode::Overwrite(record),
-            None => AttachMode::AsTyped(None),
+            None => AttachMode::Create,
         }
     }
 
+    /// Chooses the mode for a repeated hook, which already claims one of `records`. Returns `None` if
+    /// it claims none. `matching` is the attachment that does not conflict with the request, if any.
+    fn choose_mode_for_claimed_link<'r>(
+        &self,
+        position: usize,
+        records: &'r [AttachmentRecord],
+        matching: Option<&AttachmentRecord>,
+    ) -> Option<AttachMode<'r>> {
+        let hook = &self.record.hooks[position];
+        for record in records.iter().filter(|record| self.owns_attachment(record)) {
+            let Some(claim) = hook.find_requested_link(&record.owner) else {
+                continue;
+            };
+
+            // A repeated hook only adds settings, because later hooks may have given the hook's link
+            // access lists or more addresses.
+            let is_intact = !claim.stale && matching == Some(record);
+            if is_intact || self.has_fresh_claim_of_other_hook(position, record) {
+                return Some(AttachMode::Extend(record));
+            }
+            return Some(AttachMode::Overwrite(record));
+        }
+        None
+    }
+
+    /// Returns whether another current hook has a claim on the attachment that is not stale.
+    fn has_fresh_claim_of_other_hook(&self, position: usize, record: &AttachmentRecord) -> bool {
+        self.list_other_current_hooks(position)
+            .filter_map(|other_hook| other_hook.find_requested_link(&record.owner))
+            .any(|claim| !claim.stale)
+    }
+
     /// Returns the existing link that a new or edited hook takes over. The candidates are, best
-    /// first: the `matching` link, a link that blocks the request, and an outdated link on the same
-    /// segment. The link's name must fit the request.
+    /// first: the `matching` link, a link on the request's segment that blocks the request, any
+    /// other link that blocks it, and an outdated link on that segment. The link's name must fit
+    /// the request.
     fn find_link_to_overwrite<'r>(
         &self,
         position: usize,
@@ -401,6 +402,59 @@ impl LockedProjectHooks {
                 hook.expired = true;
             }
         }
+    }
+}
+
+pub(super) fn parse_hook_args(hook: &AttachHook) -> Result<AttachLinkArgs> {
+    let command = clap::Command::new("attach")
+        .no_binary_name(true)
+        .disable_help_flag(true);
+    let matches = AttachLinkArgs::augment_args(command).try_get_matches_from(&hook.args);
+    matches
+        .and_then(|matches| AttachLinkArgs::from_arg_matches(&matches))
+        .map_err(|error| Error::usage(format_clap_error(&error)))
+}
+
+/// Detaches an attachment, and updates the MTU of the other attachments on its link that inherited
+/// its MTU.
+pub(super) fn detach_and_update_neighbour_mtus(ctx: &Context, owner: &AttachmentId) -> Result<()> {
+    let Some(record) = ctx.registry()?.attachment(owner)? else {
+        return Ok(());
+    };
+
+    let run_detach = || {
+        detach::detach_interfaces(
+            ctx,
+            &owner.target,
+            &InterfaceSelector::Named(owner.ifname.clone()),
+        )
+        .map(drop)
+    };
+
+    match NeighbourMtuUpdate::plan_for_detach(ctx, &record)? {
+        Some(mtu_update) => mtu_update.apply_then_run(ctx, run_detach),
+        None => run_detach(),
+    }
+}
+
+/// Returns whether the user chose the interface's name with `-i`, and the name is not of the
+/// default form `ethN` or `npN`.
+fn has_custom_ifname(record: &AttachmentRecord) -> bool {
+    let stem = record
+        .owner
+        .ifname
+        .as_str()
+        .trim_end_matches(|c: char| c.is_ascii_digit());
+    record.named == Some(true) && !matches!(stem, "eth" | "np") && !record.is_host_target()
+}
+
+/// Copies the access lists and port security from another hook of the same link, so that the link
+/// is never unprotected between the two hooks.
+fn copy_security_options(request: &mut AttachRequest, other: AttachLinkOptions) {
+    request.inbound = other.inbound.or(request.inbound.take());
+    request.outbound = other.outbound.or(request.outbound.take());
+    if other.port_security && !request.no_port_security {
+        request.port_security = true;
     }
 }
 

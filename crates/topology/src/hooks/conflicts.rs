@@ -1,4 +1,8 @@
-//! Decides whether an existing attachment conflicts with a hook's request. Does no I/O.
+//! Decides whether an existing attachment conflicts with a hook's request. Does no I/O. Start
+//! reading at `is_blocked_by`.
+//!
+//! An attachment is an interface that netpipe put into a target, such as a container. A hook is a
+//! netpipe command that a Compose project runs for its containers.
 
 use ipnetwork::IpNetwork;
 
@@ -62,14 +66,15 @@ impl AttachRequestWithNetwork {
         }
     }
 
-    /// Returns whether the request and the attachment cannot share their NIC. A NIC supports only
-    /// one of these at a time: one `phys:` link, one `passthru` macvlan, other macvlans, or ipvlans
-    /// of a single mode.
+    /// Returns whether the request and the attachment cannot share their NIC. Macvlans with their
+    /// own MACs can share a NIC, and so can ipvlans of the same mode. A `phys:` link or a
+    /// `passthru` macvlan needs the NIC for itself.
     fn competes_for_nic(&self, record: &AttachmentRecord) -> bool {
         let request = &self.request;
         if request.link.name != record.link {
             return false;
         }
+        // A NIC that is given without a kind gets a macvlan.
         let kind = request.link.kind.unwrap_or(LinkKind::Macvlan);
         if kind == LinkKind::Phys || record.kind == LinkKind::Phys {
             return true;
@@ -86,6 +91,7 @@ impl AttachRequestWithNetwork {
         let have_same_ipvlan_mode =
             requested == existing && existing.link_kind() == LinkKind::Ipvlan;
         let can_share = have_own_macs || have_same_ipvlan_mode;
+        // Subinterfaces in different VLANs sit on different VLAN links, so they never compete.
         request.port_vlan() == record.vlan && !can_share
     }
 
@@ -94,17 +100,17 @@ impl AttachRequestWithNetwork {
     pub fn is_blocked_by(&self, record: &AttachmentRecord) -> bool {
         let request = &self.request;
         let existing_addresses = record.static_and_leased_addresses();
-        let has_address = request
+        let is_address_taken = request
             .static_ips_of_both_ends()
             .any(|ip| existing_addresses.iter().any(|address| address.ip() == ip));
-        let has_mac = request.mac.as_ref().is_some_and(|mac| mac.0 == record.mac);
-        let has_port_name =
+        let is_mac_taken = request.mac.as_ref().is_some_and(|mac| mac.0 == record.mac);
+        let is_host_ifname_taken =
             request.host_ifname.is_some() && request.host_ifname == record.host_ifname;
 
-        let clashes_on_segment = (has_address || has_mac) && self.shares_segment(record);
+        let clashes_on_segment = (is_address_taken || is_mac_taken) && self.shares_segment(record);
 
         clashes_on_segment
-            || has_port_name
+            || is_host_ifname_taken
             || self.competes_for_nic(record)
             || self.clashes_within_target(record)
     }
@@ -118,23 +124,27 @@ impl AttachRequestWithNetwork {
         }
 
         let existing_addresses = record.static_and_leased_addresses();
-        let has_pool = !request.same_subnet
+        let pool_overlaps = !request.same_subnet
             && self.pools.iter().any(|pool| {
                 existing_addresses
                     .iter()
                     .any(|address| subnets_overlap(*address, *pool))
             });
-        let has_name = request.ifname.as_ref() == Some(&record.owner.ifname);
+        let is_ifname_taken = request.ifname.as_ref() == Some(&record.owner.ifname);
         let route_key = |route: &RouteSpec| (route.destination, route.metric, route.table);
-        let has_route = request.routes.iter().any(|requested_route| {
+        let is_route_taken = request.routes.iter().any(|requested_route| {
             record
                 .routes
                 .iter()
                 .any(|route| route_key(route) == route_key(requested_route))
         });
-        let has_port = self.list_nonconflicting_ports(record) != record.publish;
+        let is_port_taken = self.list_nonconflicting_ports(record) != record.publish;
 
-        has_name || has_pool || has_route || has_port || subnet_overlaps_attachment(request, record)
+        is_ifname_taken
+            || pool_overlaps
+            || is_route_taken
+            || is_port_taken
+            || subnet_overlaps_attachment(request, record)
     }
 
     /// Returns the attachment's published ports that do not conflict with the request. Backends of
@@ -167,14 +177,18 @@ pub(super) fn describe_single_container_option(args: &AttachLinkArgs) -> Option<
         }
     }
 
-    match (&args.link, &args.options.mac, &args.options.host_ifname) {
-        (LinkArg::Link(link), ..) if link.kind == Some(LinkKind::Phys) => {
-            Some(format!("the interface `{}`", link.name))
-        }
-        (_, Some(mac), _) => Some(format!("the MAC {}", mac.0)),
-        (.., Some(name)) => Some(format!("the host interface `{name}`")),
-        _ => None,
+    if let LinkArg::Link(link) = &args.link
+        && link.kind == Some(LinkKind::Phys)
+    {
+        return Some(format!("the interface `{}`", link.name));
     }
+    if let Some(mac) = &args.options.mac {
+        return Some(format!("the MAC {}", mac.0));
+    }
+    if let Some(name) = &args.options.host_ifname {
+        return Some(format!("the host interface `{name}`"));
+    }
+    None
 }
 
 #[cfg(test)]

@@ -1,4 +1,10 @@
-//! Applies a hook to the containers of its Compose service.
+//! Applies a hook to the containers of its Compose service, which are called replicas.
+//! `select_targets_and_trim_links` chooses the containers, and `apply_hook` handles one of them.
+//!
+//! A hook is a netpipe command that Compose runs in a project's sidecar container. `position` is
+//! its index in the project's record. A run is one start of the sidecar, and runs are numbered. A
+//! hook's link is stale if the hook must be applied to it again. A one-off container comes from
+//! `docker compose run`.
 
 use super::attach_hook::parse_hook_args;
 use super::conflicts::describe_single_container_option;
@@ -24,23 +30,48 @@ pub(super) struct HookTargets {
     pub rejections: Vec<Error>,
 }
 
+impl HookTargets {
+    fn all_of(replicas: &[&ProjectContainer]) -> Self {
+        Self {
+            selected: replicas
+                .iter()
+                .map(|container| container_target(container))
+                .collect(),
+            rejections: Vec::new(),
+        }
+    }
+}
+
+/// A setting that only one container can have, such as a static address.
+struct ExclusiveResource {
+    /// The setting, worded for messages.
+    description: String,
+    /// The containers that have the setting now.
+    holders: Vec<Target>,
+}
+
+fn container_target(container: &ProjectContainer) -> Target {
+    Target::Container(container.name.clone())
+}
+
 /// Chooses the container for a hook that only one container can have: the container that has the
 /// hook now, or else the first replica. A one-off container is chosen only if it is running and the
 /// service has no regular container.
 fn choose_replica_for_exclusive_hook<'c>(
     replicas: &[&'c ProjectContainer],
-    owners: &[Target],
+    holders: &[Target],
 ) -> Option<&'c ProjectContainer> {
-    let candidates = replicas
+    let mut candidates = replicas.to_vec();
+    if replicas.iter().all(|container| container.is_one_off) {
+        candidates.retain(|container| container.is_running);
+    } else {
+        candidates.retain(|container| !container.is_one_off);
+    }
+
+    let holder = candidates
         .iter()
-        .copied()
-        .filter(|container| container.is_running || !container.is_one_off);
-    candidates.min_by_key(|container| {
-        (
-            container.is_one_off,
-            !owners.contains(&Target::Container(container.name.clone())),
-        )
-    })
+        .find(|container| holders.contains(&container_target(container)));
+    holder.or(candidates.first()).copied()
 }
 
 impl LockedProjectHooks {
@@ -65,21 +96,13 @@ impl LockedProjectHooks {
         );
         replicas.dedup_by_key(|container| container.name.clone());
 
-        // Without an exclusive setting, or a container to give it to, every replica is a target.
-        let exclusive = self
-            .find_exclusive_resource(position)?
-            .and_then(|(resource, owners)| {
-                let owner = choose_replica_for_exclusive_hook(&replicas, &owners)?;
-                Some((resource, owner))
-            });
-        let Some((resource, owner)) = exclusive else {
-            for container in &replicas {
-                targets
-                    .selected
-                    .push(Target::Container(container.name.clone()));
-            }
-            return Ok(targets);
+        let Some(exclusive) = self.find_exclusive_resource(position)? else {
+            return Ok(HookTargets::all_of(&replicas));
         };
+        let Some(owner) = choose_replica_for_exclusive_hook(&replicas, &exclusive.holders) else {
+            return Ok(HookTargets::all_of(&replicas));
+        };
+        let resource = exclusive.description;
 
         for other in replicas
             .iter()
@@ -95,46 +118,59 @@ impl LockedProjectHooks {
             );
         }
 
-        targets.selected.push(Target::Container(owner.name.clone()));
+        targets.selected.push(container_target(owner));
         self.record.hooks[position]
             .links
             .retain(|link| targets.selected.contains(&link.target));
         Ok(targets)
     }
 
-    /// Returns the hook's setting that only one container can have, such as a static address, and
-    /// the containers that have it now.
+    /// Returns the hook's setting that only one container can have, if any.
     ///
     /// The setting may come from an earlier hook for the same link. Both hooks must then go to the
     /// same container, or the other replicas would get a link without the first hook's access lists
     /// and port security.
-    fn find_exclusive_resource(&self, position: usize) -> Result<Option<(String, Vec<Target>)>> {
+    fn find_exclusive_resource(&self, position: usize) -> Result<Option<ExclusiveResource>> {
         let current_hook = &self.record.hooks[position];
         let Some(current_args) = current_hook.as_attach().map(parse_hook_args).transpose()? else {
             return Ok(None);
         };
 
         for (index, hook) in self.record.hooks.iter().enumerate() {
-            // Decide whether `hook` precedes the current hook. A hook of a later run always does,
-            // even if it is further down the list: an edited hook is recorded after the hooks that
-            // its run has not repeated yet.
-            let is_in_later_run = hook.run.number > current_hook.run.number;
-            let is_earlier_in_run = hook.run.number == current_hook.run.number && index <= position;
-            let comes_first = is_in_later_run || is_earlier_in_run;
-            let is_sibling = comes_first && !hook.expired && hook.target() == current_hook.target();
-            if is_sibling
-                && let Some(args) = hook.as_attach().map(parse_hook_args).transpose()?
-                && args.link == current_args.link
-                && args.options.vlan == current_args.options.vlan
-                && let Some(resource) = describe_single_container_option(&args)
-            {
-                return Ok(Some((
-                    resource,
-                    hook.links.iter().map(|link| link.target.clone()).collect(),
-                )));
+            if !self.is_earlier_sibling(index, position) {
+                continue;
+            }
+            let Some(attach_hook) = hook.as_attach() else {
+                continue;
+            };
+
+            let args = parse_hook_args(attach_hook)?;
+            let is_same_link =
+                args.link == current_args.link && args.options.vlan == current_args.options.vlan;
+            if is_same_link && let Some(description) = describe_single_container_option(&args) {
+                let holders = hook.links.iter().map(|link| link.target.clone()).collect();
+                return Ok(Some(ExclusiveResource {
+                    description,
+                    holders,
+                }));
             }
         }
         Ok(None)
+    }
+
+    /// Returns whether the hook at `index` is the hook at `position`, or an unexpired hook for the same
+    /// target that comes before it.
+    fn is_earlier_sibling(&self, index: usize, position: usize) -> bool {
+        let hook = &self.record.hooks[index];
+        let current_hook = &self.record.hooks[position];
+
+        // If a newer run has already repeated `hook` but not the current hook, then `hook` comes first in
+        // the Compose file. That holds even if it is further down the list, where an edited hook is put.
+        let is_in_newer_run = hook.run.number > current_hook.run.number;
+        let is_earlier_in_run = hook.run.number == current_hook.run.number && index <= position;
+        (is_in_newer_run || is_earlier_in_run)
+            && !hook.expired
+            && hook.target() == current_hook.target()
     }
 
     /// Returns whether a hook has yet to be applied to a target. Once the hook has been applied,
@@ -179,10 +215,11 @@ impl LockedProjectHooks {
                 return result;
             }
 
-            let previous_pid = std::mem::replace(&mut pid, self.find_container_pid(&id)?);
-            if pid == previous_pid {
+            let current_pid = self.find_container_pid(&id)?;
+            if current_pid == pid {
                 return result;
             }
+            pid = current_pid;
         }
         Ok(None)
     }
@@ -270,21 +307,25 @@ impl LockedProjectHooks {
             .list_other_current_hooks(position)
             .filter_map(|other_hook| other_hook.as_attach())
             .any(|attach| attach.target == hook.target);
-        match (&hook.ifname, interfaces.as_slice()) {
-            (_, []) if has_attach_hook => Ok(None),
-            (Some(name), [first, ..])
-                if interfaces.iter().all(|record| record.owner.ifname != *name) =>
-            {
-                Err(Error::not_found(format!(
-                    "`{target}` has the interface `{}`, but no hook requests `{name}`",
-                    first.owner.ifname
-                ))
-                .with_hint(format!("add `-i {name}` to its `attach` hook")))
-            }
-            (Some(name), _) => Ok(Some(name.clone())),
-            (None, [only]) => Ok(Some(only.owner.ifname.clone())),
-            (None, _) => shape::require_only_ifname_of_target(&self.ctx, target).map(Some),
+        if interfaces.is_empty() && has_attach_hook {
+            return Ok(None);
         }
+
+        let Some(name) = &hook.ifname else {
+            return match interfaces.as_slice() {
+                [only] => Ok(Some(only.owner.ifname.clone())),
+                _ => shape::require_only_ifname_of_target(&self.ctx, target).map(Some),
+            };
+        };
+        let has_name = interfaces.iter().any(|record| record.owner.ifname == *name);
+        if !has_name && let Some(first) = interfaces.first() {
+            return Err(Error::not_found(format!(
+                "`{target}` has the interface `{}`, but no hook requests `{name}`",
+                first.owner.ifname
+            ))
+            .with_hint(format!("add `-i {name}` to its `attach` hook")));
+        }
+        Ok(Some(name.clone()))
     }
 }
 

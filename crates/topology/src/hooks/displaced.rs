@@ -1,5 +1,9 @@
 //! Removes the host objects of outdated hooks that conflict with a new hook, and restores them if
-//! the new hook fails.
+//! the new hook fails. An object that has been removed in this way is displaced. Start reading at
+//! `remove_conflicting_object`.
+//!
+//! A hook is a netpipe command that a Compose file runs, and `position` is its index in the
+//! project's record. A link or object is outdated if no current hook of the project requests it.
 
 use std::iter::once;
 
@@ -16,9 +20,9 @@ use netpipe_plan::router::allocation::reject_subnet_or_vlan_conflict;
 use netpipe_reconcile::{ObjectId, ObjectKind};
 use netpipe_registry::compose_hooks::HookHostObjectId;
 use netpipe_registry::keyed_record::KeyedRecord as _;
-use netpipe_registry::keys;
 use netpipe_registry::port::{DirectRouteRecord, NicPortRecord};
 use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_registry::{Registry, keys};
 use netpipe_spec::{LinkArg, LinkKind, NetworkName, NetworkSpec, TunnelKind, TunnelSpec};
 use netpipe_tenants::ipam::network;
 
@@ -34,16 +38,113 @@ pub(super) enum HostObjectReplacedByHook {
     Route(Box<DirectRouteRecord>),
 }
 
-/// Returns whether the kernel could not distinguish the packets of the old tunnel and the requested
-/// tunnel.
-fn tunnels_conflict(old: &TunnelRecord, spec: &TunnelSpec) -> bool {
-    let encap = spec.encap(None);
-    let has_same_endpoints =
-        spec.kind == TunnelKind::Vxlan || spec.remotes().any(|host| old.has_remote(host));
-    has_same_endpoints
-        && old.encap.kind == encap.kind
-        && old.encap.id == encap.id
-        && old.encap.port == encap.port
+impl LockedProjectHooks {
+    /// Removes the host object and the links that conflict with a request, if only outdated hooks
+    /// of this project use them. Returns the removed object, so that it can be restored. The caller
+    /// must hold [`acquire_hook_objects_file_lock`].
+    pub fn remove_conflicting_object(
+        &mut self,
+        position: usize,
+        request: &HostObjectRequest,
+    ) -> Result<Option<HostObjectReplacedByHook>> {
+        self.detach_outdated_links_from_new_ports(position, request)?;
+        match HostObjectReplacedByHook::find_conflicting(&self.ctx, request)? {
+            Some(displaced) => self.remove_object_if_outdated(position, displaced),
+            None => Ok(None),
+        }
+    }
+
+    /// Detaches the outdated links that keep a NIC from becoming one of the request's bridge ports.
+    fn detach_outdated_links_from_new_ports(
+        &mut self,
+        position: usize,
+        request: &HostObjectRequest,
+    ) -> Result<()> {
+        let new_ports = request.list_bridge_ports();
+        for record in self.list_attachments()? {
+            // A NIC is occupied if it was moved into a container, or directly carries a macvlan or ipvlan.
+            let occupies_nic = record.kind == LinkKind::Phys
+                || (record.nic_mode().is_some() && record.vlan.is_none());
+            if occupies_nic
+                && new_ports.contains(&&record.link)
+                && self.is_attachment_outdated(position, &record)
+            {
+                self.detach_conflicting_link(position, record.owner)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the NIC of an `attach` hook from the bridge that an outdated hook added it to.
+    pub fn remove_conflicting_bridge_port(
+        &mut self,
+        position: usize,
+    ) -> Result<Option<HostObjectReplacedByHook>> {
+        let Some(hook) = self.record.hooks[position].as_attach() else {
+            return Ok(None);
+        };
+        let args = parse_hook_args(hook)?;
+        let LinkArg::Link(link) = &args.link else {
+            return Ok(None);
+        };
+        // A hook with a VLAN does not conflict, because a bridge port can still carry a VLAN
+        // interface.
+        if args.options.vlan.is_some() {
+            return Ok(None);
+        }
+
+        let Some(displaced) =
+            HostObjectReplacedByHook::find_conflicting_port(&self.ctx, |old| old.nic == link.name)?
+        else {
+            return Ok(None);
+        };
+
+        let _lock = acquire_hook_objects_file_lock(&self.ctx)?;
+        self.remove_object_if_outdated(position, displaced)
+    }
+
+    /// Removes `displaced`, together with a network's outdated members, and returns it. Returns
+    /// `None` and removes nothing if a current hook or anyone else still uses the object.
+    fn remove_object_if_outdated(
+        &mut self,
+        position: usize,
+        displaced: HostObjectReplacedByHook,
+    ) -> Result<Option<HostObjectReplacedByHook>> {
+        let object = displaced.to_object();
+        if list_objects_of_hooks(self.list_other_current_hooks(position)).contains(&object)
+            || !self.is_only_user(&object)?
+        {
+            return Ok(None);
+        }
+
+        if let HookHostObjectId::Network(name) = &object {
+            let Some(members) = self.list_outdated_members(position, name)? else {
+                return Ok(None);
+            };
+            for member in members {
+                self.detach_conflicting_link(position, member)?;
+            }
+        }
+
+        self.release_object(&object)?;
+        self.expire_other_hooks_for_object(position, &object);
+        Ok(Some(displaced))
+    }
+}
+
+/// Restores the object that a hook displaced before failing with `error`. If restoring fails too,
+/// adds a hint to the error.
+pub(super) fn restore_host_object_after_hook_error(
+    ctx: &Context,
+    displaced: Option<HostObjectReplacedByHook>,
+    error: Error,
+) -> Error {
+    match displaced.map(|object| object.restore(ctx)) {
+        Some(Err(restore_error)) => error.with_hint(format!(
+            "the previous hook's object could not be restored: {restore_error}"
+        )),
+        _ => error,
+    }
 }
 
 impl HostObjectReplacedByHook {
@@ -51,29 +152,9 @@ impl HostObjectReplacedByHook {
         let registry = ctx.registry()?;
         Ok(match request {
             HostObjectRequest::Network(name, request) => {
-                let clashes = |old: &NetworkName, spec: &NetworkSpec| {
-                    reject_subnet_or_vlan_conflict(&request.spec, once((old, spec)))
-                        .is_err_and(|error| error.kind() == netpipe_base::ErrorKind::Conflict)
-                };
-                // Find a conflicting network to remove, but skip one that stores a connection
-                // limit. A tenant's limit is deleted with its last network, and no hook would
-                // restore it.
-                let (_, networks) = registry.networks_with_revision()?;
-                networks
-                    .into_iter()
-                    .find(|(old, record)| {
-                        old != name
-                            && record.max_connections.is_none()
-                            && clashes(old, &record.spec)
-                    })
-                    .map(|(old, record)| Self::Network(old, record.spec.into()))
+                Self::find_conflicting_network(registry, name, &request.spec)?
             }
-            HostObjectRequest::Tunnel(spec) => {
-                let mut tunnels = registry.tunnels()?.into_iter();
-                tunnels
-                    .find(|old| old.name != spec.name && tunnels_conflict(old, spec))
-                    .map(|old| Self::Tunnel(old.into()))
-            }
+            HostObjectRequest::Tunnel(spec) => Self::find_conflicting_tunnel(registry, spec)?,
             HostObjectRequest::Part(HookHostObjectId::Port { bridge, nic }) => {
                 Self::find_conflicting_port(ctx, |old| old.nic == *nic && old.bridge != *bridge)?
             }
@@ -85,6 +166,34 @@ impl HostObjectReplacedByHook {
             }
             _ => None,
         })
+    }
+
+    /// Returns another network whose subnets or VLAN clash with those of `spec`.
+    fn find_conflicting_network(
+        registry: Registry<'_>,
+        name: &NetworkName,
+        spec: &NetworkSpec,
+    ) -> Result<Option<Self>> {
+        let (_revision, networks) = registry.networks_with_revision()?;
+        for (old_name, record) in networks {
+            // Skip a network that stores a connection limit. A tenant's limit is deleted with its last
+            // network, and no hook would restore it.
+            if old_name == *name || record.max_connections.is_some() {
+                continue;
+            }
+
+            let check = reject_subnet_or_vlan_conflict(spec, once((&old_name, &record.spec)));
+            if check.is_err_and(|error| error.kind() == netpipe_base::ErrorKind::Conflict) {
+                return Ok(Some(Self::Network(old_name, record.spec.into())));
+            }
+        }
+        Ok(None)
+    }
+
+    fn find_conflicting_tunnel(registry: Registry<'_>, spec: &TunnelSpec) -> Result<Option<Self>> {
+        let mut tunnels = registry.tunnels()?.into_iter();
+        let conflicting = tunnels.find(|old| old.name != spec.name && tunnels_conflict(old, spec));
+        Ok(conflicting.map(|old| Self::Tunnel(old.into())))
     }
 
     fn find_conflicting_port(
@@ -152,99 +261,15 @@ impl HostObjectReplacedByHook {
     }
 }
 
-/// Restores the object that a hook displaced before failing with `error`. If restoring fails too,
-/// adds a hint to the error.
-pub(super) fn restore_host_object_after_hook_error(
-    ctx: &Context,
-    displaced: Option<HostObjectReplacedByHook>,
-    error: Error,
-) -> Error {
-    match displaced.map(|object| object.restore(ctx)) {
-        Some(Err(restore_error)) => error.with_hint(format!(
-            "the previous hook's object could not be restored: {restore_error}"
-        )),
-        _ => error,
-    }
-}
-
-impl LockedProjectHooks {
-    /// Removes the host object and the links that conflict with a request, if only outdated hooks
-    /// of this project use them. Returns the removed object, so that it can be restored. The caller
-    /// must hold [`acquire_hook_objects_file_lock`].
-    pub fn remove_conflicting_object(
-        &mut self,
-        position: usize,
-        request: &HostObjectRequest,
-    ) -> Result<Option<HostObjectReplacedByHook>> {
-        let new_ports = request.list_bridge_ports();
-        for record in self.list_attachments()? {
-            let occupies_nic = record.kind == LinkKind::Phys
-                || (record.nic_mode().is_some() && record.vlan.is_none());
-            if occupies_nic
-                && new_ports.contains(&&record.link)
-                && self.is_attachment_outdated(position, &record)
-            {
-                self.detach_conflicting_link(position, record.owner)?;
-            }
-        }
-
-        match HostObjectReplacedByHook::find_conflicting(&self.ctx, request)? {
-            Some(displaced) => self.remove_object_if_outdated(position, displaced),
-            None => Ok(None),
-        }
-    }
-
-    /// Removes the NIC of an `attach` hook from the bridge that an outdated hook added it to.
-    pub fn remove_conflicting_bridge_port(
-        &mut self,
-        position: usize,
-    ) -> Result<Option<HostObjectReplacedByHook>> {
-        let Some(hook) = self.record.hooks[position].as_attach() else {
-            return Ok(None);
-        };
-        let args = parse_hook_args(hook)?;
-
-        // A hook with a VLAN does not conflict, because a bridge port can still carry a VLAN
-        // interface.
-        let (LinkArg::Link(link), None) = (&args.link, args.options.vlan) else {
-            return Ok(None);
-        };
-
-        let Some(displaced) =
-            HostObjectReplacedByHook::find_conflicting_port(&self.ctx, |old| old.nic == link.name)?
-        else {
-            return Ok(None);
-        };
-
-        let _lock = acquire_hook_objects_file_lock(&self.ctx)?;
-        self.remove_object_if_outdated(position, displaced)
-    }
-
-    /// Removes `displaced`, together with a network's outdated members, and returns it. Returns
-    /// `None` and removes nothing if a current hook or anyone else still uses the object.
-    fn remove_object_if_outdated(
-        &mut self,
-        position: usize,
-        displaced: HostObjectReplacedByHook,
-    ) -> Result<Option<HostObjectReplacedByHook>> {
-        let object = displaced.to_object();
-        if list_objects_of_hooks(self.list_other_current_hooks(position)).contains(&object)
-            || !self.is_only_user(&object)?
-        {
-            return Ok(None);
-        }
-
-        if let HookHostObjectId::Network(name) = &object {
-            let Some(members) = self.list_outdated_members(position, name)? else {
-                return Ok(None);
-            };
-            for member in members {
-                self.detach_conflicting_link(position, member)?;
-            }
-        }
-
-        self.release_object(&object)?;
-        self.expire_other_hooks_for_object(position, &object);
-        Ok(Some(displaced))
-    }
+/// Returns whether the kernel could not distinguish the packets of the old tunnel and the requested
+/// tunnel.
+fn tunnels_conflict(old: &TunnelRecord, spec: &TunnelSpec) -> bool {
+    let encap = spec.encap(None);
+    // The kernel picks a VXLAN tunnel by VNI and port alone, whichever host a packet comes from.
+    let has_same_endpoints =
+        spec.kind == TunnelKind::Vxlan || spec.remotes().any(|host| old.has_remote(host));
+    has_same_endpoints
+        && old.encap.kind == encap.kind
+        && old.encap.id == encap.id
+        && old.encap.port == encap.port
 }

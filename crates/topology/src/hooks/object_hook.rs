@@ -1,12 +1,15 @@
 //! Runs a hook that adds objects to the host. An edited hook first changes the object that its
-//! previous version created.
+//! previous version created. Start reading at `run_new_or_edited_hook`.
+//!
+//! A hook is a netpipe command that a Compose file runs, and `position` is its index in the
+//! project's record. The first of a hook's objects is its subject: the object that it defines. A
+//! hook is expired once a later run has replaced or omitted it. An attachment is outdated if no
+//! current hook requests it.
 
 use super::attach_hook::detach_and_update_neighbour_mtus;
 use super::displaced::restore_host_object_after_hook_error;
-use super::object_set::{
-    HostObjectRequest, intersect_objects, subtract_objects, to_network_bridge_or_tunnel,
-};
-use super::objects::{filter_existing_on_host, list_objects_of_hooks};
+use super::object_set::{HostObjectRequest, intersect_objects, subtract_objects};
+use super::objects::{filter_existing_on_host, list_objects_of_hooks, list_parts};
 use super::project::LockedProjectHooks;
 use crate::apply::ExactObjectRequest;
 use netpipe_base::{ErrorKind, Result};
@@ -22,25 +25,17 @@ impl LockedProjectHooks {
     /// Records which of a hook's objects the project must release later: the objects that the hook
     /// will create, and the objects that it shares with another project's hooks.
     pub fn track_objects_as_owned(&mut self, objects: &[HookHostObjectId]) -> Result<()> {
-        let parts = Vec::from_iter(
-            objects
-                .iter()
-                .filter(|object| to_network_bridge_or_tunnel(object).is_none())
-                .cloned(),
-        );
-        let hook_objects = Vec::from_iter(
-            self.list_other_projects()?
-                .into_iter()
-                .flat_map(|record| record.objects),
-        );
-        let command_objects =
-            subtract_objects(&filter_existing_on_host(&self.ctx, &parts)?, &hook_objects);
+        let other_projects = self.list_other_projects()?;
+        let tracked_by_others =
+            Vec::from_iter(other_projects.into_iter().flat_map(|record| record.objects));
 
-        let new_objects = subtract_objects(
-            &subtract_objects(objects, &command_objects),
-            &self.record.objects,
-        );
-        self.record.objects.extend(new_objects);
+        // A part that already exists, but that no other project tracks, is left to whoever added it.
+        let existing_parts = filter_existing_on_host(&self.ctx, &list_parts(objects))?;
+        let added_by_commands = subtract_objects(&existing_parts, &tracked_by_others);
+        let to_track = subtract_objects(objects, &added_by_commands);
+
+        let untracked = subtract_objects(&to_track, &self.record.objects);
+        self.record.objects.extend(untracked);
         Ok(())
     }
 
@@ -81,45 +76,56 @@ impl LockedProjectHooks {
         position: usize,
         request: HostObjectRequest,
     ) -> Result<()> {
-        let ctx = &self.ctx.clone();
         let subject = request.list_objects().swap_remove(0);
-        let only_adds = self
-            .list_other_current_hooks(position)
-            .any(|hook| hook.objects().first() == Some(&subject));
-        if only_adds
+        if self.is_defined_by_other_hook(position, &subject)
             || matches!(request, HostObjectRequest::Part(_))
             || !self.may_change_object(&subject)?
         {
             return Ok(());
         }
 
-        let replaced = self.expire_other_hooks_for_object(position, &subject);
-        let object = match request {
+        let replaced_objects = self.expire_other_hooks_for_object(position, &subject);
+        match request {
             HostObjectRequest::Network(name, mut request) => {
-                // If a second hook sets the network's access lists, keep the current lists, so that
-                // they do not lapse until that hook runs.
-                if let Some(current) = ctx.registry()?.network(&name)?
-                    && replaced.len() > 1
+                // Each expired hook has contributed its network to `replaced_objects`. If a second hook
+                // sets the network's access lists, keep the current lists, so that they do not lapse until
+                // that hook runs.
+                let had_several_hooks = replaced_objects.len() > 1;
+                if let Some(current) = self.ctx.registry()?.network(&name)?
+                    && had_several_hooks
                 {
                     request.spec.inbound = request.spec.inbound.or(current.inbound);
                     request.spec.outbound = request.spec.outbound.or(current.outbound);
                 }
-                return self.change_network(position, &name, &request);
+                self.change_network(position, &name, &request)
             }
-            HostObjectRequest::Bridge(item) => ExactObjectRequest::for_bridge(ctx, *item)?,
-            HostObjectRequest::Tunnel(spec) => {
-                let no_longer_named =
-                    subtract_objects(&replaced, &list_objects_of_hooks(&self.record.hooks));
-                let dropped = self
-                    .filter_unshared(&intersect_objects(&no_longer_named, &self.record.objects))?;
-                let current = ctx.registry()?.tunnel(&spec.name)?;
-                let extended = current
-                    .and_then(|record| with_existing_peers_and_vlans(&spec, &record, &dropped));
-                ExactObjectRequest::for_tunnel(ctx, extended.unwrap_or(*spec))?
-            }
-            HostObjectRequest::DirectRoute(_) | HostObjectRequest::Part(_) => return Ok(()),
-        };
-        object.apply(ctx).map(drop)
+            HostObjectRequest::Bridge(item) => ExactObjectRequest::for_bridge(&self.ctx, *item)?
+                .apply(&self.ctx)
+                .map(drop),
+            HostObjectRequest::Tunnel(spec) => self.change_tunnel(*spec, &replaced_objects),
+            HostObjectRequest::DirectRoute(_) | HostObjectRequest::Part(_) => Ok(()),
+        }
+    }
+
+    fn is_defined_by_other_hook(&self, position: usize, subject: &HookHostObjectId) -> bool {
+        self.list_other_current_hooks(position)
+            .any(|hook| hook.objects().first() == Some(subject))
+    }
+
+    /// Changes a tunnel to match `spec`. It keeps its other peers and VLANs, except those among the
+    /// `replaced_objects` of expired hooks that this project tracks and no project's hook still names.
+    fn change_tunnel(&self, spec: TunnelSpec, replaced_objects: &[HookHostObjectId]) -> Result<()> {
+        let no_longer_named =
+            subtract_objects(replaced_objects, &list_objects_of_hooks(&self.record.hooks));
+        let tracked = intersect_objects(&no_longer_named, &self.record.objects);
+        let dropped = self.filter_unshared(&tracked)?;
+
+        let current = self.ctx.registry()?.tunnel(&spec.name)?;
+        let extended =
+            current.and_then(|record| with_existing_peers_and_vlans(&spec, &record, &dropped));
+        ExactObjectRequest::for_tunnel(&self.ctx, extended.unwrap_or(spec))?
+            .apply(&self.ctx)
+            .map(drop)
     }
 
     /// Changes a network to match the request. If the network's attachments cannot follow the
@@ -268,7 +274,7 @@ fn with_existing_peers_and_vlans(
         }
     }
     if spec.bridge == record.bridge {
-        extended.vlans.added.add(&tagged, false);
+        extended.vlans.added.add_tagged(&tagged);
     }
     extended.validated().ok()
 }

@@ -1,5 +1,5 @@
 //! The objects that a hook's command adds to the host, and set operations on lists of such objects.
-//! Does no I/O.
+//! A hook is a netpipe command that a Compose project runs for its containers. Does no I/O.
 
 use netpipe_host::direct_route;
 use netpipe_registry::compose_hooks::HookHostObjectId;
@@ -14,7 +14,8 @@ pub enum HostObjectRequest {
     Bridge(Box<BridgeItem>),
     Tunnel(Box<TunnelSpec>),
     DirectRoute(direct_route::DirectRouteRequest),
-    /// A part of another object: a tunnel's peer, a bridge's port, or a port's VLANs.
+    /// A part of another object: a tunnel's peer, a bridge's port, or a port's VLANs. The ID is a
+    /// `Peer`, a `Port` or a `Vlans`.
     Part(HookHostObjectId),
 }
 
@@ -24,7 +25,7 @@ impl HostObjectRequest {
         match self {
             Self::Network(name, _) => vec![HookHostObjectId::Network(name.clone())],
             Self::Bridge(item) => vec![HookHostObjectId::Bridge(item.name.clone())],
-            Self::Tunnel(spec) => list_tunnel_peers_bridge_and_vlans(spec),
+            Self::Tunnel(spec) => list_objects_of_tunnel(spec),
             Self::DirectRoute(request) => vec![HookHostObjectId::DirectRoute(request.subnet)],
             Self::Part(object) => vec![object.clone()],
         }
@@ -46,7 +47,7 @@ impl HostObjectRequest {
             topology
                 .tunnels
                 .iter()
-                .flat_map(|item| list_tunnel_peers_bridge_and_vlans(&item.spec)),
+                .flat_map(|item| list_objects_of_tunnel(&item.spec)),
         );
 
         objects.extend(topology.vlans.iter().map(|item| HookHostObjectId::Vlans {
@@ -65,7 +66,8 @@ impl HostObjectRequest {
     }
 }
 
-fn list_tunnel_peers_bridge_and_vlans(spec: &TunnelSpec) -> Vec<HookHostObjectId> {
+/// Returns the tunnel itself, followed by its peers, its bridge and its VLANs.
+fn list_objects_of_tunnel(spec: &TunnelSpec) -> Vec<HookHostObjectId> {
     let mut objects = vec![HookHostObjectId::Tunnel(spec.name.clone())];
     objects.extend(spec.remotes().map(|address| HookHostObjectId::Peer {
         tunnel: spec.name.clone(),
@@ -85,8 +87,9 @@ fn list_tunnel_peers_bridge_and_vlans(spec: &TunnelSpec) -> Vec<HookHostObjectId
     objects
 }
 
-/// Converts the ID of a network, bridge or tunnel into the name type that object claims use.
-/// Returns `None` for other objects, whose records do not list their users.
+/// Converts the ID of a network, bridge or tunnel into the name type that `object_claims` uses to
+/// record an object's users. Returns `None` for other objects, whose records do not list their
+/// users.
 pub(super) fn to_network_bridge_or_tunnel(
     object: &HookHostObjectId,
 ) -> Option<NetworkBridgeOrTunnelName> {
@@ -139,11 +142,11 @@ fn remainder_of_object(
     object: &HookHostObjectId,
     removed: &[HookHostObjectId],
 ) -> Option<HookHostObjectId> {
-    let mut remainder = object.clone();
-    let HookHostObjectId::Vlans { bridge, port, ids } = &mut remainder else {
-        return (!removed.contains(object)).then_some(remainder);
+    let HookHostObjectId::Vlans { bridge, port, ids } = object else {
+        return (!removed.contains(object)).then(|| object.clone());
     };
 
+    let mut remaining_ids = ids.clone();
     for other in removed {
         if let HookHostObjectId::Vlans {
             bridge: other_bridge,
@@ -153,17 +156,28 @@ fn remainder_of_object(
             && other_bridge == bridge
             && other_port == port
         {
-            ids.remove_all(other_ids);
+            remaining_ids.remove_all(other_ids);
         }
     }
-    (!ids.is_empty()).then_some(remainder)
+    if remaining_ids.is_empty() {
+        return None;
+    }
+
+    Some(HookHostObjectId::Vlans {
+        bridge: bridge.clone(),
+        port: port.clone(),
+        ids: remaining_ids,
+    })
 }
 
+/// Returns the parts of `objects` that are also in `others`.
 pub(super) fn intersect_objects(
     objects: &[HookHostObjectId],
     others: &[HookHostObjectId],
 ) -> Vec<HookHostObjectId> {
-    subtract_objects(objects, &subtract_objects(objects, others))
+    // Subtracting twice also handles sets of VLANs that overlap only in part.
+    let only_in_objects = subtract_objects(objects, others);
+    subtract_objects(objects, &only_in_objects)
 }
 
 #[cfg(test)]

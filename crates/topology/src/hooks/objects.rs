@@ -1,6 +1,10 @@
 //! Finds and releases the networks, bridges, tunnels, peers, VLANs, ports and routes that hooks
 //! have added. A hook is a netpipe command that Compose runs in a project's sidecar container.
+//!
+//! Networks, bridges and tunnels record their users themselves. All other objects are called parts,
+//! and only the hook records of the projects say who needs them.
 
+use std::net::IpAddr;
 use std::slice::from_ref;
 
 use super::object_set::{intersect_objects, subtract_objects, to_network_bridge_or_tunnel};
@@ -40,6 +44,15 @@ pub(super) fn list_objects_of_hooks<'h>(
         .collect()
 }
 
+/// Returns the tunnel peers, VLANs, ports and routes among `objects`.
+pub(super) fn list_parts(objects: &[HookHostObjectId]) -> Vec<HookHostObjectId> {
+    objects
+        .iter()
+        .filter(|object| to_network_bridge_or_tunnel(object).is_none())
+        .cloned()
+        .collect()
+}
+
 /// Returns the objects that exist on the host, which for most kinds means that they have a record.
 /// A set of VLANs is reduced to the VLANs that exist.
 pub(super) fn filter_existing_on_host(
@@ -50,7 +63,12 @@ pub(super) fn filter_existing_on_host(
     let mut existing = Vec::new();
 
     for mut object in objects.iter().cloned() {
-        let exists = match &mut object {
+        if let HookHostObjectId::Vlans { bridge, port, ids } = &mut object {
+            let port_vlans = read_port_vlans(ctx, bridge, port)?;
+            *ids = ids.ids().filter(|id| port_vlans.contains(*id)).collect();
+        }
+
+        let exists = match &object {
             HookHostObjectId::DirectRoute(subnet) => direct_route::list_readable_records(ctx)?
                 .iter()
                 .any(|route| route.subnet == *subnet),
@@ -65,11 +83,7 @@ pub(super) fn filter_existing_on_host(
             HookHostObjectId::Port { bridge, nic } => {
                 is_current_or_recorded_port(ctx, bridge, nic)?
             }
-            HookHostObjectId::Vlans { bridge, port, ids } => {
-                let missing_ids = ids.without(&read_port_vlans(ctx, bridge, port)?);
-                ids.remove_all(&missing_ids);
-                !ids.is_empty()
-            }
+            HookHostObjectId::Vlans { ids, .. } => !ids.is_empty(),
         };
         if exists {
             existing.push(object);
@@ -109,12 +123,7 @@ pub fn exempt_objects_from_hook_cleanup(
     ctx: &Context,
     requested: &[HookHostObjectId],
 ) -> Result<()> {
-    let parts = Vec::from_iter(
-        requested
-            .iter()
-            .filter(|object| to_network_bridge_or_tunnel(object).is_none())
-            .cloned(),
-    );
+    let parts = list_parts(requested);
     if parts.is_empty() {
         return Ok(());
     }
@@ -159,8 +168,8 @@ impl LockedProjectHooks {
     /// Returns whether hooks created the object, and only this project's hooks use it.
     pub fn is_only_user(&self, object: &HookHostObjectId) -> Result<bool> {
         match to_network_bridge_or_tunnel(object) {
-            Some(shared) => Ok(ObjectUsageReader::new(&self.ctx)
-                .read_usage(&shared)?
+            Some(whole_object) => Ok(ObjectUsageReader::new(&self.ctx)
+                .read_usage(&whole_object)?
                 .users()
                 == [self.as_object_user()]),
             None => Ok(self.record.objects.contains(object)
@@ -174,16 +183,21 @@ impl LockedProjectHooks {
         let mut usage_reader = ObjectUsageReader::new(&self.ctx);
         let mut still_used = Vec::new();
         for object in filter_existing_on_host(&self.ctx, &self.record.objects)? {
-            let usage = to_network_bridge_or_tunnel(&object)
-                .map(|shared| usage_reader.read_usage(&shared))
-                .transpose()?;
-            if usage.is_none_or(|usage| usage.users().contains(&self.as_object_user())) {
+            let is_still_used = match to_network_bridge_or_tunnel(&object) {
+                Some(whole_object) => usage_reader
+                    .read_usage(&whole_object)?
+                    .users()
+                    .contains(&self.as_object_user()),
+                None => true,
+            };
+            if is_still_used {
                 still_used.push(object);
             }
         }
 
         self.record.hooks.retain(|hook| {
-            hook.target().is_some() || !intersect_objects(hook.objects(), &still_used).is_empty()
+            let is_for_containers = hook.target().is_some();
+            is_for_containers || !intersect_objects(hook.objects(), &still_used).is_empty()
         });
         self.record.objects = still_used;
         Ok(())
@@ -193,38 +207,20 @@ impl LockedProjectHooks {
     /// caller must hold [`acquire_hook_objects_file_lock`].
     pub fn release_object(&self, object: &HookHostObjectId) -> Result<bool> {
         let ctx = &self.ctx;
-        if let Some(shared) = to_network_bridge_or_tunnel(object) {
-            return self.release_shared(&shared);
+        if let Some(whole_object) = to_network_bridge_or_tunnel(object) {
+            return self.release_network_bridge_or_tunnel(&whole_object);
         }
 
-        // Remove only what still exists, and what no other project's hooks name.
+        // Remove only what still exists, and what no other project's hooks name. That leaves at most
+        // one object.
         let unshared = self.filter_unshared(from_ref(object))?;
         match filter_existing_on_host(ctx, &unshared)?.pop() {
-            Some(HookHostObjectId::DirectRoute(subnet)) => {
-                direct_route::delete_route_to_host_subnet(ctx, subnet)
-            }
-            Some(HookHostObjectId::Port { bridge, nic }) => port::delete(ctx, &bridge, &nic),
-            Some(HookHostObjectId::Peer { tunnel, address })
-                if !is_tunnel_used_by_engine(ctx, &tunnel)? =>
-            {
-                let is_last_remote = ctx.registry()?.tunnel(&tunnel)?.is_some_and(|record| {
-                    record.encap.remote == Some(address) && record.peers.is_empty()
-                });
-                if is_last_remote {
-                    return Ok(false);
-                }
-                netpipe_tenants::guarded_host_tunnel::delete_peer(ctx, &tunnel, address)
-            }
-            Some(HookHostObjectId::Vlans { bridge, port, ids })
-                if !is_tunnel_used_by_engine(ctx, &port)? =>
-            {
-                remove_port_vlans(ctx, &bridge, &port, &ids).map(|()| true)
-            }
-            _ => Ok(false),
+            Some(part) => remove_part(ctx, part),
+            None => Ok(false),
         }
     }
 
-    fn release_shared(&self, object: &NetworkBridgeOrTunnelName) -> Result<bool> {
+    fn release_network_bridge_or_tunnel(&self, object: &NetworkBridgeOrTunnelName) -> Result<bool> {
         let user = self.as_object_user();
         let _lock = object_claims::lock_all_claims_on_host(&self.ctx)?;
         let usage = ObjectUsageReader::new(&self.ctx).read_usage(object)?;
@@ -240,6 +236,39 @@ impl LockedProjectHooks {
         }
         object_claims::release_and_delete_if_last_user(&self.ctx, object, &user, is_creator)
     }
+}
+
+/// Removes a route, port, tunnel peer or set of VLANs, if that is safe. Returns whether it did.
+fn remove_part(ctx: &Context, part: HookHostObjectId) -> Result<bool> {
+    match part {
+        HookHostObjectId::DirectRoute(subnet) => {
+            direct_route::delete_route_to_host_subnet(ctx, subnet)
+        }
+        HookHostObjectId::Port { bridge, nic } => port::delete(ctx, &bridge, &nic),
+        HookHostObjectId::Peer { tunnel, address } => {
+            if is_tunnel_used_by_engine(ctx, &tunnel)? || is_only_remote(ctx, &tunnel, address)? {
+                return Ok(false);
+            }
+            netpipe_tenants::guarded_host_tunnel::delete_peer(ctx, &tunnel, address)
+        }
+        HookHostObjectId::Vlans { bridge, port, ids } => {
+            if is_tunnel_used_by_engine(ctx, &port)? {
+                return Ok(false);
+            }
+            remove_port_vlans(ctx, &bridge, &port, &ids)?;
+            Ok(true)
+        }
+        _ => Ok(false),
+    }
+}
+
+/// Returns whether removing `address` would leave the tunnel without a remote host.
+fn is_only_remote(ctx: &Context, tunnel: &IfName, address: IpAddr) -> Result<bool> {
+    let record = ctx.registry()?.tunnel(tunnel)?;
+    Ok(
+        record
+            .is_some_and(|record| record.encap.remote == Some(address) && record.peers.is_empty()),
+    )
 }
 
 /// Returns whether a Compose provider or a Docker network uses the tunnel. Their records do not say
@@ -261,9 +290,11 @@ fn remove_port_vlans(ctx: &Context, bridge: &IfName, port: &IfName, ids: &VlanSe
     edits.added.remove(ids);
 
     if loses_pvid && edits.added.untagged.contains(VlanId::DEFAULT) {
+        // Without any edit of the default VLAN, the port has it as its untagged PVID.
         edits.added.remove(&VlanSet::from_iter([VlanId::DEFAULT]));
         edits.no_default = false;
     }
-    // `false`: this is not a dry run.
-    vlan::replace_port_vlans(ctx, bridge, port, &edits, false).map(drop)
+
+    let dry_run = false;
+    vlan::replace_port_vlans(ctx, bridge, port, &edits, dry_run).map(drop)
 }

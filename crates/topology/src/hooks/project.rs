@@ -1,6 +1,8 @@
 //! A Compose project's hook record, held under the project's lock, together with the project's
-//! containers. The objects that the project's hooks create belong to a topology name, which is
-//! derived from the project and the host.
+//! containers. A hook is a netpipe command that the project runs for its containers.
+//!
+//! The objects that the project's hooks create belong to a topology name, which is derived from the
+//! project and the host, such as `compose.shop.h1a2b3c4d`.
 
 use super::runs::does_run_supersede;
 use netpipe_base::Result;
@@ -12,6 +14,13 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{ComposeName, IfName, Target, TopologyName};
 use netpipe_sys::lock::{self, FileLock};
 
+/// The length of the longest project name that a topology name contains in full.
+const MAX_UNTRUNCATED_PROJECT_LEN: usize = 40;
+
+/// The number of hash bytes in a topology name's suffix, each written as two hex digits.
+const NAME_HASH_BYTES: usize = 4;
+
+/// A project's hook record and containers. The project stays locked until this is dropped.
 pub(super) struct LockedProjectHooks {
     /// A context that records the project's hooks as the owner of each object created through it.
     pub ctx: Context,
@@ -26,45 +35,6 @@ pub(super) struct LockedProjectHooks {
     /// The record as it is in the store; `None` if the store has none.
     stored: Option<ProjectHooksRecord>,
     _lock: FileLock,
-}
-
-/// Returns the part of a project's topology name that is the same on all hosts. A long project name
-/// is truncated, with a hash to keep it unique.
-fn derive_topology_name_prefix(project: &ComposeName) -> Result<String> {
-    let name = project.as_str();
-    if name.len() <= 40 {
-        return Ok(format!("compose.{name}"));
-    }
-    Ok(format!(
-        "compose.{name:.32}.{}",
-        IfName::with_hash_suffix("p", 4, name)?
-    ))
-}
-
-/// Returns the topology name for a project's hooks on one host. The hash suffix distinguishes the
-/// hosts that share a network.
-fn derive_topology_name(host: &str, project: &ComposeName) -> Result<TopologyName> {
-    let hash = IfName::with_hash_suffix("h", 4, &format!("{host} {project}"))?;
-    format!("{}.{hash}", derive_topology_name_prefix(project)?).parse()
-}
-
-fn is_topology_of_project(project: &ComposeName, topology: &TopologyName) -> bool {
-    let stem = topology.as_str().rsplit_once('.').map(|(stem, _)| stem);
-    derive_topology_name_prefix(project).is_ok_and(|prefix| stem == Some(&prefix))
-}
-
-/// Returns the names of each service's containers, without one-off containers.
-pub(super) fn group_container_names_by_service(
-    containers: &[ProjectContainer],
-) -> ContainerNamesByService {
-    let mut services = ContainerNamesByService::new();
-    for container in containers {
-        let names = services.entry(container.service.to_string()).or_default();
-        if !container.is_one_off && !names.contains(&container.name) {
-            names.push(container.name.clone());
-        }
-    }
-    services
 }
 
 impl LockedProjectHooks {
@@ -147,7 +117,8 @@ impl LockedProjectHooks {
         Ok(attachments)
     }
 
-    /// Returns the other current hooks, whose effects the hook at `position` must not undo.
+    /// Returns the other hooks whose effects the hook at `position` must not undo: those that have
+    /// not expired, and whose run is not superseded by that hook's run.
     pub fn list_other_current_hooks(&self, position: usize) -> impl Iterator<Item = &RecordedHook> {
         let run = &self.record.hooks[position].run;
         self.record
@@ -169,6 +140,48 @@ impl LockedProjectHooks {
             }
         }
     }
+}
+
+/// Returns the part of a project's topology name that is the same on all hosts. A long project name
+/// is truncated, with a hash to keep it unique.
+fn derive_topology_name_prefix(project: &ComposeName) -> Result<String> {
+    let name = project.as_str();
+    if name.len() <= MAX_UNTRUNCATED_PROJECT_LEN {
+        return Ok(format!("compose.{name}"));
+    }
+
+    // `IfName` is used only to format the hash. Its letter and 8 digits follow the first 32
+    // characters of the name.
+    Ok(format!(
+        "compose.{name:.32}.{}",
+        IfName::with_hash_suffix("p", NAME_HASH_BYTES, name)?
+    ))
+}
+
+/// Returns the topology name for a project's hooks on one host. The hash suffix distinguishes the
+/// hosts that share a network.
+fn derive_topology_name(host: &str, project: &ComposeName) -> Result<TopologyName> {
+    let hash = IfName::with_hash_suffix("h", NAME_HASH_BYTES, &format!("{host} {project}"))?;
+    format!("{}.{hash}", derive_topology_name_prefix(project)?).parse()
+}
+
+fn is_topology_of_project(project: &ComposeName, topology: &TopologyName) -> bool {
+    let stem = topology.as_str().rsplit_once('.').map(|(stem, _)| stem);
+    derive_topology_name_prefix(project).is_ok_and(|prefix| stem == Some(&prefix))
+}
+
+/// Returns the names of each service's containers, without one-off containers.
+pub(super) fn group_container_names_by_service(
+    containers: &[ProjectContainer],
+) -> ContainerNamesByService {
+    let mut services = ContainerNamesByService::new();
+    for container in containers {
+        let names = services.entry(container.service.to_string()).or_default();
+        if !container.is_one_off && !names.contains(&container.name) {
+            names.push(container.name.clone());
+        }
+    }
+    services
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
 //! Decides which recorded hooks a new run of a sidecar replaces. The sidecar is the Compose service
 //! whose `post_start` hooks call netpipe, and a run is one start of its container. Does no I/O.
+//!
+//! Each hook of a run goes through `upsert_hook_in_list`. After the last one,
+//! `mark_unrepeated_hooks_expired` finds the hooks that the run has left out.
 
 use netpipe_containers::compose::{OwnSidecarContainer, ProjectContainer};
 use netpipe_registry::compose_hooks::{HookCommand, RecordedHook, SidecarRun};
@@ -47,32 +50,45 @@ pub(super) fn does_run_supersede(
     earlier.number < run.number && !is_other_sidecar
 }
 
-/// Adds a hook to the list, or updates the equal hook that the list already has. Returns the hook's
-/// position, and whether an equal hook was in effect.
+/// Where `upsert_hook_in_list` has put a hook.
+pub(super) struct UpsertedHook {
+    pub position: usize,
+    /// Whether an equal hook was already in effect.
+    pub is_repeat: bool,
+}
+
+/// Adds a hook to the list, or updates the equal hook that the list already has.
+///
+/// The order of hooks determines the interface names of a new container, so a hook moves only if
+/// the Compose file's order has changed. If the list is `a b c` and a run calls `c` and then `a`,
+/// the list becomes `b c a`.
 pub(super) fn upsert_hook_in_list(
     hooks: &mut Vec<RecordedHook>,
     run: &SidecarRun,
     request: HookCommand,
-) -> (usize, bool) {
+) -> UpsertedHook {
     let is_equal = |hook: &RecordedHook| hook.run.service == run.service && hook.request == request;
-    let Some(position) = hooks.iter().position(is_equal) else {
+    let Some(old_position) = hooks.iter().position(is_equal) else {
         hooks.push(RecordedHook {
             run: run.clone(),
             request,
             links: Vec::new(),
             expired: false,
         });
-        return (hooks.len() - 1, false);
+        return UpsertedHook {
+            position: hooks.len() - 1,
+            is_repeat: false,
+        };
     };
 
-    // The order of hooks determines the interface names of a new container, so move the hook only
-    // if the Compose file's order has changed.
     let last_of_run = hooks.iter().rposition(|hook| hook.run == *run).unwrap_or(0);
-    let mut hook = hooks.remove(position);
+    let mut hook = hooks.remove(old_position);
+    // If the run's last hook came after this hook, the removal has moved it up by one. Inserting at
+    // its former index then puts this hook right behind it.
     let position = if hook.run == *run {
-        position
+        old_position
     } else {
-        position.max(last_of_run)
+        old_position.max(last_of_run)
     };
 
     hook.run = run.clone();
@@ -80,13 +96,17 @@ pub(super) fn upsert_hook_in_list(
     let is_repeat = !hook.expired;
     hook.expired = false;
     hooks.insert(position, hook);
-    (position, is_repeat)
+    UpsertedHook {
+        position,
+        is_repeat,
+    }
 }
 
 /// Returns the service names that the sidecar had before it was renamed.
 ///
-/// A former name has no container, but neither has another sidecar whose container was pruned. So a
-/// name counts only if one of its hooks has the same target or object as a hook of `run`.
+/// A service without a container may be the sidecar's former name. But it may also be another
+/// sidecar whose stopped container was pruned. So a name counts only if one of its hooks has the
+/// same target or object as a hook of `run`.
 fn old_service_names_of_renamed_sidecar(
     hooks: &[RecordedHook],
     run: &SidecarRun,
@@ -113,27 +133,36 @@ pub(super) fn mark_unrepeated_hooks_expired(
     run: &SidecarRun,
     containers: &[ProjectContainer],
 ) {
-    let has_hooks = hooks.iter().any(|hook| hook.run == *run);
-    let services = old_service_names_of_renamed_sidecar(hooks, run, containers);
+    let has_run_any_hook = hooks.iter().any(|hook| hook.run == *run);
+    let mut own_names = old_service_names_of_renamed_sidecar(hooks, run, containers);
+    own_names.push(run.service.clone());
 
     for hook in hooks {
-        let is_same_sidecar =
-            hook.run.service == run.service || services.contains(&hook.run.service);
-        if !is_same_sidecar || hook.run == *run {
+        if hook.run == *run || !own_names.contains(&hook.run.service) {
+            continue;
+        }
+        if is_from_other_running_replica(&hook.run, run, containers) {
             continue;
         }
 
-        let is_from_running_replica = hook.run.container != run.container
-            && containers
-                .iter()
-                .any(|container| container.id == hook.run.container && container.is_running);
         // If no hook ran, expire the old hooks only if the service's definition has changed: tools
         // other than Compose recreate a container without running its hooks.
-        let is_edited = has_hooks || hook.run.config_hash != run.config_hash;
-        if is_edited && !is_from_running_replica {
+        if has_run_any_hook || hook.run.config_hash != run.config_hash {
             hook.expired = true;
         }
     }
+}
+
+/// Returns whether the run `earlier` belongs to another container than `run`, which still runs.
+fn is_from_other_running_replica(
+    earlier: &SidecarRun,
+    run: &SidecarRun,
+    containers: &[ProjectContainer],
+) -> bool {
+    earlier.container != run.container
+        && containers
+            .iter()
+            .any(|container| container.id == earlier.container && container.is_running)
 }
 
 #[cfg(test)]
@@ -145,6 +174,7 @@ mod tests {
         upsert_hook_in_list,
     };
 
+    /// Builds a run of the sidecar `service`. A different `hash` stands for an edited definition.
     fn build_run(number: u64, service: &str, hash: &str) -> SidecarRun {
         SidecarRun {
             number,

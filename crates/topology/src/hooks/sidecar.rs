@@ -1,6 +1,11 @@
 //! The part of netpipe that runs inside a Compose sidecar: runs and records each hook, and finishes
 //! the run after the last hook. The sidecar is the Compose service whose `post_start` hooks call
 //! netpipe, and a run is one start of its container.
+//!
+//! Each hook goes through `apply_and_record_link_hook` or `apply_and_record_object_hook`. The
+//! sidecar's main process calls `wait_for_last_hook`, and then `finish_run_and_prune`. To prune is
+//! to undo the earlier hooks that the run has not repeated; the record's flag `prunes` says that
+//! this is due. The agent is netpipe's daemon on the host.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,7 +17,7 @@ use super::object_set::HostObjectRequest;
 use super::objects::acquire_hook_objects_file_lock;
 use super::project::{LockedProjectHooks, group_container_names_by_service};
 use super::runs::{
-    current_or_next_sidecar_run, mark_unrepeated_hooks_expired, upsert_hook_in_list,
+    UpsertedHook, current_or_next_sidecar_run, mark_unrepeated_hooks_expired, upsert_hook_in_list,
 };
 use super::sync::SyncReport;
 use netpipe_base::{Error, Result, file};
@@ -180,7 +185,10 @@ impl OwnComposeSidecarContext {
 
         // Do not prune yet: the rest of this run may still repeat a hook that has expired.
         project.record.prunes = false;
-        let (position, is_repeat) = upsert_hook_in_list(&mut project.record.hooks, &run, request);
+        let UpsertedHook {
+            position,
+            is_repeat,
+        } = upsert_hook_in_list(&mut project.record.hooks, &run, request);
         Ok(HookInProgress {
             project,
             before,
@@ -228,12 +236,7 @@ impl OwnComposeSidecarContext {
         } = self.lock_project_and_add_hook(ctx, hook)?;
         let _lock = acquire_hook_objects_file_lock(ctx)?;
 
-        // Record the objects as owned before creating them. Otherwise, a repeat after a crash would
-        // treat them as created manually.
-        let hooks = std::mem::replace(&mut project.record.hooks, before.hooks.clone());
-        project.track_objects_as_owned(&request.list_objects())?;
-        project.save()?;
-        project.record.hooks = hooks;
+        project.save_ownership_without_new_hook(request, &before)?;
 
         let result = if is_repeat {
             project.run_hook_command(request, command)
@@ -249,12 +252,7 @@ impl OwnComposeSidecarContext {
     pub fn delete_undone_hook_records(&self, ctx: &Context) -> Result<()> {
         let mut project = LockedProjectHooks::lock_and_load(ctx, &self.sidecar.project)?;
         for hook in std::mem::take(&mut project.record.hooks) {
-            let links_exist = hook
-                .links
-                .iter()
-                .map(|link| project.has_interface(link))
-                .collect::<Result<Vec<_>>>()?;
-            if links_exist.is_empty() || links_exist.contains(&true) {
+            if !project.has_lost_all_links(&hook)? {
                 project.record.hooks.push(hook);
             }
         }
@@ -356,6 +354,30 @@ impl OwnComposeSidecarContext {
 }
 
 impl LockedProjectHooks {
+    /// Saves the request's objects as owned before they are created. Otherwise, a repeat after a crash
+    /// would treat them as created manually. The saved record has only the hooks of `before`, because
+    /// the new hook has not succeeded yet.
+    fn save_ownership_without_new_hook(
+        &mut self,
+        request: &HostObjectRequest,
+        before: &ProjectHooksRecord,
+    ) -> Result<()> {
+        let hooks_with_new = std::mem::replace(&mut self.record.hooks, before.hooks.clone());
+        self.track_objects_as_owned(&request.list_objects())?;
+        self.save()?;
+        self.record.hooks = hooks_with_new;
+        Ok(())
+    }
+
+    /// Returns whether the hook has links, and none of them exists any more.
+    fn has_lost_all_links(&self, hook: &RecordedHook) -> Result<bool> {
+        let mut has_any_interface = false;
+        for link in &hook.links {
+            has_any_interface |= self.has_interface(link)?;
+        }
+        Ok(!hook.links.is_empty() && !has_any_interface)
+    }
+
     fn apply_hook_to_all_targets(&mut self, position: usize) -> Result<Vec<AttachOrShapeOutcome>> {
         let targets = self.select_targets_and_trim_links(position)?;
         let mut effects = Vec::new();
@@ -443,19 +465,22 @@ impl LockedProjectHooks {
         for owner in std::mem::take(&mut self.touched) {
             self.mark_link_stale(&owner);
         }
+        self.reapply_hooks_to_stale_links()
+    }
+
+    /// Applies the pending hooks and saves the record. An error of a hook counts only if a link is
+    /// left stale, which means that it has not got its earlier settings back.
+    fn reapply_hooks_to_stale_links(&mut self) -> Result<()> {
         let mut report = SyncReport::default();
         self.apply_pending_hooks(&mut report)?;
         self.save()?;
 
-        let is_incomplete = self
-            .record
-            .hooks
-            .iter()
-            .flat_map(|hook| &hook.links)
-            .any(|link| link.stale);
-        match report.errors.pop() {
-            Some(error) if is_incomplete => Err(error),
-            _ => Ok(()),
+        let mut links = self.record.hooks.iter().flat_map(|hook| &hook.links);
+        if links.any(|link| link.stale)
+            && let Some(error) = report.errors.pop()
+        {
+            return Err(error);
         }
+        Ok(())
     }
 }

@@ -1,5 +1,10 @@
 //! Makes the host match a Compose project's hook record: attaches new containers, undoes expired
-//! hooks, and deletes the record of a removed project.
+//! hooks, and deletes the record of a removed project. The public functions all lead to
+//! `LockedProjectHooks::sync`.
+//!
+//! A hook is a netpipe command that Compose runs in the project's sidecar container, and a run is
+//! one start of that container. A hook is expired once a later run has replaced or omitted it. The
+//! record's flag `prunes` says that the last run has finished, so expired hooks may be undone.
 
 use std::slice::from_ref;
 
@@ -25,68 +30,6 @@ pub struct SyncReport {
     /// One line of text for each change that was made.
     pub changes: Vec<String>,
     pub errors: Vec<Error>,
-}
-
-/// Locks a recorded project, and lists its containers from the engine in its record. Returns `None`
-/// if the project has no record.
-fn lock_and_load_project(ctx: &Context, name: &ComposeName) -> Result<Option<LockedProjectHooks>> {
-    let mut project = LockedProjectHooks::lock_and_load(ctx, name)?;
-    if !project.is_stored() {
-        return Ok(None);
-    }
-    project.ctx.engine = Some(format!(
-        "unix://{}",
-        ctx.resolve_engine_socket(&project.record.engine)
-    ));
-    project.refresh_containers()?;
-    Ok(Some(project))
-}
-
-/// Makes the host match one project's record. A failure for one container is added to the report,
-/// and the work continues.
-pub fn reconcile_compose_project_hooks(ctx: &Context, name: &ComposeName) -> Result<SyncReport> {
-    let mut report = SyncReport::default();
-    if let Some(mut project) = lock_and_load_project(ctx, name)? {
-        project.sync(&mut report)?;
-    }
-    Ok(report)
-}
-
-/// Runs [`reconcile_compose_project_hooks`] for all projects on this host.
-pub fn apply_hooks_of_all_compose_projects(ctx: &Context) -> Result<SyncReport> {
-    for_each_locked_project(ctx, LockedProjectHooks::sync)
-}
-
-/// Runs only the part of [`apply_hooks_of_all_compose_projects`] that cleans up after
-/// `docker compose down`.
-pub fn clean_up_removed_projects(ctx: &Context) -> Result<SyncReport> {
-    for_each_locked_project(ctx, |project, report| {
-        if project.containers.is_empty() {
-            project.sync(report)
-        } else {
-            Ok(())
-        }
-    })
-}
-
-fn for_each_locked_project(
-    ctx: &Context,
-    visit: impl Fn(&mut LockedProjectHooks, &mut SyncReport) -> Result<()>,
-) -> Result<SyncReport> {
-    let mut report = SyncReport::default();
-    for record in ctx.registry()?.list_hooks()? {
-        let result = match record.and_then(|record| lock_and_load_project(ctx, &record.project)) {
-            Ok(Some(mut project)) => visit(&mut project, &mut report),
-            // Skip a project whose engine is down: its attachments report that error themselves.
-            Err(error) if error.kind() == ErrorKind::Unreachable => Ok(()),
-            other => other.map(drop),
-        };
-        ctx.interrupt.fail_if_interrupted()?;
-        if let Err(error) = result {
-            report.errors.push(error);
-        }
-    }
-    Ok(report)
 }
 
 impl LockedProjectHooks {
@@ -175,6 +118,25 @@ impl LockedProjectHooks {
     /// Removes the attachments and objects that no hook requests any more. Safe to repeat after a
     /// failure or a crash.
     fn undo_expired_hooks(&mut self, report: &mut SyncReport) -> Result<()> {
+        self.detach_unrequested_attachments(report)?;
+        self.release_unreferenced_objects(report)?;
+
+        let (expired, valid): (Vec<_>, Vec<_>) = self
+            .record
+            .hooks
+            .iter()
+            .cloned()
+            .partition(|hook| hook.expired);
+        for hook in &expired {
+            self.remove_settings_of_hook(hook, &valid)?;
+        }
+
+        self.record.hooks.retain(|hook| !hook.expired);
+        self.record.prunes = false;
+        Ok(())
+    }
+
+    fn detach_unrequested_attachments(&self, report: &mut SyncReport) -> Result<()> {
         for attachment in self.list_attachments()? {
             let is_requested = self
                 .record
@@ -185,33 +147,28 @@ impl LockedProjectHooks {
                 self.detach(&attachment, report)?;
             }
         }
-        self.release_unreferenced_objects(report)?;
+        Ok(())
+    }
 
-        // Remove the expired hooks' settings from the bridges and links that stay.
-        let (expired, valid): (Vec<_>, Vec<_>) = self
-            .record
-            .hooks
-            .iter()
-            .cloned()
-            .partition(|hook| hook.expired);
-        for hook in expired {
-            if let Some(subject @ HookHostObjectId::Bridge(name)) = hook.objects().first()
-                && valid
-                    .iter()
-                    .all(|other| other.objects().first() != Some(subject))
-            {
-                self.reset_bridge_settings(name)?;
-            }
-            for link in &hook.links {
-                match hook.request {
-                    HookCommand::Shape(_) => self.remove_traffic_shaping(link, &valid)?,
-                    _ => self.mark_link_stale(&self.ctx.attachment_id(&link.target, &link.ifname)),
-                }
-            }
+    /// Removes the settings of an `expired` hook from the bridge and the links that stay.
+    fn remove_settings_of_hook(
+        &mut self,
+        expired: &RecordedHook,
+        valid: &[RecordedHook],
+    ) -> Result<()> {
+        // A hook's first object is the one that it defines.
+        let subject = expired.objects().first();
+        let is_still_defined = valid.iter().any(|other| other.objects().first() == subject);
+        if !is_still_defined && let Some(HookHostObjectId::Bridge(name)) = subject {
+            self.reset_bridge_settings(name)?;
         }
 
-        self.record.hooks.retain(|hook| !hook.expired);
-        self.record.prunes = false;
+        for link in &expired.links {
+            match expired.request {
+                HookCommand::Shape(_) => self.remove_traffic_shaping(link, valid)?,
+                _ => self.mark_link_stale(&self.ctx.attachment_id(&link.target, &link.ifname)),
+            }
+        }
         Ok(())
     }
 
@@ -250,14 +207,12 @@ impl LockedProjectHooks {
         valid: &[RecordedHook],
     ) -> Result<()> {
         let owner = self.ctx.attachment_id(&link.target, &link.ifname);
-        let shape_hooks = valid
+        let is_still_shaped = valid
             .iter()
-            .filter(|hook| matches!(hook.request, HookCommand::Shape(_)));
-        if shape_hooks
+            .filter(|hook| matches!(hook.request, HookCommand::Shape(_)))
             .flat_map(|hook| &hook.links)
-            .any(|other| other.matches_attachment(&owner))
-            || !self.has_interface(link)?
-        {
+            .any(|other| other.matches_attachment(&owner));
+        if is_still_shaped || !self.has_interface(link)? {
             return Ok(());
         }
 
@@ -276,15 +231,16 @@ impl LockedProjectHooks {
         }
     }
 
+    /// Returns whether the interface has a record, as an attachment or as the peer of a veth pair.
     pub fn has_interface(&self, link: &HookedInterface) -> Result<bool> {
         let registry = self.ctx.registry()?;
-        Ok(registry
-            .attachment(&self.ctx.attachment_id(&link.target, &link.ifname))?
-            .is_some()
-            || registry
-                .veth_peers_in_target(&link.target)?
-                .iter()
-                .any(|(name, _)| *name == link.ifname))
+        let owner = self.ctx.attachment_id(&link.target, &link.ifname);
+        if registry.attachment(&owner)?.is_some() {
+            return Ok(true);
+        }
+
+        let veth_peers = registry.veth_peers_in_target(&link.target)?;
+        Ok(veth_peers.iter().any(|(name, _)| *name == link.ifname))
     }
 
     /// Drops the hooks' link entries whose container and attachment both no longer exist.
@@ -304,9 +260,9 @@ impl LockedProjectHooks {
 
     /// Returns whether the project was removed by `docker compose down`.
     ///
-    /// A project can also be briefly without containers, while an updater tool replaces the last
-    /// one and the sidecar has been pruned. That case returns `false`, and the agent's grace period
-    /// applies.
+    /// Having no containers does not prove that. A tool that updates containers may be replacing
+    /// the last one, after the stopped sidecar was pruned. That case returns `false`, and the grace
+    /// period of netpipe's agent applies. So does any case in which the engine cannot be asked.
     fn was_taken_down(&self) -> bool {
         let hooks = &self.record.hooks;
         let Some(run) = hooks
@@ -384,11 +340,74 @@ impl LockedProjectHooks {
         }
 
         self.untrack_lost_links()?;
-        self.record
-            .hooks
-            .retain(|hook| hook.target().is_none() || !hook.links.is_empty());
+        self.record.hooks.retain(|hook| {
+            let adds_host_objects = hook.target().is_none();
+            adds_host_objects || !hook.links.is_empty()
+        });
 
         self.release_unreferenced_objects(report)?;
         self.untrack_lost_objects()
     }
+}
+
+/// Locks a recorded project, and lists its containers from the engine in its record. Returns `None`
+/// if the project has no record.
+fn lock_and_load_project(ctx: &Context, name: &ComposeName) -> Result<Option<LockedProjectHooks>> {
+    let mut project = LockedProjectHooks::lock_and_load(ctx, name)?;
+    if !project.is_stored() {
+        return Ok(None);
+    }
+    project.ctx.engine = Some(format!(
+        "unix://{}",
+        ctx.resolve_engine_socket(&project.record.engine)
+    ));
+    project.refresh_containers()?;
+    Ok(Some(project))
+}
+
+/// Makes the host match one project's record. A failure for one container is added to the report,
+/// and the work continues.
+pub fn reconcile_compose_project_hooks(ctx: &Context, name: &ComposeName) -> Result<SyncReport> {
+    let mut report = SyncReport::default();
+    if let Some(mut project) = lock_and_load_project(ctx, name)? {
+        project.sync(&mut report)?;
+    }
+    Ok(report)
+}
+
+/// Runs [`reconcile_compose_project_hooks`] for all projects on this host.
+pub fn apply_hooks_of_all_compose_projects(ctx: &Context) -> Result<SyncReport> {
+    for_each_locked_project(ctx, LockedProjectHooks::sync)
+}
+
+/// Runs only the part of [`apply_hooks_of_all_compose_projects`] that cleans up after
+/// `docker compose down`.
+pub fn clean_up_removed_projects(ctx: &Context) -> Result<SyncReport> {
+    for_each_locked_project(ctx, |project, report| {
+        if project.containers.is_empty() {
+            project.sync(report)
+        } else {
+            Ok(())
+        }
+    })
+}
+
+fn for_each_locked_project(
+    ctx: &Context,
+    visit: impl Fn(&mut LockedProjectHooks, &mut SyncReport) -> Result<()>,
+) -> Result<SyncReport> {
+    let mut report = SyncReport::default();
+    for record in ctx.registry()?.list_hooks()? {
+        let result = match record.and_then(|record| lock_and_load_project(ctx, &record.project)) {
+            Ok(Some(mut project)) => visit(&mut project, &mut report),
+            // Skip a project whose engine is down: its attachments report that error themselves.
+            Err(error) if error.kind() == ErrorKind::Unreachable => Ok(()),
+            other => other.map(drop),
+        };
+        ctx.interrupt.fail_if_interrupted()?;
+        if let Err(error) = result {
+            report.errors.push(error);
+        }
+    }
+    Ok(report)
 }

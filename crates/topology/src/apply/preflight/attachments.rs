@@ -1,5 +1,6 @@
 //! Checks a file's attachments against their managed networks, and their published ports against
-//! all other ports.
+//! all other ports. A managed network is one whose gateway netpipe provides, for a tenant or with
+//! NAT. Start reading at `check_networks_and_ports`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -17,7 +18,7 @@ use netpipe_host::address;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::ServiceId;
 use netpipe_spec::topology::{AttachmentItem, FileProblems};
-use netpipe_spec::{AttachRequest, NetworkName, NetworkSpec, Topology};
+use netpipe_spec::{AttachRequest, NetworkName, NetworkSpec, PortMapping, Target, Topology};
 use netpipe_tenants::ipam::network;
 use netpipe_tenants::{access, services};
 
@@ -64,58 +65,124 @@ fn list_requested_attachments<'s>(
     host_records: &'s HostRecordsSnapshot<'_>,
     problems: &mut FileProblems,
 ) -> Vec<RequestedAttachment<'s>> {
-    let mut requested = Vec::new();
     let networks = host_records.networks_after_apply();
-    let tenant_of = |request: &AttachRequest| {
-        let (_, spec) = networks
-            .iter()
-            .find(|(name, _)| Some(name) == request.network.as_ref())?;
-        spec.tenant.clone()
-    };
 
+    let mut requested = Vec::new();
     for (target, items) in group_by_target(host_records.topology) {
-        let name = host_records
-            .ctx
-            .resolve_target(&target, None)
-            .map_or(target, |resolved_target| resolved_target.target);
-        let records = host_records
-            .attachments
-            .get(&name)
-            .map_or(&[][..], Vec::as_slice);
+        let records = records_of_target(host_records, target);
         let requests: Vec<_> = items
             .iter()
             .map(|item| file_item_to_attach_request(host_records, item))
             .collect();
         let record_indexes = match_requests_to_records(host_records, &requests, records);
 
-        for ((request, index), item) in requests.into_iter().zip(record_indexes).zip(items) {
-            let record = index.and_then(|index| records.get(index));
-            let mut request = match request {
-                Ok(request) => request,
-                Err(error) => {
-                    if error.kind() == ErrorKind::Usage {
-                        problems.add(item.position, &item.path, error);
-                    }
-                    continue;
+        for (position, request) in requests.into_iter().enumerate() {
+            let item = items[position];
+            let record = record_indexes[position].map(|index| &records[index]);
+            match request {
+                Ok(request) => requested.push(RequestedAttachment::new(
+                    host_records,
+                    &networks,
+                    item,
+                    request,
+                    record,
+                )),
+                Err(error) if error.kind() == ErrorKind::Usage => {
+                    problems.add(item.position, &item.path, error);
                 }
-            };
-
-            if let Some(record) = record {
-                request.config.services =
-                    attachment_plan::desired_services(host_records, &request, record);
+                Err(_) => {}
             }
-            let service = publish::choose_service_owning_ports(&request, tenant_of(&request), None);
-            requested.push(RequestedAttachment {
-                item,
-                request,
-                record,
-                service,
-            });
         }
     }
 
     requested.sort_by_key(|attachment| attachment.item.position);
     requested
+}
+
+/// Returns a target's existing attachments. They are recorded under the target's canonical name, if
+/// the target can be resolved.
+fn records_of_target<'s>(
+    host_records: &'s HostRecordsSnapshot<'_>,
+    target: Target,
+) -> &'s [AttachmentRecord] {
+    let wait = None;
+    let canonical_target = match host_records.ctx.resolve_target(&target, wait) {
+        Ok(resolved_target) => resolved_target.target,
+        Err(_) => target,
+    };
+    host_records
+        .attachments
+        .get(&canonical_target)
+        .map(Vec::as_slice)
+        .unwrap_or_default()
+}
+
+impl<'s> RequestedAttachment<'s> {
+    /// Gives the request the services that the attachment is to have, and finds the service that owns
+    /// its ports.
+    fn new(
+        host_records: &HostRecordsSnapshot<'_>,
+        networks: &[(NetworkName, NetworkSpec)],
+        item: &'s AttachmentItem,
+        mut request: AttachRequest,
+        record: Option<&'s AttachmentRecord>,
+    ) -> Self {
+        if let Some(record) = record {
+            request.config.services =
+                attachment_plan::desired_services(host_records, &request, record);
+        }
+
+        let network = request
+            .network
+            .as_ref()
+            .and_then(|name| find_network(networks, name));
+        let tenant = network.and_then(|(_, spec)| spec.tenant.clone());
+        let service = publish::choose_service_owning_ports(&request, tenant, None);
+        Self {
+            item,
+            request,
+            record,
+            service,
+        }
+    }
+
+    /// Returns the first host port of `mapping` that `other` publishes too, and may not share.
+    fn find_port_clash(&self, mapping: &PortMapping, other: &Self) -> Option<u16> {
+        for other_mapping in &other.request.publish {
+            let may_share = may_share_host_port(
+                mapping,
+                self.service.as_ref(),
+                other_mapping,
+                other.service.as_ref(),
+            );
+            if !may_share && let Some(port) = other_mapping.conflicting_host_port(mapping) {
+                return Some(port);
+            }
+        }
+        None
+    }
+}
+
+fn find_network<'n>(
+    networks: &'n [(NetworkName, NetworkSpec)],
+    wanted: &NetworkName,
+) -> Option<(&'n NetworkName, &'n NetworkSpec)> {
+    let (name, spec) = networks.iter().find(|(name, _)| name == wanted)?;
+    Some((name, spec))
+}
+
+/// Returns the network in which the request's addresses will be registered, if that is known.
+fn network_name_of_request(
+    request: &AttachRequest,
+    networks: &[(NetworkName, NetworkSpec)],
+) -> Option<NetworkName> {
+    if request.no_register {
+        return None;
+    }
+    if let Some(name) = &request.network {
+        return Some(name.clone());
+    }
+    network::choose_network_name_by_link_and_vlan(networks, request, &request.link.name).ok()
 }
 
 /// Returns the existing attachments that keep their published ports. An attachment that the file
@@ -182,21 +249,11 @@ fn check_request_fits_network(
     request: &AttachRequest,
     networks: &[(NetworkName, NetworkSpec)],
 ) -> Result<()> {
-    let name = match &request.network {
-        _ if request.no_register => None,
-        Some(name) => Some(name.clone()),
-        None => {
-            network::choose_network_name_by_link_and_vlan(networks, request, &request.link.name)
-                .ok()
-        }
-    };
+    let network =
+        network_name_of_request(request, networks).and_then(|name| find_network(networks, &name));
 
-    let network = networks
-        .iter()
-        .find(|(network_name, _)| Some(network_name) == name.as_ref())
-        .map(|(name, spec)| (name, spec));
-
-    // Skip a managed network that could not be completed: its own error has already been reported.
+    // A managed network lacks gateways only if it could not be completed. Skip it, because its own
+    // error has already been reported.
     if network.is_some_and(|(_, spec)| spec.is_managed() && spec.gateways.is_empty()) {
         return Ok(());
     }
@@ -214,24 +271,13 @@ fn check_request_fits_network(
 
 /// Rejects a host port that an `earlier` attachment of the file publishes too, unless the two may
 /// share it.
-fn reject_duplicate_ports(
-    attachment: &RequestedAttachment<'_>,
-    earlier: &[&RequestedAttachment<'_>],
+fn reject_duplicate_ports<'s>(
+    attachment: &RequestedAttachment<'s>,
+    earlier: &[&RequestedAttachment<'s>],
 ) -> Result<()> {
     for mapping in &attachment.request.publish {
         for other in earlier {
-            let other_ports = other.request.publish.iter();
-            let mut unshared = other_ports.filter(|other_mapping| {
-                !may_share_host_port(
-                    mapping,
-                    attachment.service.as_ref(),
-                    other_mapping,
-                    other.service.as_ref(),
-                )
-            });
-            if let Some(port) =
-                unshared.find_map(|other_mapping| other_mapping.conflicting_host_port(mapping))
-            {
+            if let Some(port) = attachment.find_port_clash(mapping, other) {
                 let protocol = mapping.protocol;
                 let path = &other.item.path;
                 return Err(Error::usage(format!(
@@ -252,26 +298,32 @@ fn reject_ports_in_use(
     port_owners: &[AttachmentRecord],
     future_host_ips: &BTreeSet<IpAddr>,
 ) -> Result<()> {
-    let mut ports = attachment.request.publish.clone();
+    let ctx = host_records.ctx;
     let service = attachment.service.as_ref();
-    fabric_port::validate_fabric_ports(&ports, service)?;
+    fabric_port::validate_fabric_ports(&attachment.request.publish, service)?;
 
-    // Ports that the attachment already publishes for the same service need no check.
+    let new_ports = list_new_ports(attachment);
+    let own_id = attachment.record.map(|record| &record.owner);
+    let other_owners = port_owners
+        .iter()
+        .filter(|other| Some(&other.owner) != own_id);
+    publish::reject_ports_of_other_attachments(ctx, &new_ports, service, other_owners)?;
+
+    let mut ports_to_probe =
+        fabric_port::check_ports_against_other_hosts(ctx, &new_ports, service)?;
+    // An address that the file has yet to create cannot be checked now.
+    ports_to_probe.retain(|port| port.address.is_none_or(|ip| !future_host_ips.contains(&ip)));
+    publish::check_host_ip_and_port_available(ctx, &ports_to_probe)
+}
+
+/// Returns the requested ports, except those that the attachment already publishes for the same
+/// service.
+fn list_new_ports(attachment: &RequestedAttachment<'_>) -> Vec<PortMapping> {
+    let mut ports = attachment.request.publish.clone();
     if let Some(record) = attachment.record
         && record.published_ports_service_id() == attachment.service
     {
         ports.retain(|port| !record.publish.contains(port));
     }
-
-    let own_id = attachment.record.map(|record| &record.owner);
-    let other_owners = port_owners
-        .iter()
-        .filter(|other| Some(&other.owner) != own_id);
-    publish::reject_ports_of_other_attachments(host_records.ctx, &ports, service, other_owners)?;
-
-    let mut ports =
-        fabric_port::check_ports_against_other_hosts(host_records.ctx, &ports, service)?;
-    // An address that the file has yet to create cannot be checked now.
-    ports.retain(|port| port.address.is_none_or(|ip| !future_host_ips.contains(&ip)));
-    publish::check_host_ip_and_port_available(host_records.ctx, &ports)
+    ports
 }

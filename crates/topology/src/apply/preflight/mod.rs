@@ -1,6 +1,9 @@
 //! Resolves and validates a file for this host before anything changes. Makes the choices that the
 //! file leaves to netpipe, and finds conflicts over subnets, VLANs and ports. The checks are those
 //! of the individual commands, run against the records as they will be after the file is applied.
+//!
+//! A managed network is one whose gateway netpipe provides, for a tenant or with NAT. A link's
+//! primary name is its ordinary name, as opposed to the kernel's alternative names for it.
 
 mod attachments;
 mod networks;
@@ -43,35 +46,17 @@ pub fn resolve_and_validate(
     let ctx = &super::context_with_topology_as_owner(ctx, &topology);
 
     let mut topology = resolve_link_altnames(ctx, topology)?;
-    for item in &mut topology.attachments {
-        item.request.target = ctx.resolve_compose_service(&item.request.target)?;
-    }
-
-    // Resolve the bare word `host`. In an attachment with `wait`, the word stays a container's
-    // name, because only a container can be waited for.
-    let items = topology.attachments.iter_mut();
-    for item in items.filter(|item| item.is_host_word && item.wait.is_none()) {
-        item.request.target = ctx.resolve_target_arg(&TargetArg::HostWord)?;
-    }
-
-    if no_managed_or_changed_network_involved(ctx, &topology)? {
+    resolve_attachment_targets(ctx, &mut topology)?;
+    if !needs_preflight_checks(ctx, &topology)? {
         return Ok(Ok(ResolvedTopology(topology)));
     }
 
-    // Discard the warnings of these snapshots, because the plan or the apply reads the records
-    // again and repeats them.
-    let warnings = ctx.take_warnings();
-    let mut problems = FileProblems::default();
-
-    let host_records = HostRecordsSnapshot::read(ctx, &topology, options)?;
-    let to_prune = prune::select_objects_to_prune(&host_records)?;
-    topology.networks =
-        networks::fill_in_subnets_vlans_and_gateways(&host_records, &to_prune, &mut problems);
-    let host_records = HostRecordsSnapshot::read(ctx, &topology, options)?;
-    attachments::check_networks_and_ports(&host_records, &to_prune, &mut problems)?;
-
+    // Discard the warnings of the checks, because the plan or the apply reads the records again and
+    // repeats them.
+    let earlier_warnings = ctx.take_warnings();
+    let problems = complete_networks_and_check(ctx, &mut topology, options)?;
     let _ = ctx.take_warnings();
-    for warning in warnings {
+    for warning in earlier_warnings {
         ctx.warn(warning);
     }
 
@@ -83,9 +68,45 @@ pub fn resolve_and_validate(
     })
 }
 
-/// Returns whether the preflight checks can be skipped: there is nothing to choose, no managed
-/// network to conflict with, and no network change that attachments must follow.
-fn no_managed_or_changed_network_involved(ctx: &Context, topology: &Topology) -> Result<bool> {
+/// Replaces the targets that are Compose services, or the bare word `host`, with what they mean on
+/// this host.
+fn resolve_attachment_targets(ctx: &Context, topology: &mut Topology) -> Result<()> {
+    for item in &mut topology.attachments {
+        item.request.target = ctx.resolve_compose_service(&item.request.target)?;
+    }
+
+    // In an attachment with `wait`, the word `host` stays a container's name, because only a
+    // container can be waited for.
+    for item in &mut topology.attachments {
+        if item.is_host_word && item.wait.is_none() {
+            item.request.target = ctx.resolve_target_arg(&TargetArg::HostWord)?;
+        }
+    }
+    Ok(())
+}
+
+/// Fills in what the file's networks leave to netpipe, and returns the problems of the networks and
+/// the attachments.
+fn complete_networks_and_check(
+    ctx: &Context,
+    topology: &mut Topology,
+    options: &ApplyOptions,
+) -> Result<FileProblems> {
+    let mut problems = FileProblems::default();
+    let host_records = HostRecordsSnapshot::read(ctx, topology, options)?;
+    let to_prune = prune::select_objects_to_prune(&host_records)?;
+    topology.networks =
+        networks::fill_in_subnets_vlans_and_gateways(&host_records, &to_prune, &mut problems);
+
+    // A snapshot includes the topology, so the completed networks need a new snapshot.
+    let host_records = HostRecordsSnapshot::read(ctx, topology, options)?;
+    attachments::check_networks_and_ports(&host_records, &to_prune, &mut problems)?;
+    Ok(problems)
+}
+
+/// Returns whether there is something to choose, a managed network to conflict with, or a network
+/// change that attachments must follow.
+fn needs_preflight_checks(ctx: &Context, topology: &Topology) -> Result<bool> {
     let needs_choices =
         |item: &NetworkItem| item.request.spec.is_managed() || item.request.auto_vlan;
     let needs_gateway = |AttachmentItem { request, .. }: &AttachmentItem| {
@@ -96,11 +117,11 @@ fn no_managed_or_changed_network_involved(ctx: &Context, topology: &Topology) ->
     };
     if topology.networks.iter().any(needs_choices) || topology.attachments.iter().any(needs_gateway)
     {
-        return Ok(false);
+        return Ok(true);
     }
 
     let registered = ctx.registry()?.networks()?;
-    Ok(!registered.iter().any(|(name, spec)| {
+    Ok(registered.iter().any(|(name, spec)| {
         let item = topology.networks.iter().find(|item| item.name == *name);
         spec.is_managed()
             || item.is_some_and(|item| change_affects_attachments(spec, &item.request.spec))
@@ -133,7 +154,7 @@ fn resolve_link_altnames(ctx: &Context, mut topology: Topology) -> Result<Topolo
     if links.iter().all(|link| link.altnames.is_empty()) {
         return Ok(topology);
     }
-    for name in mut_refs_to_host_ifnames_in_file(&mut topology) {
+    for name in host_link_names_mut(&mut topology) {
         *name = ctx.canonical_link_name(name)?;
     }
     Ok(topology)
@@ -141,7 +162,7 @@ fn resolve_link_altnames(ctx: &Context, mut topology: Topology) -> Result<Topolo
 
 /// Returns mutable references to the names of a file's bridges and their ports, and of the links
 /// that its networks, tunnels, VLANs and attachments are on.
-fn mut_refs_to_host_ifnames_in_file(topology: &mut Topology) -> Vec<&mut IfName> {
+fn host_link_names_mut(topology: &mut Topology) -> Vec<&mut IfName> {
     let mut names = Vec::new();
     let networks = topology.networks.iter_mut();
     names.extend(networks.filter_map(|item| item.request.spec.bridge.as_mut()));

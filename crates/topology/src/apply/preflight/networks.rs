@@ -1,7 +1,12 @@
 //! Fills in the subnets, VLANs and gateways of a file's networks one at a time, each taking the
-//! earlier networks into account.
+//! earlier networks into account. Start reading at `fill_in_subnets_vlans_and_gateways`.
+//!
+//! A managed network has a tenant or NAT. A network's members are its attachments. To prune is to
+//! remove what the file omits, and `PruneMode::Settings` is the option `--exact`.
 
 use std::collections::{BTreeMap, BTreeSet};
+
+use ipnetwork::IpNetwork;
 
 use crate::apply::PruneMode;
 use crate::apply::networks::{
@@ -14,7 +19,10 @@ use netpipe_base::{Error, Result};
 use netpipe_plan::router::allocation;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::topology::{FileProblems, NetworkItem};
-use netpipe_spec::{NetworkName, NetworkRequest, NetworkSpec, TenantExitSelector, Topology};
+use netpipe_spec::{
+    IfName, NetworkName, NetworkRequest, NetworkSpec, TenantExitSelector, TenantName, Topology,
+    VlanId,
+};
 use netpipe_tenants::ipam::{network, network_update, resolve_request};
 
 type NamedNetworkRecord = (NetworkName, NetworkRecord);
@@ -71,33 +79,15 @@ fn copy_exit_to_tenant_specs(
     items: &mut [NetworkItem],
     problems: &mut FileProblems,
 ) {
-    let mut exits = BTreeMap::new();
-    for item in items.iter() {
-        let spec = &item.request.spec;
-        let Some((tenant, exit)) = spec.tenant.clone().zip(spec.exit.as_ref()) else {
-            continue;
-        };
-        let first = exits.entry(tenant).or_insert_with(|| exit.clone());
-        if first != exit {
-            let error = Error::usage(format!(
-                "another network gives this tenant the exit `{first}`"
-            ))
-            .with_hint("an exit applies to the whole tenant, so specify it once");
-            problems.add(
-                item.position,
-                &format!("networks.{}.exit", item.name),
-                error,
-            );
-        }
-    }
+    let mut exits = collect_exits_of_file(items, problems);
 
-    // Keep each recorded exit that is not pruned. The file's exits take precedence.
     for (name, NetworkRecord { spec, topology, .. }) in &host_records.networks {
-        let is_covered = host_records.options.prune != PruneMode::Settings
+        // `--exact` prunes settings only from the networks that the file lists.
+        let is_in_scope = host_records.options.prune != PruneMode::Settings
             || items.iter().any(|item| item.name == *name);
-        let is_pruned = is_covered && host_records.should_prune_settings_of(topology.as_ref());
-        if !is_pruned && let Some((tenant, exit)) = spec.tenant.clone().zip(spec.exit.clone()) {
-            exits.entry(tenant).or_insert(exit);
+        let is_pruned = is_in_scope && host_records.should_prune_settings_of(topology.as_ref());
+        if !is_pruned && let (Some(tenant), Some(exit)) = (&spec.tenant, &spec.exit) {
+            exits.entry(tenant.clone()).or_insert_with(|| exit.clone());
         }
     }
 
@@ -110,19 +100,48 @@ fn copy_exit_to_tenant_specs(
     }
 }
 
+/// Returns the first exit that the file gives each tenant. Adds a problem for each other exit.
+fn collect_exits_of_file(
+    items: &[NetworkItem],
+    problems: &mut FileProblems,
+) -> BTreeMap<TenantName, TenantExitSelector> {
+    let mut exits = BTreeMap::new();
+    for item in items {
+        let spec = &item.request.spec;
+        let (Some(tenant), Some(exit)) = (&spec.tenant, &spec.exit) else {
+            continue;
+        };
+        let first = exits.entry(tenant.clone()).or_insert_with(|| exit.clone());
+        if first != exit {
+            let error = Error::usage(format!(
+                "another network gives this tenant the exit `{first}`"
+            ))
+            .with_hint("an exit applies to the whole tenant, so specify it once");
+            problems.add(
+                item.position,
+                &format!("networks.{}.exit", item.name),
+                error,
+            );
+        }
+    }
+    exits
+}
+
 /// Returns whether a tenant's outbound traffic is to leave through a link or address that the file
 /// itself creates, and that may therefore not exist yet.
 fn is_exit_link_or_ip_in_file(topology: &Topology, exit: &TenantExitSelector) -> bool {
-    let mut tunnels = topology.tunnels.iter();
-    let is_exit = |(_, NetworkRecord { spec, .. }): &NamedNetworkRecord| {
-        let mut subnets = spec.subnets.iter();
-        spec.bridge.as_ref() == exit.link()
-            || subnets.any(|subnet| exit.addresses().contains(&subnet.ip()))
+    let is_exit = |link: &HostLinkUse<'_>| {
+        exit.link() == Some(link.name)
+            || link
+                .addresses
+                .iter()
+                .any(|address| exit.addresses().contains(&address.ip()))
     };
-    tunnels.any(|tunnel| Some(&tunnel.spec.name) == exit.link())
-        || link_ips_and_vlans_as_fake_networks(topology, false)
-            .iter()
-            .any(is_exit)
+    topology
+        .tunnels
+        .iter()
+        .any(|tunnel| exit.link() == Some(&tunnel.spec.name))
+        || list_bridge_and_tunnel_uses(topology).iter().any(is_exit)
 }
 
 fn spec_to_named_network_record(name: NetworkName, spec: NetworkSpec) -> NamedNetworkRecord {
@@ -154,44 +173,82 @@ fn placeholder_record_for_network(item: &NetworkItem) -> NamedNetworkRecord {
     spec_to_named_network_record(item.name.clone(), spec)
 }
 
-/// Returns placeholder network records for the addresses and, with `include_vlans`, the VLANs that
-/// the file's links will have, so that these are not chosen for a network.
-fn link_ips_and_vlans_as_fake_networks(
-    topology: &Topology,
-    include_vlans: bool,
-) -> Vec<NamedNetworkRecord> {
-    let bridges = topology
-        .bridges
-        .iter()
-        .map(|item| (&item.name, None, item.addresses.clone()));
-    let tunnels = topology.tunnels.iter().map(|item| {
-        let addresses = item.spec.addresses.iter().map(|address| address.ip);
-        let link = item.spec.bridge.as_ref().unwrap_or(&item.spec.name);
-        let vlan = if include_vlans { item.spec.vlan } else { None };
-        (link, vlan, addresses.collect())
-    });
-    let ports = topology
-        .attachments
-        .iter()
-        .map(|item| &item.request)
-        .filter(|request| include_vlans && request.vlan.is_some())
-        .map(|request| (&request.link.name, request.vlan))
-        .collect::<BTreeSet<_>>()
-        .into_iter()
-        .map(|(link, vlan)| (link, vlan, Vec::new()));
+/// The addresses and the VLAN that an item of the file puts on a link of the host.
+struct HostLinkUse<'t> {
+    name: &'t IfName,
+    vlan: Option<VlanId>,
+    addresses: Vec<IpNetwork>,
+}
 
-    bridges
-        .chain(tunnels)
-        .chain(ports)
-        .map(|(link, vlan, subnets)| {
-            let spec = NetworkSpec {
-                bridge: Some(link.clone()),
-                vlan,
-                subnets,
-                ..NetworkSpec::default()
-            };
-            spec_to_named_network_record(NetworkName::for_host_addresses(link), spec)
+impl HostLinkUse<'_> {
+    /// Expresses the use as a network record, because netpipe avoids the subnets and VLANs of existing
+    /// networks when it chooses new ones.
+    fn into_placeholder_network(self) -> NamedNetworkRecord {
+        let spec = NetworkSpec {
+            bridge: Some(self.name.clone()),
+            vlan: self.vlan,
+            subnets: self.addresses,
+            ..NetworkSpec::default()
+        };
+        spec_to_named_network_record(NetworkName::for_host_addresses(self.name), spec)
+    }
+}
+
+/// Returns what the file's bridges and tunnels put on the host's links. A tunnel that is a bridge
+/// port counts for its bridge.
+fn list_bridge_and_tunnel_uses(topology: &Topology) -> Vec<HostLinkUse<'_>> {
+    let bridges = topology.bridges.iter().map(|item| HostLinkUse {
+        name: &item.name,
+        vlan: None,
+        addresses: item.addresses.clone(),
+    });
+    let tunnels = topology.tunnels.iter().map(|item| HostLinkUse {
+        name: item.spec.bridge.as_ref().unwrap_or(&item.spec.name),
+        vlan: item.spec.vlan,
+        addresses: item
+            .spec
+            .addresses
+            .iter()
+            .map(|address| address.ip)
+            .collect(),
+    });
+    bridges.chain(tunnels).collect()
+}
+
+/// Returns the distinct VLANs that the file's attachments use on each link.
+fn list_attachment_vlan_uses(topology: &Topology) -> Vec<HostLinkUse<'_>> {
+    let requests = topology.attachments.iter().map(|item| &item.request);
+    let link_vlans: BTreeSet<_> = requests
+        .filter(|request| request.vlan.is_some())
+        .map(|request| (&request.link.name, request.vlan))
+        .collect();
+    link_vlans
+        .into_iter()
+        .map(|(name, vlan)| HostLinkUse {
+            name,
+            vlan,
+            addresses: Vec::new(),
         })
+        .collect()
+}
+
+/// Returns placeholder networks for what the file's links use, so that it is not chosen for
+/// `request`. VLANs count only if netpipe is to choose the request's VLAN.
+fn placeholder_networks_for_links(
+    topology: &Topology,
+    request: &NetworkRequest,
+) -> Vec<NamedNetworkRecord> {
+    let mut link_uses = list_bridge_and_tunnel_uses(topology);
+    if request.auto_vlan {
+        link_uses.extend(list_attachment_vlan_uses(topology));
+    } else {
+        for link_use in &mut link_uses {
+            link_use.vlan = None;
+        }
+    }
+    link_uses
+        .into_iter()
+        .map(HostLinkUse::into_placeholder_network)
         .collect()
 }
 
@@ -203,21 +260,40 @@ fn complete_and_check_spec(
     item: &NetworkItem,
     networks: &[NamedNetworkRecord],
 ) -> Result<NetworkSpec> {
+    let spec = complete_spec(host_records, item, networks)?;
+    check_spec(host_records, to_prune, item, &spec)?;
+    Ok(spec)
+}
+
+/// Chooses the subnets, VLAN and gateways that the file leaves open.
+fn complete_spec(
+    host_records: &HostRecordsSnapshot<'_>,
+    item: &NetworkItem,
+    networks: &[NamedNetworkRecord],
+) -> Result<NetworkSpec> {
     let ctx = host_records.ctx;
-    let name = &item.name;
-    let record = host_records.find_network(&item.name);
     let mut request = item.request.clone();
-    if record.is_none() && request.spec.is_managed() {
+    if host_records.find_network(&item.name).is_none() && request.spec.is_managed() {
         use_bridge_ip_as_gateway_or_reject(host_records.topology, &mut request)?;
     }
 
     let needs_choices = request.auto_vlan || request.ipv6 || request.spec.subnets.is_empty();
-    let spec = if needs_choices {
-        let links = link_ips_and_vlans_as_fake_networks(host_records.topology, request.auto_vlan);
-        resolve_request::complete_network_spec(ctx, name, request, &[networks, &links].concat())?
-    } else {
-        resolve_request::complete_network_spec(ctx, name, request, networks)?
-    };
+    if !needs_choices {
+        return resolve_request::complete_network_spec(ctx, &item.name, request, networks);
+    }
+    let links = placeholder_networks_for_links(host_records.topology, &request);
+    resolve_request::complete_network_spec(ctx, &item.name, request, &[networks, &links].concat())
+}
+
+/// Runs those checks of a network's creation or change that are possible now.
+fn check_spec(
+    host_records: &HostRecordsSnapshot<'_>,
+    to_prune: &PruneSet,
+    item: &NetworkItem,
+    spec: &NetworkSpec,
+) -> Result<()> {
+    let ctx = host_records.ctx;
+    let name = &item.name;
 
     // Skip checks that depend on addresses that pruning has yet to free, or on an exit that the
     // file has yet to create. The operation itself checks those cases later.
@@ -229,25 +305,30 @@ fn complete_and_check_spec(
     let can_check_now =
         is_after_bridges && !to_prune.will_detach_from_network(name) && !awaits_exit;
 
-    let desired = with_kept_access_lists_and_excludes(host_records, record, &spec);
-    match record {
-        Some(record) if specs_match(ctx, &record.spec, &desired) => {}
-        Some(record) if can_check_now => {
-            check_ownership_allows_change(host_records, name, record, &desired)?;
-            check_members_can_follow_edit(host_records, to_prune, name, record, &desired)?;
+    let Some(record) = host_records.find_network(name) else {
+        if can_check_now {
+            network::validate_new_network(ctx, name, spec)?;
         }
-        // Check now that the network's attachments can follow the change. Otherwise the file's own
-        // attachments would leave the network first, and the network's change could then fail.
-        Some(record)
-            if !is_after_bridges
-                && check_ownership_allows_change(host_records, name, record, &desired).is_ok() =>
-        {
-            check_members_can_follow_edit(host_records, to_prune, name, record, &desired)?;
-        }
-        None if can_check_now => network::validate_new_network(ctx, name, &spec)?,
-        _ => {}
+        return Ok(());
+    };
+    let desired = with_kept_access_lists_and_excludes(host_records, Some(record), spec);
+    if specs_match(ctx, &record.spec, &desired) {
+        return Ok(());
     }
-    Ok(spec)
+
+    if can_check_now {
+        check_ownership_allows_change(host_records, name, record, &desired)?;
+        return check_members_can_follow_edit(host_records, to_prune, name, record, &desired);
+    }
+
+    // Check an unmanaged network's attachments now too. Otherwise the file's own attachments would
+    // leave the network first, and the network's change could then fail.
+    if !is_after_bridges
+        && check_ownership_allows_change(host_records, name, record, &desired).is_ok()
+    {
+        check_members_can_follow_edit(host_records, to_prune, name, record, &desired)?;
+    }
+    Ok(())
 }
 
 /// Rejects a network change that the network's attachments could not follow. Attachments that the
@@ -296,17 +377,16 @@ fn use_bridge_ip_as_gateway_or_reject(
     request: &mut NetworkRequest,
 ) -> Result<()> {
     let spec = &mut request.spec;
-    for (_, NetworkRecord { spec: link, .. }) in
-        link_ips_and_vlans_as_fake_networks(topology, false)
-    {
-        for address in &link.subnets {
+    for link in list_bridge_and_tunnel_uses(topology) {
+        for address in &link.addresses {
             let Some((subnet, _)) =
                 allocation::first_overlapping_subnets(&spec.subnets, &[*address])
             else {
                 continue;
             };
-            let is_own_bridge_address =
-                spec.nat && spec.bridge == link.bridge && address.prefix() == subnet.prefix();
+            let is_own_bridge_address = spec.nat
+                && spec.bridge.as_ref() == Some(link.name)
+                && address.prefix() == subnet.prefix();
             if !is_own_bridge_address {
                 return Err(Error::conflict(format!(
                     "subnet {subnet} overlaps a network of the host, which gets the address \
