@@ -1,5 +1,9 @@
-//! Finds and repairs *drift*: differences between an attachment's record and the kernel, its
+//! Detects and repairs *drift*: differences between an attachment's record and the kernel, its
 //! network's current settings, or its DHCP renewer process.
+//!
+//! `DriftChecker::find_drift` checks one attachment, and `repair_attachment_and_renewer` repairs
+//! it. An *attachment* is one interface that netpipe gave to a *target*: a container, process or
+//! namespace. The *engine* is the container engine, such as Docker.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +12,7 @@ use crate::change::{recover, repair};
 use crate::dhcp::renewer_process;
 use crate::inspect::drift::Drift;
 use crate::inspect::host_view::HostLinkSnapshot;
-use crate::inspect::{list_sysctl_keys_of_records, self_managed};
+use crate::inspect::{HostSideState, list_sysctl_keys_of_records, self_managed};
 use crate::{inherited_settings, network_change};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
@@ -31,18 +35,6 @@ pub struct AttachmentDrift {
     pub drift: Vec<Drift>,
 }
 
-/// Returns a key that identifies an attachment's network namespace. Attachments with equal keys are
-/// checked against one snapshot.
-fn group_key_for_recorded_netns(record: &AttachmentRecord) -> impl PartialEq {
-    let target = (&record.owner.target, &record.container, &record.engine);
-    let cookies = (record.netns_cookie, record.host_cookie);
-    (target, &record.boot_id, cookies)
-}
-
-fn has_same_netns(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
-    group_key_for_recorded_netns(a) == group_key_for_recorded_netns(b)
-}
-
 /// The state of one target that its attachments are compared with.
 struct TargetSnapshot {
     netns_state: NetnsSnapshot,
@@ -53,33 +45,32 @@ struct TargetSnapshot {
     records: Vec<AttachmentRecord>,
 }
 
-/// A target's snapshot, or the reason why it cannot be read.
-type TargetSnapshotResult = std::result::Result<TargetSnapshot, Drift>;
+/// The result of reading a target.
+enum TargetReading {
+    Snapshot(Box<TargetSnapshot>),
+    /// There is no snapshot, and the drift says why.
+    Unavailable(Drift),
+}
 
-fn read_target_snapshot(
-    resolved_target: &ResolvedTarget,
-    records: Vec<AttachmentRecord>,
-) -> Result<TargetSnapshotResult> {
-    let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| {
-        list_sysctl_keys_of_records(&records)
-    })?;
-    let dns_reject_table = if records.iter().any(|record| record.router_port.is_some()) {
-        DockerDnsRejectTableState::read(&resolved_target.netns)?
-    } else {
-        DockerDnsRejectTableState::default()
-    };
-    Ok(Ok(TargetSnapshot {
-        netns_state,
-        dns_reject_table,
-        processes: resolved_target.container_processes(),
-        records,
-    }))
+/// The last target that was read.
+struct CachedTarget {
+    /// One of the target's records, which identifies its namespace.
+    record: AttachmentRecord,
+    reading: TargetReading,
+}
+
+/// A container engine that could not be reached.
+struct UnreachableEngine {
+    /// The `engine` field of the records of its containers.
+    engine: Option<String>,
+    error_message: String,
 }
 
 /// Compares attachments with the kernel. Host and target state is cached, so call `clear_cache`
 /// before a repair.
 pub struct DriftChecker<'a> {
     pub ctx: &'a Context,
+    /// How thoroughly the checker's users compare routers. The methods in this file do not read it.
     pub depth: ComparisonDepth,
     /// All attachments of the host, if the caller has already read them. This saves a store read
     /// for each target.
@@ -88,12 +79,11 @@ pub struct DriftChecker<'a> {
     dumps_all_links: bool,
     /// The host's links, dumped on first use if `dumps_all_links` is set.
     host: Option<HostLinkSnapshot<'a>>,
-    /// The snapshot of the last target that was read, with a record that identifies its namespace.
-    target: Option<(AttachmentRecord, TargetSnapshotResult)>,
+    target: Option<CachedTarget>,
     /// The network records that were read so far. `None` if a record could not be found.
     networks: BTreeMap<NetworkName, Option<NetworkRecord>>,
-    /// The container engines that could not be reached, each with its error message.
-    unreachable_engines: Vec<(Option<String>, String)>,
+    /// The engines that are not queried again.
+    unreachable_engines: Vec<UnreachableEngine>,
 }
 
 impl<'a> DriftChecker<'a> {
@@ -137,10 +127,10 @@ impl<'a> DriftChecker<'a> {
             .iter()
             .find(|record| record.container == resolved_target.container)
         {
-            self.target = Some((
-                record.clone(),
-                read_target_snapshot(resolved_target, records.to_vec())?,
-            ));
+            self.target = Some(CachedTarget {
+                record: record.clone(),
+                reading: read_target_snapshot(resolved_target, records.to_vec())?,
+            });
         }
         Ok(())
     }
@@ -150,7 +140,9 @@ impl<'a> DriftChecker<'a> {
     pub fn find_drift(&mut self, record: &AttachmentRecord) -> Result<Vec<Drift>> {
         let drift = match self.compare_with_kernel(record) {
             Ok(drift) => drift,
-            Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
+            Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => {
+                return Err(error);
+            }
             Err(error) => return Ok(vec![Drift::TargetUnreadable(error.to_string())]),
         };
 
@@ -162,45 +154,41 @@ impl<'a> DriftChecker<'a> {
     }
 
     fn compare_with_kernel(&mut self, record: &AttachmentRecord) -> Result<Vec<Drift>> {
-        // Reuse the last snapshot if it shows this attachment's namespace.
-        let cached = match self.target.take() {
-            Some((cached_record, snapshot)) if has_same_netns(&cached_record, record) => {
-                (cached_record, snapshot)
-            }
-            _ => (record.clone(), self.resolve_and_read_target(record)?),
+        let mut target = self.take_cached_or_read_target(record)?;
+        let result = match &mut target.reading {
+            TargetReading::Snapshot(snapshot) => self.compare_with_snapshot(record, snapshot),
+            TargetReading::Unavailable(reason) => Ok(vec![reason.clone()]),
         };
-        let (_, snapshot_result) = self.target.insert(cached);
+        self.target = Some(target);
+        result
+    }
+
+    /// Takes the last target out of the cache if it is the record's, and otherwise reads the target.
+    fn take_cached_or_read_target(&mut self, record: &AttachmentRecord) -> Result<CachedTarget> {
+        if let Some(cached) = self.target.take()
+            && has_same_netns(&cached.record, record)
+        {
+            return Ok(cached);
+        }
+        Ok(CachedTarget {
+            record: record.clone(),
+            reading: self.resolve_and_read_target(record)?,
+        })
+    }
+
+    /// Compares the record with both sides of its link, and with its network's settings.
+    fn compare_with_snapshot(
+        &mut self,
+        record: &AttachmentRecord,
+        snapshot: &mut TargetSnapshot,
+    ) -> Result<Vec<Drift>> {
         let TargetSnapshot {
             netns_state,
             dns_reject_table,
             processes,
             records,
-        } = match snapshot_result {
-            Ok(snapshot) => snapshot,
-            Err(reason) => return Ok(vec![reason.clone()]),
-        };
-
-        // Read the host's side of the link.
-        let host_side = match &mut self.host {
-            Some(host) => host.read_host_side(record)?,
-            None if self.dumps_all_links => self
-                .host
-                .insert(HostLinkSnapshot::read(self.ctx)?)
-                .read_host_side(record)?,
-            None => {
-                // Skip the firewall rules, which are shared with other attachments.
-                let mut record = record.clone();
-                record.firewall = false;
-                crate::inspect::read_host_side(
-                    self.ctx,
-                    &mut self.ctx.open_host_netlink()?,
-                    &record,
-                )?
-            }
-        };
-
-        // Compare the record with the link's host side and target side. If they match, check the
-        // rule that blocks Docker's DNS. Finally, compare the record with its network's settings.
+        } = snapshot;
+        let host_side = self.read_host_side(record)?;
         let mut drift = self_managed::find_drift_unless_self_managed(
             self.ctx,
             processes.as_ref(),
@@ -209,6 +197,8 @@ impl<'a> DriftChecker<'a> {
             &host_side,
             netns_state,
         )?;
+
+        // Check the rule that blocks Docker's DNS only if the link is intact.
         if drift.is_empty() {
             let block_drift =
                 bypass_guard::find_docker_dns_block_drift(self.ctx, record, dns_reject_table)?;
@@ -216,6 +206,22 @@ impl<'a> DriftChecker<'a> {
         }
         drift.extend(self.compare_with_network(record)?);
         Ok(drift)
+    }
+
+    /// Reads the host's side of the link, from the dump of all links if this checker uses one.
+    fn read_host_side(&mut self, record: &AttachmentRecord) -> Result<HostSideState> {
+        if self.dumps_all_links && self.host.is_none() {
+            self.host = Some(HostLinkSnapshot::read(self.ctx)?);
+        }
+        if let Some(host) = &mut self.host {
+            return host.read_host_side(record);
+        }
+
+        // Skip the firewall rules, which are shared with other attachments.
+        let mut without_firewall = record.clone();
+        without_firewall.firewall = false;
+        let mut netlink = self.ctx.open_host_netlink()?;
+        crate::inspect::read_host_side(self.ctx, &mut netlink, &without_firewall)
     }
 
     /// Returns the drift if the attachment's network has moved to another link or changed its
@@ -240,25 +246,25 @@ impl<'a> DriftChecker<'a> {
         }))
     }
 
-    /// Resolves the record's target and reads its snapshot. The inner `Err` is the drift that says
-    /// why there is no snapshot.
-    fn resolve_and_read_target(
-        &mut self,
-        record: &AttachmentRecord,
-    ) -> Result<TargetSnapshotResult> {
+    /// Resolves the record's target and reads its snapshot.
+    fn resolve_and_read_target(&mut self, record: &AttachmentRecord) -> Result<TargetReading> {
+        if let Some(reason) = self.find_unreachable_engine_reason(record) {
+            return Ok(TargetReading::Unavailable(Drift::TargetUnreadable(
+                reason.clone(),
+            )));
+        }
+
         let target = &record.owner.target;
-        let target_state = match self.find_unreachable_engine_reason(record) {
-            Some(reason) => return Ok(Err(Drift::TargetUnreadable(reason.clone()))),
-            None => self.query_target_state(record)?,
-        };
+        let target_state = self.query_target_state(record)?;
         if matches!(target_state, TargetState::Stopped) {
+            // The drift has no name until Docker has reported the container's start.
             let name = (!record.awaits_engine_move()).then(|| target.to_string());
-            return Ok(Err(Drift::Stopped(name)));
+            return Ok(TargetReading::Unavailable(Drift::Stopped(name)));
         }
 
         let resolved_target = match target_state.into_resolved_or_reason(target) {
             Ok(resolved_target) => resolved_target,
-            Err(reason) => return Ok(Err(Drift::TargetGone(reason))),
+            Err(reason) => return Ok(TargetReading::Unavailable(Drift::TargetGone(reason))),
         };
 
         let records = match &self.records {
@@ -282,11 +288,11 @@ impl<'a> DriftChecker<'a> {
         if !matches!(record.owner.target, Target::Container(_)) {
             return None;
         }
-        let (_, reason) = self
+        let unreachable = self
             .unreachable_engines
             .iter()
-            .find(|(engine, _)| *engine == record.engine)?;
-        Some(reason)
+            .find(|unreachable| unreachable.engine == record.engine)?;
+        Some(&unreachable.error_message)
     }
 
     /// Queries the state of the record's target, and remembers an engine that is unreachable.
@@ -296,8 +302,10 @@ impl<'a> DriftChecker<'a> {
             && error.kind() == ErrorKind::Unreachable
             && matches!(record.owner.target, Target::Container(_))
         {
-            self.unreachable_engines
-                .push((record.engine.clone(), error.to_string()));
+            self.unreachable_engines.push(UnreachableEngine {
+                engine: record.engine.clone(),
+                error_message: error.to_string(),
+            });
         }
         result
     }
@@ -310,6 +318,27 @@ pub fn list_attachments_with_drift(
     target: &Target,
     ifname: Option<&IfName>,
 ) -> Result<Vec<AttachmentDrift>> {
+    let records = load_selected_records(ctx, target, ifname)?;
+    if records.is_empty() {
+        return Err(nothing_attached_error(ctx, target, ifname));
+    }
+    renamed::warn_of_renamed_containers(ctx, &records);
+
+    let mut checker = DriftChecker::new(ctx);
+    let mut attachments = Vec::new();
+    for record in records {
+        let drift = checker.find_drift(&record)?;
+        attachments.push(AttachmentDrift { record, drift });
+    }
+    Ok(attachments)
+}
+
+/// Returns the readable records of the target's interfaces, or only that of `ifname`.
+fn load_selected_records(
+    ctx: &Context,
+    target: &Target,
+    ifname: Option<&IfName>,
+) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
     let name = ctx.recorded_target_name(target)?;
     let list = registry.attachment_list_of_target(&name)?;
@@ -332,25 +361,50 @@ pub fn list_attachments_with_drift(
 
     // An unreadable record is an error only if there is nothing else to show.
     for broken in list.unreadable {
-        match &broken.owner {
-            Some(owner) if !is_selected(&owner.ifname) => {}
-            _ if records.is_empty() => return Err(broken.error),
-            _ => ctx.warn(broken.to_string()),
+        if let Some(owner) = &broken.owner
+            && !is_selected(&owner.ifname)
+        {
+            continue;
         }
+        if records.is_empty() {
+            return Err(broken.error);
+        }
+        ctx.warn(broken.to_string());
     }
+    Ok(records)
+}
 
-    if records.is_empty() {
-        return Err(nothing_attached_error(ctx, target, ifname));
-    }
+/// Returns a key that identifies an attachment's network namespace. Attachments with equal keys are
+/// checked against one snapshot.
+fn group_key_for_recorded_netns(record: &AttachmentRecord) -> impl PartialEq {
+    let target = (&record.owner.target, &record.container, &record.engine);
+    let cookies = (record.netns_cookie, record.host_cookie);
+    (target, &record.boot_id, cookies)
+}
 
-    renamed::warn_of_renamed_containers(ctx, &records);
-    let mut checker = DriftChecker::new(ctx);
-    let mut attachments = Vec::new();
-    for record in records {
-        let drift = checker.find_drift(&record)?;
-        attachments.push(AttachmentDrift { record, drift });
-    }
-    Ok(attachments)
+fn has_same_netns(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
+    group_key_for_recorded_netns(a) == group_key_for_recorded_netns(b)
+}
+
+fn read_target_snapshot(
+    resolved_target: &ResolvedTarget,
+    records: Vec<AttachmentRecord>,
+) -> Result<TargetReading> {
+    let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| {
+        list_sysctl_keys_of_records(&records)
+    })?;
+    let dns_reject_table = if records.iter().any(|record| record.router_port.is_some()) {
+        DockerDnsRejectTableState::read(&resolved_target.netns)?
+    } else {
+        DockerDnsRejectTableState::default()
+    };
+    let snapshot = TargetSnapshot {
+        netns_state,
+        dns_reject_table,
+        processes: resolved_target.container_processes(),
+        records,
+    };
+    Ok(TargetReading::Snapshot(Box::new(snapshot)))
 }
 
 /// Returns the error for a target without attachments. If the target does not exist, the hint
@@ -442,32 +496,17 @@ fn lock_and_repair_attachment(ctx: &Context, unlocked_record: &AttachmentRecord)
     let record = &locked.record;
     let resolved_target = locked
         .target_state
-        .into_resolved_or_error(&record.owner.target);
-    let resolved_target = &*resolved_target.map_err(Error::into_generic_failure)?;
-
-    // First finish or undo an interrupted command.
-    let record = if record.is_unfinished() {
-        match recover::complete_or_roll_back(ctx, Some(resolved_target), record)?
-            .into_remaining_record()
-        {
-            Some(recovered) => recovered,
-            // Recovery finished an interrupted detach.
-            None if record.detaching => return Ok(()),
-            None => {
-                return Err(Error::failed(
-                    "the command that created it did not finish, so it was rolled back",
-                ));
-            }
-        }
-    } else {
-        record.clone()
+        .into_resolved_or_error(&record.owner.target)
+        .map_err(Error::into_generic_failure)?;
+    let Some(record) = recover_if_unfinished(ctx, &resolved_target, record)? else {
+        return Ok(());
     };
 
     let records = ctx
         .registry()?
         .attachment_list_of_target(&record.owner.target)?
         .records;
-    let mut open_target = OpenTarget::open_for_record(ctx, resolved_target, &record)?;
+    let mut open_target = OpenTarget::open_for_record(ctx, &resolved_target, &record)?;
     repair::repair_attachment(
         ctx,
         &mut open_target,
@@ -476,4 +515,25 @@ fn lock_and_repair_attachment(ctx: &Context, unlocked_record: &AttachmentRecord)
         NetAdminRepairMode::Skip,
     )
     .map(drop)
+}
+
+/// Finishes or undoes an interrupted command, and returns the record that remains. Returns `None` if
+/// that command was a detach, so that nothing is left to repair.
+fn recover_if_unfinished(
+    ctx: &Context,
+    resolved_target: &ResolvedTarget,
+    record: &AttachmentRecord,
+) -> Result<Option<AttachmentRecord>> {
+    if !record.is_unfinished() {
+        return Ok(Some(record.clone()));
+    }
+
+    let remaining =
+        recover::complete_or_roll_back(ctx, Some(resolved_target), record)?.into_remaining_record();
+    if remaining.is_none() && !record.detaching {
+        return Err(Error::failed(
+            "the command that created it did not finish, so it was rolled back",
+        ));
+    }
+    Ok(remaining)
 }

@@ -23,8 +23,8 @@ pub fn is_ipmasq_network(ctx: &Context, name: &NetworkName) -> Result<bool> {
     Ok(record.as_ref().is_some_and(NetworkRecord::is_for_cni))
 }
 
-/// Ensures that a network exists and does NAT for the subnets of `gateways`. The caller must hold
-/// [`lock_ipmasq_networks()`].
+/// Ensures that a network exists and does NAT for the subnets of `gateways`, each of which is an
+/// address with its prefix length. The caller must hold [`lock_ipmasq_networks()`].
 ///
 /// # Errors
 /// A conflict if the network was not registered for `ipMasq` and lacks NAT for these subnets, or if
@@ -35,32 +35,44 @@ pub fn create_or_extend_network(
     bridge: &IfName,
     gateways: &[IpNetwork],
 ) -> Result<()> {
-    let existing = ctx.registry()?.network_record(name)?;
-    let mut spec = match &existing {
-        Some(record) => record.spec.clone(),
-        None => NetworkSpec {
-            bridge: Some(bridge.clone()),
-            nat: true,
-            ..NetworkSpec::default()
-        },
+    match ctx.registry()?.network_record(name)? {
+        Some(existing) => extend_network(ctx, name, &existing, gateways),
+        None => register_network(ctx, name, bridge, gateways),
+    }
+}
+
+fn register_network(
+    ctx: &Context,
+    name: &NetworkName,
+    bridge: &IfName,
+    gateways: &[IpNetwork],
+) -> Result<()> {
+    if ctx.records.has_other_hosts_records() {
+        let message = format!("network `{name}` would get its gateway on every host of the store");
+        return Err(Error::conflict(message).with_hint(format!(
+            "if that is intended: netpipe network add {name} --bridge {bridge} --nat \
+                 --subnet SUBNET"
+        )));
+    }
+
+    let mut spec = NetworkSpec {
+        bridge: Some(bridge.clone()),
+        nat: true,
+        ..NetworkSpec::default()
     };
     add_missing_subnets(&mut spec, gateways);
+    network::add_on_behalf_of_engine(ctx, name, spec, &[NetworkRecord::CNI_USER]).map(drop)
+}
 
-    // Register a new network.
-    let Some(existing) = existing else {
-        if ctx.records.has_other_hosts_records() {
-            let message =
-                format!("network `{name}` would get its gateway on every host of the store");
-            return Err(Error::conflict(message).with_hint(format!(
-                "if that is intended: netpipe network add {name} --bridge {bridge} --nat \
-                 --subnet SUBNET"
-            )));
-        }
-        return network::add_on_behalf_of_engine(ctx, name, spec, &[NetworkRecord::CNI_USER])
-            .map(drop);
-    };
-
-    // Extend an existing network, but only one that was registered for `ipMasq`.
+/// Adds the missing subnets to an existing network, but only if it was registered for `ipMasq`.
+fn extend_network(
+    ctx: &Context,
+    name: &NetworkName,
+    existing: &NetworkRecord,
+    gateways: &[IpNetwork],
+) -> Result<()> {
+    let mut spec = existing.spec.clone();
+    add_missing_subnets(&mut spec, gateways);
     if spec == existing.spec && spec.has_outbound_nat() {
         return Ok(());
     }
@@ -76,9 +88,16 @@ pub fn create_or_extend_network(
         spec: spec.validated()?,
         ..existing.clone()
     };
-    network_update::replace_network_and_update_members(ctx, name, &existing, &updated, &[], &|_| {
-        Ok(())
-    })
+    let no_moving_members = &[];
+    let leave_members_unchanged = |_: &Context| Ok(());
+    network_update::replace_network_and_update_members(
+        ctx,
+        name,
+        existing,
+        &updated,
+        no_moving_members,
+        &leave_members_unchanged,
+    )
 }
 
 /// Adds each gateway, with its subnet, that is outside the network's subnets.
@@ -98,7 +117,8 @@ fn add_missing_subnets(spec: &mut NetworkSpec, gateways: &[IpNetwork]) {
     }
 }
 
-/// Deletes the `ipMasq` networks that have no allocated address and no other user.
+/// Deletes the `ipMasq` networks that have no allocated address and no other *user*, such as an
+/// engine, on whose behalf the network is registered.
 pub fn unregister_unused_networks(ctx: &Context) -> Result<()> {
     // Do nothing while a shared store is unreachable: the local copy does not show other hosts'
     // addresses.

@@ -1,5 +1,8 @@
 //! Keeps marker files for running targets that netpipe has evicted from a network. Eviction deletes
 //! the attachment's record, so `status` has no other way to know that a target lacks its network.
+//!
+//! Netpipe *evicts*, or disconnects, a container whose address or network was removed or reassigned
+//! while its host was cut off from the shared store.
 
 use std::fs;
 use std::path::PathBuf;
@@ -22,6 +25,7 @@ pub struct TargetMissingItsNetwork {
     pub network: NetworkName,
     /// Why the target was evicted, as a message for the user.
     pub reason: String,
+    /// The number by which the kernel identifies the target's network namespace during this boot.
     netns_cookie: u64,
     /// The engine that connects the container at each start, such as `docker`, if any.
     engine: Option<String>,
@@ -65,8 +69,8 @@ pub(crate) fn write_eviction_marker(
     file::write_atomically(&path, &text, FileMode::Private, Durability::Unsynced)
 }
 
-/// Returns the engine that connects the container at each start, by a network plugin or by the
-/// hook.
+/// Returns the engine that connects the container at each start, by a network plugin or by
+/// netpipe's OCI hook.
 fn find_connecting_engine(record: &AttachmentRecord) -> Option<&str> {
     if let Some(membership) = &record.engine_network
         && let Some((engine, _)) = membership.engine_and_name()
@@ -74,12 +78,17 @@ fn find_connecting_engine(record: &AttachmentRecord) -> Option<&str> {
         return Some(engine);
     }
 
-    let is_podman = record
-        .engine
-        .as_ref()
-        .is_some_and(|engine| engine.contains("podman"));
-    let hook_engine = if is_podman { "podman" } else { "docker" };
-    record.at_start.is_some().then_some(hook_engine)
+    let is_connected_by_hook = record.at_start.is_some();
+    if !is_connected_by_hook {
+        return None;
+    }
+
+    let engine_socket = record.engine.as_deref().unwrap_or_default();
+    Some(if engine_socket.contains("podman") {
+        "podman"
+    } else {
+        "docker"
+    })
 }
 
 /// Returns the readable markers, each with the path of its file.
@@ -103,6 +112,7 @@ fn read_eviction_markers(ctx: &Context) -> Vec<(PathBuf, TargetMissingItsNetwork
 /// Returns the markers whose network namespace still exists and still has no link in the marker's
 /// network.
 pub fn list_still_disconnected(ctx: &Context) -> Result<Vec<TargetMissingItsNetwork>> {
+    // One search of all namespaces serves all markers, provided that it began after this moment.
     let since = Instant::now();
     let mut disconnected = Vec::new();
     for (_, marker) in read_eviction_markers(ctx) {

@@ -1,8 +1,8 @@
-//! Checks the host side of an engine's network before any container is connected: its link, its
-//! registered network, and free addresses.
+//! Checks the host side of a network of a container engine, such as Docker, before any container is
+//! connected: its link, its registered network, and free addresses.
 
 use crate::link::nic;
-use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
+use netpipe_base::{ErrorKind, Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_context::targets::target_state;
 use netpipe_host::address::ip_and_mac_in_use;
@@ -19,9 +19,10 @@ pub fn find_default_route_interface(ctx: &Context) -> Result<Option<IfName>> {
     let routes = route::list_main_table(&mut netlink)
         .or_fail_with(error_message)?
         .into_iter();
+    // A route that uses a next-hop object has no link of its own, and is listed with the index 0.
     let defaults = routes.filter(|route| route.is_default() && route.link != 0);
-    let Some(preferred) = defaults.min_by_key(|route| (route.destination.is_ipv6(), route.metric))
-    else {
+    let ipv4_first_then_metric = |route: &route::Route| (route.destination.is_ipv6(), route.metric);
+    let Some(preferred) = defaults.min_by_key(ipv4_first_then_metric) else {
         return Ok(None);
     };
 
@@ -63,6 +64,8 @@ pub fn load_ipam_network_for_request(
 /// Fails with a conflict if a subnet has no free address.
 pub fn require_pool_not_full(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
     let registry = ctx.registry()?;
+    // An address space is a network name under which the store records addresses. All spaces on one
+    // bridge and VLAN share their addresses.
     let mut other_spaces = match &spec.bridge {
         Some(link) => registry.link_address_spaces(link, spec.vlan)?,
         None => Default::default(),
@@ -74,9 +77,10 @@ pub fn require_pool_not_full(ctx: &Context, name: &NetworkName, spec: &NetworkSp
         sibling_spaces: &other_spaces,
         ..AddressPool::new(name, spec, used)
     };
-    // Check that free addresses exist, without reserving them. The `0` says that this is the first
-    // attempt.
-    pool.find_free_addresses(&registry, 0).map(drop)
+    // Check that free addresses exist, without reserving them.
+    let earlier_attempts = 0;
+    pool.find_free_addresses(&registry, earlier_attempts)
+        .map(drop)
 }
 
 /// Fails with a conflict if a subnet has no free address, unless a new attachment could reclaim an
@@ -86,11 +90,10 @@ pub fn require_free_or_reclaimable_ip(
     name: &NetworkName,
     spec: &NetworkSpec,
 ) -> Result<()> {
-    let is_full = |error: &Error| error.kind() == ErrorKind::Conflict;
-    let pool_check = require_pool_not_full(ctx, name, spec);
-    if !pool_check.as_ref().is_err_and(is_full) {
-        return pool_check;
-    }
+    let pool_full_error = match require_pool_not_full(ctx, name, spec) {
+        Err(error) if error.kind() == ErrorKind::Conflict => error,
+        result => return result,
+    };
 
     let is_reclaimable = |record: &AttachmentRecord| {
         record.network.as_ref() == Some(name)
@@ -105,6 +108,6 @@ pub fn require_free_or_reclaimable_ip(
     if has_reclaimable || netpipe_tenants::services::allocate::has_unused_services(ctx, name)? {
         Ok(())
     } else {
-        pool_check
+        Err(pool_full_error)
     }
 }

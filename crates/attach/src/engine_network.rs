@@ -1,10 +1,12 @@
 //! Connects containers to an engine's networks and disconnects them, when the engine calls netpipe
-//! as a plugin.
+//! as a plugin. Start at `attach_for_plugin_call` and `detach_for_plugin_call`.
 //!
 //! Records are keyed by the container's name, but engines rename containers and reuse names. So
-//! each record also stores the container's id, and this module moves a record to that id when
-//! another container needs the name. An *owner mark* is the text in a link's alias by which netpipe
-//! recognises the link.
+//! each record also has a *membership*: the engine's network and the engine's id for the container.
+//! This module renames a record to that container id when another container needs the name.
+//!
+//! A *sandbox* is a container's network namespace, as the engine passes it. An *owner mark* is the
+//! text in a link's alias by which netpipe recognises the link.
 
 use ipnetwork::IpNetwork;
 
@@ -27,6 +29,62 @@ use netpipe_registry::record::{
 };
 use netpipe_spec::{AddressSpec, AttachRequest, IfName, StaticAddress, Target};
 use netpipe_tenants::{ConvergeScope, converge};
+
+/// The length of a full container id.
+const FULL_CONTAINER_ID_LEN: usize = 64;
+
+/// Connects the container of a plugin call. A container that still has a record from an earlier run
+/// gets its previous addresses again, if the request allows them and they are free.
+///
+/// # Errors
+/// A conflict if the container already has the interface, or any error of `attach`.
+pub fn attach_for_plugin_call(ctx: &Context, request: &AttachRequest) -> Result<AttachOutcome> {
+    let Some(ifname) = &request.ifname else {
+        return attach::attach_target(ctx, request, None);
+    };
+    check_not_connected(ctx, &request.target, ifname)?;
+
+    let owner = ctx.attachment_id(&request.target, ifname);
+    if let Some(previous) = take_over_previous_record(ctx, &owner)? {
+        return reattach_restarted_container(ctx, request, &previous);
+    }
+    if let Some(previous) = find_pre_outage_record(ctx, &owner)? {
+        return attach_with_previous_addresses(ctx, request, &previous, PreviousLeases::Released);
+    }
+    attach::attach_target(ctx, request, None)
+}
+
+/// Disconnects the container of a plugin call. Succeeds if it is not connected. The name `target`
+/// may belong to another container by now, because engines rename containers and clean up late.
+pub fn detach_for_plugin_call(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
+    let record_by_name = ctx
+        .registry()?
+        .attachment(&ctx.attachment_id(target, ifname))?
+        .filter(|record| is_record_of_plugin_call_container(ctx, record));
+    let record = match record_by_name {
+        Some(record) => Some(record),
+        None => find_record_of_renamed_container(ctx, ifname)?,
+    };
+    if let Some(record) = record {
+        return detach_by_record(ctx, &record);
+    }
+
+    // No record was found, but while the shared store is unreachable that proves little: without
+    // the outage journal, the host's local copy of the store may lack a record written just before
+    // the outage. So fail if the link exists.
+    let has_link = |netns_state: NetnsSnapshot| {
+        netns_state
+            .links
+            .iter()
+            .any(|link| link.name == ifname.as_str())
+    };
+    match ctx.records.outage_error() {
+        Some(outage) if read_container_netns_snapshot(ctx, target).is_ok_and(has_link) => {
+            Err(outage)
+        }
+        _ => Ok(()),
+    }
+}
 
 /// Fails if the container's current network namespace already has a record for the interface. An
 /// unfinished record without a link does not count: a call that lost its store connection leaves
@@ -81,7 +139,8 @@ pub fn add_addresses_and_routes(
     address_request.aliases.clear();
     let record = attach::attach_target(ctx, &address_request, None)?.record;
 
-    // Then store the routes and aliases in the record, and let a repair apply them.
+    // Then store the routes and aliases in the record, and let a repair apply them. Nothing is torn
+    // down here: `restore_torn_down_attachment` simply makes the kernel match the record.
     let record_with_routes = AttachmentRecord {
         gateways: request.gateways.clone(),
         default_route: request.default_route,
@@ -125,27 +184,6 @@ fn find_attachment_by_container_id(
     Ok(records.find(|record| record.owner.ifname == *ifname))
 }
 
-/// Connects the container of a plugin call. A container that still has a record from an earlier run
-/// gets its previous addresses again, if the request allows them and they are free.
-///
-/// # Errors
-/// A conflict if the container already has the interface, or any error of `attach`.
-pub fn attach_for_plugin_call(ctx: &Context, request: &AttachRequest) -> Result<AttachOutcome> {
-    let Some(ifname) = &request.ifname else {
-        return attach::attach_target(ctx, request, None);
-    };
-    check_not_connected(ctx, &request.target, ifname)?;
-
-    let owner = ctx.attachment_id(&request.target, ifname);
-    if let Some(previous) = take_over_previous_record(ctx, &owner)? {
-        return reattach_restarted_container(ctx, request, &previous);
-    }
-    if let Some(previous) = find_pre_outage_record(ctx, &owner)? {
-        return attach_with_previous_addresses(ctx, request, &previous, PreviousLeases::Released);
-    }
-    attach::attach_target(ctx, request, None)
-}
-
 /// Returns the record from an earlier run that the container being connected should reuse, if any.
 /// That is its own record, or else the record of a container with the same name that no longer
 /// runs.
@@ -156,32 +194,33 @@ fn take_over_previous_record(
     ctx: &Context,
     owner: &AttachmentId,
 ) -> Result<Option<AttachmentRecord>> {
-    let record_with_name = match ctx.registry()?.attachment(owner)? {
-        Some(record) if is_record_of_plugin_call_container(ctx, &record) => {
-            return Ok(Some(record));
-        }
-        Some(record) => record,
-        None => return find_record_of_renamed_container(ctx, &owner.ifname),
+    let Some(record_with_name) = ctx.registry()?.attachment(owner)? else {
+        return find_record_of_renamed_container(ctx, &owner.ifname);
     };
-
-    // Another container's record has this name.
-    let own_record = find_record_of_renamed_container(ctx, &owner.ifname)?;
-    if rename_record_to_id_if_running(ctx, &record_with_name)? {
-        return Ok(own_record);
-    }
-    if own_record.is_none() {
+    if is_record_of_plugin_call_container(ctx, &record_with_name) {
         return Ok(Some(record_with_name));
     }
 
-    // Both containers were renamed before a reboot. Move the other container's record to its id, so
-    // that each container finds its own record.
-    match record_to_container_id_target(&record_with_name)? {
-        Some(target) => {
-            move_record_to_container_name(ctx, &record_with_name, target)?;
+    // Another container's record has this name.
+    let record_by_container_id = find_record_of_renamed_container(ctx, &owner.ifname)?;
+    match free_name_if_holder_runs(ctx, &record_with_name)? {
+        NameHolder::RenamedToId => Ok(record_by_container_id),
+        NameHolder::Gone if record_by_container_id.is_none() => Ok(Some(record_with_name)),
+        NameHolder::Gone => {
+            // Both containers were renamed before a reboot. Move the other container's record to
+            // its id, so that each container finds its own record.
+            rename_to_id_or_detach(ctx, &record_with_name)?;
+            Ok(record_by_container_id)
         }
-        None => detach_by_record(ctx, &record_with_name)?,
     }
-    Ok(own_record)
+}
+
+/// Frees the name of a record whose container is gone. Detaches it if it has no container id.
+fn rename_to_id_or_detach(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    match record_to_container_id_target(record)? {
+        Some(target) => change_record_key(ctx, record, target).map(drop),
+        None => detach_by_record(ctx, record),
+    }
 }
 
 /// Returns a container's record from before the current outage of the shared store, for a container
@@ -214,21 +253,28 @@ fn find_record_of_renamed_container(
     }
 }
 
-/// Frees a container name that another container's record uses. If that container is still running,
-/// renames its record to its id and returns `true`; returns `false` if it is gone. Fails if the
-/// container is stopped, or if it is running and the record has no container id.
-fn rename_record_to_id_if_running(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+/// What became of the other container whose record has a needed name.
+enum NameHolder {
+    /// It is running, and its record is now stored under its container id.
+    RenamedToId,
+    /// It no longer exists, and its record is unchanged.
+    Gone,
+}
+
+/// Frees a container name that another container's record uses, if that container is still running.
+/// Fails if the container is stopped, or if it is running and the record has no container id.
+fn free_name_if_holder_runs(ctx: &Context, record: &AttachmentRecord) -> Result<NameHolder> {
     let resolved_target = match target_state::query_for_record(ctx, record)? {
         TargetState::Here(resolved_target) => resolved_target,
         TargetState::Stopped => return Err(name_taken_by_container_error(&record.owner)),
-        _ => return Ok(false),
+        _ => return Ok(NameHolder::Gone),
     };
     let Some(target) = record_to_container_id_target(record)? else {
         return Err(name_taken_by_container_error(&record.owner));
     };
 
     rekey_record_and_update_link_mark(ctx, record, &resolved_target, target)?;
-    Ok(true)
+    Ok(NameHolder::RenamedToId)
 }
 
 /// Renames a running container's record to its id, because a Docker container has the same name.
@@ -266,17 +312,15 @@ fn record_to_container_id_target(record: &AttachmentRecord) -> Result<Option<Tar
     short_id.parse().map(Some)
 }
 
-/// The length of a full container id.
-const FULL_CONTAINER_ID_LEN: usize = 64;
-
 pub fn name_taken_by_container_error(AttachmentId { ifname, target, .. }: &AttachmentId) -> Error {
     Error::conflict(format!(
         "`{ifname}` of `{target}` belongs to another container"
     ))
 }
 
-/// Moves a record to another target name.
-fn move_record_to_container_name(
+/// Stores a record under another container name or id, and returns the new record. The link's owner
+/// mark stays as it is.
+fn change_record_key(
     ctx: &Context,
     record: &AttachmentRecord,
     target: Target,
@@ -295,7 +339,7 @@ pub fn rekey_record_and_update_link_mark(
     resolved_target: &ResolvedTarget,
     target: Target,
 ) -> Result<()> {
-    let renamed = move_record_to_container_name(ctx, record, target)?;
+    let renamed = change_record_key(ctx, record, target)?;
     let mut open_target =
         OpenTarget::open(ctx, resolved_target, |_| inspect::list_sysctl_keys(record))?;
     open_target
@@ -346,103 +390,92 @@ fn attach_with_previous_addresses(
     previous: &AttachmentRecord,
     previous_leases: PreviousLeases,
 ) -> Result<AttachOutcome> {
-    let mut request = request.clone();
-    // Turn `auto` into the previous addresses, if the container rejoins the same network.
-    let network_name = |membership: &EngineNetworkMembership| membership.name.clone();
-    let requested_network = ctx.origin.engine_network().map(network_name);
-    let is_same_network = previous.link == request.link.name
-        && previous.engine_network.as_ref().map(network_name) == requested_network;
-    let was_assigned = |address: &StaticAddress| previous.addresses.contains(&address.ip);
-    let allows_previous_addresses =
-        request.wants_auto_address() && request.static_addresses().all(was_assigned);
-    let keeps_addresses =
-        is_same_network && allows_previous_addresses && !previous.addresses.is_empty();
-
-    let requested_addresses = request.addresses.clone();
-    if keeps_addresses {
-        request.addresses = previous
-            .addresses
-            .iter()
-            .copied()
-            .map(ip_to_static_address_spec)
-            .collect();
-    }
-
+    let is_same_network = rejoins_same_network(ctx, request, previous);
     let reuses_leases = previous_leases == PreviousLeases::Reusable
         && is_same_network
         && previous.vlan == request.port_vlan();
     let lease_source = reuses_leases.then_some(previous);
-    match attach::attach_with_previous_leases(ctx, &request, lease_source) {
-        // The conflict may be that another container, starting concurrently, has taken a previous
-        // address. Retry with the addresses as requested.
-        Err(error) if keeps_addresses && error.kind() == ErrorKind::Conflict => {
-            request.addresses = requested_addresses;
-            attach::attach_with_previous_leases(ctx, &request, lease_source)
+
+    if is_same_network && let Some(pinned_request) = pin_previous_addresses(request, previous) {
+        match attach::attach_with_previous_leases(ctx, &pinned_request, lease_source) {
+            // The conflict may be that another container, starting concurrently, has taken a
+            // previous address. Go on with the addresses as requested.
+            Err(error) if error.kind() == ErrorKind::Conflict => {}
+            result => return result,
         }
-        outcome => outcome,
     }
+    attach::attach_with_previous_leases(ctx, request, lease_source)
+}
+
+/// Returns whether the request is for the link and the engine network of the `previous` record.
+fn rejoins_same_network(
+    ctx: &Context,
+    request: &AttachRequest,
+    previous: &AttachmentRecord,
+) -> bool {
+    let requested_network = ctx
+        .origin
+        .engine_network()
+        .map(|membership| &membership.name);
+    let previous_network = previous
+        .engine_network
+        .as_ref()
+        .map(|membership| &membership.name);
+    previous.link == request.link.name && previous_network == requested_network
+}
+
+/// Returns the request with the previous addresses in place of `auto`. Returns `None` if there are
+/// none, if the request has no `auto`, or if it names a new address.
+fn pin_previous_addresses(
+    request: &AttachRequest,
+    previous: &AttachmentRecord,
+) -> Option<AttachRequest> {
+    let was_assigned = |address: &StaticAddress| previous.addresses.contains(&address.ip);
+    let allows_previous_addresses =
+        request.wants_auto_address() && request.static_addresses().all(was_assigned);
+    if !allows_previous_addresses || previous.addresses.is_empty() {
+        return None;
+    }
+
+    let mut pinned_request = request.clone();
+    pinned_request.addresses = previous
+        .addresses
+        .iter()
+        .copied()
+        .map(ip_to_static_address_spec)
+        .collect();
+    Some(pinned_request)
 }
 
 fn ip_to_static_address_spec(ip: IpNetwork) -> AddressSpec {
     AddressSpec::Static(StaticAddress { ip, gateway: None })
 }
 
-/// Disconnects the container of a plugin call. Succeeds if it is not connected. The name `target`
-/// may belong to another container by now, because engines rename containers and clean up late.
-pub fn detach_for_plugin_call(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
-    let record_by_name = ctx
-        .registry()?
-        .attachment(&ctx.attachment_id(target, ifname))?
-        .filter(|record| is_record_of_plugin_call_container(ctx, record));
-    let record = match record_by_name {
-        Some(record) => Some(record),
-        None => find_record_of_renamed_container(ctx, ifname)?,
-    };
-    if let Some(record) = record {
-        return detach_by_record(ctx, &record);
-    }
-
-    // No record was found, but while the shared store is unreachable that proves little: without
-    // the outage journal, the local copy may lack a record written just before the outage. So fail
-    // if the link exists.
-    let has_link = |netns_state: NetnsSnapshot| {
-        netns_state
-            .links
-            .iter()
-            .any(|link| link.name == ifname.as_str())
-    };
-    match ctx.records.outage_error() {
-        Some(outage) if read_container_netns_snapshot(ctx, target).is_ok_and(has_link) => {
-            Err(outage)
-        }
-        _ => Ok(()),
-    }
-}
-
 /// Detaches a container under the name in its record.
 fn detach_by_record(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let AttachmentId { target, ifname, .. } = &record.owner;
-    // If the record is stored under another container name than the plugin call uses, switch to a
-    // context for the record's name.
-    let ctx = &match ctx
-        .origin
-        .driver_call()
-        .filter(|call| call.target != *target)
-    {
-        Some(call) => ctx.for_origin(RequestOrigin::Driver(NetworkDriverCall {
-            target: target.clone(),
-            sandbox: record.sandbox.clone(),
-            ..call.clone()
-        })),
-        None => ctx.clone(),
-    };
-
+    let ctx = &context_for_record_name(ctx, record);
     let _lock = ctx.lock_target(target)?;
     check_same_container(ctx, record)?;
     detach::detach_interfaces(ctx, target, &InterfaceSelector::Named(ifname.clone())).map(drop)
 }
 
-/// Fails if the stored record with the same id now belongs to another container.
+/// Returns a context whose plugin call is for the record's name and sandbox. That differs from `ctx`
+/// if the record is stored under another container name than the call uses.
+fn context_for_record_name(ctx: &Context, record: &AttachmentRecord) -> Context {
+    if let Some(call) = ctx.origin.driver_call()
+        && call.target != record.owner.target
+    {
+        return ctx.for_origin(RequestOrigin::Driver(NetworkDriverCall {
+            target: record.owner.target.clone(),
+            sandbox: record.sandbox.clone(),
+            ..call.clone()
+        }));
+    }
+    ctx.clone()
+}
+
+/// Fails if the stored record with the same key now belongs to another container.
 fn check_same_container(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     match ctx.registry()?.attachment(&record.owner)? {
         Some(stored_record) if stored_record.engine_network != record.engine_network => {

@@ -1,6 +1,9 @@
 //! Disconnects a container whose address or tenant was removed or reassigned in the fabric while
 //! this host was cut off from the store. The store's record wins, because all other hosts route by
 //! it.
+//!
+//! A *fabric* is a set of hosts that share tunnels and a store. A *tenant* is an isolated group of
+//! networks with its own router. Each tenant has a number, from which its router's links are named.
 
 use crate::change::remove;
 use crate::disconnected;
@@ -8,12 +11,51 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
 use netpipe_plan::router::names;
-use netpipe_registry::record::{AttachmentId, AttachmentRecord};
+use netpipe_registry::record::{AttachmentId, AttachmentRecord, NetworkRecord};
 use netpipe_spec::LinkKind;
 
-/// Returns the reason why an attachment with a disputed address must be removed, or `None` if it
-/// may stay. Also returns `None` outside a fabric, for another host's attachment, and while the
-/// store is unreachable.
+/// Removes the attachment if its network was deleted or another host now owns its address. Both
+/// conditions are checked under the attachment's lock.
+pub fn detach_if_evictable(ctx: &Context, owner: &AttachmentId) -> Result<()> {
+    let Some(record) = ctx.registry()?.attachment(owner)? else {
+        return Ok(());
+    };
+    let Some(locked) = target_state::query_and_lock_attachment(ctx, &record)? else {
+        return Ok(());
+    };
+    let Some(reason) = find_eviction_reason(ctx, &locked.record)? else {
+        return Ok(());
+    };
+
+    let presence = match &locked.target_state {
+        TargetState::Here(resolved_target) => {
+            disconnected::write_eviction_marker(ctx, &locked.record, reason)?;
+            TargetPresence::Here(resolved_target)
+        }
+        _ => TargetPresence::Gone,
+    };
+    remove::remove_attachment(ctx, presence, &locked.record)
+}
+
+/// Returns whether the stored network still belongs to the tenant that the attachment joined.
+fn is_network_of_record(network: &NetworkRecord, record: &AttachmentRecord) -> bool {
+    let Some(tenant_number) = network.router else {
+        return false;
+    };
+    if network.spec.tenant != record.tenant {
+        return false;
+    }
+
+    // A tenant that was recreated with the same name has a different number. A routed attachment's
+    // link is named after that number.
+    if record.kind == LinkKind::Routed {
+        return names::host_uplink_ifname(tenant_number) == record.link;
+    }
+    true
+}
+
+/// Returns the reason why an attachment must be removed, or `None` if it may stay. Also returns
+/// `None` outside a fabric, for another host's attachment, and while the store is unreachable.
 pub fn explain_lost_address_or_network(
     ctx: &Context,
     owner: &AttachmentId,
@@ -23,33 +65,21 @@ pub fn explain_lost_address_or_network(
     }
 
     match ctx.registry()?.attachment(owner)? {
-        Some(record) => explain_if_record_lost_ip_or_network(ctx, &record),
+        Some(record) => find_eviction_reason(ctx, &record),
         None => Ok(None),
     }
 }
 
 /// Returns the reason for an eviction if the attachment's tenant network was removed, or if another
 /// host now owns one of its addresses.
-fn explain_if_record_lost_ip_or_network(
-    ctx: &Context,
-    record: &AttachmentRecord,
-) -> Result<Option<String>> {
+fn find_eviction_reason(ctx: &Context, record: &AttachmentRecord) -> Result<Option<String>> {
     let (Some(tenant), Some(name)) = (&record.tenant, &record.network) else {
         return Ok(None);
     };
 
     let registry = ctx.registry()?;
     let network = registry.network_record(name)?;
-    let tenant_network = network.filter(|network| network.spec.tenant.as_ref() == Some(tenant));
-    // Compare the router number too: a tenant that was recreated with the same name has a different
-    // number.
-    let is_records_router = |router_number| {
-        record.kind != LinkKind::Routed || names::host_uplink_ifname(router_number) == record.link
-    };
-    if !tenant_network
-        .and_then(|network| network.router)
-        .is_some_and(is_records_router)
-    {
+    if !network.is_some_and(|network| is_network_of_record(&network, record)) {
         let reason = format!("network `{name}` of tenant `{tenant}` was removed");
         return Ok(Some(reason));
     }
@@ -69,27 +99,4 @@ fn explain_if_record_lost_ip_or_network(
         }
     }
     Ok(None)
-}
-
-/// Removes the attachment if its network was deleted or another host now owns its address. Both
-/// conditions are checked under the attachment's lock.
-pub fn detach_if_evictable(ctx: &Context, owner: &AttachmentId) -> Result<()> {
-    let Some(record) = ctx.registry()?.attachment(owner)? else {
-        return Ok(());
-    };
-    let Some(locked) = target_state::query_and_lock_attachment(ctx, &record)? else {
-        return Ok(());
-    };
-    let Some(reason) = explain_if_record_lost_ip_or_network(ctx, &locked.record)? else {
-        return Ok(());
-    };
-
-    if matches!(locked.target_state, TargetState::Here(_)) {
-        disconnected::write_eviction_marker(ctx, &locked.record, reason)?;
-    }
-    let presence = match &locked.target_state {
-        TargetState::Here(resolved_target) => TargetPresence::Here(resolved_target),
-        _ => TargetPresence::Gone,
-    };
-    remove::remove_attachment(ctx, presence, &locked.record)
 }

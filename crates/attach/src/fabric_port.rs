@@ -1,8 +1,12 @@
-//! Validates fabric ports, which every host opens, and checks them for conflicts with ports
-//! published on single hosts. Conflicts among this host's own attachments are checked in `publish`.
+//! Validates fabric ports, checks them for conflicts with ports published on single hosts
+//! (`check_ports_against_other_hosts`), and keeps their claims up to date. Conflicts among this
+//! host's own attachments are checked in `publish`.
 //!
-//! A *claim* is the entry in the store by which a service owns a fabric port. To *converge* is to
-//! bring the host's routers and firewall rules in line with the records.
+//! A *fabric* is a set of hosts that share tunnels and a store, and a *fabric port* is one that all
+//! of them open. It leads to a *service*, whose containers are its *backends*. A *claim* is the
+//! entry in the store by which a service owns a fabric port. To *converge* is to bring the host's
+//! routers and firewall rules in line with the records. Each *tenant*, an isolated group of
+//! networks, has a router.
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -53,39 +57,62 @@ pub fn check_ports_against_other_hosts(
         return Ok(Vec::new());
     }
 
-    // Drop the fabric ports that the service already owns.
     let claims = port_claims::read_fabric_port_claims(ctx)?;
-    let missing_claims = |ports: &[PortMapping]| {
-        let requested =
-            service.map(|service| FabricPortClaims::from_published_ports(service, ports));
-        requested.unwrap_or_default().difference(&claims)
-    };
     let mut new_ports = ports.to_vec();
-    new_ports.retain(|mapping| !mapping.fabric || !missing_claims(&[*mapping]).is_empty());
-    reject_ports_used_by_netpipe(ctx, &new_ports)?;
+    new_ports.retain(|mapping| !needs_no_new_claim(mapping, service, &claims));
 
-    // Compare the rest with the other hosts' ports, which needs a reachable store.
-    let possible_conflicts = Vec::from_iter(
-        new_ports
-            .iter()
-            .filter(|mapping| mapping.fabric || claims.overlaps(mapping)),
-    );
-    if ctx.fabric_overlay().is_none() {
-        return Ok(new_ports);
+    reject_ports_used_by_netpipe(ctx, &new_ports)?;
+    if ctx.fabric_overlay().is_some() {
+        check_new_ports_in_fabric(ctx, &new_ports, service, claims)?;
     }
+    Ok(new_ports)
+}
+
+/// Returns whether `mapping` is a fabric port that adds nothing to the stored `claims`.
+fn needs_no_new_claim(
+    mapping: &PortMapping,
+    service: Option<&ServiceId>,
+    claims: &FabricPortClaims,
+) -> bool {
+    mapping.fabric && list_missing_claims(&[*mapping], service, claims).is_empty()
+}
+
+/// Returns the claims that the service needs for `ports` and that are not among the stored `claims`.
+fn list_missing_claims(
+    ports: &[PortMapping],
+    service: Option<&ServiceId>,
+    claims: &FabricPortClaims,
+) -> FabricPortClaims {
+    let needed = match service {
+        Some(service) => FabricPortClaims::from_published_ports(service, ports),
+        None => FabricPortClaims::default(),
+    };
+    needed.difference(claims)
+}
+
+/// Compares the new ports with the other hosts' ports, which needs a reachable store, and checks the
+/// limit on fabric ports. Does nothing if no port is a fabric port or overlaps a claim.
+fn check_new_ports_in_fabric(
+    ctx: &Context,
+    new_ports: &[PortMapping],
+    service: Option<&ServiceId>,
+    claims: FabricPortClaims,
+) -> Result<()> {
+    let possible_conflicts: Vec<_> = new_ports
+        .iter()
+        .filter(|mapping| mapping.fabric || claims.overlaps(mapping))
+        .collect();
     let Some(first) = possible_conflicts.first() else {
-        return Ok(new_ports);
+        return Ok(());
     };
     if let Some(outage) = ctx.records.outage_error() {
         return Err(outage.with_prefix(&format!("cannot publish port {first}")));
     }
     reject_ports_published_elsewhere(ctx, &possible_conflicts, service)?;
 
-    // Check the limit on fabric ports, counting the new claims.
-    let mut all_claims = missing_claims(&new_ports);
+    let mut all_claims = list_missing_claims(new_ports, service, &claims);
     all_claims.add_unclaimed(claims);
-    port_claims::check_fabric_port_limit(&all_claims)?;
-    Ok(new_ports)
+    port_claims::check_fabric_port_limit(&all_claims)
 }
 
 /// Fails if an attachment on another host publishes one of `ports`, and either side uses a fabric
@@ -96,22 +123,34 @@ fn reject_ports_published_elsewhere(
     service: Option<&ServiceId>,
 ) -> Result<()> {
     for record in &ctx.registry()?.port_publishers_on_all_hosts()?.records {
-        if record.owner.host == ctx.host {
-            continue;
+        if record.owner.host != ctx.host {
+            reject_ports_published_by(record, ports, service)?;
         }
+    }
+    Ok(())
+}
 
-        let other_service = record.published_ports_service_id();
-        for other in &record.publish {
-            for mapping in ports {
-                let is_exclusive = (mapping.fabric || other.fabric)
-                    && !may_share_host_port(mapping, service, other, other_service.as_ref());
-                if is_exclusive && let Some(port) = mapping.conflicting_host_port(other) {
-                    return Err(port_claims::published_port_taken_error(
-                        mapping.protocol,
-                        port,
-                        record,
-                    ));
-                }
+/// Does the check of `reject_ports_published_elsewhere` for one attachment on another host.
+fn reject_ports_published_by(
+    record: &AttachmentRecord,
+    ports: &[&PortMapping],
+    service: Option<&ServiceId>,
+) -> Result<()> {
+    let other_service = record.published_ports_service_id();
+    for other in &record.publish {
+        for mapping in ports {
+            let is_on_every_host = mapping.fabric || other.fabric;
+            if !is_on_every_host
+                || may_share_host_port(mapping, service, other, other_service.as_ref())
+            {
+                continue;
+            }
+            if let Some(port) = mapping.conflicting_host_port(other) {
+                return Err(port_claims::published_port_taken_error(
+                    mapping.protocol,
+                    port,
+                    record,
+                ));
             }
         }
     }
@@ -125,7 +164,12 @@ fn reject_ports_used_by_netpipe(ctx: &Context, ports: &[PortMapping]) -> Result<
         return Ok(());
     }
 
-    for (protocol, port, user) in list_ports_used_by_netpipe(ctx)? {
+    for NetpipePort {
+        protocol,
+        port,
+        user,
+    } in list_ports_used_by_netpipe(ctx)?
+    {
         let covers_port = |mapping: &PortMapping| {
             mapping.fabric && mapping.protocol == protocol && mapping.host_ports().contains(&port)
         };
@@ -137,36 +181,53 @@ fn reject_ports_used_by_netpipe(ctx: &Context, ports: &[PortMapping]) -> Result<
     Ok(())
 }
 
-/// Returns the protocol, the number and a description of each port that netpipe may listen on.
-fn list_ports_used_by_netpipe(ctx: &Context) -> Result<Vec<(PortProtocol, u16, &'static str)>> {
+/// A port that netpipe may listen on.
+struct NetpipePort {
+    protocol: PortProtocol,
+    port: u16,
+    /// The part of netpipe that uses the port, for an error message.
+    user: &'static str,
+}
+
+fn list_ports_used_by_netpipe(ctx: &Context) -> Result<Vec<NetpipePort>> {
     let mut ports = Vec::new();
+    let mut add = |protocol, port, user| {
+        ports.push(NetpipePort {
+            protocol,
+            port,
+            user,
+        })
+    };
     for protocol in PortProtocol::ALL {
-        ports.push((
+        add(
             protocol,
             port_redirect::NETPIPE_DNS_PORT,
             "netpipe's DNS server",
-        ));
+        );
     }
     let Some(membership) = &ctx.membership else {
         return Ok(ports);
     };
 
     let fabric = &membership.fabric;
-    ports.push((
+    add(
         PortProtocol::Tcp,
         fabric.control_port,
         "the fabric's managers",
-    ));
-    if membership.etcd.is_none() {
+    );
+    let uses_external_etcd = membership.etcd.is_some();
+    if !uses_external_etcd {
         for port in [fabric.client_port(), fabric.peer_port()] {
-            ports.push((PortProtocol::Tcp, port, "the fabric's store"));
+            add(PortProtocol::Tcp, port, "the fabric's store");
         }
     }
 
     let hosts = mesh::read_fabric_hosts(ctx)?.0;
-    let host_tunnel_ports = hosts.into_values().filter_map(|(_, vtep)| vtep.port);
+    let host_tunnel_ports = hosts
+        .into_values()
+        .filter_map(|(_, tunnel_endpoint)| tunnel_endpoint.port);
     for port in host_tunnel_ports.chain(fabric.port) {
-        ports.push((PortProtocol::Udp, port, "the fabric's tunnels"));
+        add(PortProtocol::Udp, port, "the fabric's tunnels");
     }
     Ok(ports)
 }
@@ -188,7 +249,7 @@ pub(super) fn update_port_claims(
     if old_claims.difference(&new_claims).is_empty() {
         return Ok(());
     }
-    release_unused_port_claims(ctx)
+    delete_unused_claims_and_converge_services(ctx)
 }
 
 /// Rolls back the fabric port claims of attachments that failed. The caller must then call
@@ -197,10 +258,11 @@ pub(super) fn roll_back_port_claims(ctx: &Context, records: &[&AttachmentRecord]
     if !records.iter().any(|record| record.has_fabric_ports()) {
         return Ok(());
     }
-    release_unused_port_claims(ctx).and_then(|()| port_claims::restore_missing_claims(ctx))
+    delete_unused_claims_and_converge_services(ctx)?;
+    port_claims::restore_missing_claims(ctx)
 }
 
-fn release_unused_port_claims(ctx: &Context) -> Result<()> {
+fn delete_unused_claims_and_converge_services(ctx: &Context) -> Result<()> {
     if !port_claims::delete_unused_claims(ctx)?.is_empty() {
         converge(ctx, ConvergeScope::Services)?;
     }
@@ -219,9 +281,12 @@ pub fn release_and_close_unused_ports(ctx: &Context) -> Result<FabricPortClaims>
 
 /// Restores the fabric port claims of local backends that are missing from the store.
 pub fn restore_lost_port_claims(ctx: &Context) -> Result<()> {
-    let lost = FabricPortClaims::from_backends(&port_claims::find_backends_missing_claims(ctx)?);
-    let claimed = port_claims::restore_missing_claims(ctx);
-    converge_affected_tenants(ctx, &lost).and(claimed)
+    let missing = FabricPortClaims::from_backends(&port_claims::find_backends_missing_claims(ctx)?);
+
+    // Converge even if the restore fails. If both fail, the error from converging is returned.
+    let restore_result = port_claims::restore_missing_claims(ctx);
+    converge_affected_tenants(ctx, &missing)?;
+    restore_result
 }
 
 /// Converges the host's NAT rules, and the routers of the tenants that own the `changed` claims.
@@ -244,6 +309,7 @@ mod tests {
 
     #[test]
     fn only_backends_of_one_service_share_a_port_that_they_publish_alike() {
+        // Each side is `PORTS TENANT/SERVICE`, or `PORTS -` without a service.
         let parse_side = |text: &str| -> (PortMapping, Option<ServiceId>) {
             let (port, service) = text.split_once(' ').unwrap();
             let service = service.split_once('/');

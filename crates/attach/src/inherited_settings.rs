@@ -1,4 +1,6 @@
-//! Compares an attachment's record with the current settings of its network.
+//! Brings an attachment's record up to date with the settings of its network, in memory.
+//! `plan_record_matching_network` previews the update, and `merge_network_into_record` also chooses
+//! new addresses.
 //!
 //! A *member* is an attachment in a network. Its record keeps the settings that it *inherited* from
 //! the network, such as subnets and gateways, so that a later change of the network can be
@@ -18,7 +20,7 @@ use netpipe_registry::inherited_settings::InheritedNetworkSettings;
 use netpipe_registry::pool::AddressPool;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
 use netpipe_registry::segment::Segment;
-use netpipe_spec::{LinkKind, NetworkSpec, join_with_commas};
+use netpipe_spec::{LinkKind, NetworkName, NetworkSpec, join_with_commas};
 use netpipe_tenants::ipam::{member_settings, network};
 
 /// Reads the record of an attachment's registered network. Returns `None` if there is no such
@@ -40,7 +42,7 @@ pub(crate) fn plan_record_matching_network(
     record: &AttachmentRecord,
     network: &NetworkRecord,
 ) -> Result<Option<AttachmentRecord>> {
-    plan_updated_record_with_new_ips(
+    apply_network_settings(
         ctx,
         record,
         network,
@@ -62,19 +64,21 @@ pub(crate) fn list_subnets_needing_address(
 /// Returns a copy of the attachment's record with the network's current settings, and with the
 /// addresses `added` for new subnets. Returns `None` if nothing changes, or if the network has
 /// moved to another bridge or VLAN.
-fn plan_updated_record_with_new_ips(
+fn apply_network_settings(
     ctx: &Context,
     record: &AttachmentRecord,
     network: &NetworkRecord,
     added: &[IpNetwork],
 ) -> Result<Option<AttachmentRecord>> {
     let spec = &network.spec;
-    let settings = InheritedNetworkSettings::from(spec);
-    let inherited = member_settings::find_inherited_settings(record, network.original.as_deref());
-    let Some(mut inherited) = inherited.filter(|inherited| inherited.settings != settings) else {
+    let current_settings = InheritedNetworkSettings::from(spec);
+    let Some(mut inherited) =
+        member_settings::find_inherited_settings(record, network.original.as_deref())
+    else {
         return Ok(None);
     };
-    if is_on_old_bridge_or_vlan(ctx, record, network)? {
+    let is_up_to_date = inherited.settings == current_settings;
+    if is_up_to_date || is_on_old_bridge_or_vlan(ctx, record, network)? {
         return Ok(None);
     }
 
@@ -85,16 +89,16 @@ fn plan_updated_record_with_new_ips(
         updated.port_security = record.port_security;
     }
 
-    // Skip the update if the record is unchanged and the network's gateway is too. The gateway is
-    // checked separately, because an attachment without routes still uses it as its DNS server.
-    if updated == *record
-        && member_settings::find_obsolete_gateway(record, &inherited.settings, spec).is_none()
-    {
+    // A new gateway matters even if the record stays the same, because an attachment without routes
+    // still uses the gateway as its DNS server.
+    let has_obsolete_gateway =
+        || member_settings::find_obsolete_gateway(record, &inherited.settings, spec).is_some();
+    if updated == *record && !has_obsolete_gateway() {
         return Ok(None);
     }
 
     avoid_default_route_clashes(ctx, record, &mut updated, added)?;
-    inherited.settings = settings;
+    inherited.settings = current_settings;
     updated.inherited = Some(Box::new(inherited));
     Ok(Some(updated))
 }
@@ -118,28 +122,28 @@ fn avoid_default_route_clashes(
     added: &[IpNetwork],
 ) -> Result<()> {
     let backup_metric = multihomed::BACKUP_DEFAULT_ROUTE_METRIC;
+    let read_target_records = || ctx.registry()?.attachments_of_target(&record.owner.target);
+
     if updated.gateways.is_empty() {
-        updated.metric.take_if(|metric| *metric == backup_metric);
-        return Ok(());
-    }
-
-    let gains_default_route = record.gateways.is_empty();
-    if !gains_default_route && added.is_empty() {
-        return Ok(());
-    }
-
-    let others = ctx
-        .registry()?
-        .attachments_of_target(&record.owner.target)?;
-    if !gains_default_route {
+        // There is no default route, so the backup metric has no use.
+        if updated.metric == Some(backup_metric) {
+            updated.metric = None;
+        }
+    } else if record.gateways.is_empty() {
+        // The attachment gains a default route, which must rank below an existing one.
+        let others = read_target_records()?;
+        if others
+            .iter()
+            .any(|other| other.default_route || !other.gateways.is_empty())
+        {
+            updated.metric.get_or_insert(backup_metric);
+        }
+    } else if !added.is_empty() {
+        // The attachment had a default route, and may gain one for another address family.
+        let others = read_target_records()?;
         updated
             .gateways
             .retain(|gateway| !gateway_displaces_default_route(record, *gateway, &others));
-    } else if others
-        .iter()
-        .any(|other| other.default_route || !other.gateways.is_empty())
-    {
-        updated.metric.get_or_insert(backup_metric);
     }
     Ok(())
 }
@@ -182,7 +186,7 @@ pub(crate) struct FormerIpsAndRetryCount<'a> {
 pub(crate) fn merge_network_into_record(
     ctx: &Context,
     record: &mut AttachmentRecord,
-    choice: &FormerIpsAndRetryCount<'_>,
+    ip_hints: &FormerIpsAndRetryCount<'_>,
 ) -> Result<()> {
     let Some(network) = read_attachment_network_record(ctx, record) else {
         return Ok(());
@@ -190,8 +194,8 @@ pub(crate) fn merge_network_into_record(
     let mut pool = network.spec.clone();
     pool.subnets = list_subnets_needing_address(record, &network);
 
-    let added = choose_free_ip_per_new_subnet(ctx, record, &pool, choice)?;
-    if let Some(updated) = plan_updated_record_with_new_ips(ctx, record, &network, &added)? {
+    let added = choose_free_ip_per_new_subnet(ctx, record, &pool, ip_hints)?;
+    if let Some(updated) = apply_network_settings(ctx, record, &network, &added)? {
         *record = updated;
     }
     Ok(())
@@ -213,32 +217,40 @@ pub(crate) fn merge_network_for_link_rebuild(
     merge_network_into_record(ctx, record, &FormerIpsAndRetryCount::default())
 }
 
-/// Chooses a free address in each subnet of `network`. On the first attempt, returns the member's
+/// Chooses a free address in each subnet of `pool_spec`. On the first attempt, returns the member's
 /// former addresses in those subnets instead, if it has any, without checking that they are free.
 fn choose_free_ip_per_new_subnet(
     ctx: &Context,
     record: &AttachmentRecord,
-    network: &NetworkSpec,
-    choice: &FormerIpsAndRetryCount<'_>,
+    pool_spec: &NetworkSpec,
+    ip_hints: &FormerIpsAndRetryCount<'_>,
 ) -> Result<Vec<IpNetwork>> {
     let Some(name) = &record.network else {
         return Ok(Vec::new());
     };
-    if network.subnets.is_empty() {
+    if pool_spec.subnets.is_empty() {
         return Ok(Vec::new());
     }
 
-    // On the first attempt, prefer the member's former addresses.
-    let mut former = choice.former_addresses.to_vec();
-    former.retain(|address| {
-        network
-            .subnets
-            .iter()
-            .any(|subnet| subnet.contains(address.ip()))
-    });
-    if choice.lost_races == 0 && !former.is_empty() {
+    let is_in_pool = |ip| pool_spec.subnets.iter().any(|subnet| subnet.contains(ip));
+    let mut former = ip_hints.former_addresses.to_vec();
+    former.retain(|address| is_in_pool(address.ip()));
+    if ip_hints.lost_races == 0 && !former.is_empty() {
         return Ok(former);
     }
+    allocate_and_probe_ips(ctx, record, name, pool_spec, ip_hints.lost_races)
+}
+
+/// Finds a free address in each subnet of `pool_spec`, and checks that no neighbour uses them.
+fn allocate_and_probe_ips(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    name: &NetworkName,
+    pool_spec: &NetworkSpec,
+    lost_races: u32,
+) -> Result<Vec<IpNetwork>> {
+    // An address space is a network name under which the store records addresses. All spaces on one
+    // layer 2 segment share their addresses.
 
     let registry = ctx.registry()?;
     let networks = registry.readable_networks()?;
@@ -254,11 +266,10 @@ fn choose_free_ip_per_new_subnet(
     let mut host = ctx.open_host_netlink()?;
     let mut used = record.gateways.clone();
     used.extend(ctx.probes.addresses_in_use());
-    for (_, other) in networks
-        .iter()
-        .filter(|(name, _)| other_spaces.contains(name))
-    {
-        used.extend(&other.gateways);
+    for (other_name, other_spec) in &networks {
+        if other_spaces.contains(other_name) {
+            used.extend(&other_spec.gateways);
+        }
     }
     if record.kind != LinkKind::Routed {
         used.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
@@ -268,10 +279,11 @@ fn choose_free_ip_per_new_subnet(
 
     let pool = AddressPool {
         sibling_spaces: &other_spaces,
+        // A restored store may still lack the addresses of other hosts, which are usually low ones.
         from_top: ctx.records.is_awaiting_hosts_after_restore()?,
-        ..AddressPool::new(name, network, &used)
+        ..AddressPool::new(name, pool_spec, &used)
     };
-    let chosen = pool.find_free_addresses(&registry, choice.lost_races)?;
+    let chosen = pool.find_free_addresses(&registry, lost_races)?;
 
     // Skip the probe if the attach point cannot be resolved, as for a NIC that has moved off the
     // host.
@@ -322,6 +334,7 @@ pub(crate) fn describe_inherited_changes(
         if had_ip(address.ip()) {
             parts.push(format!("the address {address}"));
         } else {
+            // `plan_record_matching_network` uses the subnet in place of an address to be chosen.
             parts.push(format!("an address in {address}"));
         }
     }
@@ -339,6 +352,7 @@ pub(crate) fn describe_inherited_changes(
         parts.push(format!("{negation}port security"));
     }
 
+    // Only the network's gateway changed, which the member uses as its DNS server.
     if parts.is_empty() {
         return "the new gateway".into();
     }

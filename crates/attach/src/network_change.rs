@@ -1,8 +1,10 @@
-//! Changes a network together with its members, which are its attachments on this host.
+//! Changes a network together with its members, which are its attachments on this host. Start at
+//! `update_network_and_members`. Every path ends in `update_one_member`.
 //!
-//! The network's record is written first. A member that does not match that record counts as drift.
-//! So `check --repair` and the agent finish an interrupted change in the same way as they apply the
-//! change on other hosts.
+//! The network's record is written first. A member that does not match that record counts as
+//! *drift*, a difference that a repair removes. So `check --repair` and the *agent*, netpipe's
+//! daemon on each host, finish an interrupted change in the same way as they apply the change on
+//! other hosts.
 
 use std::collections::BTreeSet;
 
@@ -40,7 +42,7 @@ pub fn update_network_and_members(
     let former_records = ctx
         .registry()?
         .find_attachments(&[AttachmentFilter::Network(name)])?;
-    let update = |ctx: &Context| update_members_restoring_former_ips(ctx, name, &former_records);
+    let update = |ctx: &Context| update_all_members(ctx, name, &former_records);
     network_update::replace_network_and_update_members(ctx, name, before, after, moving, &update)?;
     netpipe_host::setup::sync_cdi_and_podman_networks_or_warn(ctx);
 
@@ -103,7 +105,7 @@ pub fn describe_member_updates(
             lines.push(format!(
                 "`{ifname}` of `{target}` follows, and gets {changes}"
             ));
-        } else if is_this_attachment_mid_update(&member) {
+        } else if has_unfinished_update(&member) {
             lines.push(format!(
                 "the change of `{ifname}` of `{target}` is unfinished"
             ));
@@ -114,21 +116,23 @@ pub fn describe_member_updates(
 
 /// Returns whether an update of the member's inherited network settings is unfinished, because its
 /// process was killed or is still running.
-fn is_this_attachment_mid_update(member: &AttachmentRecord) -> bool {
-    let previous = member.replaces.as_ref();
-    previous.is_some_and(|previous| {
-        previous.network == member.network && previous.inherited != member.inherited
-    })
+fn has_unfinished_update(member: &AttachmentRecord) -> bool {
+    // During an update, `replaces` holds the record from before the update.
+    let Some(previous) = &member.replaces else {
+        return false;
+    };
+    previous.network == member.network && previous.inherited != member.inherited
 }
 
 /// Makes a network's attachments on this host match the stored network.
 pub fn sync_local_attachments_to_network(ctx: &Context, name: &NetworkName) -> Result<()> {
-    update_members_restoring_former_ips(ctx, name, &[])
+    let no_former_records = &[];
+    update_all_members(ctx, name, no_former_records)
 }
 
 /// Updates a network's attachments on this host to match the stored network. An attachment that
 /// regains an address family gets its old address from `former_records`.
-fn update_members_restoring_former_ips(
+fn update_all_members(
     ctx: &Context,
     name: &NetworkName,
     former_records: &[AttachmentRecord],
@@ -148,17 +152,16 @@ fn update_members_restoring_former_ips(
             .find(|record| record.owner == member.owner)
             .unwrap_or(&member);
         let AttachmentId { target, ifname, .. } = &member.owner;
-        apply_network_settings_to_member(ctx, &member, &network, &former_record.addresses)
-            .map_err(|error| {
-                error.with_prefix(&format!("`{ifname}` of `{target}` cannot be updated"))
-            })?;
+        update_one_member(ctx, &member, &network, &former_record.addresses).map_err(|error| {
+            error.with_prefix(&format!("`{ifname}` of `{target}` cannot be updated"))
+        })?;
     }
     Ok(())
 }
 
 /// Updates one member in place to match `network`, or finishes its interrupted update.
 /// `former_addresses` are preferred if the member needs an address in a new subnet.
-fn apply_network_settings_to_member(
+fn update_one_member(
     ctx: &Context,
     member: &AttachmentRecord,
     network: &NetworkRecord,
@@ -168,30 +171,32 @@ fn apply_network_settings_to_member(
     if let Some(updated) = &updated {
         reject_subnets_routed_in_container(ctx, member, updated)?;
     }
-    if !is_this_attachment_mid_update(member) && updated.is_none() {
+    if updated.is_none() && !has_unfinished_update(member) {
         return Ok(());
     }
+    update_member_with_retries(ctx, member, former_addresses)
+}
 
-    // Update the member, and choose again if another host takes a chosen address first.
-    let mut choice = FormerIpsAndRetryCount {
+/// Updates a member, and tries again after a lost race for an address or after sending probes.
+fn update_member_with_retries(
+    ctx: &Context,
+    member: &AttachmentRecord,
+    former_addresses: &[IpNetwork],
+) -> Result<()> {
+    let mut ip_hints = FormerIpsAndRetryCount {
         former_addresses,
         lost_races: 0,
     };
-    loop {
-        let mut chosen = Vec::new();
-        let result = lock_and_update_attachment(ctx, &member.owner, |record| {
-            inherited_settings::merge_network_into_record(ctx, record, &choice)?;
-            chosen.clone_from(&record.addresses);
-            Ok(())
-        });
-        let Err(error) = result else {
-            return Ok(());
-        };
-
+    while let Some(FailedUpdate {
+        error,
+        chosen_addresses,
+    }) = attempt_update(ctx, member, &ip_hints)
+    {
         // Retry on a conflict, because the agents of all hosts choose addresses at the same moment.
-        let may_retry = error.kind() == ErrorKind::Conflict && choice.lost_races < MAX_CAS_ATTEMPTS;
-        if may_retry && is_any_ip_taken_by_other(ctx, member, &chosen)? {
-            choice.lost_races += 1;
+        let may_retry =
+            error.kind() == ErrorKind::Conflict && ip_hints.lost_races < MAX_CAS_ATTEMPTS;
+        if may_retry && is_any_ip_taken_by_other(ctx, member, &chosen_addresses)? {
+            ip_hints.lost_races += 1;
             continue;
         }
 
@@ -202,8 +207,35 @@ fn apply_network_settings_to_member(
             return Err(error);
         }
     }
+    Ok(())
 }
 
+struct FailedUpdate {
+    error: Error,
+    /// The addresses that the member would have had. Empty if the attempt failed before choosing.
+    chosen_addresses: Vec<IpNetwork>,
+}
+
+/// Makes one attempt to update a member. Returns the failure, or `None` on success.
+fn attempt_update(
+    ctx: &Context,
+    member: &AttachmentRecord,
+    ip_hints: &FormerIpsAndRetryCount<'_>,
+) -> Option<FailedUpdate> {
+    let mut chosen_addresses = Vec::new();
+    let result = lock_and_update_attachment(ctx, &member.owner, |record| {
+        inherited_settings::merge_network_into_record(ctx, record, ip_hints)?;
+        chosen_addresses.clone_from(&record.addresses);
+        Ok(())
+    });
+    let error = result.err()?;
+    Some(FailedUpdate {
+        error,
+        chosen_addresses,
+    })
+}
+
+/// Returns whether the store has an owner for one of `addresses` that the member does not have yet.
 fn is_any_ip_taken_by_other(
     ctx: &Context,
     member: &AttachmentRecord,
@@ -228,8 +260,12 @@ fn reject_subnets_routed_in_container(
     updated: &AttachmentRecord,
 ) -> Result<()> {
     let find_old = |new: IpNetwork| member.addresses.iter().find(|old| old.ip() == new.ip());
+    let is_new_or_enlarged = |new: &IpNetwork| match find_old(*new) {
+        Some(old) => new.prefix() < old.prefix(),
+        None => true,
+    };
     let mut grown = updated.addresses.clone();
-    grown.retain(|new| find_old(*new).is_none_or(|old| new.prefix() < old.prefix()));
+    grown.retain(is_new_or_enlarged);
     if grown.is_empty() {
         return Ok(());
     }
@@ -253,10 +289,14 @@ fn reject_subnets_routed_in_container(
 
     let check =
         |address| netns_state.check_address_free(address, &member.owner.ifname, member.same_subnet);
-    // Skip a subnet that already overlapped before the change: a later interface may share that
-    // subnet on purpose.
-    grown.retain(|new| find_old(*new).is_none_or(|old| check(*old).is_ok()));
     for new in grown {
+        // Skip a subnet that already overlapped before the change: a later interface may share that
+        // subnet on purpose.
+        if let Some(old) = find_old(new)
+            && check(*old).is_err()
+        {
+            continue;
+        }
         check(new)
             .map_err(|error| error.replace_hints("remove that route, or detach the container"))?;
     }
@@ -278,7 +318,8 @@ pub(crate) fn sync_member_with_network(ctx: &Context, member: &AttachmentRecord)
              --exact"
         )));
     }
-    apply_network_settings_to_member(ctx, member, &network, &[])
+    let no_former_addresses = &[];
+    update_one_member(ctx, member, &network, no_former_addresses)
 }
 
 /// Warns about the network's attachments that this process could not fully update.
@@ -358,34 +399,34 @@ fn try_warn_of_outdated_members(
     };
     let outdated = find_outdated_members(ctx, name, before, &network)?;
 
-    for (names, message) in [
-        (
-            outdated.hosts,
-            "follow through their host's agent, or at `netpipe check --repair` (releases up to \
-             0.5.0 do not), on",
-        ),
-        (
-            outdated.other_prefix,
-            "keep the prefix length that they specify, until `netpipe attach --exact` or their \
-             file changes it:",
-        ),
-        (
-            outdated.missing_family,
-            "get no address in the new subnet, because their options exclude it, an earlier \
-             release attached them, or their engine must restart them:",
-        ),
-        (
-            outdated.new_resolver,
-            "have a new DNS server, so restart programs that read resolv.conf only once, such \
-             as nginx, in",
-        ),
-    ] {
+    // Each warning reads "members of NETWORK", then its message, then the list of names.
+    let warn_of = |names: BTreeSet<String>, message: &str| {
         if !names.is_empty() {
             ctx.warn(format!(
                 "members of `{name}` {message} {}",
                 join_with_commas(names)
             ));
         }
-    }
+    };
+    warn_of(
+        outdated.hosts,
+        "follow through their host's agent, or at `netpipe check --repair` (releases up to \
+             0.5.0 do not), on",
+    );
+    warn_of(
+        outdated.other_prefix,
+        "keep the prefix length that they specify, until `netpipe attach --exact` or their \
+             file changes it:",
+    );
+    warn_of(
+        outdated.missing_family,
+        "get no address in the new subnet, because their options exclude it, an earlier \
+             release attached them, or their engine must restart them:",
+    );
+    warn_of(
+        outdated.new_resolver,
+        "have a new DNS server, so restart programs that read resolv.conf only once, such \
+             as nginx, in",
+    );
     Ok(())
 }

@@ -1,7 +1,14 @@
 //! Decides which attachment may publish a host port. The records of this host's attachments are the
 //! source of truth for port ownership, and new ports are checked and written under
-//! `Context::lock_routes`. The backends of one service share their ports. A *fabric port* is a
-//! service's port that every host of the fabric opens.
+//! `Context::lock_routes`.
+//!
+//! - `lock_and_check_ports` runs all checks for conflicts. Start there.
+//! - `check_network_can_publish_ports` checks that the network allows ports at all.
+//! - `HostPortAllocator` chooses a host port if the user names none.
+//! - `replace_published_ports` and `roll_back_published_ports` change and withdraw ports.
+//!
+//! The *backends* of a service are the containers behind it, and they share their ports. A *fabric*
+//! is a set of hosts that share a store, and a *fabric port* is a service's port that all of them open.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -31,6 +38,49 @@ use netpipe_tenants::{ConvergeScope, host_member};
 /// The host ports that netpipe chooses from when the user specifies none. The range is above the
 /// kernel's default ephemeral ports and above the agent's ports.
 pub const AUTO_PORT_RANGE: std::ops::RangeInclusive<u16> = 61100..=65000;
+
+/// Checks the ports of a record that is about to replace `existing` in the store, and warns if a
+/// firewall blocks them. Returns the lock that keeps other processes from taking these ports, or
+/// `None` if the record has no ports.
+pub(super) fn lock_and_check_ports(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    existing: Option<&AttachmentRecord>,
+) -> Result<Option<FileLock>> {
+    if record.publish.is_empty() {
+        return Ok(None);
+    }
+
+    let service = record.published_ports_service_id();
+    fabric_port::validate_fabric_ports(&record.publish, service.as_ref())?;
+    let lock = ctx.lock_routes()?;
+    // If the service changes, check all ports again, because they are now shared with different
+    // attachments.
+    let existing_ports = match existing {
+        Some(existing) if existing.published_ports_service_id() == service => {
+            existing.publish.as_slice()
+        }
+        _ => &[],
+    };
+    check_new_ports_free(
+        ctx,
+        &record.owner,
+        service.as_ref(),
+        &record.publish,
+        existing_ports,
+    )?;
+
+    if let Some(name) = &record.network {
+        firewall_check::warn_of_blocking_rules(ctx, |survey| {
+            netpipe_tenants::firewall_check::check_published_ports(
+                survey,
+                &netpipe_tenants::firewall_check::read_managed_network(ctx, name)?,
+                record,
+            )
+        });
+    }
+    Ok(Some(lock))
+}
 
 /// Checks that an attachment's network and addresses allow its ports.
 pub fn check_network_can_publish_ports(
@@ -117,7 +167,7 @@ pub fn select_ports_for_network(
             .as_ref()
             .map(|membership| &membership.container);
         if record_container == container && record.owner.ifname != *ifname {
-            ports.retain(|port| find_port_owner(&[*port], [&record]).is_none());
+            ports.retain(|port| !occupies_host_port(&record, port));
         }
     }
 
@@ -145,13 +195,10 @@ pub fn check_ports_and_set_hairpin_flag(
     Ok(())
 }
 
-/// Returns the first of `records` that publishes one of `ports`, with the conflicting host port and
-/// protocol. An attachment publishes ports only in the address families that it has.
-fn find_port_owner<'r>(
-    ports: &[PortMapping],
-    records: impl IntoIterator<Item = &'r AttachmentRecord>,
-) -> Option<(&'r AttachmentRecord, u16, PortProtocol)> {
-    find_attachment_with_clashing_port(ports, None, records)
+/// Returns whether the attachment publishes a port that conflicts with `mapping`.
+fn occupies_host_port(record: &AttachmentRecord, mapping: &PortMapping) -> bool {
+    let no_service = None;
+    find_clashing_host_port(record, mapping, no_service).is_some()
 }
 
 /// Returns the first of `records` that publishes one of `ports`, with the conflicting host port and
@@ -162,21 +209,32 @@ pub(super) fn find_attachment_with_clashing_port<'r>(
     records: impl IntoIterator<Item = &'r AttachmentRecord>,
 ) -> Option<(&'r AttachmentRecord, u16, PortProtocol)> {
     for record in records {
-        let other_service = record.published_ports_service_id();
-        for mapping in ports
-            .iter()
-            .filter(|mapping| has_family_of_port(record, mapping))
-        {
-            for other in &record.publish {
-                if !may_share_host_port(mapping, service, other, other_service.as_ref())
-                    && let Some(port) = mapping.conflicting_host_port(other)
-                {
-                    return Some((record, port, mapping.protocol));
-                }
+        for mapping in ports {
+            if let Some(port) = find_clashing_host_port(record, mapping, service) {
+                return Some((record, port, mapping.protocol));
             }
         }
     }
     None
+}
+
+/// Returns a host port of `mapping` that the attachment publishes and may not share with a backend of
+/// `service`. An attachment publishes ports only in the address families that it has.
+fn find_clashing_host_port(
+    record: &AttachmentRecord,
+    mapping: &PortMapping,
+    service: Option<&ServiceId>,
+) -> Option<u16> {
+    if !has_family_of_port(record, mapping) {
+        return None;
+    }
+
+    let other_service = record.published_ports_service_id();
+    record
+        .publish
+        .iter()
+        .filter(|other| !may_share_host_port(mapping, service, other, other_service.as_ref()))
+        .find_map(|other| mapping.conflicting_host_port(other))
 }
 
 /// Returns whether the attachment has an address of the mapping's IP family. A mapping without a
@@ -199,7 +257,9 @@ fn port_in_use_error(port: u16, protocol: PortProtocol, user: &str) -> Error {
 /// Rejects ports that are in use by another attachment, by a socket on the host, or as a service's
 /// fabric port.
 pub fn check_ports_free(ctx: &Context, owner: &AttachmentId, ports: &[PortMapping]) -> Result<()> {
-    check_new_ports_free(ctx, owner, None, ports, &[])
+    let no_service = None;
+    let no_existing_ports = &[];
+    check_new_ports_free(ctx, owner, no_service, ports, no_existing_ports)
 }
 
 /// Rejects ports that are in use, like `check_ports_free`, for an attachment that may be a backend
@@ -225,10 +285,10 @@ fn check_new_ports_free(
         .iter()
         .filter(|record| record.owner != *owner && !record.detaching);
     reject_ports_of_other_attachments(ctx, &new_ports, service, others)?;
-    check_host_ip_and_port_available(
-        ctx,
-        &fabric_port::check_ports_against_other_hosts(ctx, &new_ports, service)?,
-    )
+
+    // Fabric ports that the service has already claimed need no check on this host.
+    let unclaimed_ports = fabric_port::check_ports_against_other_hosts(ctx, &new_ports, service)?;
+    check_host_ip_and_port_available(ctx, &unclaimed_ports)
 }
 
 /// Rejects ports that one of `others` publishes, unless that attachment may share them as a backend
@@ -341,45 +401,6 @@ fn reject_port_bound_by_socket(ctx: &Context, mapping: &PortMapping) -> Result<(
     Err(port_in_use_error(port, mapping.protocol, &user))
 }
 
-/// Checks the ports of a record that is about to replace `existing` in the store, and warns if a
-/// firewall blocks them. Returns the lock that keeps other processes from taking these ports, or
-/// `None` if the record has no ports.
-pub(super) fn lock_and_check_ports(
-    ctx: &Context,
-    record: &AttachmentRecord,
-    existing: Option<&AttachmentRecord>,
-) -> Result<Option<FileLock>> {
-    if record.publish.is_empty() {
-        return Ok(None);
-    }
-
-    let service = record.published_ports_service_id();
-    fabric_port::validate_fabric_ports(&record.publish, service.as_ref())?;
-    let lock = ctx.lock_routes()?;
-    // If the service changes, check all ports again, because they are now shared with different
-    // attachments.
-    let existing = existing.filter(|existing| existing.published_ports_service_id() == service);
-    let existing_ports = existing.map_or(&[][..], |existing| &existing.publish);
-    check_new_ports_free(
-        ctx,
-        &record.owner,
-        service.as_ref(),
-        &record.publish,
-        existing_ports,
-    )?;
-
-    if let Some(name) = &record.network {
-        firewall_check::warn_of_blocking_rules(ctx, |survey| {
-            netpipe_tenants::firewall_check::check_published_ports(
-                survey,
-                &netpipe_tenants::firewall_check::read_managed_network(ctx, name)?,
-                record,
-            )
-        });
-    }
-    Ok(Some(lock))
-}
-
 /// Runs the checks of `lock_and_check_ports` for a dry run. Ports of the target itself, and of
 /// targets that no longer exist, count as free, because a real run would release them.
 pub fn dry_run_port_checks(ctx: &Context, request: &netpipe_spec::AttachRequest) -> Result<()> {
@@ -401,22 +422,37 @@ pub fn dry_run_port_checks(ctx: &Context, request: &netpipe_spec::AttachRequest)
     let service = choose_service_owning_ports(request, tenant, existing);
     fabric_port::validate_fabric_ports(&ports, service.as_ref())?;
 
-    // Leave out the ports that a real run would release first.
     for record in registry.attachments_publishing_ports()? {
-        let is_published_by_record =
-            |port: &PortMapping| find_port_owner(&[*port], [&record]).is_some();
-        if ports.iter().any(is_published_by_record)
-            && (record.owner.target == target
-                || netpipe_host::address::is_owner_gone(ctx, &record.owner)?)
-        {
-            ports.retain(|port| !is_published_by_record(port));
-        }
+        drop_ports_that_would_be_released(ctx, &record, &target, &mut ports)?;
     }
 
     // The new interface may have no name yet, so use `lo` as a placeholder: no attachment has that
     // name.
     let placeholder_id = ctx.attachment_id(&target, &netpipe_plan::router::names::lo_ifname());
-    check_new_ports_free(ctx, &placeholder_id, service.as_ref(), &ports, &[])
+    let no_existing_ports = &[];
+    check_new_ports_free(
+        ctx,
+        &placeholder_id,
+        service.as_ref(),
+        &ports,
+        no_existing_ports,
+    )
+}
+
+/// Removes the ports that `record` occupies, if it belongs to `target` or to a target that is gone.
+fn drop_ports_that_would_be_released(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    target: &Target,
+    ports: &mut Vec<PortMapping>,
+) -> Result<()> {
+    if !ports.iter().any(|port| occupies_host_port(record, port)) {
+        return Ok(());
+    }
+    if record.owner.target == *target || netpipe_host::address::is_owner_gone(ctx, &record.owner)? {
+        ports.retain(|port| !occupies_host_port(record, port));
+    }
+    Ok(())
 }
 
 /// Returns the service that a request's ports will belong to: its first service. A request that
@@ -448,16 +484,13 @@ pub struct HostPortAllocator {
 impl HostPortAllocator {
     pub fn load(ctx: &Context) -> Result<Self> {
         // Start at a random port, so that concurrent callers that have not yet stored their choices
-        // are likely to pick different ports. The call below only hashes a random string to a
-        // number.
-        let random = netpipe_spec::link_creation_group_for_owner_mark(
-            &netpipe_spec::StoreId::random().to_string(),
-        );
+        // are likely to pick different ports.
+        let start = choose_random_port_position();
         Ok(Self {
             published: ctx.registry()?.attachments_publishing_ports()?,
             fabric_claims: port_claims::read_fabric_port_claims(ctx)?,
             sockets: BTreeMap::new(),
-            next: random as usize % AUTO_PORT_RANGE.len(),
+            next: start,
         })
     }
 
@@ -468,26 +501,25 @@ impl HostPortAllocator {
         already_chosen: &[PortMapping],
     ) -> Result<PortMapping> {
         let transport = netpipe_tenants::ports::desired::to_l4_protocol(requested.protocol);
-        let sockets = self.sockets.entry(requested.protocol);
-        let sockets = sockets.or_insert_with(|| listeners::list_bound_ports(transport));
+        self.sockets
+            .entry(requested.protocol)
+            .or_insert_with(|| listeners::list_bound_ports(transport));
 
-        for host_port in AUTO_PORT_RANGE
+        // Try each port once, starting after the previous choice and wrapping around.
+        let candidates = AUTO_PORT_RANGE
             .cycle()
             .skip(self.next)
-            .take(AUTO_PORT_RANGE.len())
-        {
+            .take(AUTO_PORT_RANGE.len());
+        for host_port in candidates {
             self.next = (self.next + 1) % AUTO_PORT_RANGE.len();
             let mapping = PortMapping {
                 host_port,
                 ..requested
             };
-            let is_taken = already_chosen
+            let is_already_chosen = already_chosen
                 .iter()
-                .any(|other| other.conflicting_host_port(&mapping).is_some())
-                || find_port_owner(&[mapping], &self.published).is_some()
-                || self.fabric_claims.overlaps(&mapping)
-                || sockets.contains(&host_port);
-            if !is_taken {
+                .any(|other| other.conflicting_host_port(&mapping).is_some());
+            if !is_already_chosen && !self.is_in_use(&mapping) {
                 return Ok(mapping);
             }
         }
@@ -501,6 +533,24 @@ impl HostPortAllocator {
         ))
         .with_hint("specify the host's ports, as in -p 8000-8009:8000-8009"))
     }
+
+    /// Returns whether an attachment, a fabric port or a socket on the host uses the host port.
+    fn is_in_use(&self, mapping: &PortMapping) -> bool {
+        let bound_ports = self.sockets.get(&mapping.protocol);
+        self.published
+            .iter()
+            .any(|record| occupies_host_port(record, mapping))
+            || self.fabric_claims.overlaps(mapping)
+            || bound_ports.is_some_and(|ports| ports.contains(&mapping.host_port))
+    }
+}
+
+/// Returns a random position in `AUTO_PORT_RANGE`.
+fn choose_random_port_position() -> usize {
+    // These two functions serve only as a source of random text and as a hash.
+    let random_text = netpipe_spec::StoreId::random().to_string();
+    let hash = netpipe_spec::link_creation_group_for_owner_mark(&random_text);
+    hash as usize % AUTO_PORT_RANGE.len()
 }
 
 /// Replaces all published ports of an attachment, or none on failure. An engine may report the
@@ -510,42 +560,58 @@ pub fn replace_published_ports(
     record: &AttachmentRecord,
     ports: Vec<PortMapping>,
 ) -> Result<AttachmentRecord> {
-    // Edit and check the record.
-    let change = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
+    let edit_and_check = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
         if before.publish == ports {
             return Ok(None);
         }
         after.publish = ports;
-        let registry = ctx.registry()?;
-        let network = before.network.as_ref().map(|name| registry.network(name));
-        check_ports_and_set_hairpin_flag(after, network.transpose()?.flatten().as_ref())?;
-        lock_and_check_ports(ctx, after, Some(before))
+        lock_and_check_edited_ports(ctx, before, after)
     };
-
-    // Update the store's claims on fabric-wide ports, the firewall rules and the bridge port's
-    // hairpin flag. This closure also runs for a rollback.
-    let apply_to_host = |ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord| {
-        fabric_port::update_port_claims(ctx, before, after)?;
-        netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[before, after]))?;
-
-        let mut steps = Vec::new();
-        let gains_hairpin = after.bridge_flags.len() > before.bridge_flags.len();
-        if gains_hairpin && let Some(port) = &after.host_ifname {
-            steps.push(Step::new_enable_bridge_flag(
-                port,
-                BridgeOrPortFlag::Hairpin,
-            ));
-        }
-        run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
-    };
-
     record_update::update_attachment_and_host(
         ctx,
         &record.owner,
         "its ports",
-        change,
-        apply_to_host,
+        edit_and_check,
+        apply_port_change_to_host,
     )
+}
+
+/// Checks the ports of `after` against its network and other users, and sets its hairpin flag.
+/// Returns the lock of `lock_and_check_ports`.
+fn lock_and_check_edited_ports(
+    ctx: &Context,
+    before: &AttachmentRecord,
+    after: &mut AttachmentRecord,
+) -> Result<Option<FileLock>> {
+    let registry = ctx.registry()?;
+    let network = match &before.network {
+        Some(name) => registry.network(name)?,
+        None => None,
+    };
+    check_ports_and_set_hairpin_flag(after, network.as_ref())?;
+    lock_and_check_ports(ctx, after, Some(before))
+}
+
+/// Updates the store's claims on fabric ports, the firewall rules and the bridge port's hairpin
+/// flag. Also runs for a rollback.
+fn apply_port_change_to_host(
+    ctx: &Context,
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+) -> Result<()> {
+    fabric_port::update_port_claims(ctx, before, after)?;
+    netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[before, after]))?;
+
+    // Hairpin is the only flag that a change of ports can add.
+    let gains_hairpin = after.bridge_flags.len() > before.bridge_flags.len();
+    let mut steps = Vec::new();
+    if gains_hairpin && let Some(port) = &after.host_ifname {
+        steps.push(Step::new_enable_bridge_flag(
+            port,
+            BridgeOrPortFlag::Hairpin,
+        ));
+    }
+    run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
 }
 
 /// Removes the published ports, access lists and DNS names of attachments whose records were

@@ -1,5 +1,8 @@
 //! Updates an attachment's record without recreating its link, and applies the change to the host.
 //! Rolls back on failure.
+//!
+//! An *attachment* is one interface that netpipe gave to a *target*: a container, process or
+//! namespace. Its `owner` is its id, which names the target and the interface.
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -30,9 +33,10 @@ pub fn update_attachment_record_only(
 /// Locks the target, reads its current record, and writes and returns the copy that `change` has
 /// edited.
 ///
-/// `change` may return a lock, which is held until the record is written. `apply_to_host` changes
-/// the host from the first record to the second, and is called with the records swapped to roll
-/// back. `subject` names the changed settings in the error's hint.
+/// - `change(before, after)` edits the copy `after`. It may return a lock, which is held until the
+///   record is written.
+/// - `apply_to_host(ctx, from, to)` changes the host. A rollback calls it with the records swapped.
+/// - `subject` names the changed settings in the error's hint, in the plural: "its ports".
 pub(super) fn update_attachment_and_host(
     ctx: &Context,
     owner: &AttachmentId,

@@ -1,4 +1,9 @@
-//! Sets, clears, lists and shows the traffic shaping of attachments.
+//! Sets, clears, lists and shows the traffic shaping of attachments. Start at
+//! `set_or_clear_shaping`.
+//!
+//! An *attachment* is one interface that netpipe gave to a *target*: a container, process or
+//! namespace. A veth pair between two targets has one record but two *ends*, and each end is shaped
+//! separately.
 
 use crate::change::recover;
 use crate::inspect::drift::Drift;
@@ -7,7 +12,7 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
 use netpipe_context::targets::open_target::{OpenTarget, OpenVethPeerTarget};
-use netpipe_context::targets::target_state;
+use netpipe_context::targets::target_state::{self, LockedAttachment};
 use netpipe_context::undo::keep_or_roll_back_steps;
 use netpipe_exec::fault_injection;
 use netpipe_exec::shaping::foreign_qdisc_error;
@@ -17,6 +22,7 @@ use netpipe_plan::shaping::{desired_qdiscs, find_qdisc_mismatch, set_qdiscs_step
 use netpipe_plan::step::veth_step;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{IfName, Target, TrafficShape};
+use netpipe_sys::link::Link;
 use netpipe_sys::qdisc::RootQdiscOwnership;
 
 /// An attachment, seen from one of its ends.
@@ -48,6 +54,90 @@ impl AttachmentEnd {
         }
         end
     }
+}
+
+/// The result of setting or clearing an attachment's traffic shaping.
+#[derive(Debug)]
+pub struct ShapingOutcome {
+    /// The new record, as seen from the end that was shaped.
+    pub record: AttachmentRecord,
+    /// Whether the record or the kernel changed.
+    pub changed: bool,
+}
+
+/// A planned shaping change: the attachment before and after, and the steps that apply the change.
+struct PlannedChange {
+    before: AttachmentEnd,
+    after: AttachmentEnd,
+    steps: Vec<Step>,
+}
+
+/// Shapes an attachment's outgoing traffic, or clears the shaping if `shape` is `None`.
+pub fn set_or_clear_shaping(
+    ctx: &Context,
+    target: &Target,
+    ifname: &IfName,
+    shape: Option<TrafficShape>,
+) -> Result<ShapingOutcome> {
+    with_error_context(&format_error_context(target, ifname), || {
+        lock_and_shape(ctx, target, ifname, shape)
+    })
+}
+
+/// Runs the steps of `set_or_clear_shaping` under the attachment's locks.
+fn lock_and_shape(
+    ctx: &Context,
+    target: &Target,
+    ifname: &IfName,
+    shape: Option<TrafficShape>,
+) -> Result<ShapingOutcome> {
+    let unlocked_end = find_attachment_or_veth_peer(ctx, target, ifname)?;
+    let Some(LockedAttachment {
+        record,
+        locks: _locks,
+        target_state,
+    }) = target_state::query_and_lock_attachment(ctx, &unlocked_end.record)?
+    else {
+        return Err(Error::not_found("it was detached in the meantime"));
+    };
+    let resolved_target = target_state.into_resolved_or_error(&record.owner.target)?;
+
+    // Use the record that was read under the locks, but keep the end that was found before.
+    let end = AttachmentEnd {
+        record,
+        is_peer: unlocked_end.is_peer,
+    };
+    let end = recover_interrupted_attach_or_detach(ctx, &resolved_target, end)?;
+    let mut open_target = open_both_ends(ctx, &resolved_target, &end.record)?;
+    let change = plan_qdisc_change(ctx, &open_target, end, shape)?;
+    write_record_and_set_qdiscs(ctx, &mut open_target, change)
+}
+
+fn format_error_context(target: &Target, ifname: &IfName) -> String {
+    format!("cannot shape `{ifname}` of `{target}`")
+}
+
+/// Returns the steps that [`set_or_clear_shaping`] would run, as shell commands. Nothing is
+/// changed.
+pub fn dry_run_shaping(
+    ctx: &Context,
+    target: &Target,
+    ifname: &IfName,
+    shape: Option<TrafficShape>,
+) -> Result<Vec<String>> {
+    with_error_context(&format_error_context(target, ifname), || {
+        let end = find_attachment_or_veth_peer(ctx, target, ifname)?;
+        let target_state = target_state::query_for_record(ctx, &end.record)?;
+        let resolved_target = target_state.into_resolved_or_error(&end.record.owner.target)?;
+        let open_target = open_both_ends(ctx, &resolved_target, &end.record)?;
+        let change = plan_qdisc_change(ctx, &open_target, end, shape)?;
+        drop(open_target);
+
+        Ok(steps_to_shell_commands(
+            &change.steps,
+            &resolved_target.nsenter_command(),
+        ))
+    })
 }
 
 fn find_attachment_or_veth_peer(
@@ -83,75 +173,6 @@ fn find_attachment_or_veth_peer(
     )))
 }
 
-/// The result of setting or clearing an attachment's traffic shaping.
-#[derive(Debug)]
-pub struct ShapingOutcome {
-    /// The new record, as seen from the end that was shaped.
-    pub record: AttachmentRecord,
-    /// Whether the record or the kernel changed.
-    pub changed: bool,
-}
-
-/// A planned shaping change: the attachment before and after, and the steps that apply the change.
-struct PlannedChange {
-    before: AttachmentEnd,
-    after: AttachmentEnd,
-    steps: Vec<Step>,
-}
-
-/// Shapes an attachment's outgoing traffic, or clears the shaping if `shape` is `None`.
-pub fn set_or_clear_shaping(
-    ctx: &Context,
-    target: &Target,
-    ifname: &IfName,
-    shape: Option<TrafficShape>,
-) -> Result<ShapingOutcome> {
-    with_error_context(&format_error_context(target, ifname), || {
-        let unlocked_end = find_attachment_or_veth_peer(ctx, target, ifname)?;
-        // Lock the attachment and reread its record, but keep the end (own or peer) that was found
-        // before locking.
-        let locked = target_state::query_and_lock_attachment(ctx, &unlocked_end.record)?;
-        let locked = locked.ok_or_else(|| Error::not_found("it was detached in the meantime"))?;
-        let record = locked.record;
-        let _locks = locked.locks;
-        let resolved_target = locked
-            .target_state
-            .into_resolved_or_error(&record.owner.target)?;
-
-        let end = AttachmentEnd {
-            record,
-            ..unlocked_end
-        };
-        let end = recover_interrupted_attach_or_detach(ctx, &resolved_target, end)?;
-        let (mut open_target, change) = plan_qdisc_change(ctx, &resolved_target, end, shape)?;
-        write_record_and_set_qdiscs(ctx, &mut open_target, change)
-    })
-}
-
-fn format_error_context(target: &Target, ifname: &IfName) -> String {
-    format!("cannot shape `{ifname}` of `{target}`")
-}
-
-/// Returns the steps that [`set_or_clear_shaping`] would run, as shell commands. Nothing is
-/// changed.
-pub fn dry_run_shaping(
-    ctx: &Context,
-    target: &Target,
-    ifname: &IfName,
-    shape: Option<TrafficShape>,
-) -> Result<Vec<String>> {
-    with_error_context(&format_error_context(target, ifname), || {
-        let end = find_attachment_or_veth_peer(ctx, target, ifname)?;
-        let target_state = target_state::query_for_record(ctx, &end.record)?;
-        let resolved_target = target_state.into_resolved_or_error(&end.record.owner.target)?;
-        let (_, change) = plan_qdisc_change(ctx, &resolved_target, end, shape)?;
-        Ok(steps_to_shell_commands(
-            &change.steps,
-            &resolved_target.nsenter_command(),
-        ))
-    })
-}
-
 /// Completes or rolls back the attachment if a crash left its record unfinished.
 fn recover_interrupted_attach_or_detach(
     ctx: &Context,
@@ -176,33 +197,51 @@ fn missing_link_error(AttachmentId { target, ifname, .. }: &AttachmentId) -> Err
         .with_hint(format!("repair it: netpipe check {target} --repair"))
 }
 
-/// Opens the target and plans the step that gives `end` the qdiscs for `shape`. Plans no step if
-/// the link already has them.
-fn plan_qdisc_change<'p>(
+/// Opens the record's target and, for a veth pair, the peer target.
+fn open_both_ends<'p>(
     ctx: &Context,
     resolved_target: &'p ResolvedTarget,
-    end: AttachmentEnd,
+    record: &AttachmentRecord,
+) -> Result<OpenTarget<'p>> {
+    let mut open_target = OpenTarget::open_for_record(ctx, resolved_target, record)?;
+    open_target.peer = OpenVethPeerTarget::open_for_record(ctx, record)?;
+    Ok(open_target)
+}
+
+/// Returns the link of one end of an attachment. Fails if the namespace or the link was replaced.
+fn require_link_of_end<'s>(
+    ctx: &Context,
+    end_record: &AttachmentRecord,
+    netns_state: &'s NetnsSnapshot,
+) -> Result<&'s Link> {
+    let is_same_netns = end_record.is_in_netns(ctx.boot_id()?, netns_state.cookie);
+    match netns_state.link(&end_record.owner.ifname) {
+        Some(link) if is_same_netns && inspect::is_attachment_link(end_record, link) => Ok(link),
+        _ => Err(missing_link_error(&end_record.owner)),
+    }
+}
+
+/// Plans the step that gives the end `before` the qdiscs for `shape`. Plans no step if the link
+/// already has them.
+fn plan_qdisc_change(
+    ctx: &Context,
+    open_target: &OpenTarget<'_>,
+    before: AttachmentEnd,
     shape: Option<TrafficShape>,
-) -> Result<(OpenTarget<'p>, PlannedChange)> {
-    let mut open_target = OpenTarget::open_for_record(ctx, resolved_target, &end.record)?;
-    open_target.peer = OpenVethPeerTarget::open_for_record(ctx, &end.record)?;
-    let after = end.with_shape(shape);
+) -> Result<PlannedChange> {
+    let after = before.with_shape(shape);
     let end_record = after.to_record()?;
     let desired = desired_qdiscs(&end_record)?;
 
-    // Find the link in the namespace of the end that is being shaped.
-    let peer = if end.is_peer {
+    // `peer` is set only if the end that is being shaped is in the peer target.
+    let peer = if before.is_peer {
         open_target.peer.as_ref()
     } else {
         None
     };
     let netns_state = peer.map_or(&open_target.netns_state, |peer| &peer.netns_state);
+    let link = require_link_of_end(ctx, &end_record, netns_state)?;
     let ifname = &end_record.owner.ifname;
-    let is_same_netns = end_record.is_in_netns(ctx.boot_id()?, netns_state.cookie);
-    let link = match netns_state.link(ifname) {
-        Some(link) if is_same_netns && inspect::is_attachment_link(&end_record, link) => link,
-        _ => return Err(missing_link_error(&end_record.owner)),
-    };
 
     // Replace the root qdisc, unless another program installed it.
     let root = netns_state.root_qdisc(link.index);
@@ -218,14 +257,11 @@ fn plan_qdisc_change<'p>(
             None => step,
         });
     }
-    Ok((
-        open_target,
-        PlannedChange {
-            before: end,
-            after,
-            steps,
-        },
-    ))
+    Ok(PlannedChange {
+        before,
+        after,
+        steps,
+    })
 }
 
 /// Writes the record, then runs the steps. A crash in between leaves drift, which repeating the
@@ -265,19 +301,25 @@ fn write_record_and_set_qdiscs(
     Ok(ShapingOutcome { record, changed })
 }
 
+/// Returns one record for each end of the attachments, as seen from that end.
+fn list_ends(records: Vec<AttachmentRecord>) -> Vec<AttachmentRecord> {
+    let mut ends = Vec::new();
+    for record in records {
+        ends.extend(record.peer_view());
+        ends.push(record);
+    }
+    ends
+}
+
 /// Returns the interface name of a target's only attachment. Fails if the target has no attachment
 /// or several.
 pub fn require_only_ifname_of_target(ctx: &Context, target: &Target) -> Result<IfName> {
     let list = check::load_attachments_to_check(ctx, Some(target))?;
     let name = ctx.recorded_target_name(target)?;
-    let ifnames: Vec<_> = list
-        .records
+    let ifnames: Vec<_> = list_ends(list.records)
         .into_iter()
-        .flat_map(|record| [record.peer_view(), Some(record)])
-        .flatten()
-        .map(|end| end.owner)
-        .filter(|end| end.target == name)
-        .map(|end| end.ifname)
+        .filter(|end| end.owner.target == name)
+        .map(|end| end.owner.ifname)
         .collect();
 
     match &ifnames[..] {
@@ -310,17 +352,11 @@ pub fn list_shaped_interfaces(
         ctx.warn(broken.to_string());
     }
 
-    let mut ends = Vec::new();
-    for record in list.records {
-        ends.extend(record.peer_view());
-        ends.push(record);
+    let mut ends = list_ends(list.records);
+    ends.retain(|end| end.shape.is_some());
+    if let Some(name) = name {
+        ends.retain(|end| end.owner.target == name);
     }
-
-    let is_selected = |end: &AttachmentRecord| {
-        let name = name.as_ref();
-        end.shape.is_some() && name.is_none_or(|name| end.owner.target == *name)
-    };
-    ends.retain(is_selected);
     ends.sort_by(|a, b| a.owner.cmp(&b.owner));
     Ok(ends)
 }
@@ -333,24 +369,31 @@ pub fn read_shaping_with_drift(
     ifname: &IfName,
 ) -> Result<(AttachmentRecord, Option<String>)> {
     let end_record = find_attachment_or_veth_peer(ctx, target, ifname)?.to_record()?;
-    let resolved = match target_state::query_for_record(ctx, &end_record) {
+    let drift = describe_shaping_drift(ctx, &end_record)?;
+    Ok((end_record, drift))
+}
+
+/// Describes how the kernel's shaping differs from the record, or why it cannot be read. Returns
+/// `None` if the shaping matches.
+fn describe_shaping_drift(ctx: &Context, end_record: &AttachmentRecord) -> Result<Option<String>> {
+    let target_state = match target_state::query_for_record(ctx, end_record) {
+        Ok(target_state) => target_state,
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
-        Err(error) => Err(error.to_string()),
-        Ok(target_state) => target_state.into_resolved_or_reason(&end_record.owner.target),
+        Err(error) => return Ok(Some(error.to_string())),
     };
-    let resolved_target = match resolved {
+    let resolved_target = match target_state.into_resolved_or_reason(&end_record.owner.target) {
         Ok(resolved_target) => resolved_target,
-        Err(reason) => return Ok((end_record, Some(reason))),
+        Err(reason) => return Ok(Some(reason)),
     };
 
     let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?;
-    let drift = match netns_state.link(&end_record.owner.ifname) {
-        Some(link) => find_qdisc_mismatch(&end_record, link, &netns_state)
-            .map(|mismatch| Drift::Shape(end_record.owner.ifname.clone(), mismatch).to_string()),
-        None => Some(format!(
+    let ifname = &end_record.owner.ifname;
+    let Some(link) = netns_state.link(ifname) else {
+        return Ok(Some(format!(
             "`{}` is missing in the target",
             end_record.owner.ifname
-        )),
+        )));
     };
-    Ok((end_record, drift))
+    let mismatch = find_qdisc_mismatch(end_record, link, &netns_state);
+    Ok(mismatch.map(|mismatch| Drift::Shape(ifname.clone(), mismatch).to_string()))
 }

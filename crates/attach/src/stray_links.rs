@@ -1,13 +1,15 @@
 //! Finds and adopts stray links: links in live namespaces that carry the owner mark of this host
-//! and store, but have no record.
+//! and store, but have no record. Start at `find_all` and `StrayLink::adopt_into_registry`. The end
+//! of the file has related checks for addresses and links that a container engine left behind.
 //!
 //! An *owner mark* is the text in a link's alias that names the store, the host, the target and the
 //! interface. To *adopt* a link is to write a record for it. A namespace's *cookie* is the number
-//! by which the kernel identifies it during one boot.
+//! by which the kernel identifies it during one boot. A *tenant* is an isolated group of networks,
+//! and its *router* is a namespace to which its containers are linked.
 
 use std::collections::{BTreeMap, HashSet};
 use std::os::fd::AsFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use ipnetwork::IpNetwork;
 
@@ -26,7 +28,7 @@ use netpipe_registry::record::{
 };
 use netpipe_registry::{attachment_list, keys, tunnel};
 use netpipe_spec::{
-    IfName, LinkKind, NetworkName, NetworkSpec, PortVlanMode, Target, TenantName, VlanId,
+    IfName, LinkKind, Mac, NetworkName, NetworkSpec, PortVlanMode, Target, TenantName, VlanId,
     escape_and_truncate,
 };
 use netpipe_sys::firewall::PortIngressTable;
@@ -50,6 +52,559 @@ pub struct StrayLink {
     pub cookie: Option<u64>,
 }
 
+/// Returns the stray links in all network namespaces.
+pub fn find_all(ctx: &Context) -> Result<Vec<StrayLink>> {
+    find_in_namespaces(ctx, &other_netns::list_netns_paths_except_current())
+}
+
+/// Returns the stray links on the host and in the network namespace with the given cookie.
+pub fn find_in_host_and_netns(ctx: &Context, cookie: Option<u64>) -> Result<Vec<StrayLink>> {
+    find_in_namespaces(
+        ctx,
+        cookie
+            .and_then(|cookie| ctx.find_netns_path(cookie))
+            .as_slice(),
+    )
+}
+
+fn find_in_namespaces(ctx: &Context, paths: &[PathBuf]) -> Result<Vec<StrayLink>> {
+    let mut strays = find_links_with_our_owner_mark(ctx, paths)?;
+    if !strays.is_empty() {
+        strays = keep_links_without_record(ctx, strays)?;
+    }
+
+    if !strays.is_empty() {
+        // List the links again: a detach may have finished between reading the links and reading
+        // the records.
+        let remaining_marks: HashSet<_> = find_links_with_our_owner_mark(ctx, paths)?
+            .into_iter()
+            .map(|stray| stray.mark)
+            .collect();
+        strays.retain(|stray| remaining_marks.contains(&stray.mark));
+    }
+    Ok(strays)
+}
+
+/// Returns the links that carry this host's and store's owner mark, with or without a record: those
+/// in the namespaces of `paths`, and the host's veth ends. Skips tunnels. If two links have one
+/// mark, the host's end is returned.
+fn find_links_with_our_owner_mark(ctx: &Context, paths: &[PathBuf]) -> Result<Vec<StrayLink>> {
+    let mark_prefix = format_owner_mark(Some(ctx.store_id()?), &format!("{}/", ctx.host));
+    let mut namespaces = read_in_each_netns(paths, |netlink| {
+        let cookie = Some(netlink.netns_cookie());
+        let links = link::list(netlink).ok()?;
+        Some(NetnsLinks { cookie, links })
+    });
+    let mut host_ends = links::list(&mut ctx.open_host_netlink()?)?;
+    host_ends.retain(is_cross_netns_veth);
+    // The host comes last, so that its ends replace other links with the same mark.
+    namespaces.push(NetnsLinks {
+        cookie: None,
+        links: host_ends,
+    });
+
+    let mut links_by_mark = BTreeMap::new();
+    for NetnsLinks { cookie, links } in namespaces {
+        for link in links {
+            if let Some(marked) = parse_marked_link(ctx, &mark_prefix, link, cookie) {
+                links_by_mark.insert(marked.mark.clone(), marked);
+            }
+        }
+    }
+    Ok(links_by_mark.into_values().collect())
+}
+
+/// Links that were found in one network namespace.
+struct NetnsLinks {
+    /// `None` for the host's namespace.
+    cookie: Option<u64>,
+    links: Vec<Link>,
+}
+
+/// Returns the link with its owner, if its mark starts with `mark_prefix` and is not a tunnel's.
+fn parse_marked_link(
+    ctx: &Context,
+    mark_prefix: &str,
+    link: Link,
+    cookie: Option<u64>,
+) -> Option<StrayLink> {
+    let mark = link.alias.clone()?;
+    if tunnel::is_tunnel_mark(&mark) {
+        return None;
+    }
+    let owner_path = mark.strip_prefix(mark_prefix)?;
+
+    let owner = if mark_may_be_truncated(&mark) {
+        None
+    } else {
+        parse_owner(ctx, owner_path, &link, cookie)
+    };
+    Some(StrayLink {
+        mark,
+        owner,
+        link,
+        cookie,
+    })
+}
+
+/// Parses the `TARGET/IFNAME` part of a link's owner mark. `cookie` is `None` for a link on the
+/// host.
+fn parse_owner(
+    ctx: &Context,
+    owner_path: &str,
+    link: &Link,
+    cookie: Option<u64>,
+) -> Option<AttachmentId> {
+    // Drop the link's old name, which the mark may have at its end.
+    let owner_path = owner_path
+        .rsplit_once(OLD_NAME_SEPARATOR)
+        .map_or(owner_path, |(owner, _)| owner);
+    let (target, ifname) = owner_path.rsplit_once('/')?;
+
+    // A *host member* is the host's own link into a tenant's network.
+    let is_host_member = cookie.is_none()
+        && netpipe_plan::router::names::is_host_member_ifname(&link.name)
+        && link.name == ifname;
+    let target = if is_host_member {
+        Target::Host
+    } else {
+        target.parse().ok()?
+    };
+    Some(ctx.attachment_id(&target, &ifname.parse().ok()?))
+}
+
+/// Returns the links that no record describes.
+fn keep_links_without_record(ctx: &Context, mut links: Vec<StrayLink>) -> Result<Vec<StrayLink>> {
+    let list = ctx.registry()?.attachments()?;
+    let mut recorded = RecordedLinks::default();
+    recorded.unreadable_owners.extend(
+        list.unreadable
+            .into_iter()
+            .filter_map(|broken| broken.owner),
+    );
+    for record in &list.records {
+        recorded.add(record);
+        if let Some(peer) = record.peer_view() {
+            recorded.add(&peer);
+        }
+        if let Some(replaced) = &record.replaces {
+            recorded.add(replaced);
+        }
+    }
+
+    links.retain(|link| !recorded.describes(link));
+    Ok(links)
+}
+
+/// What identifies the links that have a record. Names and MACs count too, because the link of a
+/// renamed container keeps its old mark.
+#[derive(Default)]
+struct RecordedLinks {
+    marks: HashSet<String>,
+    host_end_names: HashSet<String>,
+    cookies_and_names: HashSet<(u64, String)>,
+    cookies_and_macs: HashSet<(u64, Mac)>,
+    /// The attachments whose records exist but cannot be decoded.
+    unreadable_owners: HashSet<AttachmentId>,
+}
+
+impl RecordedLinks {
+    fn add(&mut self, record: &AttachmentRecord) {
+        let cookie = record.netns_cookie;
+        self.marks.insert(record.owner_mark());
+        self.cookies_and_names
+            .insert((cookie, record.owner.ifname.to_string()));
+        self.cookies_and_macs.insert((cookie, record.mac));
+        if let Some(name) = &record.host_ifname {
+            self.host_end_names.insert(name.to_string());
+        }
+    }
+
+    fn describes(&self, candidate: &StrayLink) -> bool {
+        if self.marks.contains(&candidate.mark) {
+            return true;
+        }
+        if let Some(owner) = &candidate.owner
+            && self.unreadable_owners.contains(owner)
+        {
+            return true;
+        }
+
+        let link = &candidate.link;
+        let Some(cookie) = candidate.cookie else {
+            return self.host_end_names.contains(&link.name);
+        };
+        self.cookies_and_names
+            .contains(&(cookie, link.name.clone()))
+            || link
+                .mac
+                .is_some_and(|mac| self.cookies_and_macs.contains(&(cookie, mac)))
+    }
+}
+
+impl StrayLink {
+    /// Returns whether this is the host's end of a veth pair, rather than a link in a container.
+    fn is_host_end(&self) -> bool {
+        self.cookie.is_none()
+    }
+
+    /// Returns the name that this link's veth peer would have in a tenant's router.
+    fn router_port_name(&self) -> Option<IfName> {
+        if !is_cross_netns_veth(&self.link) {
+            return None;
+        }
+        let cookie = self.cookie?;
+        names::derive_host_ifname(self.owner.as_ref()?, cookie).ok()
+    }
+
+    /// Returns the name that identifies this link in reports.
+    pub fn display_name(&self) -> String {
+        match &self.owner {
+            Some(owner) => format!("{} {}", owner.target, owner.ifname),
+            None => format!("link {}", escape_and_truncate(&self.link.name)),
+        }
+    }
+
+    /// Writes a record for this link, and returns the record. Uses the record from the host's
+    /// journal of store changes if there is one, and otherwise builds a record from the kernel's
+    /// state. Writes nothing if the link is no longer stray. The link itself is not changed.
+    pub fn adopt_into_registry(&self, ctx: &Context) -> Result<AttachmentRecord> {
+        let boot_id = ctx.boot_id()?;
+        let journal_record = ctx
+            .records
+            .journal_records()
+            .into_iter()
+            .filter(|(key, _)| keys::parse_attachment_id(key).is_some())
+            .filter_map(|(key, value)| attachment_list::decode_attachment(&key, &value).ok())
+            .find(|record| record.owner_mark() == self.mark && record.boot_id == boot_id);
+        let record = match journal_record {
+            Some(record) => record,
+            None => self.build_record_from_kernel(ctx)?,
+        };
+
+        let _locks = ctx.lock_target_and_peer(&record)?;
+        let current_strays = find_in_host_and_netns(ctx, self.cookie)?;
+        if current_strays.iter().any(|stray| stray.mark == self.mark) {
+            ctx.registry()?.adopt_attachment(&record)?;
+            // Publish the record's ports again: a repair withdraws ports that have no record.
+            netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[&record]))?;
+        }
+        Ok(record)
+    }
+
+    fn cannot_adopt_error(&self, reason: &str) -> Error {
+        let name = escape_and_truncate(&self.link.name);
+        let remedy = match self.cookie {
+            None => "`netpipe gc --force`".into(),
+            Some(_) => format!("`ip link del {name}` in its namespace"),
+        };
+        Error::failed(format!(
+            "its record cannot be recreated, because {reason}: remove it with {remedy}, and \
+             attach it again"
+        ))
+    }
+
+    /// Reconstructs the link's record from its owner mark, its addresses and routes, and what it is
+    /// plugged into.
+    fn build_record_from_kernel(&self, ctx: &Context) -> Result<AttachmentRecord> {
+        // Find the link in the target that its mark names.
+        let owner = self.owner.as_ref();
+        let owner =
+            owner.ok_or_else(|| self.cannot_adopt_error("its alias does not name its owner"))?;
+        let resolved_target = ctx.resolve_target(&owner.target, None);
+        let resolved_target =
+            resolved_target.map_err(|error| self.cannot_adopt_error(&error.to_string()))?;
+        let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?;
+
+        let link = self.require_link_in_target(&netns_state, owner)?;
+
+        let addresses = list_permanent_addresses(&netns_state, link);
+        let gateways = list_default_gateways(&netns_state, link, &addresses);
+
+        let (attach_point, network) = match self.detect_routed_network(ctx, &addresses)? {
+            Some(detected) => detected,
+            None => {
+                let attach_point = self.detect_attach_point(ctx, owner)?;
+                let network = infer_network(ctx, owner, &attach_point, &addresses)?;
+                (attach_point, network)
+            }
+        };
+
+        // Build the record.
+        let host_end = self.is_host_end().then_some(&self.link);
+        let mut record = AttachmentRecord {
+            boot_id: ctx.boot_id()?.to_owned(),
+            netns_cookie: netns_state.cookie,
+            host_cookie: ctx.host_cookie,
+            store: Some(ctx.store_id()?),
+            container: resolved_target.container,
+            engine: resolved_target.engine,
+            sandbox: resolved_target.sandbox,
+            vlan: attach_point.vlan.map(PortVlanMode::Access),
+            nic: attach_point.nic,
+            host_ifname: host_end.map(|host_end| host_end.name.parse()).transpose()?,
+            host_mac: host_end.and_then(|host_end| host_end.mac),
+            firewall: attach_point.kind == LinkKind::Bridge,
+            network: Some(network.clone()),
+            addresses,
+            gateways,
+            ..AttachmentRecord::from_existing_link(
+                owner,
+                attach_point.kind,
+                &attach_point.link,
+                link,
+            )?
+        };
+
+        // The link has port security if its host end has an nftables ingress table.
+        let table = record.host_ifname.as_ref().map(PortIngressTable);
+        record.port_security = table
+            .is_some_and(|table| table.is_present())
+            .then_some(true);
+        add_tenant_settings(ctx, &mut record, &network)?;
+        Ok(record)
+    }
+
+    /// Returns the link in the target that this stray link is, or is the veth peer of.
+    fn require_link_in_target<'s>(
+        &self,
+        netns_state: &'s NetnsSnapshot,
+        owner: &AttachmentId,
+    ) -> Result<&'s Link> {
+        let stray = &self.link;
+        let belongs_to_stray = |inner: &Link| {
+            if self.is_host_end() {
+                stray.peer == Some(inner.index) && inner.peer == Some(stray.index)
+            } else {
+                self.cookie == Some(netns_state.cookie) && inner.index == stray.index
+            }
+        };
+        match netns_state.link(&owner.ifname) {
+            Some(inner) if belongs_to_stray(inner) => Ok(inner),
+            _ => Err(self.cannot_adopt_error("it is not in the namespace that its alias names")),
+        }
+    }
+
+    /// Returns the attach point and the network of this link if its peer is in a tenant's router.
+    fn detect_routed_network(
+        &self,
+        ctx: &Context,
+        addresses: &[IpNetwork],
+    ) -> Result<Option<(DetectedAttachPoint, NetworkName)>> {
+        let Some(port) = self.router_port_name() else {
+            return Ok(None);
+        };
+
+        for tenant in lookup::list_tenants_with_router(ctx)? {
+            let Some(mut router) = open_tenant_router(ctx, &tenant)? else {
+                continue;
+            };
+            if links::find(&mut router.netlink, &port)?.is_none() {
+                continue;
+            }
+
+            let has_address = |subnet: &IpNetwork| {
+                addresses
+                    .iter()
+                    .any(|address| subnet.contains(address.ip()))
+            };
+            let managed_networks = lookup::read_managed_networks(ctx)?;
+            let mut networks = managed_networks.networks_of_tenant(&tenant);
+            let Some((name, _)) =
+                networks.find(|(_, spec)| spec.is_routed() && spec.subnets.iter().any(has_address))
+            else {
+                let reason = format!(
+                    "no network of tenant `{tenant}` has its address, unless you add that again"
+                );
+                return Err(self.cannot_adopt_error(&reason));
+            };
+
+            let (link, _) = lookup::require_router_attach_point(ctx, Some(name))?;
+            let attach_point = DetectedAttachPoint {
+                kind: LinkKind::Routed,
+                link,
+                vlan: None,
+                nic: None,
+            };
+            return Ok(Some((attach_point, name.clone())));
+        }
+        Ok(None)
+    }
+
+    /// Returns what a link outside a tenant's router is plugged into: a bridge, a parent NIC, or
+    /// nothing for a dummy.
+    fn detect_attach_point(
+        &self,
+        ctx: &Context,
+        owner: &AttachmentId,
+    ) -> Result<DetectedAttachPoint> {
+        let mut netlink = ctx.open_host_netlink()?;
+        let links = links::list(&mut netlink)?;
+        if self.is_host_end() {
+            return self.detect_bridge_of_port(ctx, &mut netlink, &links);
+        }
+        if self.link.kind.as_deref() == Some("dummy") {
+            return DetectedAttachPoint::new(LinkKind::Dummy, owner.ifname.as_str(), None);
+        }
+        self.detect_parent_nic(ctx, &links)
+    }
+
+    /// Returns the Linux or Open vSwitch bridge that this host end of a veth pair is a port of.
+    fn detect_bridge_of_port(
+        &self,
+        ctx: &Context,
+        netlink: &mut NetlinkSocket,
+        host_links: &[Link],
+    ) -> Result<DetectedAttachPoint> {
+        if let Some(bridge) = find_link_by_index(host_links, self.link.master)
+            && bridge.is_bridge()
+        {
+            let vlans = bridge_vlan::get_port_vlans(netlink, self.link.index).unwrap_or_default();
+            if !vlans.tagged.is_empty() {
+                return Err(self.cannot_adopt_error("it is a trunk"));
+            }
+            let vlan = vlans.pvid.filter(|id| Some(*id) != bridge.default_pvid);
+            return DetectedAttachPoint::new(LinkKind::Bridge, &bridge.name, vlan);
+        }
+
+        if ctx.has_ovs() {
+            let bridges = ovsdb::list_bridges(&mut ctx.connect_ovsdb()?)?;
+            for bridge in bridges {
+                if let Some(port) = bridge.ports.iter().find(|port| port.name == self.link.name) {
+                    let vlan = port.tag.and_then(VlanId::new);
+                    return DetectedAttachPoint::new(LinkKind::Ovs, &bridge.name, vlan);
+                }
+            }
+        }
+        Err(self.cannot_adopt_error("it is not a port of a bridge"))
+    }
+
+    /// Returns the NIC, and the VLAN on it, that this macvlan or ipvlan is stacked on.
+    fn detect_parent_nic(&self, ctx: &Context, host_links: &[Link]) -> Result<DetectedAttachPoint> {
+        let (Some(mode), Some(parent)) = (
+            self.link.nic_mode,
+            find_link_by_index(host_links, self.link.peer),
+        ) else {
+            return Err(self
+                .cannot_adopt_error("the kernel does not report enough about this kind of link"));
+        };
+
+        let nic = MacvlanOrIpvlanRecord {
+            mode,
+            sources: self.link.sources.clone(),
+            svlan: None,
+            parent: parent.name.parse()?,
+            host_shim: false,
+        };
+
+        // If netpipe created the parent for `--vlan`, record the NIC below it and the VLAN id.
+        let is_auto_vlan = parent.alias == Some(auto_vlan_owner_mark(Some(ctx.store_id()?)));
+        let (name, vlan) = match (parent.vlan, find_link_by_index(host_links, parent.peer)) {
+            (Some((id, _)), Some(lower_link)) if is_auto_vlan => (&lower_link.name, Some(id)),
+            _ => (&parent.name, None),
+        };
+        Ok(DetectedAttachPoint {
+            nic: Some(nic),
+            ..DetectedAttachPoint::new(mode.link_kind(), name, vlan)?
+        })
+    }
+}
+
+fn list_permanent_addresses(netns_state: &NetnsSnapshot, link: &Link) -> Vec<IpNetwork> {
+    netns_state
+        .addresses_on_link(link.index)
+        .filter(|address| !address.temporary)
+        .map(|address| address.ip)
+        .collect()
+}
+
+/// Returns the gateways of the link's default routes that are in the subnets of `addresses`.
+fn list_default_gateways(
+    netns_state: &NetnsSnapshot,
+    link: &Link,
+    addresses: &[IpNetwork],
+) -> Vec<std::net::IpAddr> {
+    netns_state
+        .routes
+        .iter()
+        .filter(|route| route.link == link.index && route.is_default())
+        .filter_map(|route| route.gateway)
+        .filter(|gateway| addresses.iter().any(|address| address.contains(*gateway)))
+        .collect()
+}
+
+fn find_link_by_index(links: &[Link], index: Option<u32>) -> Option<&Link> {
+    links.iter().find(|link| Some(link.index) == index)
+}
+
+/// Fills in the tenant, the router port and the routes if the record is in a tenant's network.
+fn add_tenant_settings(
+    ctx: &Context,
+    record: &mut AttachmentRecord,
+    network: &NetworkName,
+) -> Result<()> {
+    let Some(spec) = ctx.registry()?.network(network)? else {
+        return Ok(());
+    };
+    if spec.tenant.is_none() || !managed_network::is_on_gateway_link(record, &spec) {
+        return Ok(());
+    }
+
+    managed_network::fill_tenant_and_router_port(record, Some(&spec))?;
+    let default_route = managed_network::NetworkDefaultRouteMode::Add;
+    managed_network::fill_routes_and_check_ports(record, Some(&spec), default_route)
+}
+
+/// The attach point of a stray link, as detected from the kernel.
+struct DetectedAttachPoint {
+    kind: LinkKind,
+    link: IfName,
+    vlan: Option<VlanId>,
+    nic: Option<MacvlanOrIpvlanRecord>,
+}
+
+impl DetectedAttachPoint {
+    fn new(kind: LinkKind, link_name: &str, vlan: Option<VlanId>) -> Result<Self> {
+        Ok(Self {
+            kind,
+            link: link_name.parse()?,
+            vlan,
+            nic: None,
+        })
+    }
+}
+
+/// Returns the network of a stray link: the network in which the link's first address is still
+/// recorded for `owner`, or else a network on the segment whose subnet contains that address, or
+/// else the link's default network.
+fn infer_network(
+    ctx: &Context,
+    owner: &AttachmentId,
+    attach_point: &DetectedAttachPoint,
+    addresses: &[IpNetwork],
+) -> Result<NetworkName> {
+    let registry = ctx.registry()?;
+    let default_network = NetworkName::default_for_link(&attach_point.link, attach_point.vlan);
+    let Some(ip) = addresses.first().map(IpNetwork::ip) else {
+        return Ok(default_network);
+    };
+
+    let mut network_with_subnet = None;
+    for space in registry.link_address_spaces(&attach_point.link, attach_point.vlan)? {
+        if let Some(address_record) = registry.address_record(&space, ip)?
+            && address_record.owner.as_ref() == Some(owner)
+        {
+            return Ok(address_record.actual_network.unwrap_or(space));
+        }
+        if let Some(spec) = registry.network(&space)?
+            && spec.subnets.iter().any(|subnet| subnet.contains(ip))
+        {
+            network_with_subnet = Some(space);
+        }
+    }
+    Ok(network_with_subnet.unwrap_or(default_network))
+}
+
 /// Returns whether a link is a veth whose peer is in another namespace. The kernel deletes such a
 /// link together with that namespace.
 pub fn is_cross_netns_veth(link: &Link) -> bool {
@@ -62,9 +617,22 @@ fn read_in_each_netns<T: Send>(
     paths: &[PathBuf],
     read: impl Fn(&mut NetlinkSocket) -> Option<T> + Sync,
 ) -> Vec<T> {
-    let visit = || read(&mut NetlinkSocket::open().ok()?);
-    let enter = |path: &PathBuf| Netns::open(path).ok()?.run_inside(visit).ok()?;
-    other_netns::run_on_helper_thread(|| paths.iter().filter_map(enter).collect())
+    other_netns::run_on_helper_thread(|| {
+        paths
+            .iter()
+            .filter_map(|path| read_in_netns(path, &read))
+            .collect()
+    })
+}
+
+/// Runs `read` with a socket in the namespace at `path`. Returns `None` on any failure.
+fn read_in_netns<T: Send>(
+    path: &Path,
+    read: &(impl Fn(&mut NetlinkSocket) -> Option<T> + Sync),
+) -> Option<T> {
+    let netns = Netns::open(path).ok()?;
+    let open_socket_and_read = || read(&mut NetlinkSocket::open().ok()?);
+    netns.run_inside(open_socket_and_read).ok()?
 }
 
 /// Returns whether the host or one of its containers has `ip` on this network. In a container, the
@@ -128,143 +696,6 @@ pub fn reject_ip_in_use_by_engine(
             .into()),
         _ => Ok(()),
     }
-}
-
-/// Returns the links that carry this host's and store's owner mark, with or without a record: those
-/// in the namespaces of `paths`, and the host's veth ends. Skips tunnels. If two links have one
-/// mark, the host's end is returned.
-fn find_links_with_our_owner_mark(ctx: &Context, paths: &[PathBuf]) -> Result<Vec<StrayLink>> {
-    let mark_prefix = format_owner_mark(Some(ctx.store_id()?), &format!("{}/", ctx.host));
-    let netns_links = read_in_each_netns(paths, |netlink| {
-        Some((Some(netlink.netns_cookie()), link::list(netlink).ok()?))
-    });
-    let mut host_ends = links::list(&mut ctx.open_host_netlink()?)?;
-    host_ends.retain(is_cross_netns_veth);
-
-    let mut strays = BTreeMap::new();
-    for (cookie, links) in netns_links.into_iter().chain([(None, host_ends)]) {
-        for link in links {
-            let Some(mark) = link
-                .alias
-                .clone()
-                .filter(|alias| !tunnel::is_tunnel_mark(alias))
-            else {
-                continue;
-            };
-            let Some(owner_path) = mark.strip_prefix(&mark_prefix) else {
-                continue;
-            };
-
-            let owner = if mark_may_be_truncated(&mark) {
-                None
-            } else {
-                parse_owner(ctx, owner_path, &link, cookie)
-            };
-
-            let stray = StrayLink {
-                mark: mark.clone(),
-                owner,
-                link,
-                cookie,
-            };
-            strays.insert(mark, stray);
-        }
-    }
-    Ok(strays.into_values().collect())
-}
-
-/// Parses the `TARGET/IFNAME` part of a link's owner mark. `cookie` is `None` for a link on the
-/// host.
-fn parse_owner(
-    ctx: &Context,
-    owner_path: &str,
-    link: &Link,
-    cookie: Option<u64>,
-) -> Option<AttachmentId> {
-    let owner_path = owner_path
-        .rsplit_once(OLD_NAME_SEPARATOR)
-        .map_or(owner_path, |(owner, _)| owner);
-    let (target, ifname) = owner_path.rsplit_once('/')?;
-
-    let is_host_member = cookie.is_none()
-        && netpipe_plan::router::names::is_host_member_ifname(&link.name)
-        && link.name == ifname;
-    let target = if is_host_member {
-        Target::Host
-    } else {
-        target.parse().ok()?
-    };
-    Some(ctx.attachment_id(&target, &ifname.parse().ok()?))
-}
-
-/// Returns the links that no record describes.
-fn keep_links_without_record(ctx: &Context, mut links: Vec<StrayLink>) -> Result<Vec<StrayLink>> {
-    let list = ctx.registry()?.attachments()?;
-    let unreadable: HashSet<_> = list
-        .unreadable
-        .into_iter()
-        .filter_map(|broken| broken.owner)
-        .collect();
-
-    // Collect what identifies each recorded link, including veth peers and links being replaced.
-    let mut marks = HashSet::new();
-    let mut names = HashSet::new();
-    let mut macs = HashSet::new();
-    for record in list.records {
-        let related = [record.peer_view(), record.replaces.as_deref().cloned()];
-        for described in related.into_iter().flatten().chain([record]) {
-            marks.insert(described.owner_mark());
-            // Also match by name and MAC: the link of a renamed container keeps its old mark.
-            let cookie = Some(described.netns_cookie);
-            names.insert((cookie, described.owner.ifname.to_string()));
-            macs.insert((cookie, Some(described.mac)));
-            names.extend(described.host_ifname.map(|name| (None, name.to_string())));
-        }
-    }
-
-    links.retain(|stray| {
-        !marks.contains(&stray.mark)
-            && !names.contains(&(stray.cookie, stray.link.name.clone()))
-            && !macs.contains(&(stray.cookie, stray.link.mac))
-            && !stray
-                .owner
-                .as_ref()
-                .is_some_and(|owner| unreadable.contains(owner))
-    });
-    Ok(links)
-}
-
-/// Returns the stray links in all network namespaces.
-pub fn find_all(ctx: &Context) -> Result<Vec<StrayLink>> {
-    find_in_namespaces(ctx, &other_netns::list_netns_paths_except_current())
-}
-
-/// Returns the stray links on the host and in the network namespace with the given cookie.
-pub fn find_in_host_and_netns(ctx: &Context, cookie: Option<u64>) -> Result<Vec<StrayLink>> {
-    find_in_namespaces(
-        ctx,
-        cookie
-            .and_then(|cookie| ctx.find_netns_path(cookie))
-            .as_slice(),
-    )
-}
-
-fn find_in_namespaces(ctx: &Context, paths: &[PathBuf]) -> Result<Vec<StrayLink>> {
-    let mut strays = find_links_with_our_owner_mark(ctx, paths)?;
-    if !strays.is_empty() {
-        strays = keep_links_without_record(ctx, strays)?;
-    }
-
-    if !strays.is_empty() {
-        // List the links again: a detach may have finished between reading the links and reading
-        // the records.
-        let remaining_marks: HashSet<_> = find_links_with_our_owner_mark(ctx, paths)?
-            .into_iter()
-            .map(|stray| stray.mark)
-            .collect();
-        strays.retain(|stray| remaining_marks.contains(&stray.mark));
-    }
-    Ok(strays)
 }
 
 /// Deletes the host link `name` if it is named like a Docker endpoint's link: `npi` and 12 hex
@@ -344,336 +775,4 @@ fn open_tenant_router(ctx: &Context, tenant: &TenantName) -> Result<Option<Route
         tenant,
         ctx.store_id()?,
     ))
-}
-
-impl StrayLink {
-    /// Returns the name that this link's veth peer would have in a tenant's router.
-    fn router_port_name(&self) -> Option<IfName> {
-        if !is_cross_netns_veth(&self.link) {
-            return None;
-        }
-        let cookie = self.cookie?;
-        names::derive_host_ifname(self.owner.as_ref()?, cookie).ok()
-    }
-
-    /// Returns the name that identifies this link in reports.
-    pub fn display_name(&self) -> String {
-        match &self.owner {
-            Some(owner) => format!("{} {}", owner.target, owner.ifname),
-            None => format!("link {}", escape_and_truncate(&self.link.name)),
-        }
-    }
-
-    /// Writes a record for this link, and returns the record. Uses the record from the host's
-    /// journal of store changes if there is one, and otherwise builds a record from the kernel's
-    /// state. Writes nothing if the link is no longer stray. The link itself is not changed.
-    pub fn adopt_into_registry(&self, ctx: &Context) -> Result<AttachmentRecord> {
-        let boot_id = ctx.boot_id()?;
-        let journal_record = ctx
-            .records
-            .journal_records()
-            .into_iter()
-            .filter(|(key, _)| keys::parse_attachment_id(key).is_some())
-            .filter_map(|(key, value)| attachment_list::decode_attachment(&key, &value).ok())
-            .find(|record| record.owner_mark() == self.mark && record.boot_id == boot_id);
-        let record = match journal_record {
-            Some(record) => record,
-            None => self.build_record_from_kernel(ctx)?,
-        };
-
-        let _locks = ctx.lock_target_and_peer(&record)?;
-        let current_strays = find_in_host_and_netns(ctx, self.cookie)?;
-        if current_strays.iter().any(|stray| stray.mark == self.mark) {
-            ctx.registry()?.adopt_attachment(&record)?;
-            // Publish the record's ports again: a repair withdraws ports that have no record.
-            netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[&record]))?;
-        }
-        Ok(record)
-    }
-
-    fn cannot_adopt_error(&self, reason: &str) -> Error {
-        let name = escape_and_truncate(&self.link.name);
-        let remedy = match self.cookie {
-            None => "`netpipe gc --force`".into(),
-            Some(_) => format!("`ip link del {name}` in its namespace"),
-        };
-        Error::failed(format!(
-            "its record cannot be recreated, because {reason}: remove it with {remedy}, and \
-             attach it again"
-        ))
-    }
-
-    /// Reconstructs the link's record from its owner mark, its addresses and routes, and what it is
-    /// plugged into.
-    fn build_record_from_kernel(&self, ctx: &Context) -> Result<AttachmentRecord> {
-        // Find the link in the target that its mark names.
-        let owner = self.owner.as_ref();
-        let owner =
-            owner.ok_or_else(|| self.cannot_adopt_error("its alias does not name its owner"))?;
-        let resolved_target = ctx.resolve_target(&owner.target, None);
-        let resolved_target =
-            resolved_target.map_err(|error| self.cannot_adopt_error(&error.to_string()))?;
-        let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?;
-
-        let is_this_link = |link: &&Link| match self.cookie {
-            None => Some(link.index) == self.link.peer && link.peer == Some(self.link.index),
-            Some(cookie) => cookie == netns_state.cookie && link.index == self.link.index,
-        };
-        let link = netns_state.link(&owner.ifname).filter(is_this_link);
-        let link = link.ok_or_else(|| {
-            self.cannot_adopt_error("it is not in the namespace that its alias names")
-        })?;
-
-        // Read the link's addresses, gateways and attach point.
-        let addresses: Vec<IpNetwork> = netns_state
-            .addresses_on_link(link.index)
-            .filter(|address| !address.temporary)
-            .map(|address| address.ip)
-            .collect();
-        let gateways: Vec<_> = netns_state
-            .routes
-            .iter()
-            .filter(|route| route.link == link.index && route.is_default())
-            .filter_map(|route| route.gateway)
-            .filter(|gateway| addresses.iter().any(|address| address.contains(*gateway)))
-            .collect();
-
-        let (attach_point, network) = match self.detect_routed_network(ctx, &addresses)? {
-            Some(detected) => detected,
-            None => {
-                let attach_point = self.detect_attach_point(ctx, owner)?;
-                let network = infer_network(ctx, owner, &attach_point, &addresses)?;
-                (attach_point, network)
-            }
-        };
-
-        // Build the record.
-        let host_end = self.cookie.is_none().then_some(&self.link);
-        let mut record = AttachmentRecord {
-            boot_id: ctx.boot_id()?.to_owned(),
-            netns_cookie: netns_state.cookie,
-            host_cookie: ctx.host_cookie,
-            store: Some(ctx.store_id()?),
-            container: resolved_target.container,
-            engine: resolved_target.engine,
-            sandbox: resolved_target.sandbox,
-            vlan: attach_point.vlan.map(PortVlanMode::Access),
-            nic: attach_point.nic,
-            host_ifname: host_end.map(|host_end| host_end.name.parse()).transpose()?,
-            host_mac: host_end.and_then(|host_end| host_end.mac),
-            firewall: attach_point.kind == LinkKind::Bridge,
-            network: Some(network.clone()),
-            addresses,
-            gateways,
-            ..AttachmentRecord::from_existing_link(
-                owner,
-                attach_point.kind,
-                &attach_point.link,
-                link,
-            )?
-        };
-
-        // The link has port security if its host end has an nftables ingress table.
-        let table = record.host_ifname.as_ref().map(PortIngressTable);
-        record.port_security = table
-            .is_some_and(|table| table.is_present())
-            .then_some(true);
-        add_tenant_settings(ctx, &mut record, &network)?;
-        Ok(record)
-    }
-
-    /// Returns the attach point and the network of this link if its peer is in a tenant's router.
-    fn detect_routed_network(
-        &self,
-        ctx: &Context,
-        addresses: &[IpNetwork],
-    ) -> Result<Option<(DetectedAttachPoint, NetworkName)>> {
-        let Some(port) = self.router_port_name() else {
-            return Ok(None);
-        };
-
-        for tenant in lookup::list_tenants_with_router(ctx)? {
-            let Some(mut router) = open_tenant_router(ctx, &tenant)? else {
-                continue;
-            };
-            if links::find(&mut router.netlink, &port)?.is_none() {
-                continue;
-            }
-
-            let has_address = |subnet: &IpNetwork| {
-                addresses
-                    .iter()
-                    .any(|address| subnet.contains(address.ip()))
-            };
-            let managed_networks = lookup::read_managed_networks(ctx)?;
-            let mut networks = managed_networks.networks_of_tenant(&tenant);
-            let Some((name, _)) =
-                networks.find(|(_, spec)| spec.is_routed() && spec.subnets.iter().any(has_address))
-            else {
-                let reason = format!(
-                    "no network of tenant `{tenant}` has its address, unless you add that again"
-                );
-                return Err(self.cannot_adopt_error(&reason));
-            };
-
-            let (link, _) = lookup::require_router_attach_point(ctx, Some(name))?;
-            let attach_point = DetectedAttachPoint {
-                kind: LinkKind::Routed,
-                link,
-                vlan: None,
-                nic: None,
-            };
-            return Ok(Some((attach_point, name.clone())));
-        }
-        Ok(None)
-    }
-
-    /// Returns what a link outside a tenant's router is plugged into: a bridge, a parent NIC, or
-    /// nothing for a dummy.
-    fn detect_attach_point(
-        &self,
-        ctx: &Context,
-        owner: &AttachmentId,
-    ) -> Result<DetectedAttachPoint> {
-        let mut netlink = ctx.open_host_netlink()?;
-        let links = links::list(&mut netlink)?;
-        if self.cookie.is_none() {
-            return self.detect_bridge_of_port(ctx, &mut netlink, &links);
-        }
-        if self.link.kind.as_deref() == Some("dummy") {
-            return DetectedAttachPoint::new(LinkKind::Dummy, owner.ifname.as_str(), None);
-        }
-        self.detect_parent_nic(ctx, &links)
-    }
-
-    /// Returns the Linux or Open vSwitch bridge that this host end of a veth pair is a port of.
-    fn detect_bridge_of_port(
-        &self,
-        ctx: &Context,
-        netlink: &mut NetlinkSocket,
-        host_links: &[Link],
-    ) -> Result<DetectedAttachPoint> {
-        if let Some(bridge) = find_link_by_index(host_links, self.link.master)
-            && bridge.is_bridge()
-        {
-            let vlans = bridge_vlan::get_port_vlans(netlink, self.link.index).unwrap_or_default();
-            if !vlans.tagged.is_empty() {
-                return Err(self.cannot_adopt_error("it is a trunk"));
-            }
-            let vlan = vlans.pvid.filter(|id| Some(*id) != bridge.default_pvid);
-            return DetectedAttachPoint::new(LinkKind::Bridge, &bridge.name, vlan);
-        }
-
-        if ctx.has_ovs() {
-            let bridges = ovsdb::list_bridges(&mut ctx.connect_ovsdb()?)?;
-            for bridge in bridges {
-                if let Some(port) = bridge.ports.iter().find(|port| port.name == self.link.name) {
-                    let vlan = port.tag.and_then(VlanId::new);
-                    return DetectedAttachPoint::new(LinkKind::Ovs, &bridge.name, vlan);
-                }
-            }
-        }
-        Err(self.cannot_adopt_error("it is not a port of a bridge"))
-    }
-
-    /// Returns the NIC, and the VLAN on it, that this macvlan or ipvlan is stacked on.
-    fn detect_parent_nic(&self, ctx: &Context, host_links: &[Link]) -> Result<DetectedAttachPoint> {
-        let (Some(mode), Some(parent)) = (
-            self.link.nic_mode,
-            find_link_by_index(host_links, self.link.peer),
-        ) else {
-            return Err(self
-                .cannot_adopt_error("the kernel does not report enough about this kind of link"));
-        };
-
-        let nic = MacvlanOrIpvlanRecord {
-            mode,
-            sources: self.link.sources.clone(),
-            svlan: None,
-            parent: parent.name.parse()?,
-            host_shim: false,
-        };
-
-        // If netpipe created the parent for `--vlan`, record the NIC below it and the VLAN id.
-        let is_auto_vlan = parent.alias == Some(auto_vlan_owner_mark(Some(ctx.store_id()?)));
-        let (name, vlan) = match (parent.vlan, find_link_by_index(host_links, parent.peer)) {
-            (Some((id, _)), Some(lower_link)) if is_auto_vlan => (&lower_link.name, Some(id)),
-            _ => (&parent.name, None),
-        };
-        Ok(DetectedAttachPoint {
-            nic: Some(nic),
-            ..DetectedAttachPoint::new(mode.link_kind(), name, vlan)?
-        })
-    }
-}
-
-fn find_link_by_index(links: &[Link], index: Option<u32>) -> Option<&Link> {
-    links.iter().find(|link| Some(link.index) == index)
-}
-
-/// Fills in the tenant, the router port and the routes if the record is in a tenant's network.
-fn add_tenant_settings(
-    ctx: &Context,
-    record: &mut AttachmentRecord,
-    network: &NetworkName,
-) -> Result<()> {
-    let Some(spec) = ctx.registry()?.network(network)? else {
-        return Ok(());
-    };
-    if spec.tenant.is_none() || !managed_network::is_on_gateway_link(record, &spec) {
-        return Ok(());
-    }
-
-    managed_network::fill_tenant_and_router_port(record, Some(&spec))?;
-    let default_route = managed_network::NetworkDefaultRouteMode::Add;
-    managed_network::fill_routes_and_check_ports(record, Some(&spec), default_route)
-}
-
-/// The attach point of a stray link, as detected from the kernel.
-struct DetectedAttachPoint {
-    kind: LinkKind,
-    link: IfName,
-    vlan: Option<VlanId>,
-    nic: Option<MacvlanOrIpvlanRecord>,
-}
-
-impl DetectedAttachPoint {
-    fn new(kind: LinkKind, link_name: &str, vlan: Option<VlanId>) -> Result<Self> {
-        Ok(Self {
-            kind,
-            link: link_name.parse()?,
-            vlan,
-            nic: None,
-        })
-    }
-}
-
-/// Returns the network of a stray link: the network in which the link's first address is still
-/// recorded for `owner`, or else a network on the segment whose subnet contains that address, or
-/// else the link's default network.
-fn infer_network(
-    ctx: &Context,
-    owner: &AttachmentId,
-    attach_point: &DetectedAttachPoint,
-    addresses: &[IpNetwork],
-) -> Result<NetworkName> {
-    let registry = ctx.registry()?;
-    let mut network = NetworkName::default_for_link(&attach_point.link, attach_point.vlan);
-    let Some(ip) = addresses.first().map(IpNetwork::ip) else {
-        return Ok(network);
-    };
-
-    for space in registry.link_address_spaces(&attach_point.link, attach_point.vlan)? {
-        let address_record = registry.address_record(&space, ip)?;
-        if let Some(address_record) =
-            address_record.filter(|address_record| address_record.owner.as_ref() == Some(owner))
-        {
-            return Ok(address_record.actual_network.unwrap_or(space));
-        }
-        let spec = registry.network(&space)?;
-        if spec.is_some_and(|spec| spec.subnets.iter().any(|subnet| subnet.contains(ip))) {
-            network = space;
-        }
-    }
-    Ok(network)
 }

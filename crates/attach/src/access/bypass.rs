@@ -1,4 +1,8 @@
 //! Finds the container engine's own networks, on which a container's access lists do not apply.
+//!
+//! An *access list* says which clients may connect to a container, or where it may connect. Only
+//! netpipe's networks enforce it, so traffic on other networks *bypasses* it. An *endpoint* is the
+//! engine's record of a container's link to one network.
 
 use std::collections::BTreeMap;
 
@@ -9,44 +13,6 @@ use netpipe_context::Context;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{NetworkName, NetworkSpec, escape_and_truncate};
-
-/// Returns a warning for each of a container's networks that netpipe does not manage. `links` are
-/// all attachments of the container.
-pub(super) fn format_bypass_warnings(
-    endpoints: &[ContainerEndpoint],
-    links: &[AttachmentRecord],
-) -> Vec<String> {
-    let is_managed_by_netpipe = |endpoint: &ContainerEndpoint| {
-        links
-            .iter()
-            .filter_map(|link| link.engine_network.as_ref())
-            .any(|membership| {
-                let name = membership.engine_and_name().map(|(_, name)| name);
-                membership.container == endpoint.id || name == Some(endpoint.network.as_str())
-            })
-    };
-    let describe = |endpoint: &ContainerEndpoint| {
-        format!(
-            "its access lists have no effect on network `{}`, which is not managed by netpipe; \
-             connect it only to tenants' networks",
-            escape_and_truncate(&endpoint.network)
-        )
-    };
-    endpoints
-        .iter()
-        .filter(|endpoint| !is_managed_by_netpipe(endpoint))
-        .map(describe)
-        .collect()
-}
-
-/// Returns whether an attachment is in a network that has default access lists.
-pub(super) fn network_has_default_lists(
-    networks: &BTreeMap<NetworkName, NetworkSpec>,
-    link: &AttachmentRecord,
-) -> bool {
-    let network = link.network.as_ref().and_then(|name| networks.get(name));
-    network.is_some_and(|network| !network.default_access_lists().is_empty())
-}
 
 /// Returns a warning for each of the container's networks on which the attachment's own access
 /// lists do not apply. Returns no warnings if the request comes from an engine. The caller must not
@@ -78,4 +44,43 @@ pub fn find_bypass_warnings(ctx: &Context, record: &AttachmentRecord) -> Result<
         .registry()?
         .find_attachments(&Vec::from_iter(ids.map(AttachmentFilter::EngineId)))?;
     Ok(format_bypass_warnings(&container.endpoints, &links))
+}
+
+/// Returns a warning for each of a container's networks that netpipe does not manage. `links` are
+/// all attachments of the container.
+pub(super) fn format_bypass_warnings(
+    endpoints: &[ContainerEndpoint],
+    links: &[AttachmentRecord],
+) -> Vec<String> {
+    let describe = |endpoint: &ContainerEndpoint| {
+        format!(
+            "its access lists have no effect on network `{}`, which is not managed by netpipe; \
+             connect it only to tenants' networks",
+            escape_and_truncate(&endpoint.network)
+        )
+    };
+    endpoints
+        .iter()
+        .filter(|endpoint| !is_managed_by_netpipe(endpoint, links))
+        .map(describe)
+        .collect()
+}
+
+/// Returns whether one of the attachments `links` is the link of this endpoint.
+fn is_managed_by_netpipe(endpoint: &ContainerEndpoint, links: &[AttachmentRecord]) -> bool {
+    let mut memberships = links.iter().filter_map(|link| link.engine_network.as_ref());
+    memberships.any(|membership| {
+        let network_name = membership.engine_and_name().map(|(_engine, name)| name);
+        // `container` is the id that the engine passed to netpipe, which may be an endpoint's id.
+        membership.container == endpoint.id || network_name == Some(endpoint.network.as_str())
+    })
+}
+
+/// Returns whether an attachment is in a network that has default access lists.
+pub(super) fn network_has_default_lists(
+    networks: &BTreeMap<NetworkName, NetworkSpec>,
+    link: &AttachmentRecord,
+) -> bool {
+    let network = link.network.as_ref().and_then(|name| networks.get(name));
+    network.is_some_and(|network| !network.default_access_lists().is_empty())
 }

@@ -1,5 +1,9 @@
-//! Reads the access lists that a container's labels set for its links, and warns about labels that
-//! have no effect.
+//! Reads the access lists that a container's labels set for its links (`read_access_lists`), and
+//! warns about labels that have no effect (`find_ineffective_label_warnings`).
+//!
+//! An *access list* says which clients may connect to a container, or where it may connect. A
+//! *link* is one of the container's attachments. A link with `at_start` is created at each start of
+//! the container, through a CDI *device* (the Container Device Interface, `docker run --device`).
 //!
 //! An engine reports the image's labels as if they were the container's. This module tells the two
 //! apart by comparing them, so a label with the same value as the image's counts as the image's.
@@ -23,6 +27,9 @@ use netpipe_spec::{
     AccessLists, ContainerLabels, NetworkName, NetworkSpec, PortMapping, ServiceName,
     ServicesAndPorts, escape_and_truncate,
 };
+
+/// The length of a short container id, which is one of the container's names on Docker networks.
+const SHORT_ID_LEN: usize = 12;
 
 type NetworksByName = BTreeMap<NetworkName, NetworkSpec>;
 
@@ -55,11 +62,11 @@ pub fn merge_option_and_label_lists(
     let label_lists = read_access_lists(ctx, resolved_target)?;
     let lists = option_lists.with_defaults(label_lists.clone());
 
-    // Warn if an option overrides one of the container's own labels.
-    let labels_first = label_lists
-        .without_image_lists()
-        .with_defaults(lists.clone());
-    let overrides_label = labels_first != lists;
+    // An option overrides one of the container's own labels if the result would differ had those
+    // labels taken precedence.
+    let own_label_lists = label_lists.without_image_lists();
+    let lists_if_labels_won = own_label_lists.with_defaults(lists.clone());
+    let overrides_label = lists_if_labels_won != lists;
     if overrides_label && !ctx.origin.is_from_engine() {
         ctx.warn_once(format!(
             "the specified access list replaces the label of `{}` on this link, but the label may \
@@ -82,7 +89,8 @@ pub(crate) fn save_lists_of_recreated_container(
         return Ok(None);
     }
     let lists = read_access_lists(ctx, resolved_target)?.with_defaults(record.own_access_lists());
-    access::set_access_lists_and_names(ctx, record, lists, |_| {}).map(Some)
+    let keep_names = |_: &mut AttachmentRecord| {};
+    access::set_access_lists_and_names(ctx, record, lists, keep_names).map(Some)
 }
 
 /// Returns a warning for each label or access list of a running container that has no effect. If
@@ -93,8 +101,9 @@ pub fn find_ineffective_label_warnings(
 ) -> Result<Vec<LabelOrAccessListWarning>> {
     let mut engine = ctx.connect_engine()?;
     let mut warnings = Vec::new();
-    let by_id = id.is_some().then_some(("id", id.as_slice()));
-    let mut containers = engine.list_containers(by_id.as_slice(), &ctx.interrupt)?;
+    let ids = id.as_slice();
+    let filters: &[_] = if ids.is_empty() { &[] } else { &[("id", ids)] };
+    let mut containers = engine.list_containers(filters, &ctx.interrupt)?;
     containers.retain(|container| container.state == "running");
 
     let records = read_attachments_for_containers(ctx, &containers)?;
@@ -166,7 +175,6 @@ fn check_container(
     container: &ListedContainer,
     links: &[AttachmentRecord],
 ) -> Result<LabelFindings> {
-    // Check the labels themselves, and whether the links follow them.
     let mut findings = LabelFindings::default();
     let mut own_labels = container.labels.clone();
     if own_labels
@@ -174,19 +182,18 @@ fn check_container(
         .any(|name| is_netpipe_label_any_case(name))
     {
         engine.remove_image_labels(&mut own_labels, &ctx.interrupt)?;
-        findings = find_label_mistakes(container, &own_labels, links);
-        let not_in_force =
-            labels_not_in_force_warnings(networks, container, own_labels.parse(), links);
-        findings.mistakes.extend(not_in_force);
+        add_label_problems(&mut findings, container, &own_labels, links);
+        findings.mistakes.extend(compare_labels_with_links(
+            networks,
+            container,
+            own_labels.parse(),
+            links,
+        ));
     }
 
     // Report the networks on which the access lists do not apply.
-    let has_labelled_lists = own_labels
-        .parse()
-        .lists
-        .is_ok_and(|lists| !lists.is_empty());
     let bypasses = format_bypass_warnings(&container.endpoints, links);
-    if has_labelled_lists || links.iter().any(|link| !link.own_access_lists().is_empty()) {
+    if has_own_access_lists(&own_labels, links) {
         findings.mistakes.extend(bypasses);
     } else if links
         .iter()
@@ -197,10 +204,19 @@ fn check_container(
         findings.notices.extend(bypasses);
     }
 
-    if let Some(warning) = docker_mac_option_ignored_warning(container, links) {
-        findings.notices.push(warning);
-    }
+    findings
+        .notices
+        .extend(docker_mac_option_ignored_warning(container, links));
     Ok(findings)
+}
+
+/// Returns whether the container has access lists of its own, in its labels or on a link.
+fn has_own_access_lists(own_labels: &EngineLabels, links: &[AttachmentRecord]) -> bool {
+    let has_labelled_lists = own_labels
+        .parse()
+        .lists
+        .is_ok_and(|lists| !lists.is_empty());
+    has_labelled_lists || links.iter().any(|link| !link.own_access_lists().is_empty())
 }
 
 /// Asks the engine again whether a container is running. Docker still lists a container as running
@@ -218,67 +234,97 @@ fn is_netpipe_label_any_case(label: &str) -> bool {
 
 /// Checks each of a container's netpipe labels. `own_labels` are the container's labels without the
 /// labels inherited from its image.
-fn find_label_mistakes(
+fn add_label_problems(
+    findings: &mut LabelFindings,
     container: &ListedContainer,
     own_labels: &EngineLabels,
     links: &[AttachmentRecord],
-) -> LabelFindings {
-    let entry_points = Vec::from_iter(links.iter().map(classify_how_attached));
-    let may_lack_links = own_labels.contains_key(OPTIONAL_LABEL)
-        && (links.is_empty() || own_labels.contains_key(ATTACH_LABEL));
-    let mut mistakes = Vec::new();
-    let mut notices = Vec::new();
+) {
+    for (name, value) in container.labels.iter() {
+        if !is_netpipe_label_any_case(name) {
+            continue;
+        }
 
-    for (name, value) in container
-        .labels
-        .iter()
-        .filter(|(name, _)| is_netpipe_label_any_case(name))
-    {
-        // Choose the severity. A problem is a mistake if the label is unknown or sets access lists,
-        // services or ports. Otherwise it is only a notice.
-        let definition = LabelDefinition::find(name);
-        let is_service_or_port = definition.is_some_and(|definition| {
-            matches!(
-                definition.value_kind,
-                LabelValueKind::Services | LabelValueKind::Ports
-            )
-        });
-        let is_mistake = definition.is_none()
-            || is_access_list_label(name)
-            || is_service_or_port && container.labels.has_services_or_ports();
-        let messages = if is_mistake {
-            &mut mistakes
-        } else {
-            &mut notices
+        let Some(problem) = describe_invalid_or_image_label(name, value, own_labels) else {
+            findings
+                .notices
+                .extend(describe_label_ignored_by_links(name, own_labels, links));
+            continue;
         };
-
-        // Report the label if it is invalid, if the container's image has the same label, or if it
-        // has no effect for the way the container was attached.
-        let is_own_label = own_labels
-            .keys()
-            .any(|key| key == name || (is_marked_as_image_label(key) && key.ends_with(name)));
-        if !is_access_list_label(name)
-            && let Err(error) = check_known_name_and_bool_value(name, value)
-        {
-            messages.push(format_error_with_hints(&error));
-        } else if !is_own_label {
-            let suffix = if is_access_list_label(name) {
-                "comma"
-            } else {
-                "space"
-            };
-            messages.push(format!(
-                "its label `{}` has no effect, because its image has the same label; to \
-                     keep it, write it differently, such as with a {suffix} at its end",
-                escape_and_truncate(name)
-            ));
-        } else if !is_mistake && !is_service_or_port && !may_lack_links {
-            messages.extend(
-                definition.and_then(|definition| definition.no_effect_warning(&entry_points)),
-            );
+        if is_problem_a_mistake(name, container) {
+            findings.mistakes.push(problem);
+        } else {
+            findings.notices.push(problem);
         }
     }
-    LabelFindings { mistakes, notices }
+}
+
+/// Returns whether a problem with this label is a mistake rather than a notice. It is if the label is
+/// unknown, or sets access lists, services or ports.
+fn is_problem_a_mistake(name: &str, container: &ListedContainer) -> bool {
+    let Some(definition) = LabelDefinition::find(name) else {
+        return true;
+    };
+    is_access_list_label(name)
+        || (sets_services_or_ports(&definition) && container.labels.has_services_or_ports())
+}
+
+fn sets_services_or_ports(definition: &LabelDefinition) -> bool {
+    matches!(
+        definition.value_kind,
+        LabelValueKind::Services | LabelValueKind::Ports
+    )
+}
+
+/// Describes a label that is invalid, or that is ignored because the image has the same label.
+fn describe_invalid_or_image_label(
+    name: &str,
+    value: &str,
+    own_labels: &EngineLabels,
+) -> Option<String> {
+    if !is_access_list_label(name)
+        && let Err(error) = check_known_name_and_bool_value(name, value)
+    {
+        return Some(format_error_with_hints(&error));
+    }
+
+    let is_own_label = own_labels
+        .keys()
+        .any(|key| key == name || (is_marked_as_image_label(key) && key.ends_with(name)));
+    if is_own_label {
+        return None;
+    }
+    let suffix = if is_access_list_label(name) {
+        "comma"
+    } else {
+        "space"
+    };
+    Some(format!(
+        "its label `{}` has no effect, because its image has the same label; to \
+         keep it, write it differently, such as with a {suffix} at its end",
+        escape_and_truncate(name)
+    ))
+}
+
+/// Describes a valid label that has no effect for the way in which the container was attached.
+fn describe_label_ignored_by_links(
+    name: &str,
+    own_labels: &EngineLabels,
+    links: &[AttachmentRecord],
+) -> Option<String> {
+    let definition = LabelDefinition::find(name)?;
+    // `compare_labels_with_links` covers access lists, services and ports.
+    if is_access_list_label(name) || sets_services_or_ports(&definition) {
+        return None;
+    }
+
+    let may_lack_links = own_labels.contains_key(OPTIONAL_LABEL)
+        && (links.is_empty() || own_labels.contains_key(ATTACH_LABEL));
+    if may_lack_links {
+        return None;
+    }
+    let entry_points = Vec::from_iter(links.iter().map(classify_how_attached));
+    definition.no_effect_warning(&entry_points)
 }
 
 /// Returns a warning if the container's MAC option has no effect. Docker applies `--mac-address`
@@ -288,14 +334,19 @@ fn docker_mac_option_ignored_warning(
     container: &ListedContainer,
     links: &[AttachmentRecord],
 ) -> Option<String> {
-    let has_only_devices = container.network_mode == "none";
-    let link = links
-        .iter()
-        .find(|link| has_only_devices && link.at_start.is_some())?;
+    if container.network_mode != "none" {
+        return None;
+    }
+    let link = links.iter().find(|link| link.at_start.is_some())?;
 
-    let on_disk = starting::find_container_on_disk(link.described_in.as_ref()?, &container.id);
-    let requested = on_disk.ok()??.requested_mac;
-    let mac = requested.or_else(|| compose::read_mac_from_compose_files(&container.labels))?;
+    let Ok(Some(on_disk)) =
+        starting::find_container_on_disk(link.described_in.as_ref()?, &container.id)
+    else {
+        return None;
+    };
+    let mac = on_disk
+        .requested_mac
+        .or_else(|| compose::read_mac_from_compose_files(&container.labels))?;
     links.iter().all(|link| link.mac != mac).then(|| {
         format!(
             "its `mac_address` has no effect on `{}`; write `--mac {mac}` in the label \
@@ -311,7 +362,7 @@ fn format_error_with_hints(error: &Error) -> String {
 
 /// Returns a warning for each access list, service or port in a container's labels that its links
 /// lack.
-fn labels_not_in_force_warnings(
+fn compare_labels_with_links(
     networks: &NetworksByName,
     container: &ListedContainer,
     labels: ContainerLabels,
@@ -355,10 +406,8 @@ fn classify_how_attached(link: &AttachmentRecord) -> AttachEntryPointKind {
     }
 }
 
-/// Returns the first 12 characters of a container id, which are one of the container's names on
-/// Docker networks.
 fn short_container_id(id: &str) -> &str {
-    id.get(..12).unwrap_or(id)
+    id.get(..SHORT_ID_LEN).unwrap_or(id)
 }
 
 /// Returns the filters that find the attachments in a container's network namespace: by endpoint
@@ -369,7 +418,7 @@ fn container_to_record_id_filters(container: &ListedContainer) -> Vec<Attachment
         .endpoints
         .iter()
         .map(|endpoint| endpoint.id.as_str())
-        .filter(|id| short_container_id(id).len() == 12);
+        .filter(|id| short_container_id(id).len() == SHORT_ID_LEN);
     let ids = endpoints.chain([short_container_id(owner.unwrap_or(&container.id))]);
     ids.map(AttachmentFilter::AnyId).collect()
 }
@@ -445,12 +494,21 @@ fn unapplied_service_or_port_warning(
         published.any(|other| other.conflicting_host_port(port).is_some())
     };
 
-    if requested.services.iter().all(is_backend_of) {
-        let unpublished = requested.ports.iter().find(|port| !is_published(port));
-        return unpublished
-            .map(|port| format!("port {port} of its label {PUBLISH_LABEL} is not published"));
+    if !requested.services.iter().all(is_backend_of) {
+        return Some(explain_unapplied_service_label(networks, container, links));
     }
+    let port = requested.ports.iter().find(|port| !is_published(port))?;
+    Some(format!(
+        "port {port} of its label {PUBLISH_LABEL} is not published"
+    ))
+}
 
+/// Says why the container is not a backend of the services in its label.
+fn explain_unapplied_service_label(
+    networks: &NetworksByName,
+    container: &ListedContainer,
+    links: &[AttachmentRecord],
+) -> String {
     let mut names = links.iter().filter_map(|link| link.network.as_ref());
     let has_routed_network = names.any(|name| {
         networks
@@ -467,9 +525,7 @@ fn unapplied_service_or_port_warning(
         "none of its networks is a routed network of a tenant; connect it to one created with \
          `netpipe network add`"
     };
-    Some(format!(
-        "its label {SERVICE_LABEL} has no effect, because {reason}"
-    ))
+    format!("its label {SERVICE_LABEL} has no effect, because {reason}")
 }
 
 /// The warning for a sidecar or pod member, whose access lists have no effect because it shares

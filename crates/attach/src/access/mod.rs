@@ -25,9 +25,9 @@ use netpipe_spec::{
 };
 use netpipe_tenants::{ConvergeScope, access};
 
-/// Replaces an attachment's own access lists with `lists`, and applies `edit_names` to its record,
-/// without recreating the link. If the target is the host, an omitted inbound list becomes `none`.
-/// Rolls back on failure. Returns the new record.
+/// Replaces an attachment's own access lists with `lists`, without recreating the link. `edit_names`
+/// may make other changes to the record, such as to its names. If the target is the host, an omitted
+/// inbound list becomes `none`. Rolls back on failure. Returns the new record.
 pub fn set_access_lists_and_names(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -35,18 +35,13 @@ pub fn set_access_lists_and_names(
     edit_names: impl FnOnce(&mut AttachmentRecord),
 ) -> Result<AttachmentRecord> {
     let change = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
-        let mut lists = lists.with_host_default_deny(&before.owner.target);
-        if lists != before.own_access_lists() {
-            validate_access_lists(ctx, &lists, before.network.as_ref())?;
-            lists = lists.clone().applicable_to_network(
-                load_network_for_access_lists(ctx, &lists, before.network.as_ref())?.as_ref(),
-            );
-        }
-        (after.inbound, after.outbound) = (lists.inbound, lists.outbound);
+        let lists = prepare_lists_for_record(ctx, lists, before)?;
+        after.inbound = lists.inbound;
+        after.outbound = lists.outbound;
         edit_names(after);
-        // This closure may return a lock to hold while the record is written, but this change needs
-        // none.
-        Ok(None)
+
+        let no_lock_to_hold = None;
+        Ok(no_lock_to_hold)
     };
 
     record_update::update_attachment_and_host(
@@ -56,6 +51,24 @@ pub fn set_access_lists_and_names(
         change,
         update_router_and_dns,
     )
+}
+
+/// Returns the lists to store in `record`. Lists that differ from the record's are validated, and
+/// reduced to what applies to its network.
+fn prepare_lists_for_record(
+    ctx: &Context,
+    lists: AccessLists,
+    record: &AttachmentRecord,
+) -> Result<AccessLists> {
+    let lists = lists.with_host_default_deny(&record.owner.target);
+    if lists == record.own_access_lists() {
+        return Ok(lists);
+    }
+
+    let network_name = record.network.as_ref();
+    validate_access_lists(ctx, &lists, network_name)?;
+    let network = load_network_for_access_lists(ctx, &lists, network_name)?;
+    Ok(lists.applicable_to_network(network.as_ref()))
 }
 
 /// Stores the Compose identity of a container that a plugin has connected. A failure only causes a
@@ -84,13 +97,13 @@ pub fn save_compose_identity(
 pub fn save_labels_unreadable_flag(
     ctx: &Context,
     record: &mut AttachmentRecord,
-    are_unknown: bool,
+    are_unreadable: bool,
 ) -> Result<()> {
-    let are_unknown =
-        are_unknown && record.kind == LinkKind::Routed && record.own_access_lists().is_empty();
-    if record.labels_unknown != are_unknown {
+    let are_unreadable =
+        are_unreadable && record.kind == LinkKind::Routed && record.own_access_lists().is_empty();
+    if record.labels_unknown != are_unreadable {
         *record = set_access_lists_and_names(ctx, record, record.own_access_lists(), |after| {
-            after.labels_unknown = are_unknown;
+            after.labels_unknown = are_unreadable;
         })?;
     }
     Ok(())
@@ -104,6 +117,8 @@ fn update_router_and_dns(
 ) -> Result<()> {
     let converge =
         || netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[before, after])).map(drop);
+    // The block on Docker's DNS depends on the outbound list, and is in the container's namespace,
+    // which is not known before the engine has moved the link there.
     if before.outbound == after.outbound || after.awaits_engine_move() {
         converge()
     } else {
@@ -155,40 +170,27 @@ pub fn unknown_client_warnings(
     let mut records = registry.find_attachments(&[AttachmentFilter::InboundList])?;
     records.retain(|record| target.is_none_or(|target| record.owner.target == *target));
 
-    // Collect the tenants in which each inbound access list applies. A container's list applies in
-    // all of its tenants, and a client that it names needs to exist in only one of them.
-    let mut lists = BTreeMap::<_, BTreeSet<_>>::new();
-    if target.is_none() {
-        for (name, spec) in &networks {
-            if let (Some(tenant), Some(list)) = (&spec.tenant, &spec.inbound) {
-                let subject = format!("network `{name}`");
-                lists.entry((subject, list)).or_default().insert(tenant);
-            }
-        }
-    }
-    for record in &records {
-        if let (Some(tenant), Some(list)) = (&record.tenant, &record.inbound) {
-            let subject = format!("`{}`", record.owner.target);
-            lists.entry((subject, list)).or_default().insert(tenant);
-        }
-    }
-    if lists.is_empty() {
+    let tenants_by_list = group_tenants_by_list(&networks, &records, target);
+    if tenants_by_list.is_empty() {
         return Ok(Vec::new());
     }
 
-    // Check each list against the names in its tenants.
-    let names = read_client_names_by_tenant(&registry)?;
+    let names_by_tenant = read_client_names_by_tenant(&registry)?;
     let mut warnings = Vec::new();
-    for ((subject, list), tenants) in lists {
-        let names = Vec::from_iter(tenants.iter().filter_map(|tenant| names.get(*tenant)));
-        for warning in unknown_client_warnings_for_list(list, &tenants, &names, &networks) {
-            let client = warning.subject;
+    for (OwnedList { subject, list }, tenants) in tenants_by_list {
+        let known = KnownClients::in_tenants(&tenants, &names_by_tenant, &networks);
+        for client in find_unknown_clients(list, &tenants, &known) {
             warnings.push(LabelOrAccessListWarning {
                 // Do not report a stopped container's name, such as `app`, as a misspelling of
                 // `api`.
-                is_mistake: warning.is_mistake && !is_stopped_container(&registry, &client),
-                subject: format!("{}.{}", client, netpipe_spec::join_with_commas(&tenants)),
-                text: format!("the list `in` of {subject} names {}", warning.text),
+                is_mistake: client.is_likely_mistake
+                    && !is_stopped_container(&registry, &client.name),
+                subject: format!(
+                    "{}.{}",
+                    client.name,
+                    netpipe_spec::join_with_commas(&tenants)
+                ),
+                text: format!("the list `in` of {subject} names {}", client.description),
             });
         }
         for lint in list.lint_warnings() {
@@ -200,6 +202,46 @@ pub fn unknown_client_warnings(
         }
     }
     Ok(warnings)
+}
+
+/// An inbound access list, and the container or network that has it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct OwnedList<'a> {
+    /// The container or network as a message names it, with its name in backticks.
+    subject: String,
+    list: &'a InboundList,
+}
+
+/// Returns the tenants in which each inbound list applies. A container's list applies in all of its
+/// tenants, and a client that it names needs to exist in only one of them. The networks' lists are
+/// included only without a `target`.
+fn group_tenants_by_list<'a>(
+    networks: &'a [(NetworkName, NetworkSpec)],
+    records: &'a [AttachmentRecord],
+    target: Option<&Target>,
+) -> BTreeMap<OwnedList<'a>, BTreeSet<&'a TenantName>> {
+    let mut tenants_by_list = BTreeMap::<_, BTreeSet<_>>::new();
+    if target.is_none() {
+        for (name, spec) in networks {
+            if let (Some(tenant), Some(list)) = (&spec.tenant, &spec.inbound) {
+                let subject = format!("network `{name}`");
+                tenants_by_list
+                    .entry(OwnedList { subject, list })
+                    .or_default()
+                    .insert(tenant);
+            }
+        }
+    }
+    for record in records {
+        if let (Some(tenant), Some(list)) = (&record.tenant, &record.inbound) {
+            let subject = format!("`{}`", record.owner.target);
+            tenants_by_list
+                .entry(OwnedList { subject, list })
+                .or_default()
+                .insert(tenant);
+        }
+    }
+    tenants_by_list
 }
 
 /// Returns the names by which access lists can refer to the attachments of all hosts.
@@ -237,52 +279,87 @@ fn is_stopped_container(registry: &Registry<'_>, name: &str) -> bool {
         })
 }
 
-/// Returns a warning for each client in `list` that none of `tenants` has. `names` holds the
-/// container names of each tenant. In each warning, `subject` is the client and `text` ends a
-/// sentence that the caller starts.
-fn unknown_client_warnings_for_list(
+/// The clients that exist in some tenants, written as in an access list.
+struct KnownClients {
+    containers: Vec<String>,
+    networks: Vec<String>,
+}
+
+impl KnownClients {
+    fn in_tenants(
+        tenants: &BTreeSet<&TenantName>,
+        names_by_tenant: &BTreeMap<TenantName, BTreeSet<String>>,
+        networks: &[(NetworkName, NetworkSpec)],
+    ) -> Self {
+        let containers = tenants
+            .iter()
+            .filter_map(|tenant| names_by_tenant.get(*tenant))
+            .flatten()
+            .cloned()
+            .collect();
+
+        let mut sorted_networks = BTreeSet::new();
+        for (name, spec) in networks {
+            if let Some(tenant) = &spec.tenant
+                && tenants.contains(tenant)
+            {
+                sorted_networks.insert(format!("net:{name}"));
+            }
+        }
+        Self {
+            containers,
+            networks: sorted_networks.into_iter().collect(),
+        }
+    }
+}
+
+/// A client that an inbound list names and that does not exist.
+struct UnknownClient {
+    name: String,
+    /// The client and what is wrong with it, as the end of the sentence "the list names ...".
+    description: String,
+    is_likely_mistake: bool,
+}
+
+/// Returns the containers and networks in `list` that none of `tenants` has.
+fn find_unknown_clients(
     list: &InboundList,
     tenants: &BTreeSet<&TenantName>,
-    names: &[&BTreeSet<String>],
-    networks: &[(NetworkName, NetworkSpec)],
-) -> Vec<LabelOrAccessListWarning> {
-    let networks: BTreeSet<_> = networks
-        .iter()
-        .filter(|(_, spec)| spec.tenant.iter().any(|tenant| tenants.contains(tenant)))
-        .map(|(name, _)| format!("net:{name}"))
-        .collect();
+    known: &KnownClients,
+) -> Vec<UnknownClient> {
     let tenant = Vec::from_iter(tenants.iter().map(|tenant| tenant.as_str())).join("` or `");
     let clients = BTreeSet::from_iter(list.entries.iter().flat_map(|entry| &entry.from));
+    let is_listed = |name: &str| clients.iter().any(|listed| listed.to_string() == name);
 
-    let describe = |client: &InboundSource| {
+    let mut unknown = Vec::new();
+    for client in &clients {
         let (known_names, kind) = match client {
-            InboundSource::Name(_) => (names, "attached container"),
-            InboundSource::Network(_) => (&[&networks][..], "network"),
-            _ => return None,
+            InboundSource::Name(_) => (&known.containers, "attached container"),
+            InboundSource::Network(_) => (&known.networks, "network"),
+            _ => continue,
         };
         let client_name = client.to_string();
-        if known_names.iter().any(|names| names.contains(&client_name)) {
-            return None;
+        if known_names.contains(&client_name) {
+            continue;
         }
 
-        let similar = find_similar_name(
-            &client_name,
-            known_names.iter().copied().flatten().map(String::as_str),
-        );
         // Do not suggest a name that is already in the list: in `web1, web2`, a stopped `web2` is
         // not a misspelling of `web1`.
-        let similar =
-            similar.filter(|similar| clients.iter().all(|listed| listed.to_string() != **similar));
-        let similar = similar.map(|similar| format!("; did you mean `{similar}`?"));
-        Some(LabelOrAccessListWarning {
-            subject: client_name.clone(),
-            is_mistake: similar.is_some() || matches!(client, InboundSource::Network(_)),
-            text: format!(
+        let suggestion =
+            match find_similar_name(&client_name, known_names.iter().map(String::as_str)) {
+                Some(similar) if !is_listed(similar) => {
+                    Some(format!("; did you mean `{similar}`?"))
+                }
+                _ => None,
+            };
+        unknown.push(UnknownClient {
+            is_likely_mistake: suggestion.is_some() || matches!(client, InboundSource::Network(_)),
+            description: format!(
                 "`{client_name}`, but tenant `{tenant}` has no such {kind}{}",
-                similar.unwrap_or_default()
+                suggestion.unwrap_or_default()
             ),
-        })
-    };
-
-    clients.iter().copied().filter_map(describe).collect()
+            name: client_name,
+        });
+    }
+    unknown
 }

@@ -1,7 +1,12 @@
-//! Chooses and validates an attachment's addresses, both static and allocated by `auto`.
+//! Chooses and validates an attachment's addresses, both static and allocated by `auto`. Start at
+//! `choose_and_validate_ips`. Afterwards, `check_gateways_and_mtu` checks the settings that depend
+//! on the addresses.
 //!
 //! A *segment* is a layer 2 segment, on which each address has one owner. An *address space* is a
-//! network name under which the store records addresses; a segment can have several.
+//! network name under which the store records addresses; a segment can have several. A *probe* asks
+//! with ARP or neighbour discovery whether an address is in use. The *target* is the container,
+//! process or namespace that gets the link, and the *attach point* is the bridge or NIC that the
+//! link connects to.
 
 use std::net::IpAddr;
 
@@ -25,54 +30,6 @@ use netpipe_spec::{
 };
 use netpipe_tenants::ipam::network;
 
-/// Checks that each gateway is in a subnet of the link, and that the MTU is large enough for IPv6.
-/// These checks need the allocated addresses and the bridge's MTU. A gateway's subnet may also come
-/// from a DHCP lease.
-pub fn check_gateways_and_mtu(record: &AttachmentRecord) -> Result<()> {
-    for gateway in &record.gateways {
-        check_gateway_is_reachable(record, *gateway)?;
-    }
-
-    if record.mtu < IPV6_MIN_MTU && record.all_addresses().any(IpNetwork::is_ipv6) {
-        return Err(Error::usage(format!(
-            "IPv6 needs an MTU of at least 1280 (RFC 8200 section 5), and this is {}",
-            record.mtu
-        ))
-        .with_hint("pass --mtu, or use a host link with a larger MTU"));
-    }
-    Ok(())
-}
-
-/// Checks that the gateway is in one of the record's subnets, unless a DHCP lease or an on-link
-/// route can make the gateway reachable.
-fn check_gateway_is_reachable(record: &AttachmentRecord, gateway: IpAddr) -> Result<()> {
-    let lease_kinds = &record.leasing.requested_kinds;
-    let is_leased = lease_kinds
-        .iter()
-        .any(|kind| kind.is_v4() == gateway.is_ipv4());
-    if is_leased || has_onlink_route_to(&record.routes, gateway) {
-        return Ok(());
-    }
-
-    let mut first_error = None;
-    for address in &record.addresses {
-        if address.is_ipv4() != gateway.is_ipv4() {
-            continue;
-        }
-        let Err(error) = check_gateway_in_subnet(*address, gateway) else {
-            return Ok(());
-        };
-        first_error.get_or_insert(error);
-    }
-
-    Err(first_error.unwrap_or_else(|| {
-        Error::usage(format!(
-            "gateway `{gateway}` is outside the subnets of this link"
-        ))
-        .with_hint("specify an address of its subnet as well")
-    }))
-}
-
 /// Returns the requested addresses that the attachment still lacks, after checking them for
 /// conflicts on the segment and in the target. Addresses for `auto` come from the network's pool.
 /// `record` is the attachment without the new addresses, and `missing` says which addresses it
@@ -94,83 +51,111 @@ pub fn choose_and_validate_ips(
         network,
     )?;
     let reserved = request.requested_reserved_ips();
+    // With `--no-register` nothing is recorded, so the rules of registered networks do not apply.
+    let networks: &NamedNetworkSpecs = if request.no_register { &[] } else { networks };
+    let ips_not_chosen_yet = &[];
+    let requester = AddressRequesterKind::Attachment(&reserved);
     let query = AddressConflictQuery {
-        // With `--no-register` nothing is recorded, so the rules of registered networks do not
-        // apply.
-        networks: if request.no_register { &[] } else { networks },
-        ..AddressConflictQuery::new(AddressRequesterKind::Attachment(&reserved), &[], &spaces)
+        networks,
+        ..AddressConflictQuery::new(requester, ips_not_chosen_yet, &spaces)
     };
 
-    // Add the addresses for `auto` to the static ones.
     let mut addresses = missing.addresses.clone();
     if missing.needs_auto_address
         && let Some(name) = network
     {
-        let is_vlan_without_host_link = || {
-            record.vlan.is_some()
-                && ip_and_mac_in_use::find_host_link_on_segment(request, attach_point).is_none()
-        };
-        let unprobed_segment = if record.kind == LinkKind::Ovs || is_vlan_without_host_link() {
-            Segment::from_attachment(record)
-        } else {
-            None
-        };
-        addresses.extend(choose_auto_ips_from_pool(
+        let auto_addresses = choose_auto_ips(
             ctx,
             open_target,
             request,
             &query,
             name,
             record,
-            unprobed_segment,
-        )?);
+            attach_point,
+        )?;
+        addresses.extend(auto_addresses);
     }
 
-    // Check that nothing else on the segment uses the new addresses.
-    let ips = list_ips_new_to_attachment(record, &addresses);
-    let probe_link = if request.no_probe || ips.is_empty() {
-        None
-    } else {
-        let vlan = request.port_vlan();
-        neighbour_probe::find_probe_link(
-            ctx,
-            &mut open_target.host_netlink,
-            request.nic_mode(),
-            vlan.as_ref(),
-            attach_point,
-        )?
-    };
-    let segment_link = if request.no_probe {
-        None
-    } else {
-        ip_and_mac_in_use::find_host_link_on_segment(request, attach_point)
-    };
-    let query = AddressConflictQuery {
-        ips: &ips,
-        segment_link,
-        probe_links: probe_link.map_or(&[], |(link, _)| std::slice::from_ref(link)),
-        ..query
-    };
-    address::reclaim_check_and_queue_probes(ctx, &mut open_target.host_netlink, &query)?;
+    let new_ips = list_ips_new_to_attachment(record, &addresses);
+    check_unused_on_segment(ctx, open_target, request, attach_point, &query, &new_ips)?;
 
     // Skip the overlap check when the host itself first joins a network:
     // `host_target::check_subnets_against_host_routes` is stricter, and its hint suits the host.
-    if record.is_host_target() && record.addresses.is_empty() {
-        return Ok(addresses);
+    let is_host_joining = record.is_host_target() && record.addresses.is_empty();
+    if !is_host_joining {
+        check_no_overlap_with_other_links(open_target, request, &addresses)?;
+    }
+    Ok(addresses)
+}
+
+/// Checks that nothing else on the segment uses `ips`, and queues probes for them.
+fn check_unused_on_segment(
+    ctx: &Context,
+    open_target: &mut OpenTarget<'_>,
+    request: &AttachRequest,
+    attach_point: &AttachPoint,
+    base_query: &AddressConflictQuery<'_>,
+    ips: &[IpAddr],
+) -> Result<()> {
+    let netlink = &mut open_target.host_netlink;
+    let mut query = AddressConflictQuery {
+        ips,
+        segment_link: None,
+        probe_links: &[],
+        ..*base_query
+    };
+
+    if !request.no_probe && !ips.is_empty() {
+        let vlan = request.port_vlan();
+        let link_and_mac = neighbour_probe::find_probe_link(
+            ctx,
+            netlink,
+            request.nic_mode(),
+            vlan.as_ref(),
+            attach_point,
+        )?;
+        if let Some((link, _mac)) = link_and_mac {
+            query.probe_links = std::slice::from_ref(link);
+        }
+    }
+    if !request.no_probe {
+        query.segment_link = ip_and_mac_in_use::find_host_link_on_segment(request, attach_point);
     }
 
-    // Check that the addresses do not overlap those of the target's other links.
-    // Without a requested name, use one that no link has, so that all links count as other links.
-    let ifname = request
-        .ifname
-        .clone()
-        .unwrap_or_else(|| IfName::eth_numbered(u32::MAX));
-    for address in &addresses {
+    address::reclaim_check_and_queue_probes(ctx, netlink, &query)?;
+    Ok(())
+}
+
+/// Checks that `addresses` do not overlap those of the target's other links.
+fn check_no_overlap_with_other_links(
+    open_target: &OpenTarget<'_>,
+    request: &AttachRequest,
+    addresses: &[IpNetwork],
+) -> Result<()> {
+    // Without a requested name, all of the target's links count as other links.
+    let name_of_no_link = || IfName::eth_numbered(u32::MAX);
+    let ifname = request.ifname.clone().unwrap_or_else(name_of_no_link);
+    for address in addresses {
         open_target
             .netns_state
             .check_address_free(*address, &ifname, request.same_subnet)?;
     }
-    Ok(addresses)
+    Ok(())
+}
+
+/// Returns the link's segment if the host cannot send probes there.
+fn find_unprobed_segment(
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+    attach_point: &AttachPoint,
+) -> Option<Segment> {
+    let is_vlan_without_host_link = record.vlan.is_some()
+        && ip_and_mac_in_use::find_host_link_on_segment(request, attach_point).is_none();
+    if record.kind == LinkKind::Ovs || is_vlan_without_host_link {
+        Segment::from_attachment(record)
+    } else {
+        None
+    }
 }
 
 /// Returns the IPs of `addresses`, except those of the attachment that `record` replaces.
@@ -189,28 +174,35 @@ fn list_ips_new_to_attachment(record: &AttachmentRecord, addresses: &[IpNetwork]
 }
 
 /// Chooses the addresses for `auto` from the network `name`, in the order of its subnets.
-/// `unprobed_segment` is the link's segment, if the host cannot probe addresses there.
-fn choose_auto_ips_from_pool(
+fn choose_auto_ips(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
     query: &AddressConflictQuery<'_>,
     name: &NetworkName,
     record: &AttachmentRecord,
-    unprobed_segment: Option<Segment>,
+    attach_point: &AttachPoint,
 ) -> Result<Vec<IpNetwork>> {
-    // Keep the replaced attachment's addresses, and allocate only in the remaining subnets.
     let registry = ctx.registry()?;
-    let spec = query
+    let registered = query
         .networks
         .iter()
-        .find(|(network_name, _)| network_name == name);
-    let mut network = pool_spec_for_request(spec.map(|(_, spec)| spec), request)?;
-    let subnets = network.subnets.clone();
-    let kept = take_previous_auto_ips(request, record, &mut network);
-    if network.subnets.is_empty() && !kept.is_empty() {
+        .find(|(network_name, _)| network_name == name)
+        .map(|(_, spec)| spec);
+    let whole_network = pool_spec_for_request(registered, request)?;
+
+    // Keep the replaced attachment's addresses, and allocate only in the remaining subnets.
+    let KeptAddresses {
+        kept,
+        remaining_subnets,
+    } = keep_previous_auto_ips(request, record, &whole_network);
+    if remaining_subnets.is_empty() && !kept.is_empty() {
         return Ok(kept);
     }
+    let remaining_network = NetworkSpec {
+        subnets: remaining_subnets,
+        ..whole_network
+    };
 
     // The replaced attachment's addresses may be reused.
     let replaced_owner = record.replaces.as_ref().map(|_| &record.owner);
@@ -220,10 +212,11 @@ fn choose_auto_ips_from_pool(
     used.extend(query.segment_gateways().map(|(_, ip)| ip));
 
     let pool = pool::AddressPool {
+        // A restored store may still lack the addresses of other hosts, which are usually low ones.
         from_top: ctx.records.is_awaiting_hosts_after_restore()?,
         name,
         sibling_spaces: &other_spaces,
-        network: &network,
+        network: &remaining_network,
         used: &used,
         reusing_owner: replaced_owner,
     };
@@ -237,51 +230,54 @@ fn choose_auto_ips_from_pool(
             let error = add_full_pool_hint(ctx, &open_target.exhausted_networks, error);
             return Err(registry.add_offline_host_hints(name, error));
         }
-        Err(error) if error.kind() == ErrorKind::Usage && network.subnets.is_empty() => {
+        Err(error) if error.kind() == ErrorKind::Usage && remaining_network.subnets.is_empty() => {
             return Err(add_missing_subnet_hint(open_target, request, name, error));
         }
         Err(error) => return Err(error),
     };
 
-    if let Some(segment) = unprobed_segment {
-        ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, &network);
+    if let Some(segment) = find_unprobed_segment(request, record, attach_point) {
+        ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, &remaining_network);
     }
 
-    // Put the kept and the new addresses in the order of the subnets.
     let mut addresses = [kept, allocated].concat();
-    addresses.sort_by_key(|address| {
-        subnets
-            .iter()
-            .position(|subnet| subnet.contains(address.ip()))
-    });
+    addresses.sort_by_key(|address| find_subnet_index(&whole_network.subnets, address.ip()));
     Ok(addresses)
 }
 
-/// Returns the addresses that `auto` keeps from the replaced attachment, and removes their subnets
-/// from `pool`.
-fn take_previous_auto_ips(
+fn find_subnet_index(subnets: &[IpNetwork], ip: IpAddr) -> Option<usize> {
+    subnets.iter().position(|subnet| subnet.contains(ip))
+}
+
+/// What `auto` can keep of a replaced attachment.
+#[derive(Default)]
+struct KeptAddresses {
+    kept: Vec<IpNetwork>,
+    /// The subnets in which a new address must be allocated.
+    remaining_subnets: Vec<IpNetwork>,
+}
+
+/// Looks in each subnet of `network` for a usable address of the attachment that `record` replaces.
+fn keep_previous_auto_ips(
     request: &AttachRequest,
     record: &AttachmentRecord,
-    pool: &mut NetworkSpec,
-) -> Vec<IpNetwork> {
-    let previous = record
-        .replaces
-        .as_deref()
-        .filter(|previous| previous.network == record.network);
-
-    let mut kept = Vec::new();
-    for subnet in std::mem::take(&mut pool.subnets) {
-        let reusable_address = previous
-            .and_then(|previous| find_previous_auto_ip(request, previous, subnet))
-            .filter(|ip| !pool.gateways.contains(ip))
-            .and_then(|ip| IpNetwork::new(ip, subnet.prefix()).ok())
-            .filter(|address| check_assignable_address(*address).is_ok());
-        match reusable_address {
-            Some(address) => kept.push(address),
-            None => pool.subnets.push(subnet),
+    network: &NetworkSpec,
+) -> KeptAddresses {
+    let mut result = KeptAddresses::default();
+    for &subnet in &network.subnets {
+        if let Some(previous) = &record.replaces
+            && previous.network == record.network
+            && let Some(ip) = find_previous_auto_ip(request, previous, subnet)
+            && !network.gateways.contains(&ip)
+            && let Ok(address) = IpNetwork::new(ip, subnet.prefix())
+            && check_assignable_address(address).is_ok()
+        {
+            result.kept.push(address);
+        } else {
+            result.remaining_subnets.push(subnet);
         }
     }
-    kept
+    result
 }
 
 /// Returns the address in `subnet` that satisfies `auto` for an existing attachment, if it has one.
@@ -301,6 +297,7 @@ pub(super) fn find_previous_auto_ip(
             .static_ips_of_both_ends()
             .chain(request.all_gateways()),
     );
+    // `own_addresses` are the static addresses that were requested in addition to `auto`.
     let is_static = |ip: &IpAddr| {
         record
             .inherited
@@ -385,6 +382,54 @@ fn add_missing_subnet_hint(
     error.replace_hints(format!(
         "pass --subnet {subnet}, or register it: netpipe network add {name} --subnet {subnet}"
     ))
+}
+
+/// Checks that each gateway is in a subnet of the link, and that the MTU is large enough for IPv6.
+/// These checks need the allocated addresses and the bridge's MTU. A gateway's subnet may also come
+/// from a DHCP lease.
+pub fn check_gateways_and_mtu(record: &AttachmentRecord) -> Result<()> {
+    for gateway in &record.gateways {
+        check_gateway_is_reachable(record, *gateway)?;
+    }
+
+    if record.mtu < IPV6_MIN_MTU && record.all_addresses().any(IpNetwork::is_ipv6) {
+        return Err(Error::usage(format!(
+            "IPv6 needs an MTU of at least 1280 (RFC 8200 section 5), and this is {}",
+            record.mtu
+        ))
+        .with_hint("pass --mtu, or use a host link with a larger MTU"));
+    }
+    Ok(())
+}
+
+/// Checks that the gateway is in one of the record's subnets, unless a DHCP lease or an on-link
+/// route can make the gateway reachable.
+fn check_gateway_is_reachable(record: &AttachmentRecord, gateway: IpAddr) -> Result<()> {
+    let lease_kinds = &record.leasing.requested_kinds;
+    let is_leased = lease_kinds
+        .iter()
+        .any(|kind| kind.is_v4() == gateway.is_ipv4());
+    if is_leased || has_onlink_route_to(&record.routes, gateway) {
+        return Ok(());
+    }
+
+    let mut first_error = None;
+    for address in &record.addresses {
+        if address.is_ipv4() != gateway.is_ipv4() {
+            continue;
+        }
+        let Err(error) = check_gateway_in_subnet(*address, gateway) else {
+            return Ok(());
+        };
+        first_error.get_or_insert(error);
+    }
+
+    Err(first_error.unwrap_or_else(|| {
+        Error::usage(format!(
+            "gateway `{gateway}` is outside the subnets of this link"
+        ))
+        .with_hint("specify an address of its subnet as well")
+    }))
 }
 
 /// Returns a warning for each address that is outside all subnets of its network.

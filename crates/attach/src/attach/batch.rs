@@ -1,5 +1,10 @@
-//! Runs many attach requests in one process. A target's requests run together, and several targets
-//! share one store transaction (see `group`). Each attachment is still atomic by itself.
+//! Runs many attach requests in one process (`attach_all`), and combines their errors into one
+//! report (`combine_line_errors`).
+//!
+//! A *job* is a run of requests for one target, which is a container, process or namespace. A
+//! *batch* is a set of jobs that share one store transaction (see `group`). Each attachment is
+//! still atomic by itself. A request is *batchable* if it touches only its target and a bridge, and
+//! its addresses need no allocation or lease.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -9,8 +14,20 @@ use crate::attach;
 use crate::change::resolv_conf;
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
+use netpipe_lookup::ResolvedTarget;
 use netpipe_spec::{AttachRequest, Target};
 use netpipe_sys::lock;
+
+/// The result of each finished request, by the request's index.
+type OutcomesByIndex = BTreeMap<usize, Result<AttachOutcome>>;
+
+/// The jobs for one store transaction.
+#[derive(Default)]
+struct Batch<'r> {
+    jobs: Vec<TargetAttachJob<'r>>,
+    /// For each job, the indices of its requests among all requests.
+    request_indices: Vec<Vec<usize>>,
+}
 
 /// Runs all requests in batches, and returns their outcomes in request order. Calls `progress` with
 /// the number of finished requests. A target's requests keep their order, so that each plan sees
@@ -25,53 +42,67 @@ pub fn attach_all(
         queues.entry(&request.target).or_default().push_back(index);
     }
 
-    let mut outcomes: BTreeMap<usize, Result<AttachOutcome>> = BTreeMap::new();
+    let mut outcomes = OutcomesByIndex::new();
     while outcomes.len() < requests.len() {
-        let batch = dequeue_jobs_for_one_transaction(ctx, requests, &mut queues, &mut outcomes);
-        let (indices, jobs): (Vec<Vec<usize>>, Vec<TargetAttachJob<'_>>) =
-            batch.into_iter().unzip();
-        let batch_results = if can_share_transaction(&jobs) {
-            group::try_attach_targets(ctx, &jobs)
-        } else {
-            None
-        };
-
-        let mut batch_results = batch_results.map(Vec::into_iter);
-        for (indices, job) in indices.into_iter().zip(&jobs) {
-            let batch_result = batch_results.as_mut().and_then(Iterator::next);
-            outcomes.extend(indices.into_iter().zip(finish_job(ctx, job, batch_result)));
-            progress(outcomes.len());
-        }
+        let batch = dequeue_batch(ctx, requests, &mut queues, &mut outcomes);
+        run_batch(ctx, batch, &mut outcomes, &progress);
     }
 
     outcomes.into_values().collect()
 }
 
-/// Returns one result for each request of the job. `batch_result` is the job's result in the shared
-/// transaction, or `None` if the job did not run in one.
-fn finish_job(
+/// Runs the jobs of a batch, in one transaction if possible, and adds their results to `outcomes`.
+fn run_batch(
+    ctx: &Context,
+    batch: Batch<'_>,
+    outcomes: &mut OutcomesByIndex,
+    progress: &impl Fn(usize),
+) {
+    // This stays empty if the jobs did not run in a shared transaction.
+    let mut job_results = VecDeque::new();
+    if can_share_transaction(&batch.jobs)
+        && let Some(results) = group::try_attach_targets(ctx, &batch.jobs)
+    {
+        job_results.extend(results);
+    }
+
+    for (indices, job) in batch.request_indices.into_iter().zip(&batch.jobs) {
+        let results = match job_results.pop_front() {
+            Some(job_result) => finish_batched_job(ctx, job, job_result),
+            None => attach_one_by_one(ctx, job),
+        };
+        outcomes.extend(indices.into_iter().zip(results));
+        progress(outcomes.len());
+    }
+}
+
+/// Turns a job's result in the shared transaction into one result for each of its requests.
+fn finish_batched_job(
     ctx: &Context,
     job: &TargetAttachJob<'_>,
-    batch_result: Option<Result<Vec<AttachOutcome>>>,
+    job_result: Result<Vec<AttachOutcome>>,
 ) -> Vec<Result<AttachOutcome>> {
-    match batch_result {
-        Some(Ok(mut outcomes)) => {
+    match job_result {
+        Ok(mut outcomes) => {
             for outcome in &mut outcomes {
                 resolv_conf::add_netpipe_nameserver(ctx, &mut outcome.record);
             }
             outcomes.into_iter().map(Ok).collect()
         }
-        Some(Err(error)) if job.requests.len() == 1 => vec![Err(error)],
-        // The requests were not batched, or one request of the job failed. Run the requests one by
-        // one, so that each request gets a separate result.
-        _ => job
-            .requests
-            .iter()
-            .map(|request| attach::attach_target(ctx, request, None))
-            .collect(),
+        Err(error) if job.requests.len() == 1 => vec![Err(error)],
+        // One of several requests failed. Run them again, so that each gets a separate result.
+        Err(_) => attach_one_by_one(ctx, job),
     }
 }
 
+fn attach_one_by_one(ctx: &Context, job: &TargetAttachJob<'_>) -> Vec<Result<AttachOutcome>> {
+    job.requests
+        .iter()
+        .map(|request| attach::attach_target(ctx, request, None))
+        .collect()
+}
+
+/// Returns whether the jobs have several requests in total, and all of them are batchable.
 fn can_share_transaction(jobs: &[TargetAttachJob<'_>]) -> bool {
     let mut requests = jobs.iter().flat_map(|job| &job.requests);
     let has_several_requests = jobs.iter().map(|job| job.requests.len()).sum::<usize>() > 1;
@@ -107,33 +138,32 @@ fn dequeue_batchable_requests(
 /// Dequeues the next batch, as one job per target: as many requests as fit into one transaction,
 /// from targets that do not share a lock file. A request that is not batchable runs alone. If a
 /// target cannot be resolved, its request's error is added to `outcomes`.
-fn dequeue_jobs_for_one_transaction<'r>(
+fn dequeue_batch<'r>(
     ctx: &Context,
     requests: &'r [AttachRequest],
     queues: &mut BTreeMap<&Target, VecDeque<usize>>,
-    outcomes: &mut BTreeMap<usize, Result<AttachOutcome>>,
-) -> Vec<(Vec<usize>, TargetAttachJob<'r>)> {
-    let mut batch: Vec<(Vec<usize>, TargetAttachJob<'r>)> = Vec::new();
+    outcomes: &mut OutcomesByIndex,
+) -> Batch<'r> {
+    let mut batch = Batch::default();
     let mut lock_buckets = BTreeSet::new();
     let mut remaining_ops = MAX_TXN_OPS;
 
-    for (target, queue) in queues.iter_mut() {
-        let Some(first) = queue.front().map(|index| &requests[*index]) else {
+    for queue in queues.values_mut() {
+        let Some(&first_index) = queue.front() else {
             continue;
         };
-        let runs_alone = !group::is_request_batchable(first);
-        if !batch.is_empty() && (runs_alone || group::count_txn_ops(first) > remaining_ops) {
+        let first = &requests[first_index];
+        let is_batchable = group::is_request_batchable(first);
+        let fits_with_others = is_batchable && group::count_txn_ops(first) <= remaining_ops;
+        if !batch.jobs.is_empty() && !fits_with_others {
             break;
         }
 
-        let resolved_target = match ctx.resolve_target(target, None) {
+        let resolved_target = match resolve_request_target(ctx, first) {
             Ok(resolved_target) => resolved_target,
             Err(error) => {
-                if let Some(index) = queue.pop_front() {
-                    let prefix =
-                        format!("cannot attach `{target}` to `{}`", first.format_link_arg());
-                    outcomes.insert(index, Err(error.with_prefix(&prefix)));
-                }
+                queue.pop_front();
+                outcomes.insert(first_index, Err(error));
                 continue;
             }
         };
@@ -145,21 +175,30 @@ fn dequeue_jobs_for_one_transaction<'r>(
         }
 
         let indices = dequeue_batchable_requests(requests, queue, &mut remaining_ops);
-        let requests = indices.iter().map(|index| &requests[*index]).collect();
-        batch.push((
-            indices,
-            TargetAttachJob {
-                resolved_target,
-                requests,
-            },
-        ));
-        if runs_alone {
+        batch.jobs.push(TargetAttachJob {
+            resolved_target,
+            requests: indices.iter().map(|index| &requests[*index]).collect(),
+        });
+        batch.request_indices.push(indices);
+        if !is_batchable {
             break;
         }
     }
 
     queues.retain(|_, queue| !queue.is_empty());
     batch
+}
+
+/// Resolves the request's target, without waiting for it to appear.
+fn resolve_request_target(ctx: &Context, request: &AttachRequest) -> Result<ResolvedTarget> {
+    let target = &request.target;
+    ctx.resolve_target(target, None).map_err(|error| {
+        let prefix = format!(
+            "cannot attach `{target}` to `{}`",
+            request.format_link_arg()
+        );
+        error.with_prefix(&prefix)
+    })
 }
 
 /// Returns the number of the signal that caused the error, if any.

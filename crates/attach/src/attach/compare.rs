@@ -1,5 +1,11 @@
-//! Finds the recorded attachment that a request refers to, and computes how the request differs
-//! from it.
+//! Finds the recorded attachment that a request refers to (`find_matching_attachment`), and
+//! computes how the request differs from it (`diff_request_against_record`).
+//!
+//! An *attachment* is one interface that netpipe gave to a container, and its *record* describes it
+//! in the store. A conflicting attachment is changed only with `--replace`, which keeps some
+//! settings that the request omits, or with `--exact`, which removes them. A request has `at_start`
+//! if the container itself declares the attachment for each start. `same_subnet` allows a second
+//! interface in a subnet.
 
 use ipnetwork::IpNetwork;
 
@@ -90,60 +96,79 @@ pub fn diff_request_against_record(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> AttachRequestDiff {
-    let recorded_config = build_config_for_comparison(request, record);
-
     let static_ips: Vec<_> = request
         .static_addresses()
         .map(|address| address.ip)
         .collect();
-    let mut lease_kinds: Vec<_> = request
+    let requested_leases: Vec<_> = request
         .addresses
         .iter()
         .filter_map(LeaseKind::from_address_spec)
         .collect();
+    let AttachmentDiff {
+        conflicts, extras, ..
+    } = find_conflicts_and_extras(request, record, &static_ips, &requested_leases);
 
-    // Collect the conflicts, and the settings that only the attachment has.
+    // Collect what can be added or changed on the existing link.
+    let missing_leases = requested_leases
+        .into_iter()
+        .filter(|kind| !record.leasing.requested_kinds.contains(kind))
+        .collect();
+    let lists = request
+        .access_lists()
+        .with_defaults(record.own_access_lists());
+    let services = compute_desired_services(request, record);
+    let mut diff = AttachRequestDiff {
+        conflicts,
+        extras,
+        needs_auto_address: needs_auto_address(request, record),
+        lists: (lists != record.own_access_lists()).then_some(lists),
+        services: (services != record.service_names()).then_some(services),
+        missing_leases,
+        ..AttachRequestDiff::default()
+    };
+
+    for ip in static_ips {
+        diff.add_address_diff(ip, record);
+    }
+    diff
+}
+
+/// Collects the settings that conflict with the request, and those that only the attachment has.
+fn find_conflicts_and_extras(
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+    static_ips: &[IpNetwork],
+    requested_leases: &[LeaseKind],
+) -> AttachmentDiff {
     let mut diff = AttachmentDiff::default();
     let (recorded_link, requested_link) = format_old_and_new_link(request, record);
     diff.add_conflict_if_different("link", &Some(requested_link), &Some(recorded_link), "none");
     diff.add_conflict_if_different("kind", &request.link.kind, &Some(record.kind), "none");
     if !request.wants_auto_address() {
-        diff.add_unrequested_as_extras(&static_ips, &record.addresses, "it has the address {}");
+        diff.add_unrequested_as_extras(static_ips, &record.addresses, "it has the address {}");
     }
     diff.add_unrequested_as_extras(
-        &lease_kinds,
+        requested_leases,
         &record.leasing.requested_kinds,
         "it requests {}",
     );
-    diff.add_option_differences(request, &recorded_config);
+    diff.add_option_differences(request, &build_config_for_comparison(request, record));
+    diff
+}
 
-    // Collect what can be added or changed on the existing link.
-    lease_kinds.retain(|kind| !record.leasing.requested_kinds.contains(kind));
-    let lists = request
-        .access_lists()
-        .with_defaults(record.own_access_lists());
-    let lists = (lists != record.own_access_lists()).then_some(lists);
-    let services = compute_desired_services(request, record);
-    let services = (services != record.service_names()).then_some(services);
-
-    // `net:NAME` alone implies `auto`, but a request that changes an access list or a service is
-    // not meant to add an address.
-    let is_update = specifies_lists_or_services(request, record) || record.is_host_target();
-    let has_address = record.auto || (is_update && !record.addresses.is_empty());
-    let mut request_diff = AttachRequestDiff {
-        conflicts: diff.conflicts,
-        extras: diff.extras,
-        needs_auto_address: request.wants_auto_address() && !has_address,
-        lists,
-        services,
-        missing_leases: lease_kinds,
-        ..AttachRequestDiff::default()
-    };
-
-    for ip in static_ips {
-        request_diff.add_address_diff(ip, record);
+/// Returns whether `auto` must allocate an address for the existing attachment.
+fn needs_auto_address(request: &AttachRequest, record: &AttachmentRecord) -> bool {
+    if !request.wants_auto_address() || record.auto {
+        return false;
     }
-    request_diff
+
+    // `net:NAME` alone implies `auto`. But a request that changes an access list or a service, or
+    // that is for the host itself, is not meant to add a second address.
+    if specifies_lists_or_services(request, record) || record.is_host_target() {
+        return record.addresses.is_empty();
+    }
+    true
 }
 
 /// Returns the record's link options for comparison with the request. Where a different MTU or DHCP
@@ -197,17 +222,19 @@ pub(super) fn format_old_and_new_link(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> (String, String) {
-    match (&record.peer, &request.peer) {
-        (Some(peer), Some(_)) => {
-            let recorded_link = format!("{}:{}", LinkKind::Veth, peer.target);
-            (recorded_link, request.format_link_arg())
-        }
-        (None, Some(_)) => (record.link_label(), request.format_link_arg()),
-        (_, None) if request.link.kind == Some(LinkKind::Routed) => {
-            (record.link_label(), request.format_link_arg())
-        }
-        (_, None) => (record.link_label(), request.link.name.to_string()),
-    }
+    let recorded_link = match &record.peer {
+        // If both are veth pairs, compare the targets at their other ends.
+        Some(peer) if request.peer.is_some() => format!("{}:{}", LinkKind::Veth, peer.target),
+        _ => record.link_label(),
+    };
+
+    let is_veth_or_routed = request.peer.is_some() || request.link.kind == Some(LinkKind::Routed);
+    let requested_link = if is_veth_or_routed {
+        request.format_link_arg()
+    } else {
+        request.link.name.to_string()
+    };
+    (recorded_link, requested_link)
 }
 
 /// Returns whether the attachment satisfies a request without an interface name, ignoring access
@@ -223,44 +250,56 @@ pub fn link_satisfies_request(request: &AttachRequest, record: &AttachmentRecord
 /// Finds the attachment that a request refers to. If the request names an interface, only that
 /// interface matches. Otherwise the first of these rules that matches wins:
 ///
-/// First, a record that satisfies the request. Second, a record that differs only in prefix lengths
-/// or in port security. Third, a record in the same network, if the request has ports, aliases,
-/// access lists or services, and adds no static address. Last, with `--replace` and not at
-/// container start, the only record whose subnet overlaps the request.
+/// 1. A record that satisfies the request, if possible in its access lists and services too.
+/// 2. A record that conflicts only in prefix lengths.
+/// 3. A record that differs only in port security.
+/// 4. A record in the same network, if the request has ports, aliases, access lists or services,
+///    and adds no static address.
+/// 5. With `--replace` and not at container start, the only record whose subnet overlaps the
+///    request.
 pub fn find_matching_attachment<'r>(
     request: &AttachRequest,
     records: &'r [AttachmentRecord],
 ) -> Option<(&'r AttachmentRecord, AttachRequestDiff)> {
-    let find = |is_match: &dyn Fn(&AttachmentRecord, &AttachRequestDiff) -> bool| {
-        with_diffs(request, records).find(|(record, difference)| is_match(record, difference))
+    let record = match &request.ifname {
+        Some(ifname) => records
+            .iter()
+            .find(|record| record.owner.ifname == *ifname)?,
+        None => find_record_by_rules(request, records)?,
     };
-    if let Some(ifname) = &request.ifname {
-        return find(&|record, _| record.owner.ifname == *ifname);
-    }
-
-    // Among the satisfying records, prefer one whose access lists and services also match.
-    with_diffs(request, records)
-        .filter(|(record, _)| link_satisfies_request(request, record))
-        .min_by_key(|(_, difference)| difference.changes_lists_or_services())
-        .or_else(|| find(&|_, difference| difference.only_prefix_lengths_conflict()))
-        .or_else(|| find(&|record, _| satisfies_except_port_security(request, record)))
-        .or_else(|| {
-            find(&|record, difference| only_adds_ports_or_names(request, record, difference))
-        })
-        .or_else(|| {
-            let record = find_only_replaceable_record(request, records)?;
-            Some((record, diff_request_against_record(request, record)))
-        })
+    Some((record, diff_request_against_record(request, record)))
 }
 
-/// Pairs each record with its differences from the request.
-fn with_diffs<'r>(
+/// Applies the numbered rules of `find_matching_attachment` in order.
+fn find_record_by_rules<'r>(
     request: &AttachRequest,
     records: &'r [AttachmentRecord],
-) -> impl Iterator<Item = (&'r AttachmentRecord, AttachRequestDiff)> {
-    records
-        .iter()
-        .map(move |record| (record, diff_request_against_record(request, record)))
+) -> Option<&'r AttachmentRecord> {
+    let rules: [fn(&AttachRequest, &AttachmentRecord) -> bool; 5] = [
+        link_lists_and_services_satisfy_request,
+        link_satisfies_request,
+        conflicts_only_in_prefix_lengths,
+        satisfies_except_port_security,
+        only_adds_ports_or_names,
+    ];
+    for is_match in rules {
+        if let Some(record) = records.iter().find(|record| is_match(request, record)) {
+            return Some(record);
+        }
+    }
+    find_only_replaceable_record(request, records)
+}
+
+fn link_lists_and_services_satisfy_request(
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> bool {
+    link_satisfies_request(request, record)
+        && !diff_request_against_record(request, record).changes_lists_or_services()
+}
+
+fn conflicts_only_in_prefix_lengths(request: &AttachRequest, record: &AttachmentRecord) -> bool {
+    diff_request_against_record(request, record).only_prefix_lengths_conflict()
 }
 
 /// Returns whether the request sets port security, and the record satisfies the rest of the
@@ -279,11 +318,7 @@ fn satisfies_except_port_security(request: &AttachRequest, record: &AttachmentRe
 /// Returns whether the request is for the record's network, has ports, aliases, access lists or
 /// services, and adds no static address. Always false with `--same-subnet`. Other options are not
 /// compared.
-fn only_adds_ports_or_names(
-    request: &AttachRequest,
-    record: &AttachmentRecord,
-    difference: &AttachRequestDiff,
-) -> bool {
+fn only_adds_ports_or_names(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     let exposes_ports_or_names = !request.publish.is_empty()
         || !request.aliases.is_empty()
         || specifies_lists_or_services(request, record);
@@ -291,7 +326,9 @@ fn only_adds_ports_or_names(
     exposes_ports_or_names
         && is_same_network
         && !request.same_subnet
-        && difference.addresses.is_empty()
+        && diff_request_against_record(request, record)
+            .addresses
+            .is_empty()
 }
 
 /// Returns the record that `--replace` replaces: the only one whose subnet overlaps the request.
@@ -329,7 +366,25 @@ pub fn subnet_overlaps_attachment(request: &AttachRequest, record: &AttachmentRe
         return false;
     }
 
-    // Addresses that are not known yet overlap if they come from the same pool or DHCP server.
+    if shares_pool_or_dhcp_server(request, record) {
+        return true;
+    }
+
+    let static_ips = request.static_addresses().map(|address| address.ip);
+    for subnet in static_ips.chain(request.subnets.iter().copied()) {
+        if recorded_ips
+            .iter()
+            .any(|recorded| subnets_overlap(*recorded, subnet))
+        {
+            return true;
+        }
+    }
+    false
+}
+
+/// Returns whether the request's addresses that are not known yet would come from the same pool or
+/// DHCP server as the attachment's.
+fn shares_pool_or_dhcp_server(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     let is_same_network = match &request.network {
         Some(_) => request.network == record.network,
         None => request.link.name == record.link && request.port_vlan() == record.vlan,
@@ -338,13 +393,10 @@ pub fn subnet_overlaps_attachment(request: &AttachRequest, record: &AttachmentRe
         && request.subnets.is_empty()
         && (record.auto || request.network.is_some());
     let is_same_server = request.wants_ipv4_lease() && record.leasing.requests_ipv4();
-
-    let static_ips = request.static_addresses().map(|address| address.ip);
-    let mut subnets = static_ips.chain(request.subnets.iter().copied());
     is_same_network && (is_same_pool || is_same_server)
-        || subnets.any(|new| recorded_ips.iter().any(|old| subnets_overlap(*old, new)))
 }
 
+/// Builds the error for a request that conflicts with an attachment and may not replace it.
 pub fn already_attached_error(record: &AttachmentRecord, difference: &AttachRequestDiff) -> Error {
     let conflicts = difference.conflicts.join("; ");
     let ifname = &record.owner.ifname;
@@ -385,12 +437,10 @@ pub fn with_previous_shape_and_security(
     if request.wants_port_security().is_none() && request.at_start.is_none() {
         // Port security inherited from the network must not be set explicitly on the attachment, or
         // it would stay on after the network turns it off.
-        let is_inherited = request.network == previous.network
-            && previous.inherited.as_ref().is_some_and(|inherited| {
-                inherited.settings.port_security && !inherited.own_port_security
-            });
-        request.port_security = previous.has_port_security() && !is_inherited;
-        request.no_port_security = previous.port_security == Some(false);
+        request.port_security =
+            previous.has_port_security() && !inherits_port_security(&request, previous);
+        let has_opted_out = previous.port_security == Some(false);
+        request.no_port_security = has_opted_out;
     }
 
     // Keep the shaping of a veth pair's other end too, if that end stays the same.
@@ -403,4 +453,15 @@ pub fn with_previous_shape_and_security(
         }
     }
     request
+}
+
+/// Returns whether `previous` has port security only as the default of its network, and the request
+/// stays in that network.
+fn inherits_port_security(request: &AttachRequest, previous: &AttachmentRecord) -> bool {
+    let Some(inherited) = &previous.inherited else {
+        return false;
+    };
+    request.network == previous.network
+        && inherited.settings.port_security
+        && !inherited.own_port_security
 }

@@ -1,8 +1,14 @@
-//! Builds the record and the plan of a new attachment, before anything is reserved.
+//! Builds the record and the plan of a new attachment, before anything is reserved. Callers run
+//! `AttachmentDraft::new`, and then `AttachmentDraft::choose_addresses_and_plan`.
 //!
-//! The *attach point* is the object on this host that the link connects to, such as a bridge or a
-//! NIC. The *host end* is the end of a veth pair that stays outside the target. The *plan* is the
-//! list of `Step`s that change the kernel.
+//! The *target* is the container, process or namespace that gets the link. The *attach point* is
+//! the object on this host that the link connects to, such as a bridge or a NIC. The *host end* is
+//! the end of a veth pair that stays outside the target. The *plan* is the list of `Step`s that
+//! change the kernel.
+//!
+//! A *tenant* is an isolated group of networks with its own router. A *backend* is a container
+//! behind a load-balanced service. A *shim* is the host's own macvlan or ipvlan, through which it
+//! reaches the containers on a NIC. *Pipework mode* imitates the `pipework` script.
 //!
 //! A record has four MTU fields. `mtu` is the link's MTU, and `own_mtu` says whether the user chose
 //! it. `asked_mtu` keeps the requested MTU after a tunnel on the bridge has lowered `mtu`.
@@ -42,12 +48,407 @@ use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::segment::NamedNetworkSpecs;
 use netpipe_spec::{
-    AttachRequest, DhcpHostname, IPV6_MIN_MTU, IfName, LinkKind, Mac, NetworkSpec,
+    AttachRequest, DhcpHostname, IPV6_MIN_MTU, IfName, LinkKind, Mac, NetworkName, NetworkSpec,
     NicSubinterfaceMode,
 };
 use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_tenants::ipam::network;
 use netpipe_tenants::{access, services};
+
+/// A new attachment before its addresses are chosen.
+pub struct AttachmentDraft {
+    pub record: AttachmentRecord,
+    pub attach_point: AttachPoint,
+    /// The firewall rules that the attachment adds to let its bridge's traffic pass.
+    rules: Vec<BridgeAcceptRule>,
+    /// The registered network that the attachment joins, if any.
+    network_spec: Option<NetworkSpec>,
+    /// The registered networks.
+    registered_networks: Rc<NamedNetworkSpecs>,
+    /// Whether the network's default routes get a higher metric, so that another interface's
+    /// default route takes precedence.
+    needs_backup_metric: bool,
+    /// The target's other attachments if this attachment is a service backend; empty otherwise.
+    other_attachments: Vec<AttachmentRecord>,
+}
+
+/// A planned attachment, ready to be reserved and created.
+pub struct PlannedAttachment {
+    pub record: AttachmentRecord,
+    pub steps: Vec<Step>,
+    pub warnings: Vec<String>,
+}
+
+impl AttachmentDraft {
+    /// Drafts the record for a request, given the target's existing `records`. Chooses names, but
+    /// reserves nothing.
+    pub fn new(
+        ctx: &Context,
+        open_target: &mut OpenTarget<'_>,
+        request: &AttachRequest,
+        records: &[AttachmentRecord],
+        attach_point_and_rules: AttachPointAndMissingRules,
+        host_snapshot: &HostLinksAndNetworks,
+    ) -> Result<Self> {
+        let AttachPointAndMissingRules {
+            mut attach_point,
+            rules,
+            ..
+        } = attach_point_and_rules;
+        let owner = choose_free_container_ifname_as_id(ctx, open_target, request, records)?;
+        let subinterface = validate_link_options(request, &attach_point)?;
+        reject_isolation_on_mesh(ctx, request)?;
+
+        // Record the original state of a NIC that moves into the target, and the peer end of a veth
+        // pair. Other kinds of link have neither.
+        let original_nic =
+            snapshot_nic_if_moved_to_target(ctx, open_target, request, &attach_point, &owner)?;
+        let peer = match request.peer {
+            Some(_) => Some(veth::build_peer_end_record(
+                ctx,
+                open_target,
+                &owner,
+                request,
+            )?),
+            None => None,
+        };
+        let netns_cookie = open_target.netns_state.cookie;
+        let mut record = build_initial_attachment_record(
+            request,
+            owner,
+            netns_cookie,
+            &attach_point,
+            subinterface,
+            peer,
+            &host_snapshot.networks,
+        )?;
+
+        // Complete the record with what must be looked up.
+        inherit_lowest_neighbour_mtu(ctx, request, &mut record)?;
+        fill_target_and_origin(ctx, open_target.resolved_target, request, &mut record);
+        fill_host_state(ctx, open_target, request, &attach_point, &mut record)?;
+        record.original_nic_state = original_nic.map(Box::new);
+        record.rules.clone_from(&rules);
+        fill_default_dhcp_hostname_and_mac(ctx, open_target.resolved_target, request, &mut record)?;
+
+        nic::validate_parent_and_load_shim(
+            ctx,
+            &mut open_target.host_netlink,
+            &mut attach_point,
+            &record,
+        )?;
+        health::set_initial_status(ctx, open_target.resolved_target, &mut record);
+
+        let mut draft = Self::from_record(
+            ctx,
+            open_target,
+            request,
+            record,
+            records,
+            attach_point,
+            host_snapshot,
+        )?;
+        draft.rules = rules;
+        Ok(draft)
+    }
+
+    /// Drafts the new record, including addresses, for an attachment whose link is kept while its
+    /// settings are replaced by the request's. `others` are the target's other attachments.
+    pub(super) fn for_in_place_change(
+        ctx: &Context,
+        open_target: &mut OpenTarget<'_>,
+        request: &AttachRequest,
+        previous: &AttachmentRecord,
+        others: &[AttachmentRecord],
+        attach_point: AttachPoint,
+        host_snapshot: &HostLinksAndNetworks,
+    ) -> Result<Self> {
+        validate_link_options(request, &attach_point)?;
+
+        // Take the request's settings. An omitted MTU returns to the default.
+        let mut record = copy_record_with_new_settings(request, previous);
+        if !matches!(ctx.origin, RequestOrigin::Typed(_)) {
+            record.topology = ctx.origin.topology_name().cloned();
+        }
+        if request.mtu.is_none() {
+            record.mtu = omitted_options::find_default_mtu(ctx, previous)?;
+        }
+        if record.mtu != previous.mtu {
+            record.asked_mtu = None;
+            if let AttachPoint::OnNic(nic) = &attach_point {
+                nic::check_nic_type_state_and_mtu(nic, record.mtu)?;
+            }
+        }
+        if previous.backend.is_none() {
+            health::set_initial_status(ctx, open_target.resolved_target, &mut record);
+        }
+
+        // Set `replaces` only while the addresses are chosen, so that the current ones can be
+        // reused.
+        record.replaces = Some(Box::new(previous.clone()));
+        let mut draft = Self::from_record(
+            ctx,
+            open_target,
+            request,
+            record,
+            others,
+            attach_point,
+            host_snapshot,
+        )?;
+
+        // The link keeps its router port, and its priority among the target's default routes.
+        draft.record.router_port.clone_from(&previous.router_port);
+        let had_unweighted_default_route =
+            previous.metric.is_none() && !previous.gateways.is_empty();
+        if had_unweighted_default_route {
+            draft.needs_backup_metric = false;
+        }
+
+        draft.choose_addresses(ctx, open_target, request)?;
+        draft.record.replaces = None;
+
+        check_gateways_and_mtu(&draft.record)?;
+        if previous.is_host_target() && draft.record.addresses != previous.addresses {
+            host_target::check_subnets_against_host_routes(ctx, &draft.record)?;
+        }
+        Ok(draft)
+    }
+
+    /// Returns warnings about the added addresses, and about the link if the user changed its MTU.
+    pub(super) fn in_place_change_warnings(&self, previous: &AttachmentRecord) -> Vec<String> {
+        let mut added = self.record.addresses.clone();
+        added.retain(|address| !previous.addresses.contains(address));
+        let mut warnings = outside_subnet_warnings(self.network_name_and_spec(), &added);
+        if self.record.mtu != previous.mtu && self.record.own_mtu == Some(true) {
+            warnings.extend(self.link_warnings());
+        }
+        warnings
+    }
+
+    /// Builds a draft without firewall rules. Adds the settings inherited from the network to the
+    /// record, and checks that the network allows this attachment.
+    fn from_record(
+        ctx: &Context,
+        open_target: &OpenTarget<'_>,
+        request: &AttachRequest,
+        mut record: AttachmentRecord,
+        records: &[AttachmentRecord],
+        attach_point: AttachPoint,
+        host_snapshot: &HostLinksAndNetworks,
+    ) -> Result<Self> {
+        let network = host_snapshot.network_by_name(record.network.as_ref())?;
+        apply_required_port_security(ctx, network.as_ref(), host_snapshot, &mut record)?;
+        fill_network_settings_and_lists(
+            ctx,
+            open_target.resolved_target,
+            request,
+            network.as_ref(),
+            &mut record,
+        )?;
+        check_network_allows_attachment(ctx, network.as_ref(), &record, records)?;
+
+        Ok(Self {
+            needs_backup_metric: needs_backup_route_metric(ctx, request, records, network.as_ref()),
+            other_attachments: if record.backend.is_some() {
+                records.to_vec()
+            } else {
+                Vec::new()
+            },
+            network_spec: network,
+            registered_networks: Rc::clone(&host_snapshot.networks),
+            record,
+            attach_point,
+            rules: Vec::new(),
+        })
+    }
+
+    /// Chooses the addresses and plans the steps. This is the last phase before the reservation.
+    pub fn choose_addresses_and_plan(
+        mut self,
+        ctx: &Context,
+        open_target: &mut OpenTarget<'_>,
+        request: &AttachRequest,
+    ) -> Result<PlannedAttachment> {
+        let mut warnings = self.link_warnings();
+        self.choose_addresses(ctx, open_target, request)?;
+        if self.record.is_host_target() {
+            warnings.extend(host_target::check_subnets_against_host_routes(
+                ctx,
+                &self.record,
+            )?);
+        }
+        let network = self.network_name_and_spec();
+        warnings.extend(outside_subnet_warnings(network, &self.record.addresses));
+
+        let steps = self.plan_steps(open_target)?;
+        warnings.extend(replaced_default_route_warning(&self.record, &steps));
+        Ok(PlannedAttachment {
+            record: self.record,
+            steps,
+            warnings,
+        })
+    }
+
+    /// Returns the network that the attachment joins, if it is registered.
+    fn network_name_and_spec(&self) -> Option<(&NetworkName, &NetworkSpec)> {
+        self.record.network.as_ref().zip(self.network_spec.as_ref())
+    }
+
+    /// Returns the name (or name pattern) and kind of each new host link that a network manager
+    /// might take over.
+    ///
+    /// Only the first attachment on a bridge or NIC, or an attachment of the host itself, has such
+    /// links. For other attachments the list is empty, which skips the slow check for network
+    /// managers.
+    fn host_links_to_create(&self) -> Vec<(&str, &str)> {
+        match &self.attach_point {
+            AttachPoint::Bridge(ExistingOrMissingBridge::Missing(name)) => {
+                vec![
+                    (name.as_str(), "bridge"),
+                    network_manager::VETH_LINK_PATTERN,
+                ]
+            }
+            AttachPoint::OnNic(nic) => {
+                let mut new_links = Vec::new();
+                for vlan in &nic.vlans {
+                    if vlan.existing_link.is_none() {
+                        new_links.push((vlan.name.as_str(), "vlan"));
+                    }
+                }
+                if let Some(shim) = &nic.shim
+                    && shim.existing_link.is_none()
+                {
+                    new_links.push(network_manager::SHIM_LINK_PATTERN);
+                }
+                new_links
+            }
+            _ if self.record.is_host_target() => vec![network_manager::VETH_LINK_PATTERN],
+            _ => Vec::new(),
+        }
+    }
+
+    /// Returns warnings about a parent NIC that is down, a network manager that may take over new
+    /// host links, and an MTU that differs from the bridge's.
+    fn link_warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if let AttachPoint::OnNic(nic) = &self.attach_point {
+            warnings.extend(nic::link_down_warning(nic));
+        }
+        warnings.extend(
+            network_manager::advice_for_catch_all_network_file(&self.host_links_to_create())
+                .map(|advice| advice.to_string()),
+        );
+
+        if let AttachPoint::Bridge(ExistingOrMissingBridge::Existing(bridge)) = &self.attach_point
+            && bridge.mtu != self.record.mtu
+        {
+            warnings.push(format!(
+                "the MTU of `{}` is {}, but that of its bridge `{}` is {}: large frames may be \
+                 lost",
+                self.record.owner.ifname, self.record.mtu, bridge.name, bridge.mtu
+            ));
+        }
+        warnings
+    }
+
+    /// Fills in the record's addresses, routes and gateways. `auto` addresses are chosen but not
+    /// yet reserved.
+    fn choose_addresses(
+        &mut self,
+        ctx: &Context,
+        open_target: &mut OpenTarget<'_>,
+        request: &AttachRequest,
+    ) -> Result<()> {
+        // Choose the addresses. A new record lacks all the requested ones.
+        let record = &self.record;
+        let attach_point = &self.attach_point;
+        let networks = &self.registered_networks;
+        let static_ips = request.static_addresses().map(|address| address.ip);
+        let requested = AttachRequestDiff {
+            addresses: static_ips.collect(),
+            needs_auto_address: request.wants_auto_address(),
+            ..AttachRequestDiff::default()
+        };
+        self.record.addresses = choose_and_validate_ips(
+            ctx,
+            open_target,
+            request,
+            &requested,
+            record,
+            attach_point,
+            networks,
+        )?;
+
+        // Add the network's routes, and a backend's routes for its service addresses.
+        let default_route = if request.engine_sets_routes {
+            NetworkDefaultRouteMode::Omit
+        } else {
+            NetworkDefaultRouteMode::Add
+        };
+        managed_network::fill_routes_and_check_ports(
+            &mut self.record,
+            self.network_spec.as_ref(),
+            default_route,
+        )?;
+
+        if let Some(network) = &self.network_spec
+            && self.record.backend.is_some()
+        {
+            let addresses =
+                service_labels::list_service_addresses(ctx, network, &request.services)?;
+            multihomed::add_service_routes_to_record(
+                &mut self.record,
+                network,
+                &addresses,
+                &self.other_attachments,
+            );
+        }
+
+        // Add the gateways of the default routes.
+        let gateways = gateway::find_for_default_route(
+            &mut open_target.host_netlink,
+            &self.record,
+            &self.attach_point,
+        )?;
+        self.record.gateways.extend(gateways);
+        if self.needs_backup_metric && !self.record.gateways.is_empty() {
+            self.record
+                .metric
+                .get_or_insert(multihomed::BACKUP_DEFAULT_ROUTE_METRIC);
+        }
+        Ok(())
+    }
+
+    /// Plans the steps. Saves in the record the routes and sysctl values that the steps will
+    /// replace, so that a detach can restore them.
+    fn plan_steps(&mut self, open_target: &OpenTarget<'_>) -> Result<Vec<Step>> {
+        check_gateways_and_mtu(&self.record)?;
+        policy_routing_step::reject_route_held_by_other_link(
+            &self.record,
+            &open_target.netns_state,
+        )?;
+
+        let defaults = default_routes::list_in_attachment_record(&self.record);
+        let peer_end = open_target
+            .peer
+            .as_ref()
+            .map(OpenVethPeerTarget::as_peer_end);
+        let steps = steps::plan_attachment(
+            &self.record,
+            &defaults,
+            &self.attach_point,
+            &self.rules,
+            &open_target.netns_state,
+            peer_end,
+        )?;
+
+        self.record.saved = displaced_config::collect_from_steps(&self.record, &steps);
+        if let Some(peer) = &mut self.record.peer {
+            peer.saved = displaced_config::original_peer_sysctls_from_steps(peer, &steps);
+        }
+        Ok(steps)
+    }
+}
 
 /// Returns a new attachment's interface name: the requested name, or else the first free name.
 /// `veths` are the ends in this target of veth pairs that other attachments own.
@@ -68,23 +469,6 @@ pub fn choose_ifname(
         .ifname
         .clone()
         .unwrap_or_else(|| netns_state.first_free_ifname(resolved_target, &taken_names))
-}
-
-/// A new attachment before its addresses are chosen.
-pub struct AttachmentDraft {
-    pub record: AttachmentRecord,
-    pub attach_point: AttachPoint,
-    /// The firewall rules that the attachment adds to let its bridge's traffic pass.
-    rules: Vec<BridgeAcceptRule>,
-    /// The registered network that the attachment joins, if any.
-    network: Option<NetworkSpec>,
-    /// The registered networks.
-    networks: Rc<NamedNetworkSpecs>,
-    /// Whether the network's default routes get a higher metric, so that another interface's
-    /// default route takes precedence.
-    needs_backup_metric: bool,
-    /// The target's other attachments if this attachment is a service backend; empty otherwise.
-    other_attachments: Vec<AttachmentRecord>,
 }
 
 /// Chooses the interface name, checks that it is free, and returns the new attachment's id.
@@ -155,427 +539,120 @@ fn inherit_lowest_neighbour_mtu(
     Ok(())
 }
 
-impl AttachmentDraft {
-    /// Drafts the record for a request, given the target's existing `records`. Chooses names, but
-    /// reserves nothing.
-    pub fn new(
-        ctx: &Context,
-        open_target: &mut OpenTarget<'_>,
-        request: &AttachRequest,
-        records: &[AttachmentRecord],
-        attach_point_and_rules: AttachPointAndMissingRules,
-        host_snapshot: &HostLinksAndNetworks,
-    ) -> Result<Self> {
-        let mut attach_point = attach_point_and_rules.attach_point;
-        let rules = attach_point_and_rules.rules;
-        let owner = choose_free_container_ifname_as_id(ctx, open_target, request, records)?;
-        let subinterface = validate_link_options(request, &attach_point)?;
-        reject_isolation_on_mesh(ctx, request)?;
+/// Notes in the record which container the target is, and where the request came from.
+fn fill_target_and_origin(
+    ctx: &Context,
+    target: &ResolvedTarget,
+    request: &AttachRequest,
+    record: &mut AttachmentRecord,
+) {
+    record.container.clone_from(&target.container);
+    record.engine.clone_from(&target.engine);
+    record.sandbox.clone_from(&target.sandbox);
+    record.described_in.clone_from(&target.described_in);
+    record.service.clone_from(&target.service);
+    record.compose.clone_from(&target.compose);
 
-        // Record the original state of a NIC that moves into the target, and the peer end of a veth
-        // pair. Other kinds of link have neither.
-        let original_nic =
-            snapshot_nic_if_moved_to_target(ctx, open_target, request, &attach_point, &owner)?;
-        let peer = match request.peer {
-            Some(_) => Some(veth::build_peer_end_record(
-                ctx,
-                open_target,
-                &owner,
-                request,
-            )?),
-            None => None,
-        };
-        let netns_cookie = open_target.netns_state.cookie;
+    record.engine_network = ctx.origin.engine_network().cloned();
+    record.topology = ctx.origin.topology_name().cloned();
+    record.pipework_for = request
+        .is_from_pipework
+        .then(|| target.container.clone().unwrap_or_default());
+}
 
-        let mut record = build_initial_attachment_record(
-            request,
-            owner,
-            netns_cookie,
-            &attach_point,
-            subinterface,
-            peer,
-            &host_snapshot.networks,
-        )?;
-        inherit_lowest_neighbour_mtu(ctx, request, &mut record)?;
+/// Notes in the record which host and store it belongs to, and the settings of the host end.
+fn fill_host_state(
+    ctx: &Context,
+    open_target: &mut OpenTarget<'_>,
+    request: &AttachRequest,
+    attach_point: &AttachPoint,
+    record: &mut AttachmentRecord,
+) -> Result<()> {
+    record.boot_id = ctx.boot_id()?.to_owned();
+    record.host_cookie = ctx.host_cookie;
+    record.store = Some(ctx.store_id()?);
 
-        // Add what is known about the target, the host and the request's origin.
-        let resolved_target = open_target.resolved_target;
-        let pipework_for = request
-            .is_from_pipework
-            .then(|| resolved_target.container.clone().unwrap_or_default());
-        let mut record = AttachmentRecord {
-            boot_id: ctx.boot_id()?.to_owned(),
-            container: resolved_target.container.clone(),
-            engine: resolved_target.engine.clone(),
-            sandbox: resolved_target.sandbox.clone(),
-            engine_network: ctx.origin.engine_network().cloned(),
-            described_in: resolved_target.described_in.clone(),
-            service: resolved_target.service.clone(),
-            compose: resolved_target.compose.clone(),
-            host_cookie: ctx.host_cookie,
-            store: Some(ctx.store_id()?),
-            host_ifname: choose_host_ifname(open_target, request, &record)?,
-            least_port_mtu: find_mtu_floor_for_bridge_ipv6(open_target, &attach_point, record.mtu)?,
-            enabled_vlan_filtering: vlan_filtering::is_enabled_only_for_attachments(
-                ctx,
-                request,
-                &attach_point,
-            )?,
-            original_nic_state: original_nic.map(Box::new),
-            rules: rules.clone(),
-            topology: ctx.origin.topology_name().cloned(),
-            pipework_for,
-            ..record
-        };
+    record.host_ifname = choose_host_ifname(open_target, request, record)?;
+    record.least_port_mtu = find_mtu_floor_for_bridge_ipv6(open_target, attach_point, record.mtu)?;
+    record.enabled_vlan_filtering =
+        vlan_filtering::is_enabled_only_for_attachments(ctx, request, attach_point)?;
+    Ok(())
+}
 
-        // In pipework mode, keep the container's name as the DHCP hostname: pipework always sends
-        // that name, and the LAN's DNS uses it.
-        if !record.leasing.requested_kinds.is_empty() && !request.is_from_pipework {
-            record.leasing.hostname = derive_dhcp_hostname(ctx, resolved_target);
+/// Replaces the initial DHCP hostname and MAC with defaults that depend on the target.
+fn fill_default_dhcp_hostname_and_mac(
+    ctx: &Context,
+    target: &ResolvedTarget,
+    request: &AttachRequest,
+    record: &mut AttachmentRecord,
+) -> Result<()> {
+    // In pipework mode, keep the container's name as the DHCP hostname: pipework always sends that
+    // name, and the LAN's DNS uses it.
+    if !record.leasing.requested_kinds.is_empty() && !request.is_from_pipework {
+        record.leasing.hostname = derive_dhcp_hostname(ctx, target);
+    }
+    if request.mac.is_none() && !record.shares_parent_mac() {
+        record.mac = choose_default_mac(ctx, record.original_nic_state.as_deref(), &record.owner)?;
+    }
+    Ok(())
+}
+
+/// Turns port security on if the network requires it, and checks that the link supports it.
+fn apply_required_port_security(
+    ctx: &Context,
+    network: Option<&NetworkSpec>,
+    host_snapshot: &HostLinksAndNetworks,
+    record: &mut AttachmentRecord,
+) -> Result<()> {
+    let network_specs = host_snapshot.networks.iter().map(|(_, spec)| spec);
+    if managed_network::requires_port_security(ctx, record, network, network_specs) {
+        record.port_security.get_or_insert(true);
+    }
+    if record.has_port_security() {
+        record
+            .to_link_config()
+            .check_port_security(Some(record.kind))?;
+    }
+    Ok(())
+}
+
+/// Copies the network's settings, and the access lists from container labels, into the record.
+fn fill_network_settings_and_lists(
+    ctx: &Context,
+    target: &ResolvedTarget,
+    request: &AttachRequest,
+    network: Option<&NetworkSpec>,
+    record: &mut AttachmentRecord,
+) -> Result<()> {
+    managed_network::fill_tenant_and_router_port(record, network)?;
+    record.inherited = network.map(|spec| InheritedAndOwnSettings::new(request, spec).into());
+
+    let lists = labels::merge_option_and_label_lists(ctx, target, record.own_access_lists())?
+        .applicable_to_network(network);
+    record.inbound = lists.inbound;
+    record.outbound = lists.outbound;
+    Ok(())
+}
+
+/// Checks that the network allows the record's target, access lists and services. `others` are the
+/// target's other attachments.
+fn check_network_allows_attachment(
+    ctx: &Context,
+    network: Option<&NetworkSpec>,
+    record: &AttachmentRecord,
+    others: &[AttachmentRecord],
+) -> Result<()> {
+    let name_and_spec = record.network.as_ref().zip(network);
+    if record.is_host_target() {
+        if let Some((name, spec)) = name_and_spec {
+            host_target::reject_layer2_network(name, spec)?;
         }
-        if request.mac.is_none() && !record.shares_parent_mac() {
-            record.mac =
-                choose_default_mac(ctx, record.original_nic_state.as_deref(), &record.owner)?;
-        }
-
-        // Check the parent NIC, and add the initial health status and the network's settings.
-        nic::validate_parent_and_load_shim(
-            ctx,
-            &mut open_target.host_netlink,
-            &mut attach_point,
-            &record,
-        )?;
-        health::set_initial_status(ctx, resolved_target, &mut record);
-
-        let draft = Self::with_network_settings(
-            ctx,
-            open_target,
-            request,
-            record,
-            records,
-            attach_point,
-            host_snapshot,
-        )?;
-        Ok(Self { rules, ..draft })
+        host_target::reject_second_tenant_link(record, others)?;
     }
 
-    /// Drafts the new record, including addresses, for an attachment whose link is kept while its
-    /// settings are replaced by the request's. `others` are the target's other attachments.
-    pub(super) fn for_in_place_change(
-        ctx: &Context,
-        open_target: &mut OpenTarget<'_>,
-        request: &AttachRequest,
-        previous: &AttachmentRecord,
-        others: &[AttachmentRecord],
-        attach_point: AttachPoint,
-        host_snapshot: &HostLinksAndNetworks,
-    ) -> Result<Self> {
-        validate_link_options(request, &attach_point)?;
-
-        // Take the request's settings. An omitted MTU returns to the default.
-        let mut record = copy_record_with_new_settings(request, previous);
-        if !matches!(ctx.origin, RequestOrigin::Typed(_)) {
-            record.topology = ctx.origin.topology_name().cloned();
-        }
-        if request.mtu.is_none() {
-            record.mtu = omitted_options::find_default_mtu(ctx, previous)?;
-        }
-        if record.mtu != previous.mtu {
-            record.asked_mtu = None;
-            if let AttachPoint::OnNic(nic) = &attach_point {
-                nic::check_nic_type_state_and_mtu(nic, record.mtu)?;
-            }
-        }
-        if previous.backend.is_none() {
-            health::set_initial_status(ctx, open_target.resolved_target, &mut record);
-        }
-
-        // Set `replaces` only while the addresses are chosen, so that the current ones can be
-        // reused.
-        record.replaces = Some(Box::new(previous.clone()));
-        let mut draft = Self::with_network_settings(
-            ctx,
-            open_target,
-            request,
-            record,
-            others,
-            attach_point,
-            host_snapshot,
-        )?;
-
-        // The link keeps its router port, and its priority among the target's default routes.
-        draft.record.router_port.clone_from(&previous.router_port);
-        let had_unweighted_default_route =
-            previous.metric.is_none() && !previous.gateways.is_empty();
-        if had_unweighted_default_route {
-            draft.needs_backup_metric = false;
-        }
-
-        draft.choose_addresses(ctx, open_target, request)?;
-        draft.record.replaces = None;
-
-        check_gateways_and_mtu(&draft.record)?;
-        if previous.is_host_target() && draft.record.addresses != previous.addresses {
-            host_target::check_subnets_against_host_routes(ctx, &draft.record)?;
-        }
-        Ok(draft)
-    }
-
-    /// Returns warnings about the added addresses, and about the link if the user changed its MTU.
-    pub(super) fn in_place_change_warnings(&self, previous: &AttachmentRecord) -> Vec<String> {
-        let mut added = self.record.addresses.clone();
-        added.retain(|address| !previous.addresses.contains(address));
-        let mut warnings = outside_subnet_warnings(
-            self.record.network.as_ref().zip(self.network.as_ref()),
-            &added,
-        );
-        if self.record.mtu != previous.mtu && self.record.own_mtu == Some(true) {
-            warnings.extend(self.link_warnings());
-        }
-        warnings
-    }
-
-    /// Adds the settings inherited from the network to the record, and checks that the network
-    /// allows this attachment.
-    fn with_network_settings(
-        ctx: &Context,
-        open_target: &OpenTarget<'_>,
-        request: &AttachRequest,
-        mut record: AttachmentRecord,
-        records: &[AttachmentRecord],
-        attach_point: AttachPoint,
-        host_snapshot: &HostLinksAndNetworks,
-    ) -> Result<Self> {
-        // Turn port security on if the network requires it.
-        let network = host_snapshot.network_by_name(record.network.as_ref())?;
-        let network_specs = host_snapshot.networks.iter().map(|(_, spec)| spec);
-        if managed_network::requires_port_security(ctx, &record, network.as_ref(), network_specs) {
-            record.port_security.get_or_insert(true);
-        }
-        if record.has_port_security() {
-            record
-                .to_link_config()
-                .check_port_security(Some(record.kind))?;
-        }
-
-        // Copy the network's settings and the access lists from container labels.
-        managed_network::fill_tenant_and_router_port(&mut record, network.as_ref())?;
-        record.inherited = network
-            .as_ref()
-            .map(|spec| InheritedAndOwnSettings::new(request, spec).into());
-        let lists = labels::merge_option_and_label_lists(
-            ctx,
-            open_target.resolved_target,
-            record.own_access_lists(),
-        )?
-        .applicable_to_network(network.as_ref());
-        (record.inbound, record.outbound) = (lists.inbound, lists.outbound);
-
-        // Check that the network allows what the record asks for.
-        let named_network = record.network.as_ref().zip(network.as_ref());
-        if record.is_host_target() {
-            if let Some((name, spec)) = named_network {
-                host_target::reject_layer2_network(name, spec)?;
-            }
-            host_target::reject_second_tenant_link(&record, records)?;
-        }
-        access::validate::validate_access_lists(ctx, &record.own_access_lists(), named_network)?;
-        services::allocate::check_network_allows_backends(
-            ctx,
-            &record.service_names(),
-            named_network,
-        )?;
-
-        Ok(Self {
-            needs_backup_metric: needs_backup_route_metric(ctx, request, records, network.as_ref()),
-            other_attachments: if record.backend.is_some() {
-                records.to_vec()
-            } else {
-                Vec::new()
-            },
-            network,
-            networks: Rc::clone(&host_snapshot.networks),
-            record,
-            attach_point,
-            rules: Vec::new(),
-        })
-    }
-
-    /// Chooses the addresses and plans the steps. This is the last phase before the reservation.
-    pub fn choose_addresses_and_plan(
-        mut self,
-        ctx: &Context,
-        open_target: &mut OpenTarget<'_>,
-        request: &AttachRequest,
-    ) -> Result<PlannedAttachment> {
-        let mut warnings = self.link_warnings();
-        self.choose_addresses(ctx, open_target, request)?;
-        if self.record.is_host_target() {
-            warnings.extend(host_target::check_subnets_against_host_routes(
-                ctx,
-                &self.record,
-            )?);
-        }
-        let network = self.record.network.as_ref().zip(self.network.as_ref());
-        warnings.extend(outside_subnet_warnings(network, &self.record.addresses));
-
-        let steps = self.plan_steps(open_target)?;
-        warnings.extend(replaced_default_route_warning(&self.record, &steps));
-        Ok(PlannedAttachment {
-            record: self.record,
-            steps,
-            warnings,
-        })
-    }
-
-    /// Returns the name (or name pattern) and kind of each new host link that a network manager
-    /// might take over.
-    ///
-    /// Only the first attachment on a bridge or NIC, or an attachment of the host itself, has such
-    /// links. For other attachments the list is empty, which skips the slow check for network
-    /// managers.
-    fn host_links_to_create(&self) -> Vec<(&str, &str)> {
-        match &self.attach_point {
-            AttachPoint::Bridge(ExistingOrMissingBridge::Missing(name)) => {
-                vec![
-                    (name.as_str(), "bridge"),
-                    network_manager::VETH_LINK_PATTERN,
-                ]
-            }
-            AttachPoint::OnNic(nic) => {
-                let vlans = nic.vlans.iter().filter(|vlan| vlan.existing_link.is_none());
-                let shim = nic.shim.iter().filter(|shim| shim.existing_link.is_none());
-                let vlans = vlans.map(|vlan| (vlan.name.as_str(), "vlan"));
-                vlans
-                    .chain(shim.map(|_| network_manager::SHIM_LINK_PATTERN))
-                    .collect()
-            }
-            _ if self.record.is_host_target() => vec![network_manager::VETH_LINK_PATTERN],
-            _ => Vec::new(),
-        }
-    }
-
-    /// Returns warnings about a parent NIC that is down, a network manager that may take over new
-    /// host links, and an MTU that differs from the bridge's.
-    fn link_warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        if let AttachPoint::OnNic(nic) = &self.attach_point {
-            warnings.extend(nic::link_down_warning(nic));
-        }
-        warnings.extend(
-            network_manager::advice_for_catch_all_network_file(&self.host_links_to_create())
-                .map(|advice| advice.to_string()),
-        );
-
-        if let AttachPoint::Bridge(ExistingOrMissingBridge::Existing(bridge)) = &self.attach_point
-            && bridge.mtu != self.record.mtu
-        {
-            warnings.push(format!(
-                "the MTU of `{}` is {}, but that of its bridge `{}` is {}: large frames may be \
-                 lost",
-                self.record.owner.ifname, self.record.mtu, bridge.name, bridge.mtu
-            ));
-        }
-        warnings
-    }
-
-    /// Fills in the record's addresses, routes and gateways. `auto` addresses are chosen but not
-    /// yet reserved.
-    fn choose_addresses(
-        &mut self,
-        ctx: &Context,
-        open_target: &mut OpenTarget<'_>,
-        request: &AttachRequest,
-    ) -> Result<()> {
-        // Choose the addresses. A new record lacks all the requested ones.
-        let record = &self.record;
-        let attach_point = &self.attach_point;
-        let networks = &self.networks;
-        let static_ips = request.static_addresses().map(|address| address.ip);
-        let requested = AttachRequestDiff {
-            addresses: static_ips.collect(),
-            needs_auto_address: request.wants_auto_address(),
-            ..AttachRequestDiff::default()
-        };
-        self.record.addresses = choose_and_validate_ips(
-            ctx,
-            open_target,
-            request,
-            &requested,
-            record,
-            attach_point,
-            networks,
-        )?;
-
-        // Add the network's routes, and a backend's routes for its service addresses.
-        let default_route = if request.engine_sets_routes {
-            NetworkDefaultRouteMode::Omit
-        } else {
-            NetworkDefaultRouteMode::Add
-        };
-        managed_network::fill_routes_and_check_ports(
-            &mut self.record,
-            self.network.as_ref(),
-            default_route,
-        )?;
-
-        if let Some(network) = &self.network
-            && self.record.backend.is_some()
-        {
-            let addresses =
-                service_labels::list_service_addresses(ctx, network, &request.services)?;
-            multihomed::add_service_routes_to_record(
-                &mut self.record,
-                network,
-                &addresses,
-                &self.other_attachments,
-            );
-        }
-
-        // Add the gateways of the default routes.
-        let gateways = gateway::find_for_default_route(
-            &mut open_target.host_netlink,
-            &self.record,
-            &self.attach_point,
-        )?;
-        self.record.gateways.extend(gateways);
-        if self.needs_backup_metric && !self.record.gateways.is_empty() {
-            self.record
-                .metric
-                .get_or_insert(multihomed::BACKUP_DEFAULT_ROUTE_METRIC);
-        }
-        Ok(())
-    }
-
-    /// Plans the steps. Saves in the record the routes and sysctl values that the steps will
-    /// replace, so that a detach can restore them.
-    fn plan_steps(&mut self, open_target: &OpenTarget<'_>) -> Result<Vec<Step>> {
-        check_gateways_and_mtu(&self.record)?;
-        policy_routing_step::reject_route_held_by_other_link(
-            &self.record,
-            &open_target.netns_state,
-        )?;
-
-        let defaults = default_routes::list_in_attachment_record(&self.record);
-        let peer_end = open_target
-            .peer
-            .as_ref()
-            .map(OpenVethPeerTarget::as_peer_end);
-        let steps = steps::plan_attachment(
-            &self.record,
-            &defaults,
-            &self.attach_point,
-            &self.rules,
-            &open_target.netns_state,
-            peer_end,
-        )?;
-
-        self.record.saved = displaced_config::collect_from_steps(&self.record, &steps);
-        if let Some(peer) = &mut self.record.peer {
-            peer.saved = displaced_config::original_peer_sysctls_from_steps(peer, &steps);
-        }
-        Ok(steps)
-    }
+    access::validate::validate_access_lists(ctx, &record.own_access_lists(), name_and_spec)?;
+    services::allocate::check_network_allows_backends(ctx, &record.service_names(), name_and_spec)?;
+    Ok(())
 }
 
 /// Returns the target's hostname for DHCP requests. Returns `None` if the target has no hostname,
@@ -663,13 +740,6 @@ fn replaced_default_route_warning(record: &AttachmentRecord, steps: &[Step]) -> 
         )),
         _ => None,
     })
-}
-
-/// A planned attachment, ready to be reserved and created.
-pub struct PlannedAttachment {
-    pub record: AttachmentRecord,
-    pub steps: Vec<Step>,
-    pub warnings: Vec<String>,
 }
 
 /// Builds the part of a record that needs no further lookup on the host, in the target or in the

@@ -1,6 +1,9 @@
-//! `attach --dry-run`: formats the steps of an attach as shell commands.
+//! `attach --dry-run`: formats the steps of an attach as shell commands. Start at `dry_run_attach`.
+//!
+//! An *attachment* is one interface that netpipe gave to a container, and its *record* describes it
+//! in the store. The *attach point* is the object on this host that the link connects to, such as a
+//! bridge or a NIC. The *host end* is the end of a veth pair that stays outside the container.
 
-use std::borrow::Cow;
 use std::time::Duration;
 
 use super::build_replacement_request;
@@ -18,7 +21,7 @@ use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_host::address;
 use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_plan::{Step, lease};
-use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::record::{AddressRecord, AttachmentRecord};
 use netpipe_spec::{AttachRequest, LinkKind};
 use netpipe_tenants::services;
 
@@ -64,42 +67,80 @@ pub fn dry_run_with_given_networks(
     let mut open_target =
         open_target_for_requests(ctx, &resolved_target, peer, &[request], &records)?;
 
-    let recreate = policy == ExistingAttachmentPolicy::Recreate;
-    let steps = match find_matching_attachment(request, &records) {
-        Some((record, difference)) if difference.conflicts.is_empty() && !recreate => {
+    let steps = match choose_action(request, &records, policy)? {
+        DryRunAction::Create => {
+            plan_new_attachment(ctx, &mut open_target, &mut host_snapshot, request, &records)?
+        }
+        DryRunAction::Extend { record, difference } => {
             check_list_and_service_changes(ctx, &host_snapshot, record, &difference)?;
             if difference.leaves_link_unchanged() {
                 return Ok(Vec::new());
             }
             plan_address_additions(ctx, &mut open_target, request, record, &difference)?.steps
         }
-        Some((record, difference)) if !request.replace && !recreate => {
-            return Err(already_attached_error(record, &difference));
-        }
-        Some((record, _)) => {
-            // Unless the link is recreated exactly as requested, keep the settings that the request
-            // omits.
-            let replacement = if recreate {
-                Cow::Borrowed(request)
-            } else {
-                Cow::Owned(build_replacement_request(request, record))
-            };
-            plan_replacement(
-                ctx,
-                &mut open_target,
-                &mut host_snapshot,
-                &replacement,
-                record,
-                &records,
-            )?
-        }
-        None => plan_new_attachment(ctx, &mut open_target, &mut host_snapshot, request, &records)?,
+        DryRunAction::Replace {
+            record,
+            replacement,
+        } => plan_replacement(
+            ctx,
+            &mut open_target,
+            &mut host_snapshot,
+            &replacement,
+            record,
+            &records,
+        )?,
     };
 
     Ok(steps_to_shell_commands(
         &steps,
         &resolved_target.nsenter_command(),
     ))
+}
+
+/// What the attach would do. `record` is the existing attachment that the request refers to.
+enum DryRunAction<'r> {
+    Create,
+    Extend {
+        record: &'r AttachmentRecord,
+        difference: Box<AttachRequestDiff>,
+    },
+    Replace {
+        record: &'r AttachmentRecord,
+        replacement: Box<AttachRequest>,
+    },
+}
+
+/// Decides what the attach would do. Fails if the request conflicts with an attachment that it may
+/// not replace.
+fn choose_action<'r>(
+    request: &AttachRequest,
+    records: &'r [AttachmentRecord],
+    policy: ExistingAttachmentPolicy,
+) -> Result<DryRunAction<'r>> {
+    let Some((record, difference)) = find_matching_attachment(request, records) else {
+        return Ok(DryRunAction::Create);
+    };
+    if policy == ExistingAttachmentPolicy::Recreate {
+        let replacement = Box::new(request.clone());
+        return Ok(DryRunAction::Replace {
+            record,
+            replacement,
+        });
+    }
+    if difference.conflicts.is_empty() {
+        let difference = Box::new(difference);
+        return Ok(DryRunAction::Extend { record, difference });
+    }
+    if !request.replace {
+        return Err(already_attached_error(record, &difference));
+    }
+
+    // `--replace` keeps the settings that the request omits.
+    let replacement = Box::new(build_replacement_request(request, record));
+    Ok(DryRunAction::Replace {
+        record,
+        replacement,
+    })
 }
 
 /// Checks that the record's access lists and services may be changed as `difference` describes.
@@ -118,7 +159,8 @@ fn check_list_and_service_changes(
         ctx.origin.reject_engine_managed_link(record)?;
         let spec = host_snapshot.network_by_name(record.network.as_ref())?;
         let network = record.network.as_ref().zip(spec.as_ref());
-        services::allocate::check_services_can_be_allocated(ctx, services, network, &[])?;
+        let new_addresses = &[];
+        services::allocate::check_services_can_be_allocated(ctx, services, network, new_addresses)?;
     }
     Ok(())
 }
@@ -144,8 +186,8 @@ fn plan_new_attachment(
     let planned = draft.choose_addresses_and_plan(ctx, open_target, request)?;
 
     let networks = &host_snapshot.networks;
-    // `|_| false`: no allocated address will be freed before the steps run.
-    address::check_attachment_ips_for_dry_run(ctx, &planned.record, networks, |_| false)?;
+    let will_be_freed = |_: &AddressRecord| false;
+    address::check_attachment_ips_for_dry_run(ctx, &planned.record, networks, will_be_freed)?;
     services::allocate::check_record_services_allocatable(ctx, &planned.record, networks)?;
 
     let mut steps = planned.steps;
@@ -165,77 +207,44 @@ fn plan_teardown_for_replacement(
     request: &AttachRequest,
 ) -> Result<Vec<Step>> {
     let mut steps = detach::plan_teardown(ctx, record, &open_target.netns_state)?;
+
+    // The teardown plan releases every lease. Remove the steps for the leases that are kept.
     let leases_to_release = dhcp::find_leases_to_release(record, request);
     let mut kept_leases = record.leasing.requested_kinds.clone();
     kept_leases.retain(|kind| !leases_to_release.contains(kind));
-    let skipped_steps = lease::release_and_delete_address_steps(record, &kept_leases);
-    steps.retain(|step| !skipped_steps.contains(step));
+    let steps_for_kept_leases = lease::release_and_delete_address_steps(record, &kept_leases);
+    steps.retain(|step| !steps_for_kept_leases.contains(step));
     Ok(steps)
 }
 
-/// Plans the steps that tear down a recorded attachment and create its replacement.
+/// Plans the steps that tear down the attachment `replaced` and create its replacement.
+/// `target_records` are all of the target's records, including `replaced`.
 fn plan_replacement(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     host_snapshot: &mut HostLinksAndNetworks,
     request: &AttachRequest,
-    record: &AttachmentRecord,
-    records: &[AttachmentRecord],
+    replaced: &AttachmentRecord,
+    target_records: &[AttachmentRecord],
 ) -> Result<Vec<Step>> {
-    // Plan the teardown, and apply it to the snapshots.
-    let mut steps = plan_teardown_for_replacement(ctx, open_target, record, request)?;
-    open_target.netns_state.remove_link(&record.owner.ifname);
-    steps::simulate_steps_on_snapshot(&mut open_target.netns_state, &steps);
-    if let (Some(peer_target), Some(peer)) = (&mut open_target.peer, &record.peer)
-        && peer_target.resolved_target.target == peer.target
-    {
-        peer_target.netns_state.remove_link(&peer.ifname);
+    let mut steps = plan_teardown_for_replacement(ctx, open_target, replaced, request)?;
+    simulate_teardown(open_target, replaced, &steps);
+    let mut others = target_records.to_vec();
+    others.retain(|other| other != replaced);
+
+    // The teardown would free the name of the old host end, but the kernel still has that name. If
+    // the request reuses it, draft without the name, which skips the check that it is free.
+    let mut request = request.clone();
+    let reused_host_ifname = request
+        .host_ifname
+        .take_if(|name| replaced.host_ifname.as_ref() == Some(&*name));
+    let mut draft =
+        draft_after_teardown(ctx, open_target, host_snapshot, &request, replaced, &others)?;
+    if reused_host_ifname.is_some() {
+        draft.record.host_ifname = reused_host_ifname;
     }
 
-    // Prepare the request and the records as they will be after the teardown.
-    let others: Vec<_> = records
-        .iter()
-        .filter(|other| *other != record)
-        .cloned()
-        .collect();
-    // If the request reuses the name of the old link's host end, skip the check that the name is
-    // free: the teardown frees that name.
-    let keeps_host_ifname = request.host_ifname == record.host_ifname;
-    let mut new_request = request.clone();
-    let mut kept_host_ifname = None;
-    if keeps_host_ifname {
-        new_request.host_ifname = None;
-        kept_host_ifname.clone_from(&record.host_ifname);
-    }
-
-    // If the request moves the same NIC again, the teardown will have returned that NIC to the
-    // host.
-    let is_same_nic =
-        new_request.link.kind == Some(LinkKind::Phys) && new_request.link.name == record.link;
-    let original_nic = record.original_nic_state.as_ref().filter(|_| is_same_nic);
-    let attach_point_and_rules = match original_nic {
-        Some(original_nic) => AttachPointAndMissingRules::without_firewall_rules(AttachPoint::Nic(
-            record.kind,
-            original_nic.to_link(&record.link),
-        )),
-        None => {
-            host_snapshot.resolve_link_cached(ctx, &mut open_target.host_netlink, &new_request)?
-        }
-    };
-
-    // Plan the new attachment.
-    let mut draft = AttachmentDraft::new(
-        ctx,
-        open_target,
-        &new_request,
-        &others,
-        attach_point_and_rules,
-        host_snapshot,
-    )?;
-    draft.record.host_ifname = kept_host_ifname.or(draft.record.host_ifname);
-    draft.record.original_nic_state = original_nic.cloned().or(draft.record.original_nic_state);
-    draft.record.replaces = Some(Box::new(record.clone()));
-    let planned = draft.choose_addresses_and_plan(ctx, open_target, &new_request)?;
+    let planned = draft.choose_addresses_and_plan(ctx, open_target, &request)?;
     services::allocate::check_record_services_allocatable(
         ctx,
         &planned.record,
@@ -248,4 +257,60 @@ fn plan_replacement(
         &open_target.netns_state,
     )?);
     Ok(steps)
+}
+
+/// Changes the snapshots of the target and its veth peer as the `teardown` steps would.
+fn simulate_teardown(
+    open_target: &mut OpenTarget<'_>,
+    record: &AttachmentRecord,
+    teardown: &[Step],
+) {
+    open_target.netns_state.remove_link(&record.owner.ifname);
+    steps::simulate_steps_on_snapshot(&mut open_target.netns_state, teardown);
+    if let (Some(peer_target), Some(peer)) = (&mut open_target.peer, &record.peer)
+        && peer_target.resolved_target.target == peer.target
+    {
+        peer_target.netns_state.remove_link(&peer.ifname);
+    }
+}
+
+/// Drafts the attachment that replaces `replaced`, as if the teardown had already run.
+fn draft_after_teardown(
+    ctx: &Context,
+    open_target: &mut OpenTarget<'_>,
+    host_snapshot: &mut HostLinksAndNetworks,
+    request: &AttachRequest,
+    replaced: &AttachmentRecord,
+    others: &[AttachmentRecord],
+) -> Result<AttachmentDraft> {
+    // If the request moves the same NIC again, the teardown will have returned that NIC to the
+    // host.
+    let is_same_nic =
+        request.link.kind == Some(LinkKind::Phys) && request.link.name == replaced.link;
+    let returned_nic = if is_same_nic {
+        replaced.original_nic_state.as_ref()
+    } else {
+        None
+    };
+    let attach_point_and_rules = match returned_nic {
+        Some(nic) => {
+            let attach_point = AttachPoint::Nic(replaced.kind, nic.to_link(&replaced.link));
+            AttachPointAndMissingRules::without_firewall_rules(attach_point)
+        }
+        None => host_snapshot.resolve_link_cached(ctx, &mut open_target.host_netlink, request)?,
+    };
+
+    let mut draft = AttachmentDraft::new(
+        ctx,
+        open_target,
+        request,
+        others,
+        attach_point_and_rules,
+        host_snapshot,
+    )?;
+    if let Some(nic) = returned_nic {
+        draft.record.original_nic_state = Some(nic.clone());
+    }
+    draft.record.replaces = Some(Box::new(replaced.clone()));
+    Ok(draft)
 }

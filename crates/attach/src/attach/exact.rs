@@ -1,7 +1,10 @@
 //! `attach --exact`: makes an attachment match the request exactly, in place if possible, and
-//! otherwise with a new link.
+//! otherwise with a new link. Start at `attach_dropping_omitted_settings`.
+//!
+//! An *attachment* is one interface that netpipe gave to a *target* (a container, process or
+//! namespace), and its *record* describes it in the store. A change *in place* keeps the interface.
+//! A *self-managed* target manages its own addresses and routes.
 
-use std::ops::ControlFlow::{Break, Continue};
 use std::slice::from_ref;
 use std::time::Duration;
 
@@ -33,6 +36,7 @@ use netpipe_registry::record::{AddressRecord, AttachmentRecord};
 use netpipe_spec::{AttachRequest, IPV6_MIN_MTU, LinkKind};
 use netpipe_tenants::services;
 
+/// The request for an in-place change, and the records that it starts from.
 #[derive(Clone, Copy)]
 struct ExactChangeInput<'a> {
     request: &'a AttachRequest,
@@ -49,27 +53,43 @@ pub fn attach_dropping_omitted_settings(
     request: &AttachRequest,
     wait: Option<Duration>,
 ) -> Result<AttachOutcome> {
-    // `Break` holds the final outcome. `Continue` means that other attachments need a new MTU
-    // first.
-    let result =
+    let result = attach_with_neighbour_mtu_update(ctx, request, wait);
+    update_dns_and_restart_renewer(ctx, request, result)
+}
+
+/// The result of the first attempt at an exact attach.
+enum FirstAttempt {
+    Done(Box<AttachOutcome>),
+    /// The bridge's other attachments need a new MTU first.
+    NeedsMtuUpdate(Box<NeighbourMtuUpdate>),
+}
+
+/// Creates or updates the attachment, after changing the MTU of its neighbours if that is needed.
+fn attach_with_neighbour_mtu_update(
+    ctx: &Context,
+    request: &AttachRequest,
+    wait: Option<Duration>,
+) -> Result<AttachOutcome> {
+    let first_attempt =
         with_locked_recovered_target(ctx, request, wait, |open_target, request, records| {
             if let Some(mtu_update) = plan_neighbour_mtu_update(ctx, request, records)? {
-                return Ok(Continue(mtu_update));
+                return Ok(FirstAttempt::NeedsMtuUpdate(Box::new(mtu_update)));
             }
-            create_or_update_attachment(ctx, open_target, request, records).map(Break)
-        });
+            let outcome = create_or_update_attachment(ctx, open_target, request, records)?;
+            Ok(FirstAttempt::Done(Box::new(outcome)))
+        })?;
+    let mtu_update = match first_attempt {
+        FirstAttempt::Done(outcome) => return Ok(*outcome),
+        FirstAttempt::NeedsMtuUpdate(mtu_update) => mtu_update,
+    };
 
     // Change the MTU of the bridge's other attachments only after this target's lock is released,
     // so that two concurrent MTU changes cannot deadlock.
-    let result = result.and_then(|progress| match progress {
-        Break(outcome) => Ok(outcome),
-        Continue(mtu_update) => mtu_update.apply_then_run(ctx, || {
-            with_locked_recovered_target(ctx, request, wait, |open_target, request, records| {
-                create_or_update_attachment(ctx, open_target, request, records)
-            })
-        }),
-    });
-    update_dns_and_restart_renewer(ctx, request, result)
+    mtu_update.apply_then_run(ctx, || {
+        with_locked_recovered_target(ctx, request, wait, |open_target, request, records| {
+            create_or_update_attachment(ctx, open_target, request, records)
+        })
+    })
 }
 
 /// Plans the MTU change that the request causes for the other attachments on the bridge. Returns
@@ -99,47 +119,58 @@ fn create_or_update_attachment(
     };
     ctx.origin.reject_engine_managed_link(record)?;
 
-    // Keep the link if possible: repair it first, then change its settings.
     let mut record = record.clone();
-    let mut host_snapshot = HostLinksAndNetworks::read(ctx, HostLinksByName::new())?;
-    if can_change_in_place(request, &record, &host_snapshot.networks)
-        && update::is_link_in_target(ctx, &open_target, &record)?
-    {
-        let skip = repair::NetAdminRepairMode::Skip;
-        match repair::repair_attachment(ctx, &mut open_target, &record, records, skip) {
-            Ok(repaired) => {
-                record = ctx.registry()?.attachment(&record.owner)?.unwrap_or(record);
-                let input = ExactChangeInput {
-                    request,
-                    before: &record,
-                    records,
-                };
-                let outcome = change_in_place(ctx, &mut open_target, &mut host_snapshot, input)?;
-                if let Some(outcome) = outcome {
-                    return Ok(if repaired.is_some() {
-                        mark_as_repaired(outcome)
-                    } else {
-                        outcome
-                    });
-                }
-            }
-            Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
-            // Fall through to recreating the link: the request may remove the setting that cannot
-            // be repaired.
-            Err(error) => tracing::debug!(%error, "the link cannot be repaired"),
-        }
+    if let Some(outcome) = try_keep_link(ctx, &mut open_target, request, &mut record, records)? {
+        return Ok(outcome);
     }
 
     remove::free_nic_if_gone_target_holds_it(ctx, &mut open_target, request)?;
     recreate_link(ctx, open_target, request, &record)
 }
 
-/// Reports a repair in the outcome, unless the outcome already reports another change.
-fn mark_as_repaired(mut outcome: AttachOutcome) -> AttachOutcome {
-    if outcome.change == AttachChangeKind::Unchanged {
+/// Repairs the existing link and then changes its settings. Returns `None` if the link must be
+/// recreated. Reads `record` again after the repair, which may have changed it.
+fn try_keep_link(
+    ctx: &Context,
+    open_target: &mut OpenTarget<'_>,
+    request: &AttachRequest,
+    record: &mut AttachmentRecord,
+    records: &[AttachmentRecord],
+) -> Result<Option<AttachOutcome>> {
+    let mut host_snapshot = HostLinksAndNetworks::read(ctx, HostLinksByName::new())?;
+    if !can_change_in_place(request, record, &host_snapshot.networks)
+        || !update::is_link_in_target(ctx, open_target, record)?
+    {
+        return Ok(None);
+    }
+
+    let skip = repair::NetAdminRepairMode::Skip;
+    let was_repaired = match repair::repair_attachment(ctx, open_target, record, records, skip) {
+        Ok(repaired) => repaired.is_some(),
+        Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
+        // A new link may still work: the request may remove the setting that cannot be repaired.
+        Err(error) => {
+            tracing::debug!(%error, "the link cannot be repaired");
+            return Ok(None);
+        }
+    };
+    if let Some(stored) = ctx.registry()?.attachment(&record.owner)? {
+        *record = stored;
+    }
+
+    let input = ExactChangeInput {
+        request,
+        before: record,
+        records,
+    };
+    let Some(mut outcome) = apply_to_existing_link(ctx, open_target, &mut host_snapshot, input)?
+    else {
+        return Ok(None);
+    };
+    if was_repaired && outcome.change == AttachChangeKind::Unchanged {
         outcome.change = AttachChangeKind::Repaired;
     }
-    outcome
+    Ok(Some(outcome))
 }
 
 /// Replaces the attachment. For a request typed on the command line, the new link still belongs to
@@ -165,7 +196,7 @@ fn recreate_link(
 
 /// Changes the attachment without recreating its link. Returns `None`, with nothing changed, if the
 /// new record turns out to need a new link.
-fn change_in_place(
+fn apply_to_existing_link(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     host_snapshot: &mut HostLinksAndNetworks,
@@ -177,6 +208,7 @@ fn change_in_place(
     let change = classify_in_place_change_for_report(ctx, request, before, host_snapshot);
     retry_on_address_conflict(ctx, open_target, request, |open_target| {
         let Some(planned) = plan_in_place_change(ctx, open_target, host_snapshot, input)? else {
+            // `Reserved` ends the retries, and `None` tells the caller to create a new link.
             return Ok(ReservationOutcome::Reserved(None));
         };
         ctx.probes.fail_and_schedule_if_pending()?;
@@ -188,19 +220,34 @@ fn change_in_place(
             planned.record,
         )?;
         Ok(updated.map(|record| {
-            Some(AttachOutcome {
-                change: if record == *before {
-                    AttachChangeKind::Unchanged
-                } else {
-                    change
-                },
-                freed: find_freed_addresses(before, &record),
-                warnings: planned.warnings,
-                changed_in_place: Some(Box::new(before.clone())),
+            Some(build_in_place_outcome(
+                change,
+                before,
                 record,
-            })
+                planned.warnings,
+            ))
         }))
     })
+}
+
+/// Builds the outcome of an in-place change. It reports `change`, unless the record is as before.
+fn build_in_place_outcome(
+    change: AttachChangeKind,
+    before: &AttachmentRecord,
+    record: AttachmentRecord,
+    warnings: Vec<String>,
+) -> AttachOutcome {
+    AttachOutcome {
+        change: if record == *before {
+            AttachChangeKind::Unchanged
+        } else {
+            change
+        },
+        freed: find_freed_addresses(before, &record),
+        warnings,
+        changed_in_place: Some(Box::new(before.clone())),
+        record,
+    }
 }
 
 /// Returns how to report an in-place change: `Replaced` if it changes or drops a setting,
@@ -249,12 +296,11 @@ fn plan_in_place_change(
         return Ok(None);
     }
 
-    // Draft the new record. `is_self_managed` (the target manages its own routes) is set only for
-    // this call, because only the draft needs it.
+    // Only the draft needs `is_self_managed`, so the flag is reset even if drafting fails.
     let mut others = records.to_vec();
     others.retain(|other| other.owner != before.owner);
     open_target.netns_state.is_self_managed = is_target_self_managed(ctx, open_target, before)?;
-    let draft = AttachmentDraft::for_in_place_change(
+    let draft_result = AttachmentDraft::for_in_place_change(
         ctx,
         open_target,
         request,
@@ -264,21 +310,45 @@ fn plan_in_place_change(
         host_snapshot,
     );
     open_target.netns_state.is_self_managed = false;
-    let draft = draft?;
+    let draft = draft_result?;
 
-    // Give up on changes that the existing link cannot take.
-    let is_renamed = open_target.netns_state.link(&before.owner.ifname).is_none();
-    if needs_new_link(before, &draft.record)
-        || is_renamed && update_steps::netns_config_differs(before, &draft.record)
-        || must_reclaim_default_route(before, &draft.record, &others)
-    {
+    if !can_link_take_change(open_target, before, &draft.record, &others) {
         return Ok(None);
     }
+    plan_steps_to_draft(ctx, open_target, before, draft, &others).map(Some)
+}
 
-    // Plan the steps from the old record to the new one.
+/// Returns whether the existing link can go from `before` to `after`. `others` are the target's other
+/// attachments.
+fn can_link_take_change(
+    open_target: &OpenTarget<'_>,
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+    others: &[AttachmentRecord],
+) -> bool {
+    if needs_new_link(before, after) {
+        return false;
+    }
+    let is_renamed = open_target.netns_state.link(&before.owner.ifname).is_none();
+    if is_renamed && update_steps::netns_config_differs(before, after) {
+        return false;
+    }
+    !must_reclaim_default_route(before, after, others)
+}
+
+/// Plans the steps from the record `before` to the drafted record.
+fn plan_steps_to_draft(
+    ctx: &Context,
+    open_target: &OpenTarget<'_>,
+    before: &AttachmentRecord,
+    draft: AttachmentDraft,
+    others: &[AttachmentRecord],
+) -> Result<PlannedAttachment> {
     let mut warnings = draft.in_place_change_warnings(before);
     let mut record = draft.record;
     record.saved = routes_and_sysctls_still_displaced(before, &record);
+
+    // Open the target again, to read the sysctls that this change needs.
     let mut reopened_target = OpenTarget::open(ctx, open_target.resolved_target, |netns_state| {
         update_steps::list_needed_sysctl_keys(before, &record, netns_state)
     })?;
@@ -290,24 +360,24 @@ fn plan_in_place_change(
         &record,
     )?;
 
+    // `before_tables` has the steps that run before the access lists and published ports change.
     let steps = [plan.before_tables, plan.steps].concat();
-    warnings.extend(multihomed::ports_lose_default_route_warning(
-        &steps, &others,
-    ));
-    Ok(Some(PlannedAttachment {
+    warnings.extend(multihomed::ports_lose_default_route_warning(&steps, others));
+    Ok(PlannedAttachment {
         record,
         steps,
         warnings,
-    }))
+    })
 }
 
 /// Returns whether the change from `before` to `after` cannot be applied to the existing link.
 pub(super) fn needs_new_link(before: &AttachmentRecord, after: &AttachmentRecord) -> bool {
     // A lease stores its router only if the lease provides the default route, so changing the
     // default route needs a new lease.
-    let [old_default, new_default] =
-        [before, after].map(|record| (&record.gateways, record.default_route, record.metric));
-    let needs_new_lease = !before.leasing.requested_kinds.is_empty() && old_default != new_default;
+    let changes_default_route = before.gateways != after.gateways
+        || before.default_route != after.default_route
+        || before.metric != after.metric;
+    let needs_new_lease = !before.leasing.requested_kinds.is_empty() && changes_default_route;
     // Below an MTU of 1280, the kernel discards the link's IPv6 settings (`addrconf_notify` in
     // net/ipv6/addrconf.c).
     let gains_ipv6 = before.mtu < IPV6_MIN_MTU && after.mtu >= IPV6_MIN_MTU;
@@ -358,7 +428,7 @@ pub fn dry_run_exact_attach(
         .unwrap_or_default();
 
     let in_place_plan =
-        try_plan_in_place(ctx, &mut open_target, &mut host_snapshot, request, &records)?;
+        plan_for_matching_link(ctx, &mut open_target, &mut host_snapshot, request, &records)?;
     let Some(planned) = in_place_plan else {
         let policy = ExistingAttachmentPolicy::Recreate;
         lines.extend(dry_run_with_given_networks(
@@ -389,7 +459,7 @@ pub fn dry_run_exact_attach(
 }
 
 /// Plans the request as a change to an existing link. Returns `None` if it needs a new link.
-fn try_plan_in_place(
+fn plan_for_matching_link(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     host_snapshot: &mut HostLinksAndNetworks,

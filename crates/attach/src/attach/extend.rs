@@ -1,4 +1,9 @@
 //! Plans the addresses and leases that a request adds to an existing attachment.
+//!
+//! An *attachment* is one interface that netpipe gave to a container. Its *attach point* is what it
+//! connects to on this host: a bridge, a NIC or a router. The address `auto` stands for one that
+//! netpipe allocates. A *shim* is the host's own subinterface on a NIC, through which the host
+//! reaches its containers there.
 
 use ipnetwork::IpNetwork;
 
@@ -23,66 +28,6 @@ pub struct PlannedAddressAdditions {
     pub warnings: Vec<String>,
 }
 
-/// Returns a pending copy of the record with the added addresses and leases.
-fn copy_record_with_added_addresses(
-    record: &AttachmentRecord,
-    request: &AttachRequest,
-    difference: &AttachRequestDiff,
-    added: &[IpNetwork],
-) -> AttachmentRecord {
-    let mut pending = record.clone();
-    pending.state = RecordState::Pending;
-    pending.addresses.extend(added);
-
-    if let Some(inherited) = &mut pending.inherited {
-        // If the attachment already has an `auto` address, mark the added addresses as explicitly
-        // requested, so that they are not mistaken for allocated ones.
-        if record.auto {
-            inherited
-                .own_addresses
-                .extend(added.iter().map(IpNetwork::ip));
-        }
-        if difference.needs_auto_address {
-            inherited.own_subnets = !request.subnets.is_empty();
-        }
-    }
-
-    pending.auto |= difference.needs_auto_address;
-    pending.adding = added.to_vec();
-    pending
-        .reserved
-        .retain(|ip| record.has_address(record.network.as_ref(), *ip));
-    pending.reserved.extend(request.requested_reserved_ips());
-
-    let leasing = &mut pending.leasing;
-    if leasing.requested_kinds.is_empty() {
-        leasing.options = request.dhcp_options();
-    }
-    leasing.no_probe |= request.no_probe;
-    leasing.requested_kinds.extend(&difference.missing_leases);
-    leasing.adding.clone_from(&difference.missing_leases);
-    pending
-}
-
-/// Fails if an added address is outside the subnets of the record's addresses. A routed attachment
-/// has routes only for those subnets.
-fn reject_addresses_in_new_subnets(record: &AttachmentRecord, added: &[IpNetwork]) -> Result<()> {
-    for ip in added {
-        let is_in_known_subnet = record
-            .addresses
-            .iter()
-            .any(|existing| existing.contains(ip.ip()));
-        if !is_in_known_subnet {
-            return Err(Error::conflict(format!(
-                "`{}` has no routes for the subnet of {ip}",
-                record.owner.ifname
-            ))
-            .with_hint("repeat the command with all its addresses and options, and --exact"));
-        }
-    }
-    Ok(())
-}
-
 /// Plans the addresses and leases that a request adds to an attachment.
 pub fn plan_address_additions(
     ctx: &Context,
@@ -99,12 +44,14 @@ pub fn plan_address_additions(
     // Skip the lookup for a physical NIC: it has been moved into the target, so the host no longer
     // has it.
     let attach_point = if difference.adds_addresses() && record.kind != LinkKind::Phys {
-        nic::resolve_request_attach_point(ctx, &mut open_target.host_netlink, request, None)?
+        let cached_link = None;
+        nic::resolve_request_attach_point(ctx, &mut open_target.host_netlink, request, cached_link)?
     } else {
         AttachPoint::Nothing
     };
 
-    // Choose the new addresses.
+    // Choose the new addresses. Name the interface, so that the overlap check does not count it as
+    // another link.
     let mut named_request = request.clone();
     named_request.ifname = Some(record.owner.ifname.clone());
     let added = choose_and_validate_ips(
@@ -124,25 +71,8 @@ pub fn plan_address_additions(
     managed_network::check_addresses_fit_network(&pending, network)?;
     policy_routing_step::reject_route_held_by_other_link(&pending, &open_target.netns_state)?;
 
-    // Plan the steps. The empty list means that no default route is added.
     let mut steps =
-        steps::plan_addresses_and_routes(&pending, &[], &added, &open_target.netns_state)?;
-    // Skip the route steps: the attachment's routes already exist.
-    steps.retain(|step| !matches!(step, Step::AddRoute(_) | Step::DelRoute(_)));
-    steps.splice(..0, update::host_side_update_steps(Some(record), &pending)?);
-    steps.extend(nic_side::plan_shim_routes(
-        &mut open_target.host_netlink,
-        &pending,
-        &added,
-    )?);
-
-    if let AttachPoint::Router(router) = &attach_point {
-        reject_addresses_in_new_subnets(record, &added)?;
-        steps.splice(
-            ..0,
-            link_kind::routed::router_to_container_config_steps(&pending, router, &added)?,
-        );
-    }
+        plan_static_address_steps(open_target, &attach_point, record, &pending, &added)?;
 
     steps.extend(lease::dhcp_or_slaac_request_steps(
         &pending,
@@ -160,4 +90,119 @@ pub fn plan_address_additions(
         pending,
         steps,
     })
+}
+
+/// Plans the steps that configure the `added` addresses. `pending` is `record` with those addresses.
+fn plan_static_address_steps(
+    open_target: &mut OpenTarget<'_>,
+    attach_point: &AttachPoint,
+    record: &AttachmentRecord,
+    pending: &AttachmentRecord,
+    added: &[IpNetwork],
+) -> Result<Vec<Step>> {
+    // The attachment's routes already exist, so the target needs no route steps.
+    let no_default_routes = &[];
+    let mut target_steps = steps::plan_addresses_and_routes(
+        pending,
+        no_default_routes,
+        added,
+        &open_target.netns_state,
+    )?;
+    target_steps.retain(|step| !matches!(step, Step::AddRoute(_) | Step::DelRoute(_)));
+    let host_steps = update::host_side_update_steps(Some(record), pending)?;
+    let shim_steps = nic_side::plan_shim_routes(&mut open_target.host_netlink, pending, added)?;
+
+    let mut steps = Vec::new();
+    if let AttachPoint::Router(router) = attach_point {
+        reject_addresses_in_new_subnets(record, added)?;
+        steps.extend(link_kind::routed::router_to_container_config_steps(
+            pending, router, added,
+        )?);
+    }
+    steps.extend(host_steps);
+    steps.extend(target_steps);
+    steps.extend(shim_steps);
+    Ok(steps)
+}
+
+/// Returns a pending copy of the record with the added addresses and leases.
+fn copy_record_with_added_addresses(
+    record: &AttachmentRecord,
+    request: &AttachRequest,
+    difference: &AttachRequestDiff,
+    added: &[IpNetwork],
+) -> AttachmentRecord {
+    let mut pending = record.clone();
+    pending.state = RecordState::Pending;
+    add_addresses_to_record(&mut pending, request, difference, added);
+
+    // Keep only the reserved addresses that the attachment has, and add those of the request.
+    pending
+        .reserved
+        .retain(|ip| record.has_address(record.network.as_ref(), *ip));
+    pending.reserved.extend(request.requested_reserved_ips());
+
+    add_leases_to_record(&mut pending, request, difference);
+    pending
+}
+
+/// Adds the addresses, and notes which of them `auto` allocated.
+fn add_addresses_to_record(
+    record: &mut AttachmentRecord,
+    request: &AttachRequest,
+    difference: &AttachRequestDiff,
+    added: &[IpNetwork],
+) {
+    record.addresses.extend(added);
+    // Crash recovery removes the addresses that are still in `adding`.
+    record.adding = added.to_vec();
+
+    // `inherited` tells the settings that came from the network from the request's *own* ones.
+    if let Some(inherited) = &mut record.inherited {
+        // If the attachment already has an `auto` address, mark the added addresses as explicitly
+        // requested, so that they are not mistaken for allocated ones.
+        if record.auto {
+            inherited
+                .own_addresses
+                .extend(added.iter().map(IpNetwork::ip));
+        }
+        if difference.needs_auto_address {
+            inherited.own_subnets = !request.subnets.is_empty();
+        }
+    }
+    record.auto |= difference.needs_auto_address;
+}
+
+/// Adds the missing kinds of lease. The first lease also sets the DHCP options.
+fn add_leases_to_record(
+    record: &mut AttachmentRecord,
+    request: &AttachRequest,
+    difference: &AttachRequestDiff,
+) {
+    let leasing = &mut record.leasing;
+    if leasing.requested_kinds.is_empty() {
+        leasing.options = request.dhcp_options();
+    }
+    leasing.no_probe |= request.no_probe;
+    leasing.requested_kinds.extend(&difference.missing_leases);
+    leasing.adding.clone_from(&difference.missing_leases);
+}
+
+/// Fails if an added address is outside the subnets of the record's addresses. A routed attachment
+/// has routes only for those subnets.
+fn reject_addresses_in_new_subnets(record: &AttachmentRecord, added: &[IpNetwork]) -> Result<()> {
+    for ip in added {
+        let is_in_known_subnet = record
+            .addresses
+            .iter()
+            .any(|existing| existing.contains(ip.ip()));
+        if !is_in_known_subnet {
+            return Err(Error::conflict(format!(
+                "`{}` has no routes for the subnet of {ip}",
+                record.owner.ifname
+            ))
+            .with_hint("repeat the command with all its addresses and options, and --exact"));
+        }
+    }
+    Ok(())
 }

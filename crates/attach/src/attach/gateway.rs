@@ -47,10 +47,15 @@ pub fn find_for_default_route(
     }
 
     if gateways.is_empty() && record.gateways.is_empty() {
-        Err(no_gateway_error(host, record, attach_point, *first_ip)?)
-    } else {
-        Ok(gateways)
+        let host_gateway = find_host_gateway_in_subnet(host, attach_point, *first_ip)?;
+        return Err(no_gateway_error(
+            record,
+            attach_point,
+            *first_ip,
+            host_gateway,
+        ));
     }
+    Ok(gateways)
 }
 
 /// Returns whether the record has a gateway for the family of `ip`, or will get one from a lease.
@@ -72,14 +77,20 @@ fn has_gateway_for_family(record: &AttachmentRecord, ip: IpNetwork) -> bool {
 fn is_multi_access_link(record: &AttachmentRecord, attach_point: &AttachPoint) -> bool {
     match attach_point {
         AttachPoint::Bridge(_) | AttachPoint::Ovs(_) | AttachPoint::Router(_) => true,
+        // A macvlan or ipvlan on a NIC.
         AttachPoint::OnNic(_) => !record
             .nic_mode()
             .is_some_and(NicSubinterfaceMode::is_routed),
         // Only a real NIC is on a shared segment: a virtual link that is moved into the target is a
         // veth pair or a tunnel, and so point-to-point.
-        AttachPoint::Nic(_, link) => link.kind.is_none(),
+        AttachPoint::Nic(_, link) => is_real_nic(link),
         AttachPoint::Nothing | AttachPoint::Veth => false,
     }
+}
+
+/// Returns whether the link is a NIC. Only virtual links have a kind.
+fn is_real_nic(link: &Link) -> bool {
+    link.kind.is_none()
 }
 
 /// Returns the host's addresses on the bridge, except link-scoped ones. Empty if the attach point
@@ -110,14 +121,29 @@ fn list_bridge_addresses(
         .collect())
 }
 
-/// Builds the error for a missing gateway. It suggests the host's own gateway on that link, if that
-/// gateway is in the subnet of `ip`.
-fn no_gateway_error(
+/// Returns a gateway that the host itself uses on the attach point's link, in the subnet of `ip`.
+fn find_host_gateway_in_subnet(
     host: &mut NetlinkSocket,
+    attach_point: &AttachPoint,
+    ip: IpNetwork,
+) -> Result<Option<IpAddr>> {
+    let routes =
+        route::list_main_table(host).or_fail_with(|| "cannot read the host's routes".into())?;
+    let link = attach_point.host_link().map(|link| link.index);
+    let mut gateways = routes
+        .iter()
+        .filter(|route| Some(route.link) == link)
+        .filter_map(|route| route.gateway);
+    Ok(gateways.find(|gateway| ip.contains(*gateway)))
+}
+
+/// Builds the error for a missing gateway for `ip`. It suggests `host_gateway`, if there is one.
+fn no_gateway_error(
     record: &AttachmentRecord,
     attach_point: &AttachPoint,
     ip: IpNetwork,
-) -> Result<Error> {
+    host_gateway: Option<IpAddr>,
+) -> Error {
     let name = escape_and_truncate(record.link.as_str());
     let error = Error::usage(if attach_point.host_link().is_some_and(Link::is_bridge) {
         format!(
@@ -128,20 +154,12 @@ fn no_gateway_error(
         format!("--default-route requires a gateway, and none is known for `{name}`")
     });
 
-    let routes =
-        route::list_main_table(host).or_fail_with(|| "cannot read the host's routes".into())?;
-    let link = attach_point.host_link().map(|link| link.index);
-    let host_gateway = routes
-        .iter()
-        .filter(|route| Some(route.link) == link)
-        .find_map(|route| route.gateway.filter(|gateway| ip.contains(*gateway)));
-
-    Ok(match host_gateway {
+    match host_gateway {
         Some(gateway) => error.with_hint(format!(
             "specify the gateway; the host's own router there is --gateway {gateway}"
         )),
         None => {
             error.with_hint("specify it with --gateway IP, or register it: netpipe network add")
         }
-    })
+    }
 }

@@ -1,12 +1,15 @@
 //! Creates new attachments for one target, or for several targets in one store transaction. Each
 //! target gets all of its attachments or none. Each target is locked, entered and read only once,
-//! and each plan accounts for the target's earlier plans.
+//! and each plan accounts for the target's earlier plans. Start at `create_attachments`.
+//!
+//! A *target* is a container, process or namespace, and an *attachment* is one interface that
+//! netpipe gives to it. A *renewer* is the background process that renews DHCP leases. A *backend*
+//! is an attachment behind a load-balanced service.
 
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use super::compare::{find_matching_attachment, subnet_overlaps_attachment};
-use super::draft::{AttachmentDraft, HostLinksAndNetworks};
+use super::draft::{AttachmentDraft, HostLinksAndNetworks, PlannedAttachment};
 use super::open::open_target_for_requests;
 use super::{AttachChangeKind, AttachOutcome};
 use crate::change::transaction::{
@@ -34,6 +37,12 @@ use netpipe_tenants::services::allocate::CreatedServiceIds;
 /// The maximum number of operations in a store transaction (etcd's default for `--max-txn-ops`).
 pub const MAX_TXN_OPS: usize = 128;
 
+/// The outcome of each request of one job, or the error that made all of them fail.
+type JobResult = Result<Vec<AttachOutcome>>;
+
+/// Each target's outcomes, or an address conflict that prevented all attachments.
+type BatchOutcome = ReservationOutcome<PerTargetResults<AttachOutcome>>;
+
 /// One target's part of a batch.
 #[derive(Debug)]
 pub struct TargetAttachJob<'a> {
@@ -50,17 +59,16 @@ pub fn is_request_batchable(request: &AttachRequest) -> bool {
 
 /// Returns the number of store transaction operations that a batchable request needs.
 pub fn count_txn_ops(request: &AttachRequest) -> usize {
-    2 + request.addresses.len()
+    // The attachment's record, and its entry in the index of attachments by link.
+    const FIXED_OPS: usize = 2;
+    FIXED_OPS + request.addresses.len()
 }
 
 /// Attaches to several targets in one batch, and returns each target's outcome. Returns `None`,
 /// with no attachment created, if a request does more than create a new attachment, if another
 /// process interfered, or on any error before the steps run. The caller then runs the requests one
 /// by one.
-pub fn try_attach_targets(
-    ctx: &Context,
-    jobs: &[TargetAttachJob<'_>],
-) -> Option<Vec<Result<Vec<AttachOutcome>>>> {
+pub fn try_attach_targets(ctx: &Context, jobs: &[TargetAttachJob<'_>]) -> Option<Vec<JobResult>> {
     if let Some(results) = lock_targets_and_attach_batch(ctx, jobs) {
         return Some(results);
     }
@@ -80,9 +88,9 @@ pub fn try_attach_targets(
 fn lock_targets_and_attach_batch(
     ctx: &Context,
     jobs: &[TargetAttachJob<'_>],
-) -> Option<Vec<Result<Vec<AttachOutcome>>>> {
-    let targets = jobs.iter().map(|job| &job.resolved_target.target);
-    let _target_locks = ctx.lock_targets(targets).ok()?;
+) -> Option<Vec<JobResult>> {
+    let target_ids = jobs.iter().map(|job| &job.resolved_target.target);
+    let _target_locks = ctx.lock_targets(target_ids).ok()?;
     if !jobs
         .iter()
         .all(|job| job.resolved_target.still_has_same_netns())
@@ -90,44 +98,47 @@ fn lock_targets_and_attach_batch(
         return None;
     }
 
-    // Recover and open each target.
-    let records: Vec<_> = jobs
-        .iter()
-        .map(|job| recover::recover_pending_records(ctx, &job.resolved_target))
-        .collect::<Result<_>>()
-        .ok()?;
-    let mut open_targets: Vec<_> = jobs
-        .iter()
-        .zip(&records)
-        .map(|(job, records)| {
-            open_target_for_requests(ctx, &job.resolved_target, None, &job.requests, records)
-        })
-        .collect::<Result<_>>()
-        .ok()?;
-    let targets = open_targets
-        .iter_mut()
-        .zip(jobs)
-        .zip(&records)
-        .map(|((open_target, job), records)| OpenTargetWithRequests {
-            open_target,
-            requests: &job.requests,
-            records,
-            replaced: None,
-        })
-        .collect();
-
-    // Create all attachments. An address conflict ends the batch.
-    let outcome = create_attachments(ctx, targets, AttachBatchMode::Batched).ok()?;
-    let ReservationOutcome::Reserved(results) = outcome else {
+    // An address conflict ends the batch.
+    let ReservationOutcome::Reserved(results) = attach_locked_targets(ctx, jobs).ok()? else {
         return None;
     };
 
-    let results_with_jobs = results.targets.into_iter().zip(jobs);
-    Some(
-        results_with_jobs
-            .map(|(result, job)| result.map_err(|error| add_job_prefix(error, job)))
-            .collect(),
-    )
+    let mut job_results = Vec::new();
+    for (result, job) in results.targets.into_iter().zip(jobs) {
+        job_results.push(result.map_err(|error| add_job_prefix(error, job)));
+    }
+    Some(job_results)
+}
+
+/// Recovers the unfinished records of all targets, opens the targets, and creates the attachments.
+fn attach_locked_targets(ctx: &Context, jobs: &[TargetAttachJob<'_>]) -> Result<BatchOutcome> {
+    let mut records_per_job = Vec::new();
+    for job in jobs {
+        records_per_job.push(recover::recover_pending_records(ctx, &job.resolved_target)?);
+    }
+
+    let mut open_targets = Vec::new();
+    for (job, records) in jobs.iter().zip(&records_per_job) {
+        let veth_peer = None;
+        open_targets.push(open_target_for_requests(
+            ctx,
+            &job.resolved_target,
+            veth_peer,
+            &job.requests,
+            records,
+        )?);
+    }
+
+    let mut targets = Vec::new();
+    for (index, open_target) in open_targets.iter_mut().enumerate() {
+        targets.push(OpenTargetWithRequests {
+            open_target,
+            requests: &jobs[index].requests,
+            records: &records_per_job[index],
+            replaced: None,
+        });
+    }
+    create_attachments(ctx, targets, AttachBatchMode::Batched)
 }
 
 /// Prefixes the error with the job's target and its link, or its number of links.
@@ -176,7 +187,7 @@ pub fn create_attachments(
     ctx: &Context,
     mut targets: Vec<OpenTargetWithRequests<'_, '_>>,
     batch_mode: AttachBatchMode,
-) -> Result<ReservationOutcome<PerTargetResults<AttachOutcome>>> {
+) -> Result<BatchOutcome> {
     // The link locks keep other processes from creating or deleting these host links until the
     // steps are done.
     let (link_locks, mut host_snapshot) =
@@ -227,37 +238,47 @@ fn reserve_apply_and_commit_plans(
     targets: Vec<OpenTargetWithRequests<'_, '_>>,
     plans: Vec<TargetAttachPlan>,
     locks: Vec<FileLock>,
-) -> Result<ReservationOutcome<PerTargetResults<AttachOutcome>>> {
-    let target_plans = targets.into_iter().zip(&plans).map(|(target, plan)| {
+) -> Result<BatchOutcome> {
+    let mut target_plans = Vec::new();
+    for (target, plan) in targets.into_iter().zip(&plans) {
         let torn_down = target.replaced.map(|replaced| replaced.torn_down);
-        let to_reservation = |record| PendingRecordAndNewIps::new(record, torn_down);
-        TargetStepsAndReservations {
+        let reservations = plan
+            .records
+            .iter()
+            .map(|record| PendingRecordAndNewIps::new(record, torn_down))
+            .collect();
+        target_plans.push(TargetStepsAndReservations {
             open_target: target.open_target,
             steps: &plan.steps,
-            reservations: plan.records.iter().map(to_reservation).collect(),
-        }
-    });
+            reservations,
+        });
+    }
 
-    let outcome = transaction::reserve_apply_and_commit(ctx, target_plans.collect(), locks)?;
-    Ok(outcome.map(|results| PerTargetResults {
-        targets: results
-            .targets
-            .into_iter()
-            .zip(plans)
-            .map(|(records, plan)| Ok(records_to_outcomes(records?, plan.warnings)))
-            .collect(),
-    }))
+    let outcome = transaction::reserve_apply_and_commit(ctx, target_plans, locks)?;
+    Ok(outcome.map(|committed| combine_records_and_warnings(committed, plans)))
 }
 
-fn records_to_outcomes(
-    records: Vec<AttachmentRecord>,
-    warnings: Vec<Vec<String>>,
-) -> Vec<AttachOutcome> {
-    let outcome = |(record, warnings)| AttachOutcome {
+/// Turns each committed record into an outcome, with the warnings that were planned for it.
+fn combine_records_and_warnings(
+    committed: PerTargetResults<AttachmentRecord>,
+    plans: Vec<TargetAttachPlan>,
+) -> PerTargetResults<AttachOutcome> {
+    let to_outcome = |(record, warnings)| AttachOutcome {
         warnings,
         ..AttachOutcome::new(AttachChangeKind::Attached, record)
     };
-    records.into_iter().zip(warnings).map(outcome).collect()
+
+    let mut targets = Vec::new();
+    for (result, plan) in committed.targets.into_iter().zip(plans) {
+        targets.push(result.map(|records| {
+            records
+                .into_iter()
+                .zip(plan.warnings)
+                .map(to_outcome)
+                .collect()
+        }));
+    }
+    PerTargetResults { targets }
 }
 
 /// Fails if a planned MAC is already in use on the segment. Also fails if a planned address must
@@ -270,6 +291,7 @@ fn check_macs_and_schedule_probes(
     let requests = targets.iter().flat_map(|target| target.requests).copied();
     let records = plans.iter().flat_map(|plan| &plan.records);
     let planned: Vec<_> = requests.zip(records).collect();
+    // Any target's socket to the host will do.
     if let Some(OpenTargetWithRequests { open_target, .. }) = targets.first_mut() {
         ip_and_mac_in_use::reject_duplicate_macs(ctx, &mut open_target.host_netlink, &planned)?;
     }
@@ -289,6 +311,7 @@ fn lock_and_snapshot_host_links(
         .filter(|request| request.peer.is_none())
         .map(|request| &request.link.name)
         .collect();
+    // Any target's socket to the host will do.
     let Some(OpenTargetWithRequests {
         open_target,
         requests,
@@ -297,9 +320,11 @@ fn lock_and_snapshot_host_links(
     else {
         return Ok(Default::default());
     };
-
     let (mut locks, mut links) = ctx.lock_links(&mut open_target.host_netlink, &names)?;
-    if let ([request], AttachBatchMode::Unbatched) = (*requests, batch_mode)
+
+    // The requested NIC may still belong to an attachment whose target no longer exists.
+    if batch_mode == AttachBatchMode::Unbatched
+        && let [request] = *requests
         && remove::may_gone_target_hold_nic(request, links.get(&request.link.name))
     {
         // Release the locks first: moving the NIC back to the host takes the same link lock.
@@ -327,85 +352,109 @@ impl OpenTargetWithRequests<'_, '_> {
         host_snapshot: &mut HostLinksAndNetworks,
         batch_mode: AttachBatchMode,
     ) -> Result<TargetAttachPlan> {
-        let open_target = &mut *self.open_target;
         let mut plan = TargetAttachPlan::default();
-        let mut records = Cow::Borrowed(self.records);
+        // The target's existing records and, in a batch, those that are planned so far.
+        let mut known_records = self.records.to_vec();
 
         for request in self.requests {
-            let attach_point_and_rules =
-                host_snapshot.resolve_link_cached(ctx, &mut open_target.host_netlink, request)?;
-            // Attachments on a NIC are not batched: whether two links can share a NIC is known only
-            // once the first link exists.
-            if batch_mode == AttachBatchMode::Batched
-                && (attach_point_and_rules.is_on_nic()
-                    || find_matching_attachment(request, &records).is_some())
-            {
-                return Err(not_batchable_error());
-            }
+            let draft =
+                self.draft_attachment(ctx, host_snapshot, request, &known_records, batch_mode)?;
+            let mut planned = self.plan_drafted_attachment(ctx, draft, request, &known_records)?;
 
-            let mut draft = AttachmentDraft::new(
-                ctx,
-                open_target,
-                request,
-                &records,
-                attach_point_and_rules,
-                host_snapshot,
-            )?;
-            let previous = self.replaced.map(|replaced| replaced.original);
-            inherit_from_replaced_record(&mut draft.record, previous);
-
-            // When an engine connects a container there is no foreground process, so a background
-            // renewer must renew the leases.
-            let had_renewer = previous.is_some_and(|previous| previous.leasing.keep_renewed);
-            let needs_renewer = had_renewer || ctx.origin.engine_network().is_some();
-            if needs_renewer && !draft.record.leasing.requested_kinds.is_empty() {
-                draft.record.leasing.keep_renewed = true;
-            }
-
-            // Choose the addresses and plan the steps. If the container engine moves the link into
-            // the target, keep only the host's steps, because the engine configures the target's
-            // side.
-            let planned = draft.choose_addresses_and_plan(ctx, open_target, request);
-            let mut planned =
-                planned.map_err(|error| add_extend_existing_link_hint(error, request, &records))?;
-            if let Some(previous_run) = &open_target.previous_record {
-                lease_fallback::allow_fallback_in_steps(ctx, previous_run, &mut planned.steps);
-            }
-            if ctx.origin.leaves_link_on_host() {
-                planned.steps.retain(is_host_side_step);
-                planned.record.saved = SavedRoutesAndSysctls::default();
-            }
-
-            // In a batch, add this attachment to the snapshot and the records, so that the next
-            // request's plan accounts for it.
+            // In a batch, the next request's plan must account for this attachment.
             if batch_mode == AttachBatchMode::Batched {
                 if planned.steps.iter().any(step_prevents_batching) {
                     return Err(not_batchable_error());
                 }
                 add_planned_link_to_snapshot(
-                    &mut open_target.netns_state,
+                    &mut self.open_target.netns_state,
                     &planned.record,
                     &planned.steps,
                 );
-                records.to_mut().push(planned.record.clone());
+                known_records.push(planned.record.clone());
             }
 
-            // Add the attachment and its warnings to the target's plan.
-            plan.records.push(planned.record);
-            let mut warnings = planned.warnings;
-            warnings.extend(multihomed::ports_lose_default_route_warning(
-                &planned.steps,
-                self.records,
-            ));
-            warnings.extend(other_network_bypasses_vlan_warning(
-                open_target,
+            planned
+                .warnings
+                .extend(multihomed::ports_lose_default_route_warning(
+                    &planned.steps,
+                    self.records,
+                ));
+            planned.warnings.extend(other_network_bypasses_vlan_warning(
+                self.open_target,
                 request,
-                &records,
+                &known_records,
             ));
-            plan.warnings.push(warnings);
+            plan.records.push(planned.record);
+            plan.warnings.push(planned.warnings);
             plan.steps.extend(planned.steps);
         }
         Ok(plan)
+    }
+
+    /// Drafts the record for one request. In a batch, fails if the request must run by itself.
+    fn draft_attachment(
+        &mut self,
+        ctx: &Context,
+        host_snapshot: &mut HostLinksAndNetworks,
+        request: &AttachRequest,
+        known_records: &[AttachmentRecord],
+        batch_mode: AttachBatchMode,
+    ) -> Result<AttachmentDraft> {
+        let attach_point_and_rules =
+            host_snapshot.resolve_link_cached(ctx, &mut self.open_target.host_netlink, request)?;
+        // Attachments on a NIC are not batched: whether two links can share a NIC is known only once
+        // the first link exists.
+        if batch_mode == AttachBatchMode::Batched
+            && (attach_point_and_rules.is_on_nic()
+                || find_matching_attachment(request, known_records).is_some())
+        {
+            return Err(not_batchable_error());
+        }
+
+        let mut draft = AttachmentDraft::new(
+            ctx,
+            self.open_target,
+            request,
+            known_records,
+            attach_point_and_rules,
+            host_snapshot,
+        )?;
+        let previous = self.replaced.map(|replaced| replaced.original);
+        inherit_from_replaced_record(&mut draft.record, previous);
+
+        // When an engine connects a container there is no foreground process, so a background
+        // renewer must renew the leases.
+        let had_renewer = previous.is_some_and(|previous| previous.leasing.keep_renewed);
+        let needs_renewer = had_renewer || ctx.origin.engine_network().is_some();
+        if needs_renewer && !draft.record.leasing.requested_kinds.is_empty() {
+            draft.record.leasing.keep_renewed = true;
+        }
+        Ok(draft)
+    }
+
+    /// Chooses the draft's addresses and plans its steps.
+    fn plan_drafted_attachment(
+        &mut self,
+        ctx: &Context,
+        draft: AttachmentDraft,
+        request: &AttachRequest,
+        known_records: &[AttachmentRecord],
+    ) -> Result<PlannedAttachment> {
+        let mut planned = draft
+            .choose_addresses_and_plan(ctx, self.open_target, request)
+            .map_err(|error| add_extend_existing_link_hint(error, request, known_records))?;
+        if let Some(previous_run) = &self.open_target.previous_record {
+            lease_fallback::allow_fallback_in_steps(ctx, previous_run, &mut planned.steps);
+        }
+
+        // If the container engine moves the link into the target, keep only the host's steps,
+        // because the engine configures the target's side.
+        if ctx.origin.leaves_link_on_host() {
+            planned.steps.retain(is_host_side_step);
+            planned.record.saved = SavedRoutesAndSysctls::default();
+        }
+        Ok(planned)
     }
 }
 

@@ -4,6 +4,8 @@
 
 use std::rc::Rc;
 
+use ipnetwork::IpNetwork;
+
 use crate::link::nic;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -17,6 +19,168 @@ use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_tenants::ipam::network;
 
+/// The host state that attachment drafts share: the registered networks, and a cache of attach
+/// points.
+#[derive(Default)]
+pub struct HostLinksAndNetworks {
+    pub networks: Rc<NamedNetworkSpecs>,
+    /// The networks whose records cannot be decoded, for example because a newer netpipe wrote
+    /// them.
+    unreadable: Vec<NetworkName>,
+    /// The host links that have already been looked up by name.
+    links: HostLinksByName,
+    /// The attach points that have already been resolved.
+    attach_points: Vec<(AttachPointKey, AttachPointAndMissingRules)>,
+}
+
+impl HostLinksAndNetworks {
+    /// Creates a snapshot with the given networks and no cached links.
+    pub fn from_networks(networks: Vec<(NetworkName, NetworkSpec)>) -> Self {
+        Self {
+            networks: networks.into(),
+            ..Self::default()
+        }
+    }
+
+    /// Reads the registered networks from the store. `links` are the host links that the caller has
+    /// already looked up.
+    pub fn read(ctx: &Context, links: HostLinksByName) -> Result<Self> {
+        let mut snapshot = Self {
+            links,
+            ..Self::default()
+        };
+
+        let mut networks = Vec::new();
+        for (name, record) in ctx.registry()?.network_record_results()? {
+            match record {
+                Ok(record) => networks.push((name, with_primary_bridge_name(ctx, record.spec)?)),
+                Err(_) => snapshot.unreadable.push(name),
+            }
+        }
+
+        snapshot.networks = networks.into();
+        Ok(snapshot)
+    }
+
+    /// Caches the attach point of a request whose link does not exist yet.
+    pub fn insert_planned_link(
+        &mut self,
+        request: &AttachRequest,
+        point_and_rules: AttachPointAndMissingRules,
+    ) {
+        self.attach_points
+            .push((AttachPointKey::new(request), point_and_rules));
+    }
+
+    /// Resolves a request's link like `AttachPointAndMissingRules::resolve`, and caches the result.
+    /// On a cache miss, also warns if a firewall blocks the bridge.
+    pub fn resolve_link_cached(
+        &mut self,
+        ctx: &Context,
+        host: &mut NetlinkSocket,
+        request: &AttachRequest,
+    ) -> Result<AttachPointAndMissingRules> {
+        let cache_key = AttachPointKey::new(request);
+        let cached = self.attach_points.iter().find(|(key, _)| *key == cache_key);
+        if let Some((_, point_and_rules)) = cached {
+            return Ok(point_and_rules.clone());
+        }
+
+        let earlier_lookup = self.links.get(&request.link.name).cloned();
+        let point_and_rules =
+            AttachPointAndMissingRules::resolve(ctx, host, request, earlier_lookup)?;
+        self.warn_if_firewall_blocks(ctx, request, &point_and_rules);
+        self.attach_points
+            .push((cache_key, point_and_rules.clone()));
+        Ok(point_and_rules)
+    }
+
+    /// Warns about firewall rules that would block the bridge's traffic. The full check runs only
+    /// where blocking is likely. In other cases this costs one kernel query.
+    fn warn_if_firewall_blocks(
+        &self,
+        ctx: &Context,
+        request: &AttachRequest,
+        point_and_rules: &AttachPointAndMissingRules,
+    ) {
+        let AttachPoint::Bridge(bridge) = &point_and_rules.attach_point else {
+            return;
+        };
+
+        if request.no_firewall || !is_blocking_likely(request, bridge, &point_and_rules.rules) {
+            return;
+        }
+
+        let name = bridge.name();
+        let wants_dhcp = request.wants_ipv4_lease();
+        let subnets = self.list_subnets_on_bridge(request);
+        netpipe_host::firewall_check::warn_of_blocking_rules(ctx, |survey| {
+            survey.check_bridge(name, &subnets)?;
+            if wants_dhcp {
+                survey.check_dhcp(name)
+            } else {
+                Ok(())
+            }
+        });
+    }
+
+    /// Returns the request's static addresses, and the subnets of all networks on its bridge.
+    fn list_subnets_on_bridge(&self, request: &AttachRequest) -> Vec<IpNetwork> {
+        let mut subnets: Vec<_> = request
+            .static_addresses()
+            .map(|address| address.ip)
+            .collect();
+        for (_, spec) in self.networks.iter() {
+            if spec.bridge.as_ref() == Some(&request.link.name) {
+                subnets.extend(&spec.subnets);
+            }
+        }
+        subnets
+    }
+
+    /// Returns the spec of the registered network `name`, or `None` if there is no such network.
+    /// Fails if the network's record cannot be read.
+    pub fn network_by_name(&self, name: Option<&NetworkName>) -> Result<Option<NetworkSpec>> {
+        if let Some(name) = name.filter(|name| self.unreadable.contains(name)) {
+            return Err(Error::failed(format!(
+                "the record of the network `{name}` cannot be read"
+            ))
+            .with_hint("a newer netpipe may have written it: upgrade netpipe on this host"));
+        }
+
+        let network = self
+            .networks
+            .iter()
+            .find(|(candidate, _)| Some(candidate) == name);
+        Ok(network.map(|(_, spec)| spec.clone()))
+    }
+}
+
+/// If the network names its bridge by an alternative name (`altname` in `ip link`), resolves that name.
+fn with_primary_bridge_name(ctx: &Context, spec: NetworkSpec) -> Result<NetworkSpec> {
+    if let Some(bridge) = &spec.bridge
+        && ctx.records.link_names.is_altname(bridge)
+    {
+        return network::resolve_bridge_altname(ctx, spec);
+    }
+    Ok(spec)
+}
+
+/// Returns whether a firewall is likely to block the bridge: if the bridge has no carrier, if
+/// netpipe's accept rules are missing (as after an iptables reload), with DHCP, or if the host has
+/// another firewall.
+fn is_blocking_likely(
+    request: &AttachRequest,
+    bridge: &ExistingOrMissingBridge,
+    missing_rules: &[BridgeAcceptRule],
+) -> bool {
+    let has_carrier = matches!(bridge, ExistingOrMissingBridge::Existing(link) if link.carrier);
+    !has_carrier
+        || !missing_rules.is_empty()
+        || request.wants_ipv4_lease()
+        || firewall::has_tables_besides_iptables_and_engines().unwrap_or(false)
+}
+
 /// The attach point of a request, and the firewall rules that are missing for it if it is a bridge.
 #[derive(Debug, Clone)]
 pub struct AttachPointAndMissingRules {
@@ -25,15 +189,17 @@ pub struct AttachPointAndMissingRules {
 }
 
 impl AttachPointAndMissingRules {
-    /// Resolves a request's link. `cached_link` is the result of an earlier lookup by name, or
-    /// `None` if there was no lookup. A cached result stays valid while the link is locked.
+    /// Resolves a request's attach point. `earlier_lookup` is `None` if the link has not been
+    /// looked up by name, and `Some(None)` if the lookup found nothing. Its result stays valid
+    /// while the link is locked.
     fn resolve(
         ctx: &Context,
         host: &mut NetlinkSocket,
         request: &AttachRequest,
-        cached_link: Option<Option<Link>>,
+        earlier_lookup: Option<Option<Link>>,
     ) -> Result<Self> {
-        let attach_point = nic::resolve_request_attach_point(ctx, host, request, cached_link)?;
+        let attach_point = nic::resolve_request_attach_point(ctx, host, request, earlier_lookup)?;
+        // Reject a `--mode` that does not fit this kind of attach point.
         request.validated_nic_mode(attach_point.kind())?;
         if request.port_vlan().is_some() {
             vlan_filtering::check_can_enable(host, &attach_point, request.vlan_filtering)?;
@@ -64,20 +230,6 @@ impl AttachPointAndMissingRules {
     }
 }
 
-/// The host state that attachment drafts share: the registered networks, and a cache of resolved
-/// links.
-#[derive(Default)]
-pub struct HostLinksAndNetworks {
-    pub networks: Rc<NamedNetworkSpecs>,
-    /// The networks whose records cannot be decoded, for example because a newer netpipe wrote
-    /// them.
-    unreadable: Vec<NetworkName>,
-    /// The host links that have already been looked up by name.
-    links: HostLinksByName,
-    /// The attach points that have already been resolved.
-    attach_points: Vec<(AttachPointKey, AttachPointAndMissingRules)>,
-}
-
 /// The parts of a request that affect how its link is resolved.
 #[derive(PartialEq)]
 struct AttachPointKey {
@@ -95,138 +247,5 @@ impl AttachPointKey {
             has_vlan: request.port_vlan().is_some(),
             vlan_filtering: request.vlan_filtering,
         }
-    }
-}
-
-impl HostLinksAndNetworks {
-    /// Creates a snapshot with the given networks and no cached links.
-    pub fn from_networks(networks: Vec<(NetworkName, NetworkSpec)>) -> Self {
-        Self {
-            networks: networks.into(),
-            ..Self::default()
-        }
-    }
-
-    /// Reads the registered networks from the store. `links` are the host links that the caller has
-    /// already looked up.
-    pub fn read(ctx: &Context, links: HostLinksByName) -> Result<Self> {
-        let mut snapshot = Self {
-            links,
-            ..Self::default()
-        };
-
-        let mut networks = Vec::new();
-        for (name, record) in ctx.registry()?.network_record_results()? {
-            match record {
-                Ok(record) => {
-                    let is_altname = |bridge| ctx.records.link_names.is_altname(bridge);
-                    let spec = if record.spec.bridge.as_ref().is_some_and(is_altname) {
-                        network::resolve_bridge_altname(ctx, record.spec)?
-                    } else {
-                        record.spec
-                    };
-                    networks.push((name, spec));
-                }
-                Err(_) => snapshot.unreadable.push(name),
-            }
-        }
-
-        snapshot.networks = networks.into();
-        Ok(snapshot)
-    }
-
-    /// Caches `resolved_link` as the attach point of a request whose link does not exist yet.
-    pub fn insert_planned_link(
-        &mut self,
-        request: &AttachRequest,
-        resolved_link: AttachPointAndMissingRules,
-    ) {
-        self.attach_points
-            .push((AttachPointKey::new(request), resolved_link));
-    }
-
-    /// Resolves a request's link like `AttachPointAndMissingRules::resolve`, and caches the result.
-    /// On a cache miss, also warns if a firewall blocks the bridge.
-    pub fn resolve_link_cached(
-        &mut self,
-        ctx: &Context,
-        host: &mut NetlinkSocket,
-        request: &AttachRequest,
-    ) -> Result<AttachPointAndMissingRules> {
-        let cache_key = AttachPointKey::new(request);
-        let cached = self.attach_points.iter().find(|(key, _)| *key == cache_key);
-        if let Some((_, resolved_link)) = cached {
-            return Ok(resolved_link.clone());
-        }
-
-        let cached_link = self.links.get(&request.link.name).cloned();
-        let resolved_link = AttachPointAndMissingRules::resolve(ctx, host, request, cached_link)?;
-        self.warn_if_firewall_blocks(ctx, request, &resolved_link);
-        self.attach_points.push((cache_key, resolved_link.clone()));
-        Ok(resolved_link)
-    }
-
-    /// Warns about firewall rules that would block the bridge's traffic. The full check runs only
-    /// where blocking is likely: for a bridge without carrier, when netpipe's accept rules are
-    /// missing (as after an iptables reload), with DHCP, or if the host has another firewall. In
-    /// other cases this costs one kernel query.
-    fn warn_if_firewall_blocks(
-        &self,
-        ctx: &Context,
-        request: &AttachRequest,
-        resolved_link: &AttachPointAndMissingRules,
-    ) {
-        let AttachPoint::Bridge(bridge) = &resolved_link.attach_point else {
-            return;
-        };
-
-        let name = bridge.name();
-        let wants_dhcp = request.wants_ipv4_lease();
-        let has_carrier = matches!(bridge, ExistingOrMissingBridge::Existing(link) if link.carrier);
-        let is_blocking_likely = || {
-            let is_known_to_work = has_carrier && resolved_link.rules.is_empty() && !wants_dhcp;
-            !is_known_to_work
-                || firewall::has_tables_besides_iptables_and_engines().unwrap_or(false)
-        };
-        if request.no_firewall || !is_blocking_likely() {
-            return;
-        }
-
-        let network_subnets = self
-            .networks
-            .iter()
-            .map(|(_, spec)| spec)
-            .filter(|spec| spec.bridge.as_ref() == Some(&request.link.name))
-            .flat_map(|spec| spec.subnets.clone());
-        let subnets: Vec<_> = request
-            .static_addresses()
-            .map(|address| address.ip)
-            .chain(network_subnets)
-            .collect();
-        netpipe_host::firewall_check::warn_of_blocking_rules(ctx, |survey| {
-            survey.check_bridge(name, &subnets)?;
-            if wants_dhcp {
-                survey.check_dhcp(name)
-            } else {
-                Ok(())
-            }
-        });
-    }
-
-    /// Returns the spec of the registered network `name`, or `None` if there is no such network.
-    /// Fails if the network's record cannot be read.
-    pub fn network_by_name(&self, name: Option<&NetworkName>) -> Result<Option<NetworkSpec>> {
-        if let Some(name) = name.filter(|name| self.unreadable.contains(name)) {
-            return Err(Error::failed(format!(
-                "the record of the network `{name}` cannot be read"
-            ))
-            .with_hint("a newer netpipe may have written it: upgrade netpipe on this host"));
-        }
-
-        let network = self
-            .networks
-            .iter()
-            .find(|(candidate, _)| Some(candidate) == name);
-        Ok(network.map(|(_, spec)| spec.clone()))
     }
 }

@@ -1,5 +1,8 @@
 //! Validates requests whose target is the host itself. The host can only join a tenant's routed
 //! network, and no other host setting is changed.
+//!
+//! A *tenant* is an isolated group of networks with its own router. A *member* of a network is a
+//! container in it, or the host once it has joined.
 
 use clap::{Args as _, Command};
 use serde_json::Value;
@@ -37,8 +40,11 @@ pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
         return Ok(());
     }
 
-    let is_routed = request.link.kind == Some(LinkKind::Routed);
-    let Some(network) = request.network.as_ref().filter(|_| is_routed) else {
+    let routed_network = match request.link.kind {
+        Some(LinkKind::Routed) => request.network.as_ref(),
+        _ => None,
+    };
+    let Some(network) = routed_network else {
         return Err(Error::usage(
             "the target is in the host's own network namespace, which can only join a tenant's \
              routed network",
@@ -50,33 +56,33 @@ pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
 
     // `--ifname` is unsupported, but may repeat the name that the interface gets anyway.
     let name = names::host_member_ifname(network);
-    request
-        .config
-        .ifname
-        .take_if(|requested_name| *requested_name == name);
+    if request.config.ifname.as_ref() == Some(&name) {
+        request.config.ifname = None;
+    }
     if let Some(option) = find_unsupported_option(&request.config)? {
         return Err(unsupported_option_error(&option));
     }
+    reject_gateway_or_dhcp(request)?;
 
-    let is_auto_or_static_without_gateway = |address: &AddressSpec| match address {
+    request.ifname = Some(name);
+    // No engine is involved, but this flag keeps the network's default route off the host.
+    request.engine_sets_routes = true;
+    Ok(())
+}
+
+/// Fails unless each requested address is `auto`, or static and without a gateway.
+fn reject_gateway_or_dhcp(request: &AttachRequest) -> Result<()> {
+    let is_allowed = |address: &AddressSpec| match address {
         AddressSpec::Static(address) => address.gateway.is_none(),
         other => *other == AddressSpec::Auto,
     };
-    if !request
-        .addresses
-        .iter()
-        .all(is_auto_or_static_without_gateway)
-    {
-        return Err(Error::usage(
-            "the host needs an address of the network, without a gateway or DHCP",
-        )
-        .with_hint("omit the address, or specify one such as 10.0.0.5/24"));
+    if request.addresses.iter().all(is_allowed) {
+        return Ok(());
     }
-
-    request.ifname = Some(name);
-    // Keep the network's default route off the host.
-    request.engine_sets_routes = true;
-    Ok(())
+    Err(
+        Error::usage("the host needs an address of the network, without a gateway or DHCP")
+            .with_hint("omit the address, or specify one such as 10.0.0.5/24"),
+    )
 }
 
 fn unsupported_option_error(option: &str) -> Error {
@@ -94,6 +100,9 @@ fn unsupported_option_error(option: &str) -> Error {
 }
 
 /// Returns the first option that is set and is not in [`ALLOWED_OPTIONS`].
+///
+/// Clap lists the options, and the JSON form of `config` gives each option's value by its field
+/// name. So a new option is covered without a change here.
 fn find_unsupported_option(config: &AttachLinkOptions) -> Result<Option<String>> {
     let fields = serde_json::to_value(config).or_fail_with(|| "cannot read the options".into())?;
     let is_set = |value: &Value| match value {
@@ -132,8 +141,10 @@ pub(super) fn reject_second_tenant_link(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
 ) -> Result<()> {
-    let existing = others.iter().find(|other| other.tenant == record.tenant);
-    let Some((existing, tenant)) = existing.zip(record.tenant.as_ref()) else {
+    let Some(tenant) = &record.tenant else {
+        return Ok(());
+    };
+    let Some(existing) = others.iter().find(|other| other.tenant == record.tenant) else {
         return Ok(());
     };
 
@@ -173,17 +184,21 @@ pub(crate) fn check_subnets_against_host_routes(
         }
     }
 
-    // The link index 0 is a placeholder: only the routes' destinations are used.
-    let routes = lookup::read_managed_networks(ctx)?.host_routes_to_tenant_subnets(record, 0);
-    let warnings = routes.into_iter().filter_map(|route| {
+    // Only the routes' destinations are used, so the link does not matter.
+    let placeholder_link_index = 0;
+    let routes = lookup::read_managed_networks(ctx)?
+        .host_routes_to_tenant_subnets(record, placeholder_link_index);
+    let mut warnings = Vec::new();
+    for route in routes {
         let destination = route.to;
-        let description = find_overlap(route.to)?;
-        Some(format!(
-            "the host gets no route to the tenant's subnet {destination}, which overlaps \
-             {description}"
-        ))
-    });
-    Ok(warnings.collect())
+        if let Some(description) = find_overlap(destination) {
+            warnings.push(format!(
+                "the host gets no route to the tenant's subnet {destination}, which overlaps \
+                     {description}"
+            ));
+        }
+    }
+    Ok(warnings)
 }
 
 #[cfg(test)]
@@ -192,7 +207,7 @@ mod tests {
     use netpipe_spec::option_samples;
 
     #[test]
-    fn only_the_listed_options_fit() {
+    fn options_outside_the_allow_list_are_reported() {
         for (line, option) in [
             ("net:shop --in none --mtu 1400 --alias gpu --replace", None),
             ("net:shop --out none", Some("out")),

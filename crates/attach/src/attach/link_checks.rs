@@ -36,30 +36,42 @@ fn check_options_fit_link_kind(request: &AttachRequest, kind: LinkKind) -> Resul
         return reject(&format!("the flag `{flag}`"), "a Linux bridge");
     }
 
+    reject_options_unsupported_by_kind(request, kind)?;
+
+    if kind == LinkKind::Ipoib {
+        return Ok(());
+    }
+    if request.pkey.is_some() {
+        return reject("--pkey", IPOIB_DESCRIPTION);
+    }
+    if request.ipoib_options().mode.is_some() {
+        return reject("--mode", IPOIB_DESCRIPTION);
+    }
+    if request.take_default_route && kind != LinkKind::Phys {
+        return reject("--take-default-route", "a network interface that moves");
+    }
+    Ok(())
+}
+
+/// Rejects the general options that an InfiniBand interface or a moved NIC cannot have.
+fn reject_options_unsupported_by_kind(request: &AttachRequest, kind: LinkKind) -> Result<()> {
     let has_vlan = request.port_vlan().is_some();
     match kind {
         LinkKind::Ipoib if request.mac.is_some() => Err(Error::usage(
             "--mac cannot be used with an InfiniBand interface",
         )
         .with_hint("its address has 20 bytes and cannot be chosen")),
+        LinkKind::Ipoib if has_vlan => Err(Error::usage(
+            "--vlan and --trunk cannot be used with an InfiniBand interface",
+        )
+        .with_hint("InfiniBand has partitions instead: pass --pkey")),
         LinkKind::Phys if has_vlan => Err(Error::usage(
             "--vlan cannot be used with a network interface that moves into the target",
         )
         .with_hint(
             "move a VLAN of it: `ip link add link eth1 name eth1.10 type vlan id 10`, then \
-             `phys:eth1.10`",
+                 `phys:eth1.10`",
         )),
-        LinkKind::Ipoib if has_vlan => Err(Error::usage(
-            "--vlan and --trunk cannot be used with an InfiniBand interface",
-        )
-        .with_hint("InfiniBand has partitions instead: pass --pkey")),
-        LinkKind::Ipoib => Ok(()),
-        _ if request.pkey.is_some() => reject("--pkey", IPOIB_DESCRIPTION),
-        _ if request.ipoib_options().mode.is_some() => reject("--mode", IPOIB_DESCRIPTION),
-        LinkKind::Phys => Ok(()),
-        _ if request.take_default_route => {
-            reject("--take-default-route", "a network interface that moves")
-        }
         _ => Ok(()),
     }
 }
@@ -94,19 +106,19 @@ pub(super) fn check_ifname_free(open_target: &OpenTarget<'_>, ifname: &IfName) -
 /// currently missing.
 pub(super) fn reject_ifname_taken_by_veth_peer(
     open_target: &OpenTarget<'_>,
-    owner: &AttachmentId,
+    new_id: &AttachmentId,
 ) -> Result<()> {
     let mut veths = open_target.peer_veth_ends.iter();
-    let Some((ifname, pair_owner)) = veths.find(|(name, _)| *name == owner.ifname) else {
+    let Some((ifname, recorded_end)) = veths.find(|(name, _)| *name == new_id.ifname) else {
         return Ok(());
     };
 
     Err(Error::conflict(format!(
         "`{ifname}` of `{}` is the other end of the veth pair of `{}` of `{}`",
-        owner.target, pair_owner.ifname, pair_owner.target
+        new_id.target, recorded_end.ifname, recorded_end.target
     ))
     .with_hint(format!(
         "specify another name with --ifname, or detach that: netpipe detach {} {}",
-        pair_owner.target, pair_owner.ifname
+        recorded_end.target, recorded_end.ifname
     )))
 }

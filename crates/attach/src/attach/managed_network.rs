@@ -2,8 +2,13 @@
 //! published ports. The command line and all engines draft their records through this module, so
 //! they configure a container identically.
 //!
-//! A *managed network* is one whose gateway netpipe provides. In a *routed* network, each container
-//! has its own link to the tenant's router instead of a port on a shared bridge.
+//! A draft calls `fill_tenant_and_router_port`, chooses its addresses, and then calls
+//! `fill_routes_and_check_ports`.
+//!
+//! A *managed network* is one whose gateway netpipe provides. A *tenant* is an isolated group of
+//! networks with its own router. In a *routed* network, each container has its own link to that
+//! router, which ends in a *router port*, instead of a port on a shared bridge. A *backend* is an
+//! attachment behind a load-balanced service.
 
 use std::net::IpAddr;
 
@@ -19,7 +24,100 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AttachRequest, IfName, LinkKind, NetworkName, NetworkSpec, VlanId};
 use netpipe_tenants::managed_network;
 
+/// The name and the spec of an attachment's network. `None` if it has no registered network.
 type NamedNetwork<'n> = Option<(&'n NetworkName, &'n NetworkSpec)>;
+
+/// Checks that the record's link fits its network, and fills in the tenant and the router port.
+/// Runs before addresses are chosen.
+pub fn fill_tenant_and_router_port(
+    record: &mut AttachmentRecord,
+    spec: Option<&NetworkSpec>,
+) -> Result<()> {
+    let link = HostSideLink::from_record(record);
+    let network = record.network.as_ref().zip(spec);
+    reject_link_or_lease_mismatch(
+        &link,
+        record.leasing.requested_kinds.first().copied(),
+        network,
+    )?;
+
+    if record.kind == LinkKind::Routed {
+        record.router_port = Some(names::derive_host_ifname(
+            &record.owner,
+            record.netns_cookie,
+        )?);
+    }
+    record.tenant = network.and_then(|(_, spec)| spec.tenant.clone());
+    Ok(())
+}
+
+/// Whether an attachment gets a default route through its network's gateway even if the request has
+/// no `--default-route`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NetworkDefaultRouteMode {
+    Add,
+    /// No default route is added, because the container engine sets all routes itself or the target
+    /// is the host.
+    Omit,
+}
+
+/// Adds the network's routes to the record and checks its published ports. Runs after addresses are
+/// chosen.
+pub fn fill_routes_and_check_ports(
+    record: &mut AttachmentRecord,
+    spec: Option<&NetworkSpec>,
+    mode: NetworkDefaultRouteMode,
+) -> Result<()> {
+    // With `--default-route`, the gateways are added whatever the `mode`, and are checked too.
+    if record.default_route
+        && let Some(spec) = spec
+    {
+        add_network_gateways_to_record(record, spec);
+    }
+    check_addresses_fit_network(record, record.network.as_ref().zip(spec))?;
+    publish::check_ports_and_set_hairpin_flag(record, spec)?;
+
+    if let Some(spec) = spec
+        && network_provides_routes(record, spec)
+    {
+        add_network_routes(record, spec, mode);
+    }
+    Ok(())
+}
+
+fn network_provides_routes(record: &AttachmentRecord, spec: &NetworkSpec) -> bool {
+    // On an unmanaged network that Docker routes, Docker's gateway provides the default route.
+    spec.is_managed() || (spec.default_route && !record.is_routed_by_docker())
+}
+
+/// Adds the network's default route, its IPv6 subnet routes and a backend's reply routes.
+fn add_network_routes(
+    record: &mut AttachmentRecord,
+    spec: &NetworkSpec,
+    mode: NetworkDefaultRouteMode,
+) {
+    if mode == NetworkDefaultRouteMode::Add {
+        add_network_gateways_to_record(record, spec);
+    }
+    if spec.internal && !record.gateways.is_empty() {
+        record.metric.get_or_insert(INTERNAL_DEFAULT_ROUTE_METRIC);
+    }
+
+    // Put the routes to the IPv6 subnets in which the link has an address before the user's routes.
+    let has_address_in = |destination: IpNetwork| {
+        record
+            .addresses
+            .iter()
+            .any(|address| address.contains(destination.ip()))
+    };
+    let mut routes = managed_network::ipv6_subnet_routes_via_gateway(spec);
+    routes.retain(|route| has_address_in(route.destination) && !record.routes.contains(route));
+    record.routes.splice(..0, routes);
+
+    if record.backend.is_some() {
+        multihomed::add_reply_routes_to_record(record, spec);
+    }
+}
 
 /// Returns whether an attachment is on the link where a managed network has its gateway.
 pub fn is_on_gateway_link(record: &AttachmentRecord, spec: &NetworkSpec) -> bool {
@@ -55,7 +153,7 @@ impl<'a> HostSideLink<'a> {
 
 /// Rejects a link that does not lead to a managed network's gateway, a routed link without a
 /// managed network, and a DHCP or SLAAC request on a routed network.
-fn check_link_fits_network(
+fn reject_link_or_lease_mismatch(
     link: &HostSideLink<'_>,
     lease: Option<LeaseKind>,
     network: NamedNetwork<'_>,
@@ -88,30 +186,6 @@ fn check_link_fits_network(
     Ok(())
 }
 
-/// Checks that the record's link fits its network, and fills in the tenant and the router port.
-/// Runs before addresses are chosen.
-pub fn fill_tenant_and_router_port(
-    record: &mut AttachmentRecord,
-    spec: Option<&NetworkSpec>,
-) -> Result<()> {
-    let link = HostSideLink::from_record(record);
-    let network = record.network.as_ref().zip(spec);
-    check_link_fits_network(
-        &link,
-        record.leasing.requested_kinds.first().copied(),
-        network,
-    )?;
-
-    if record.kind == LinkKind::Routed {
-        record.router_port = Some(names::derive_host_ifname(
-            &record.owner,
-            record.netns_cookie,
-        )?);
-    }
-    record.tenant = network.and_then(|(_, spec)| spec.tenant.clone());
-    Ok(())
-}
-
 /// Runs the checks of [`fill_tenant_and_router_port`] and [`fill_routes_and_check_ports`] on a
 /// request whose target and link may not exist yet.
 pub fn check_request_fits_network(
@@ -125,7 +199,7 @@ pub fn check_request_fits_network(
         .find_map(LeaseKind::from_address_spec);
     let name = &request.link.name;
     let vlan = request.vlan;
-    check_link_fits_network(&HostSideLink { kind, name, vlan }, lease, network)?;
+    reject_link_or_lease_mismatch(&HostSideLink { kind, name, vlan }, lease, network)?;
 
     let mut addresses: Vec<_> = request
         .static_addresses()
@@ -162,6 +236,7 @@ pub fn check_addresses_fit_network(
     check_routed_network_ips_and_gateway(&record.addresses, &record.gateways, has_lease, network)
 }
 
+/// Does the checks of `check_addresses_fit_network` on the given parts of a record or request.
 fn check_routed_network_ips_and_gateway(
     addresses: &[IpNetwork],
     gateways: &[IpAddr],
@@ -204,65 +279,6 @@ fn check_routed_network_ips_and_gateway(
     Err(Error::usage(message).with_hint("omit the address and the gateway: netpipe chooses them"))
 }
 
-/// Whether an attachment gets a default route through its network's gateway even if the request has
-/// no `--default-route`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NetworkDefaultRouteMode {
-    Add,
-    /// No default route is added, because the container engine sets all routes itself or the target
-    /// is the host.
-    Omit,
-}
-
-/// Adds the network's routes to the record and checks its published ports. Runs after addresses are
-/// chosen.
-pub fn fill_routes_and_check_ports(
-    record: &mut AttachmentRecord,
-    spec: Option<&NetworkSpec>,
-    default_route: NetworkDefaultRouteMode,
-) -> Result<()> {
-    if record.default_route
-        && let Some(spec) = spec
-    {
-        add_network_gateways_to_record(record, spec);
-    }
-    let name = record.network.clone();
-    check_addresses_fit_network(record, name.as_ref().zip(spec))?;
-    publish::check_ports_and_set_hairpin_flag(record, spec)?;
-
-    // On an unmanaged network that Docker routes, Docker's gateway provides the default route.
-    let Some(spec) = spec else {
-        return Ok(());
-    };
-    let provides_routes =
-        spec.is_managed() || (spec.default_route && !record.is_routed_by_docker());
-    if !provides_routes {
-        return Ok(());
-    }
-
-    if default_route == NetworkDefaultRouteMode::Add {
-        add_network_gateways_to_record(record, spec);
-    }
-    if spec.internal && !record.gateways.is_empty() {
-        record.metric.get_or_insert(INTERNAL_DEFAULT_ROUTE_METRIC);
-    }
-
-    // Put the routes to the IPv6 subnets in which the link has an address before the user's routes.
-    let has_address_in = |destination: IpNetwork| {
-        record
-            .addresses
-            .iter()
-            .any(|address| address.contains(destination.ip()))
-    };
-    let mut routes = managed_network::ipv6_subnet_routes_via_gateway(spec);
-    routes.retain(|route| has_address_in(route.destination) && !record.routes.contains(route));
-    record.routes.splice(..0, routes);
-    if record.backend.is_some() {
-        multihomed::add_reply_routes_to_record(record, spec);
-    }
-    Ok(())
-}
-
 /// For each address whose IP family has no gateway in the record yet, adds the network's gateway
 /// for that address, if there is one.
 fn add_network_gateways_to_record(record: &mut AttachmentRecord, spec: &NetworkSpec) {
@@ -300,37 +316,45 @@ pub fn copy_without_network_defaults<'n>(
 ) -> AttachmentRecord {
     let mut stripped = record.clone();
     let is_security_inherited = requires_port_security(ctx, record, spec, all_networks);
-    stripped
-        .port_security
-        .take_if(|enabled| *enabled && is_security_inherited);
+    if is_security_inherited && stripped.port_security == Some(true) {
+        stripped.port_security = None;
+    }
 
-    // Decide whether the record's gateway came from the network. If the user chose a metric, the
-    // gateway counts as explicit, because a metric needs one. On the link that has a managed
-    // network's gateway, it always counts as the network's.
-    let inherits_default_route = |spec: &NetworkSpec| {
-        spec.default_route
-            && record
-                .metric
-                .is_none_or(|metric| metric == BACKUP_DEFAULT_ROUTE_METRIC)
-    };
-    if let Some(spec) =
-        spec.filter(|spec| is_on_gateway_link(record, spec) || inherits_default_route(spec))
+    if let Some(spec) = spec
+        && has_gateway_from_network(record, spec)
     {
-        let implied = [
-            managed_network::ipv6_subnet_routes_via_gateway(spec),
-            multihomed::build_backend_reply_routes(record, spec),
-        ]
-        .concat();
+        let mut network_routes = managed_network::ipv6_subnet_routes_via_gateway(spec);
+        network_routes.extend(multihomed::build_backend_reply_routes(record, spec));
         stripped.routes.retain(|route| {
-            !implied.contains(route) && !multihomed::is_host_route_to_service_ip(route)
+            !network_routes.contains(route) && !multihomed::is_host_route_to_service_ip(route)
         });
-        stripped.gateways.retain(|ip| !spec.gateways.contains(ip));
-        let implied_metric = if spec.internal {
-            INTERNAL_DEFAULT_ROUTE_METRIC
-        } else {
-            BACKUP_DEFAULT_ROUTE_METRIC
-        };
-        stripped.metric.take_if(|metric| *metric == implied_metric);
+        remove_network_default_route(&mut stripped, spec);
     }
     stripped
+}
+
+/// Returns whether the record's gateway counts as the network's rather than as the user's choice.
+fn has_gateway_from_network(record: &AttachmentRecord, spec: &NetworkSpec) -> bool {
+    if is_on_gateway_link(record, spec) {
+        return true;
+    }
+
+    // A metric needs a gateway, so a user who chose a metric has chosen the gateway too.
+    let has_user_metric = record
+        .metric
+        .is_some_and(|metric| metric != BACKUP_DEFAULT_ROUTE_METRIC);
+    spec.default_route && !has_user_metric
+}
+
+/// Removes the network's gateways from the record, and the metric that netpipe gave to their route.
+fn remove_network_default_route(record: &mut AttachmentRecord, spec: &NetworkSpec) {
+    record.gateways.retain(|ip| !spec.gateways.contains(ip));
+    let implied_metric = if spec.internal {
+        INTERNAL_DEFAULT_ROUTE_METRIC
+    } else {
+        BACKUP_DEFAULT_ROUTE_METRIC
+    };
+    if record.metric == Some(implied_metric) {
+        record.metric = None;
+    }
 }

@@ -1,9 +1,13 @@
 //! The `attach` command: resolves the target, plans the kernel changes, reserves the addresses in
 //! the store, applies the plan and commits the record.
 //!
+//! Start at `attach_target`. `create_update_or_replace` then chooses one of three paths:
+//! `create_attachment`, `update_in_place` or `replace_attachment`.
+//!
 //! The *target* is the container, process or namespace that gets the link. An *attachment* is one
 //! interface that netpipe gave to a target, and its *record* describes it in the store. A *renewer*
-//! is the background process that renews an attachment's DHCP leases.
+//! is the background process that renews an attachment's DHCP leases. A *reservation* sets an
+//! address aside without an owner.
 
 pub mod addresses;
 pub mod batch;
@@ -57,7 +61,7 @@ use netpipe_lookup::ResolvedTarget;
 use netpipe_registry::ReservationOutcome;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::{AddressConflict, MAX_CAS_ATTEMPTS};
-use netpipe_spec::AttachRequest;
+use netpipe_spec::{AccessLists, AttachRequest, ServiceName};
 use netpipe_tenants::{ConvergeScope, services};
 use open::open_target_for_requests;
 use previous_container_links::run_with_inherited_links_removed;
@@ -134,7 +138,7 @@ pub fn attach_target(
     request: &AttachRequest,
     wait: Option<Duration>,
 ) -> Result<AttachOutcome> {
-    let result = attach_or_update(ctx, request, wait, None);
+    let result = lock_target_and_attach(ctx, request, wait, None);
     update_dns_and_restart_renewer(ctx, request, result)
 }
 
@@ -145,11 +149,8 @@ pub fn attach_with_previous_leases(
     request: &AttachRequest,
     previous_run: Option<&AttachmentRecord>,
 ) -> Result<AttachOutcome> {
-    update_dns_and_restart_renewer(
-        ctx,
-        request,
-        attach_or_update(ctx, request, None, previous_run),
-    )
+    let result = lock_target_and_attach(ctx, request, None, previous_run);
+    update_dns_and_restart_renewer(ctx, request, result)
 }
 
 /// Finishes an attach: updates the target's `resolv.conf`, adds warnings, and restarts the
@@ -192,7 +193,9 @@ fn update_dns_and_restart_renewer(
     Ok(outcome)
 }
 
-fn attach_or_update(
+/// Does the part of an attach that needs the target's lock. `previous_run` is the record whose DHCP
+/// leases a new attachment may reuse.
+fn lock_target_and_attach(
     ctx: &Context,
     request: &AttachRequest,
     wait: Option<Duration>,
@@ -234,14 +237,7 @@ fn create_update_or_replace(
     }
 
     if difference.conflicts.is_empty() {
-        return update_and_repair_in_place(
-            ctx,
-            &mut open_target,
-            request,
-            record,
-            records,
-            difference,
-        );
+        return update_in_place(ctx, &mut open_target, request, record, records, difference);
     }
 
     remove::free_nic_if_gone_target_holds_it(ctx, &mut open_target, request)?;
@@ -299,8 +295,9 @@ pub fn recreate_attachment(
     update_dns_and_restart_renewer(ctx, request, result)
 }
 
-/// Locks the request's target, recovers its unfinished records, opens its namespace, and then runs
-/// `work` with the target's records.
+/// Locks the request's target, recovers its unfinished records, repairs what the request needs on
+/// the host, and then runs `work` with the open target and its records. An error gets the prefix
+/// "cannot attach ...".
 fn with_locked_recovered_target<T>(
     ctx: &Context,
     request: &AttachRequest,
@@ -312,40 +309,41 @@ fn with_locked_recovered_target<T>(
     } else {
         format!("`{}`", request.target)
     };
+    let error_prefix = format!("cannot attach {target} to `{}`", request.format_link_arg());
+    with_error_context(&error_prefix, || {
+        prepare_target_and_run(ctx, request, wait, work)
+    })
+}
 
-    with_error_context(
-        &format!("cannot attach {target} to `{}`", request.format_link_arg()),
-        || {
-            // Check the kernel now, because the repairs below run before the target is opened.
-            ctx.require_supported_kernel()?;
-            let (resolved_target, peer, _locks) =
-                veth::resolve_and_lock_targets(ctx, request, wait)?;
-            let request = &veth::with_canonical_peer_name(request, peer.as_ref());
-            let records = recover::recover_pending_records(ctx, &resolved_target)?;
+/// Runs the steps of `with_locked_recovered_target`, without prefixing errors.
+fn prepare_target_and_run<T>(
+    ctx: &Context,
+    request: &AttachRequest,
+    wait: Option<Duration>,
+    work: impl FnOnce(OpenTarget<'_>, &AttachRequest, &[AttachmentRecord]) -> Result<T>,
+) -> Result<T> {
+    // Check the kernel now, because the repairs below run before the target is opened.
+    ctx.require_supported_kernel()?;
+    let (resolved_target, peer, _locks) = veth::resolve_and_lock_targets(ctx, request, wait)?;
+    let request = &veth::with_canonical_peer_name(request, peer.as_ref());
+    let records = recover::recover_pending_records(ctx, &resolved_target)?;
 
-            let link = &request.link.name;
-            let bridge_was_recreated = bridge_repair::recreate_if_missing(ctx, link)?;
-            netpipe_tenants::converge(ctx, ConvergeScope::ForRequest(request))?;
-            recover::reclaim_abandoned_published_ports(ctx, &resolved_target.target, request)?;
+    // Repair the bridge, tenants and published ports that the request depends on.
+    let link = &request.link.name;
+    let bridge_was_recreated = bridge_repair::recreate_if_missing(ctx, link)?;
+    netpipe_tenants::converge(ctx, ConvergeScope::ForRequest(request))?;
+    recover::reclaim_abandoned_published_ports(ctx, &resolved_target.target, request)?;
 
-            let result = run_with_inherited_links_removed(
-                ctx,
-                &resolved_target,
-                request,
-                records,
-                |records| {
-                    work(
-                        open_target_for_requests(ctx, &resolved_target, peer, &[request], records)?,
-                        request,
-                        records,
-                    )
-                },
-            );
-            result.map_err(|error| {
-                add_was_repaired_hint(error, bridge_was_recreated, &format!("the bridge `{link}`"))
-            })
-        },
-    )
+    let open_and_work = |records: &[AttachmentRecord]| {
+        let open_target =
+            open_target_for_requests(ctx, &resolved_target, peer, &[request], records)?;
+        work(open_target, request, records)
+    };
+    let result =
+        run_with_inherited_links_removed(ctx, &resolved_target, request, records, open_and_work);
+    result.map_err(|error| {
+        add_was_repaired_hint(error, bridge_was_recreated, &format!("the bridge `{link}`"))
+    })
 }
 
 /// Adds a hint that `object` was repaired before the failure. The repair is not rolled back,
@@ -374,7 +372,7 @@ fn retry_on_address_conflict<T>(
         match attempt(open_target) {
             Ok(ReservationOutcome::Reserved(outcome)) => return Ok(outcome),
             Ok(ReservationOutcome::AddressInUse(conflict)) => {
-                free_conflicting_ip_or_fail(ctx, request, *conflict)?;
+                fail_unless_conflict_is_retryable(ctx, request, *conflict)?;
             }
             Err(error) => {
                 // The attempt may have failed only because it needs the result of an address probe.
@@ -418,12 +416,12 @@ fn create_attachment(
     })
 }
 
-/// Returns `Ok` if the attach should be retried after an address conflict.
+/// Fails with the address conflict, unless another attempt may succeed.
 ///
 /// That is the case if `auto` chose the address, or if a crashed netpipe process on this host had
 /// left the address allocated and it could be freed. With `--reserved`, a concurrent change to the
 /// address's reservation is retried too.
-fn free_conflicting_ip_or_fail(
+fn fail_unless_conflict_is_retryable(
     ctx: &Context,
     request: &AttachRequest,
     conflict: AddressConflict,
@@ -438,24 +436,24 @@ fn free_conflicting_ip_or_fail(
     let existing = &conflict.existing;
     let belongs_to_host_or_service =
         existing.host_link.is_some() || existing.service_name().is_some();
-    if belongs_to_host_or_service
-        || (existing.is_engine_reservation() && ctx.origin.engine_network().is_none())
-    {
+    let is_reserved_for_engine =
+        existing.is_engine_reservation() && ctx.origin.engine_network().is_none();
+    if belongs_to_host_or_service || is_reserved_for_engine || existing.owner.is_some() {
         return Err(conflict.into());
     }
 
-    match (&conflict.existing.owner, request.reserved) {
-        // The address was reserved, and the reservation changed concurrently, so retry.
-        (None, true) => Ok(()),
-        (None, false) => Err(Error::from(conflict).with_hint(
-            "to use the reserved address, pass --reserved, or `reserved: true` in a topology",
-        )),
-        (Some(_), _) => Err(conflict.into()),
+    // The address has no owner, so it is a reservation.
+    if request.reserved {
+        // The request may use the reservation, so the conflict came from a concurrent change.
+        return Ok(());
     }
+    Err(Error::from(conflict).with_hint(
+        "to use the reserved address, pass --reserved, or `reserved: true` in a topology",
+    ))
 }
 
-/// Copies the flags of a repeated request into the stored record: `named`, `pipework_for`,
-/// `no_probe` and `own_port_security`. Returns the new record, or `None` if nothing changed.
+/// Stores what a repeated request says about an attachment without changing its link. Returns the
+/// new record, or `None` if nothing changed.
 fn write_request_flags_to_store(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
@@ -470,11 +468,16 @@ fn write_request_flags_to_store(
     {
         updated.named = Some(true);
     }
+
+    // Remember the container for which the `pipework` command ran last.
     if request.is_from_pipework && updated.pipework_for.is_some() {
         let container = open_target.resolved_target.container.clone();
         updated.pipework_for = Some(container.unwrap_or_default());
     }
+
     updated.leasing.no_probe |= request.no_probe;
+    // Remember that the request itself asked for port security, which then no longer depends on the
+    // network's default.
     if let Some(inherited) = &mut updated.inherited {
         inherited.own_port_security |= request.port_security;
     }
@@ -488,7 +491,7 @@ fn write_request_flags_to_store(
 
 /// Updates an attachment that does not conflict with the request. Access lists and services are set
 /// first, so that a repaired or extended link never runs with the old ones.
-fn update_and_repair_in_place(
+fn update_in_place(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
@@ -500,6 +503,7 @@ fn update_and_repair_in_place(
         return repair_and_add_addresses(ctx, open_target, request, record, records, &difference);
     }
 
+    // Remove the lists and services from `difference`, which leaves the changes to the link.
     let lists = difference.lists.take();
     let services = difference.services.take();
     let network = record.network.as_ref();
@@ -507,41 +511,77 @@ fn update_and_repair_in_place(
     services::allocate::check_named_network_allows_backends(ctx, service_names, network)?;
     let new_services = services::allocate::find_missing_services(ctx, network, service_names)?;
 
-    // Apply the changes. `updated` holds the record after the last successful change, so that a
-    // rollback knows what to undo.
-    let mut updated = record.clone();
-    let update = || {
-        if let Some(lists) = lists {
-            updated = access::set_access_lists_and_names(ctx, record, lists, |_| {})?;
-        }
-        if let Some(services) = &services {
-            updated =
-                service_labels::set_services_and_reply_routes(ctx, open_target, record, services)?;
-        }
+    let mut applied = record.clone();
+    let result = set_lists_and_services(
+        ctx,
+        open_target,
+        record,
+        lists,
+        services.as_deref(),
+        &mut applied,
+    )
+    .and_then(|()| {
+        let records = with_record_replaced(records, &applied);
+        repair_and_add_addresses(ctx, open_target, request, &applied, &records, &difference)
+    });
 
-        let refresh = |other: &AttachmentRecord| {
-            if other.owner == updated.owner {
-                updated.clone()
-            } else {
-                other.clone()
+    match result {
+        Ok(mut outcome) => {
+            if outcome.change == AttachChangeKind::Unchanged {
+                outcome.change = AttachChangeKind::Updated;
             }
-        };
-        let records = Vec::from_iter(records.iter().map(refresh));
-        repair_and_add_addresses(ctx, open_target, request, &updated, &records, &difference)
-    };
-
-    match update() {
-        Ok(outcome) if outcome.change == AttachChangeKind::Unchanged => Ok(AttachOutcome {
-            change: AttachChangeKind::Updated,
-            ..outcome
-        }),
-        Ok(outcome) => Ok(outcome),
+            Ok(outcome)
+        }
         Err(error) => {
-            let error = roll_back_lists_and_services(ctx, record, &updated, error);
+            let error = roll_back_lists_and_services(ctx, record, &applied, error);
             new_services.remove_if_unused(ctx);
             Err(error)
         }
     }
+}
+
+/// Sets the access lists and then the services of `original`; `None` keeps them. Leaves in `applied`
+/// the record after the last successful change, so that a rollback knows what to undo.
+fn set_lists_and_services(
+    ctx: &Context,
+    open_target: &mut OpenTarget<'_>,
+    original: &AttachmentRecord,
+    lists: Option<AccessLists>,
+    services: Option<&[ServiceName]>,
+    applied: &mut AttachmentRecord,
+) -> Result<()> {
+    if let Some(lists) = lists {
+        *applied = set_access_lists(ctx, original, lists)?;
+    }
+    if let Some(services) = services {
+        *applied =
+            service_labels::set_services_and_reply_routes(ctx, open_target, original, services)?;
+    }
+    Ok(())
+}
+
+/// Sets an attachment's access lists and keeps its names. Returns the new record.
+fn set_access_lists(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    lists: AccessLists,
+) -> Result<AttachmentRecord> {
+    let keep_names = |_: &mut AttachmentRecord| {};
+    access::set_access_lists_and_names(ctx, record, lists, keep_names)
+}
+
+/// Returns a copy of `records` in which `replacement` takes the place of its older version.
+fn with_record_replaced(
+    records: &[AttachmentRecord],
+    replacement: &AttachmentRecord,
+) -> Vec<AttachmentRecord> {
+    let mut records = records.to_vec();
+    for record in &mut records {
+        if record.owner == replacement.owner {
+            record.clone_from(replacement);
+        }
+    }
+    records
 }
 
 /// Restores the access lists and services of `original` after a failed update. Returns `error`,
@@ -563,9 +603,7 @@ fn roll_back_lists_and_services(
     }
 
     let original_lists = original.own_access_lists();
-    if let Err(rollback_error) =
-        access::set_access_lists_and_names(ctx, original, original_lists, |_| {})
-    {
+    if let Err(rollback_error) = set_access_lists(ctx, original, original_lists) {
         error = error.with_hint(format!(
             "the new access lists remain in effect: {rollback_error}"
         ));
@@ -653,54 +691,87 @@ fn replace_attachment(
     // Lock the old attachment's veth peer too, because it may be in a third target.
     let _locks = ctx.lock_target_and_peer(record)?;
 
-    let leases_to_release = dhcp::find_leases_to_release(record, request);
-    // Release the leases while the link can still send.
-    let release_failure = remove::release_dhcp_leases_best_effort(
-        ctx,
-        TargetPresence::Here(resolved_target),
-        record,
-        &leases_to_release,
-    )
-    .pop();
-    let teardown = match release_failure {
-        Some((_, error)) => Err(error),
-        None => remove::tear_down_for_replacement(ctx, resolved_target, record),
-    };
+    let result =
+        release_leases_and_tear_down(ctx, resolved_target, request, record).and_then(|torn_down| {
+            let replaced = ReplacedRecord {
+                original: record,
+                torn_down: &torn_down,
+            };
+            create_replacement(
+                ctx,
+                resolved_target,
+                peer,
+                request,
+                replaced,
+                keeps_container_default_route,
+            )
+        });
+    let outcome =
+        result.map_err(|error| restore_and_add_hint(ctx, resolved_target, record, error))?;
 
-    // Create the new attachment in the target as the teardown left it.
-    let result = teardown.and_then(|torn_down| {
-        let mut others = ctx
-            .registry()?
-            .attachments_of_target(&resolved_target.target)?;
-        others.retain(|other| other.owner != record.owner);
-        let mut reopened_target =
-            open_target_for_requests(ctx, resolved_target, peer, &[request], &others)?;
-        reopened_target.netns_state.is_self_managed = keeps_container_default_route;
-        let replaced = ReplacedRecord {
-            original: record,
-            torn_down: &torn_down,
-        };
-        create_attachment(ctx, &mut reopened_target, request, &others, Some(replaced))
-    });
+    crate::change::resolv_conf::remove_netpipe_dns_if_unreachable(ctx, record);
+    Ok(AttachOutcome {
+        change: AttachChangeKind::Replaced,
+        freed: list_freed_addresses(record, &outcome.record),
+        ..outcome
+    })
+}
 
-    // Report the freed addresses, or restore the old attachment.
-    match result {
-        Ok(outcome) => {
-            crate::change::resolv_conf::remove_netpipe_dns_if_unreachable(ctx, record);
-            Ok(AttachOutcome {
-                change: AttachChangeKind::Replaced,
-                freed: list_freed_addresses(record, &outcome.record),
-                ..outcome
-            })
-        }
-        Err(error) => Err(match restore_with_retries(ctx, resolved_target, record) {
-            Ok(()) => error.with_hint("the previous attachment has been restored"),
-            Err(restore_error) => error.with_hint(format!(
-                "the previous attachment could not be restored ({restore_error}); repair it: \
+/// Releases the leases that `request` does not keep, while the link can still send, and then removes
+/// the link. Returns the record that stays in the store meanwhile.
+fn release_leases_and_tear_down(
+    ctx: &Context,
+    resolved_target: &ResolvedTarget,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> Result<AttachmentRecord> {
+    let leases = dhcp::find_leases_to_release(record, request);
+    let presence = TargetPresence::Here(resolved_target);
+    let mut failed_steps = remove::release_dhcp_leases_best_effort(ctx, presence, record, &leases);
+    if let Some((_step, error)) = failed_steps.pop() {
+        return Err(error);
+    }
+
+    remove::tear_down_for_replacement(ctx, resolved_target, record)
+}
+
+/// Opens the target again, as the teardown left it, and creates the new attachment there.
+fn create_replacement(
+    ctx: &Context,
+    resolved_target: &ResolvedTarget,
+    peer: Option<ResolvedTarget>,
+    request: &AttachRequest,
+    replaced: ReplacedRecord<'_>,
+    keeps_container_default_route: bool,
+) -> Result<AttachOutcome> {
+    let mut others = ctx
+        .registry()?
+        .attachments_of_target(&resolved_target.target)?;
+    others.retain(|other| other.owner != replaced.original.owner);
+
+    let mut open_target =
+        open_target_for_requests(ctx, resolved_target, peer, &[request], &others)?;
+    // A plan leaves the routes of a self-managed container alone, so a default route that the
+    // container has moved to another link stays there.
+    open_target.netns_state.is_self_managed = keeps_container_default_route;
+    create_attachment(ctx, &mut open_target, request, &others, Some(replaced))
+}
+
+/// Restores the old attachment after a failed replacement. Returns `error` with a hint that says
+/// whether that worked.
+fn restore_and_add_hint(
+    ctx: &Context,
+    resolved_target: &ResolvedTarget,
+    record: &AttachmentRecord,
+    error: Error,
+) -> Error {
+    match restore_with_retries(ctx, resolved_target, record) {
+        Ok(()) => error.with_hint("the previous attachment has been restored"),
+        Err(restore_error) => error.with_hint(format!(
+            "the previous attachment could not be restored ({restore_error}); repair it: \
                  netpipe check {} --repair",
-                resolved_target.target
-            )),
-        }),
+            resolved_target.target
+        )),
     }
 }
 
@@ -772,16 +843,11 @@ pub fn restore_torn_down_attachment(
 
     let mut open_target = OpenTarget::open_for_record(ctx, resolved_target, &stored_record)?;
     let records = registry.attachments_of_target(&resolved_target.target)?;
-    match repair::repair_attachment(
-        ctx,
-        &mut open_target,
-        &stored_record,
-        &records,
-        repair::NetAdminRepairMode::Restore,
-    )? {
-        None if stored_record.is_unfinished() => {
-            registry.activate_attachment(&stored_record).map(drop)
-        }
-        _ => Ok(()),
+    let mode = repair::NetAdminRepairMode::Restore;
+    let repaired =
+        repair::repair_attachment(ctx, &mut open_target, &stored_record, &records, mode)?;
+    if repaired.is_none() && stored_record.is_unfinished() {
+        registry.activate_attachment(&stored_record)?;
     }
+    Ok(())
 }

@@ -2,7 +2,8 @@
 //! neighbour's MTU changes. A *neighbour* is another attachment on the same bridge.
 //!
 //! A bridge without an explicit MTU takes the lowest MTU of its ports, and each new attachment
-//! inherits that MTU.
+//! inherits that MTU. A record's `port_mtu()` is the MTU of its port on the bridge, which can be
+//! higher than `mtu`, the MTU in the container.
 
 use crate::change::update::lock_and_update_attachment;
 use netpipe_base::{Error, Result};
@@ -27,6 +28,7 @@ impl NeighbourMtuUpdate {
         request: &AttachRequest,
         record: &AttachmentRecord,
     ) -> Result<Option<Self>> {
+        // A request for another link takes the attachment off this bridge, like a detach.
         let requested = if request.link.name == record.link {
             request.mtu.map(|mtu| mtu.0)
         } else {
@@ -49,18 +51,20 @@ impl NeighbourMtuUpdate {
         record: &AttachmentRecord,
     ) -> Result<Option<Self>> {
         if record.kind != LinkKind::Bridge
-            || record.own_mtu != Some(true)
+            || !has_user_chosen_mtu(record)
             || requested == Some(record.mtu)
         {
             return Ok(None);
         }
 
-        let inherited_mtu = record.port_mtu();
-        let Some(default_mtu) =
-            find_default_attachment_mtu(ctx, &record.link)?.filter(|mtu| *mtu != inherited_mtu)
-        else {
+        let old_mtu = record.port_mtu();
+        let Some(default_mtu) = find_default_attachment_mtu(ctx, &record.link)? else {
             return Ok(None);
         };
+        if default_mtu == old_mtu {
+            return Ok(None);
+        }
+
         // Only touch bridges that netpipe owns: on another bridge, an administrator may have set
         // this MTU explicitly.
         let Some(bridge) =
@@ -69,25 +73,17 @@ impl NeighbourMtuUpdate {
             return Ok(None);
         };
 
-        // Find the neighbours that inherited this attachment's MTU.
-        let mut neighbours = ctx.registry()?.attachments_on_link(&record.link)?;
-        neighbours.retain(|attachment| {
-            attachment.kind == LinkKind::Bridge
-                && attachment.own_mtu == Some(false)
-                && attachment.port_mtu() == inherited_mtu
-        });
-
         // The bridge's remaining ports keep their MTUs, and so limit the new one.
-        let changing_ports: Vec<_> = neighbours
-            .iter()
-            .chain([record])
-            .flat_map(|attachment| &attachment.host_ifname)
-            .collect();
-        let mut other_ports = bridge.ports;
-        other_ports.retain(|port| changing_ports.iter().all(|name| name.as_str() != port.name));
-        let other_mtus = other_ports.iter().map(|port| port.mtu);
-        let mtu = choose_inherited_mtu(inherited_mtu, requested.unwrap_or(default_mtu), other_mtus);
-        Ok((mtu != inherited_mtu && !neighbours.is_empty()).then_some(Self { neighbours, mtu }))
+        let neighbours = find_inheriting_neighbours(ctx, record)?;
+        let other_mtus = list_unchanged_port_mtus(&bridge, record, &neighbours);
+        let new_mtu = choose_inherited_mtu(old_mtu, requested.unwrap_or(default_mtu), other_mtus);
+        if new_mtu == old_mtu || neighbours.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(Self {
+            neighbours,
+            mtu: new_mtu,
+        }))
     }
 
     /// Sets the MTU of the bridge's other attachments, and then runs `change`. Restores the old
@@ -143,11 +139,56 @@ impl NeighbourMtuUpdate {
     }
 }
 
+/// Returns whether the user chose the MTU. Records of earlier releases do not say.
+fn has_user_chosen_mtu(record: &AttachmentRecord) -> bool {
+    record.own_mtu == Some(true)
+}
+
+/// Returns whether the MTU is known to be inherited. Records of earlier releases do not say.
+fn has_inherited_mtu(record: &AttachmentRecord) -> bool {
+    record.own_mtu == Some(false)
+}
+
+/// Returns the neighbours that inherited the MTU of `record`.
+fn find_inheriting_neighbours(
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<Vec<AttachmentRecord>> {
+    let mut neighbours = ctx.registry()?.attachments_on_link(&record.link)?;
+    neighbours.retain(|neighbour| {
+        neighbour.kind == LinkKind::Bridge
+            && has_inherited_mtu(neighbour)
+            && neighbour.port_mtu() == record.port_mtu()
+    });
+    Ok(neighbours)
+}
+
+/// Returns the MTUs of the bridge's ports, except those of `record` and `neighbours`.
+fn list_unchanged_port_mtus(
+    bridge: &LinuxBridge,
+    record: &AttachmentRecord,
+    neighbours: &[AttachmentRecord],
+) -> Vec<u32> {
+    let changing_ports: Vec<_> = neighbours
+        .iter()
+        .chain([record])
+        .flat_map(|attachment| &attachment.host_ifname)
+        .collect();
+    let mut mtus = Vec::new();
+    for port in &bridge.ports {
+        let is_changing = changing_ports.iter().any(|name| name.as_str() == port.name);
+        if !is_changing {
+            mtus.push(port.mtu);
+        }
+    }
+    mtus
+}
+
 /// Changes an inherited MTU from `old` to `new`. Skips an attachment whose MTU another command has
 /// changed meanwhile.
 fn update_inherited_mtu(ctx: &Context, owner: &AttachmentId, old: u32, new: u32) -> Result<()> {
     let edit = |record: &mut AttachmentRecord| {
-        if record.own_mtu == Some(false) && record.mtu == old {
+        if has_inherited_mtu(record) && record.mtu == old {
             record.mtu = new;
         }
         Ok(())

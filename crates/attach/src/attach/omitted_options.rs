@@ -1,7 +1,14 @@
 //! Compares an attachment with the defaults of the options that a request omits.
 //!
 //! An *extra* is a setting that the attachment has and the request omits. A *conflict* is a setting
-//! that does not match the request. Both are collected as sentences for the user.
+//! that does not match the request. Both are collected as sentences for the user:
+//!
+//! - `describe_unrequested_settings`: what the attachment has and the request omits.
+//! - `describe_unmet_minor_options`: minor options that the request has and the attachment lacks.
+//! - `describe_setting_origin_mismatches`: what is explicit in only one of the two.
+//!
+//! `can_change_in_place` decides whether the differences need a new link. A record's `own_*` fields
+//! mark the settings that the user chose, as opposed to those inherited from a network or bridge.
 
 use std::net::IpAddr;
 
@@ -15,11 +22,13 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::bridge::mtu::find_default_attachment_mtu;
 use netpipe_plan::link_kind::{self, DEFAULT_MTU};
+use netpipe_registry::inherited_settings::InheritedAndOwnSettings;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::segment::NamedNetworkSpecs;
 use netpipe_spec::{
-    AttachRequest, AttachmentDiff, LinkKind, NetworkName, NetworkSpec, NicSubinterfaceMode,
+    AttachRequest, AttachmentDiff, IfName, LinkKind, Mac, NetworkName, NetworkSpec,
+    NicSubinterfaceMode,
 };
 use netpipe_tenants::ipam::network;
 
@@ -166,32 +175,46 @@ pub fn describe_unmet_minor_options(
         "it lacks --reserved",
     );
 
-    // Add the requested settings that the attachment only inherits from its network.
     if let Some(inherited) = &record.inherited {
-        diff.add_conflict_if(
-            request.port_security
-                && record.has_port_security()
-                && inherited.settings.port_security
-                && !inherited.own_port_security,
-            "it has port security only from its network",
-        );
-        let is_inherited =
-            |ip| record.gateways.contains(ip) && !inherited.own_gateways.contains(ip);
-        diff.add_conflict_if(
-            inherited.settings.default_route
-                && record.metric.is_none()
-                && request.gateways.iter().any(is_inherited),
-            "it has its gateway only from its network",
-        );
+        add_merely_inherited_conflicts(&mut diff, request, record, inherited);
     }
+    if record.auto {
+        add_missing_subnet_conflicts(&mut diff, request, record);
+    }
+    diff.conflicts
+}
 
-    // Add each requested subnet in which an `auto` attachment has no address.
-    let auto_subnets = if record.auto {
-        request.subnets.as_slice()
-    } else {
-        &[]
-    };
-    for subnet in auto_subnets {
+/// Adds the requested settings that the attachment only inherits from its network.
+fn add_merely_inherited_conflicts(
+    diff: &mut AttachmentDiff,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+    inherited: &InheritedAndOwnSettings,
+) {
+    let inherits_port_security = record.has_port_security()
+        && inherited.settings.port_security
+        && !inherited.own_port_security;
+    diff.add_conflict_if(
+        request.port_security && inherits_port_security,
+        "it has port security only from its network",
+    );
+
+    let inherits_default_route = inherited.settings.default_route && record.metric.is_none();
+    let is_inherited_gateway =
+        |ip| record.gateways.contains(ip) && !inherited.own_gateways.contains(ip);
+    diff.add_conflict_if(
+        inherits_default_route && request.gateways.iter().any(is_inherited_gateway),
+        "it has its gateway only from its network",
+    );
+}
+
+/// Adds each requested subnet in which the attachment has no address.
+fn add_missing_subnet_conflicts(
+    diff: &mut AttachmentDiff,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) {
+    for subnet in &request.subnets {
         let is_in_subnet = |address: &IpNetwork| {
             subnet.contains(address.ip()) && subnet.prefix() == address.prefix()
         };
@@ -200,7 +223,6 @@ pub fn describe_unmet_minor_options(
             &format!("it has no address of {subnet}"),
         );
     }
-    diff.conflicts
 }
 
 /// Describes each setting that is explicit in only one of the request and the record, while the
@@ -243,72 +265,81 @@ fn describe_extras_needing_new_link(
     record: &AttachmentRecord,
     networks: &NamedNetworkSpecs,
 ) -> Vec<String> {
-    // Collect the recorded settings that differ from their defaults.
-    let default_mac = record.original_nic_state.as_ref().map_or_else(
-        || names::derive_target_mac(&record.owner),
-        |original_nic| original_nic.mac,
-    );
-    let has_custom_mac = record.mac != default_mac && !record.shares_parent_mac();
-
-    let peer = record.peer.as_ref();
-    let custom_peer_ifname = peer.map(|peer| &peer.ifname).filter(|name| {
-        let stem = name.as_str().trim_end_matches(|c: char| c.is_ascii_digit());
-        !matches!(stem, "eth" | "np")
-    });
-    let peer_with_custom_mac = peer.filter(|peer| {
-        peer.mac != names::derive_target_mac(&peer.attachment_id(&record.owner.host))
-    });
-
-    let custom_host_ifname = record
-        .host_ifname
-        .as_ref()
-        .filter(|name| !names::is_generated_host_ifname(name.as_str()));
-    let mode = record
-        .nic_mode()
-        .filter(|mode| Some(*mode) != NicSubinterfaceMode::default_for_link_kind(record.kind));
-    let dhcp_options = &record.leasing.options;
-
-    let network = find_non_default_network(request, record, networks);
-
-    // Describe those that the request omits.
+    let dhcp = &record.leasing.options;
+    let has_unrequested_no_firewall = !record.firewall && !request.no_firewall;
     let descriptions = [
-        describe_if_unrequested(
-            "MAC",
-            has_custom_mac.then_some(record.mac),
-            request.mac.as_ref(),
-        ),
+        describe_if_unrequested("MAC", find_custom_mac(record), request.mac.as_ref()),
         describe_if_unrequested(
             "peer MAC",
-            peer_with_custom_mac.map(|peer| peer.mac),
+            find_custom_peer_mac(record),
             request.peer_mac.as_ref(),
         ),
         describe_if_unrequested(
             "peer interface",
-            custom_peer_ifname,
+            find_custom_peer_ifname(record),
             request.peer_ifname.as_ref(),
         ),
         describe_if_unrequested(
             "host interface",
-            custom_host_ifname,
+            find_custom_host_ifname(record),
             request.host_ifname.as_ref(),
         ),
-        describe_if_unrequested("mode", mode, request.mode.as_ref()),
+        describe_if_unrequested("mode", find_custom_nic_mode(record), request.mode.as_ref()),
         describe_if_unrequested("mode", record.ipoib.mode, request.mode.as_ref()),
         describe_if_unrequested("partition", record.ipoib.pkey, request.pkey.as_ref()),
         describe_if_unrequested(
             "DHCP client id",
-            dhcp_options.client_id.as_ref(),
+            dhcp.client_id.as_ref(),
             request.dhcp_client_id.as_ref(),
         ),
         describe_if_unrequested(
             "DHCP host name",
-            dhcp_options.hostname.as_ref(),
+            dhcp.hostname.as_ref(),
             request.dhcp_hostname.as_ref(),
         ),
-        describe_if_unrequested("network", network, request.network.as_ref()),
-        (!record.firewall && !request.no_firewall).then(|| "it has --no-firewall".into()),
+        describe_if_unrequested(
+            "network",
+            find_non_default_network(request, record, networks),
+            request.network.as_ref(),
+        ),
+        has_unrequested_no_firewall.then(|| "it has --no-firewall".into()),
     ];
     descriptions.into_iter().flatten().collect()
+}
+
+/// Returns the record's MAC, unless the link would have that MAC by default.
+fn find_custom_mac(record: &AttachmentRecord) -> Option<Mac> {
+    let default_mac = match &record.original_nic_state {
+        Some(original_nic) => original_nic.mac,
+        None => names::derive_target_mac(&record.owner),
+    };
+    (record.mac != default_mac && !record.shares_parent_mac()).then_some(record.mac)
+}
+
+fn find_custom_peer_mac(record: &AttachmentRecord) -> Option<Mac> {
+    let peer = record.peer.as_ref()?;
+    let default_mac = names::derive_target_mac(&peer.attachment_id(&record.owner.host));
+    (peer.mac != default_mac).then_some(peer.mac)
+}
+
+/// Returns the name of a veth pair's peer end, unless it looks like a default name: `ethN` or `npN`.
+fn find_custom_peer_ifname(record: &AttachmentRecord) -> Option<&IfName> {
+    let name = &record.peer.as_ref()?.ifname;
+    let stem = name.as_str().trim_end_matches(|c: char| c.is_ascii_digit());
+    let is_default = matches!(stem, "eth" | "np");
+    (!is_default).then_some(name)
+}
+
+fn find_custom_host_ifname(record: &AttachmentRecord) -> Option<&IfName> {
+    record
+        .host_ifname
+        .as_ref()
+        .filter(|name| !names::is_generated_host_ifname(name.as_str()))
+}
+
+fn find_custom_nic_mode(record: &AttachmentRecord) -> Option<NicSubinterfaceMode> {
+    let default_mode = NicSubinterfaceMode::default_for_link_kind(record.kind);
+    record.nic_mode().filter(|mode| Some(*mode) != default_mode)
 }
 
 /// Describes a setting that the record has and the request omits. Returns `None` in other cases.
@@ -334,15 +365,14 @@ fn find_non_default_network<'r>(
         return None;
     }
 
-    let is_default_among = |candidates: &NamedNetworkSpecs| {
+    let chooses_another = |candidates: &NamedNetworkSpecs| {
         network::choose_network_name_by_link_and_vlan(candidates, request, &record.link)
-            .ok()
-            .is_none_or(|default_name| default_name == *name)
+            .is_ok_and(|default_name| default_name != *name)
     };
     // Also try without registered networks: the attachment may have been created before its link's
     // network was registered.
-    let is_default = is_default_among(networks) || is_default_among(&[]);
-    (!is_default).then_some(name)
+    let no_networks = &[];
+    (chooses_another(networks) && chooses_another(no_networks)).then_some(name)
 }
 
 /// Returns whether the attachment can be made to match the request exactly without recreating its
@@ -352,6 +382,17 @@ pub fn can_change_in_place(
     record: &AttachmentRecord,
     networks: &NamedNetworkSpecs,
 ) -> bool {
+    let wants_firewall = !request.no_firewall;
+    only_in_place_options_differ(request, record)
+        && keeps_link(request, record)
+        && keeps_default_network(request, record, networks)
+        && wants_firewall == record.firewall
+        && keeps_leases(request, record)
+        && describe_extras_needing_new_link(request, record, networks).is_empty()
+}
+
+/// Returns whether all options in which the request and the record differ can change in place.
+fn only_in_place_options_differ(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     // Copy the options that can change in place into the record. A difference in any other option,
     // including options added in future, then shows up in the diff and needs a new link.
     let mut changed = record.clone();
@@ -363,45 +404,47 @@ pub fn can_change_in_place(
     changed.routes.clone_from(&request.routes);
     changed.publish.clone_from(&request.publish);
     changed.aliases.clone_from(&request.aliases);
+
     let mut diff = AttachmentDiff::default();
     diff.add_option_differences(request, &changed.to_link_config());
+    diff == AttachmentDiff::default()
+}
 
-    // Check what the option comparison does not cover: the link, the leases, the network and the
-    // firewall.
+/// Returns whether the request is for the record's bridge, NIC or peer, and for its kind of link.
+fn keeps_link(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     let (recorded_link, requested_link) = format_old_and_new_link(request, record);
-    let keeps_link =
-        recorded_link == requested_link && request.link.kind.is_none_or(|kind| kind == record.kind);
+    recorded_link == requested_link && request.link.kind.is_none_or(|kind| kind == record.kind)
+}
 
-    let requested_leases: Vec<_> = request
+/// Returns `false` if the request leaves the network to be chosen, and the choice is not the record's
+/// network. `--network` and `--no-register` are compared with the other options.
+fn keeps_default_network(
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+    networks: &NamedNetworkSpecs,
+) -> bool {
+    if request.network.is_some() || request.no_register {
+        return true;
+    }
+    network::choose_network_name_by_link_and_vlan(networks, request, &record.link).ok()
+        == record.network
+}
+
+/// Returns whether the request asks for exactly the record's kinds of lease.
+fn keeps_leases(request: &AttachRequest, record: &AttachmentRecord) -> bool {
+    let requested: Vec<_> = request
         .addresses
         .iter()
         .filter_map(LeaseKind::from_address_spec)
         .collect();
-    let recorded_leases = &record.leasing.requested_kinds;
-    let keeps_leases = requested_leases.len() == recorded_leases.len()
-        && requested_leases
-            .iter()
-            .all(|kind| recorded_leases.contains(kind));
-
-    let default_network =
-        network::choose_network_name_by_link_and_vlan(networks, request, &record.link).ok();
-    let keeps_network =
-        request.network.is_some() || request.no_register || default_network == record.network;
-    let keeps_firewall = request.no_firewall != record.firewall;
-
-    diff == AttachmentDiff::default()
-        && keeps_link
-        && keeps_network
-        && keeps_firewall
-        && keeps_leases
-        && describe_extras_needing_new_link(request, record, networks).is_empty()
+    let recorded = &record.leasing.requested_kinds;
+    requested.len() == recorded.len() && requested.iter().all(|kind| recorded.contains(kind))
 }
 
 /// Returns the MTU that an attachment would have without `--mtu`: its current MTU, unless the user
 /// chose that MTU.
 pub(super) fn find_default_mtu(ctx: &Context, record: &AttachmentRecord) -> Result<u32> {
-    let may_be_explicit = record.mtu != DEFAULT_MTU && record.asked_mtu.is_none();
-    if !record.own_mtu.unwrap_or(may_be_explicit) {
+    if !may_have_user_chosen_mtu(record) {
         return Ok(record.mtu);
     }
     if let Some(original_nic) = &record.original_nic_state {
@@ -410,13 +453,28 @@ pub(super) fn find_default_mtu(ctx: &Context, record: &AttachmentRecord) -> Resu
     if record.kind == LinkKind::Veth {
         return Ok(DEFAULT_MTU);
     }
-
-    if !record.kind.has_host_end() {
-        let attach_point =
-            nic::resolve_recorded_attach_point(ctx, &mut ctx.open_host_netlink()?, record)?;
-        return Ok(link_kind::choose_link_mtu(&attach_point, None));
+    if record.kind.has_host_end() {
+        return find_default_mtu_on_bridge(ctx, record);
     }
 
+    let attach_point =
+        nic::resolve_recorded_attach_point(ctx, &mut ctx.open_host_netlink()?, record)?;
+    let requested_mtu = None;
+    Ok(link_kind::choose_link_mtu(&attach_point, requested_mtu))
+}
+
+fn may_have_user_chosen_mtu(record: &AttachmentRecord) -> bool {
+    if let Some(is_user_chosen) = record.own_mtu {
+        return is_user_chosen;
+    }
+
+    // A record from an earlier release does not say, so guess from the value.
+    let was_lowered_by_tunnel = record.asked_mtu.is_some();
+    record.mtu != DEFAULT_MTU && !was_lowered_by_tunnel
+}
+
+/// Returns the MTU that a new attachment on the record's bridge would get.
+fn find_default_mtu_on_bridge(ctx: &Context, record: &AttachmentRecord) -> Result<u32> {
     // Do not use the bridge's current MTU, because this port may have lowered it.
     let default = find_default_attachment_mtu(ctx, &record.link)?.unwrap_or(record.mtu);
     if record.own_mtu.is_none() && default != record.mtu {

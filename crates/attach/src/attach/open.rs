@@ -1,5 +1,8 @@
-//! Opens a target for requests: takes a snapshot of its network namespace, including the sysctls
-//! that the requests' plans need.
+//! Opens a *target*, a container, process or namespace, for requests: takes a snapshot of its
+//! network namespace, including the sysctls that the requests' plans need.
+//!
+//! A veth pair between two targets is recorded under one of them. `peer_veth_ends` lists the other
+//! ends that are in this target, each as its interface name and the id of the pair's record.
 
 use std::collections::BTreeSet;
 
@@ -23,11 +26,11 @@ pub fn open_target_for_requests<'a>(
     requests: &[&AttachRequest],
     records: &[AttachmentRecord],
 ) -> Result<OpenTarget<'a>> {
-    let veths = ctx
+    let peer_veth_ends = ctx
         .registry()?
         .veth_peers_in_target(&resolved_target.target)?;
     let mut open_target =
-        open_target_with_known_peer_ends(ctx, resolved_target, requests, records, veths)?;
+        open_target_with_known_peer_ends(ctx, resolved_target, requests, records, peer_veth_ends)?;
 
     let veth_request = requests.iter().find(|request| request.peer.is_some());
     if let (Some(veth_request), Some(peer_target)) = (veth_request, peer_target) {
@@ -46,18 +49,24 @@ pub fn open_target_with_known_peer_ends<'a>(
     resolved_target: &'a ResolvedTarget,
     requests: &[&AttachRequest],
     records: &[AttachmentRecord],
-    veths: Vec<(IfName, AttachmentId)>,
+    peer_veth_ends: Vec<(IfName, AttachmentId)>,
 ) -> Result<OpenTarget<'a>> {
     ctx.require_supported_kernel()?;
     let open_target = OpenTarget::open(ctx, resolved_target, |netns_state| {
         let keys = requests.iter().flat_map(|request| {
-            list_needed_sysctl_keys(request, resolved_target, netns_state, records, &veths)
+            list_needed_sysctl_keys(
+                request,
+                resolved_target,
+                netns_state,
+                records,
+                &peer_veth_ends,
+            )
         });
         // Deduplicate the keys, because each key costs a read from the kernel.
         BTreeSet::from_iter(keys).into_iter().collect()
     })?;
     Ok(OpenTarget {
-        peer_veth_ends: veths,
+        peer_veth_ends,
         ..open_target
     })
 }
@@ -69,7 +78,7 @@ fn list_needed_sysctl_keys(
     resolved_target: &ResolvedTarget,
     netns_state: &NetnsSnapshot,
     records: &[AttachmentRecord],
-    veths: &[(IfName, AttachmentId)],
+    peer_veth_ends: &[(IfName, AttachmentId)],
 ) -> Vec<String> {
     let wants_auto = request.wants_auto_address();
     let dynamic_families = IpFamilySet {
@@ -79,12 +88,18 @@ fn list_needed_sysctl_keys(
     let families =
         IpFamilySet::from_addresses(request.static_addresses().map(|address| address.ip))
             | dynamic_families;
-    let keys_for = |ifname: &IfName, presence| {
+    let keys_for = |ifname: &IfName, presence: TargetLinkPresence| {
         addressing::sysctl_keys_to_read(ifname, families, &request.sysctls, netns_state, presence)
     };
 
     let Some((record, _)) = find_matching_attachment(request, records) else {
-        let ifname = choose_ifname(request, resolved_target, netns_state, records, veths);
+        let ifname = choose_ifname(
+            request,
+            resolved_target,
+            netns_state,
+            records,
+            peer_veth_ends,
+        );
         return keys_for(&ifname, TargetLinkPresence::in_netns(&ifname, netns_state));
     };
 
@@ -98,6 +113,7 @@ fn list_needed_sysctl_keys(
         // A recreated interface starts with the namespace's default sysctls, so read those too.
         keys.extend(keys_for(ifname, TargetLinkPresence::ToBeCreated));
     }
+    // Removing the attachment restores the sysctls that it has saved, which needs their values.
     keys.extend(displaced_config::list_saved_sysctl_keys(record));
     keys
 }

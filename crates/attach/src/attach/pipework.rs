@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use netpipe_base::{ErrorKind, Result};
+use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::messages::with_error_context;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::ovs_bridge;
@@ -17,7 +17,8 @@ use netpipe_spec::{IfName, Target};
 /// apart.
 const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Resolves pipework's link argument on this host.
+/// Resolves pipework's link argument on this host, and returns the attach request that the
+/// arguments stand for.
 pub fn resolve_link_arg(
     ctx: &Context,
     args: PipeworkAttachArgs,
@@ -29,10 +30,11 @@ pub fn resolve_link_arg(
                 attach_point::find_nic_by_mac(&mut ctx.open_host_netlink()?, *mac)?
             }
         };
-        args.into_attach_request(&name, |name| classify_host_link(ctx, name))
+        args.into_attach_request(&name, |candidate| classify_host_link(ctx, candidate))
     })
 }
 
+/// Returns what kind of link `name` is on this host.
 fn classify_host_link(ctx: &Context, name: &IfName) -> Result<ExistingLinkKind> {
     let link = links::find(&mut ctx.open_host_netlink()?, name)?;
     Ok(match link {
@@ -44,46 +46,67 @@ fn classify_host_link(ctx: &Context, name: &IfName) -> Result<ExistingLinkKind> 
     })
 }
 
-/// Resolves a container as pipework does, and calls `run` with it and the time to wait for it. The
-/// container engine is queried first, as the script does on a kernel with cgroup v2. If there is no
-/// engine or it does not know the name, a cgroup with that name is used, such as an LXC
-/// container's. Waits for a container that is not running yet. `run` may be called twice.
+/// Resolves `guest`, pipework's word for the container, as the script does. Calls `run`, possibly
+/// twice, with the target and how long to wait for it to appear.
+///
+/// 1. The container engine is queried first, as the script does on a kernel with cgroup v2.
+/// 2. If the container is not running yet, `run` is repeated with a timeout.
+/// 3. If there is no engine or it does not know the name, `run` is repeated for a cgroup with that
+///    name, such as an LXC container's.
 pub fn with_container_or_cgroup<T>(
     ctx: &Context,
     guest: &Target,
     mut run: impl FnMut(&Target, Option<Duration>) -> Result<T>,
 ) -> Result<T> {
     let guest = &ctx.resolve_compose_service(guest)?;
-    let error = match run(guest, None) {
+    let no_wait = None;
+    let error = match run(guest, no_wait) {
         Ok(value) => return Ok(value),
         Err(error) => error,
     };
-    if !matches!(
-        error.kind(),
-        ErrorKind::NotFound | ErrorKind::Unreachable | ErrorKind::Failed
-    ) {
-        return Err(error);
-    }
-
     let Target::Container(name) = guest else {
         return Err(error);
     };
 
-    // Retry only if `run` failed because the container could not be resolved.
-    let Err(lookup_error) = ctx.resolve_target(guest, None) else {
-        return Err(error);
+    match diagnose_failure(ctx, guest, &error) {
+        FailureCause::NotRunningYet => run(guest, Some(CONTAINER_START_TIMEOUT)),
+        FailureCause::UnknownToEngine => {
+            if let Err(cgroup_error) = cgroup::find_process_and_netns_by_name(name)
+                && cgroup_error.kind() == ErrorKind::NotFound
+            {
+                return Err(error.with_hint(format!("there is no control group `{name}` either")));
+            }
+            run(&Target::Cgroup(name.clone()), no_wait)
+        }
+        FailureCause::Other => Err(error),
+    }
+}
+
+/// Why a command for a container failed.
+enum FailureCause {
+    NotRunningYet,
+    /// There is no container engine, or it has no such container.
+    UnknownToEngine,
+    /// A retry would not help.
+    Other,
+}
+
+/// Looks the container up again, to find out whether `error` came from resolving it.
+fn diagnose_failure(ctx: &Context, container: &Target, error: &Error) -> FailureCause {
+    let may_be_lookup_error = matches!(
+        error.kind(),
+        ErrorKind::NotFound | ErrorKind::Unreachable | ErrorKind::Failed
+    );
+    if !may_be_lookup_error {
+        return FailureCause::Other;
+    }
+
+    let Err(lookup_error) = ctx.resolve_target(container, None) else {
+        return FailureCause::Other;
     };
     match lookup_error.kind() {
-        // The container exists, but is not running yet.
-        ErrorKind::Failed => run(guest, Some(CONTAINER_START_TIMEOUT)),
-        ErrorKind::NotFound | ErrorKind::Unreachable => {
-            match cgroup::find_process_and_netns_by_name(name) {
-                Err(cgroup_error) if cgroup_error.kind() == ErrorKind::NotFound => {
-                    Err(error.with_hint(format!("there is no control group `{name}` either")))
-                }
-                _ => run(&Target::Cgroup(name.clone()), None),
-            }
-        }
-        _ => Err(error),
+        ErrorKind::Failed => FailureCause::NotRunningYet,
+        ErrorKind::NotFound | ErrorKind::Unreachable => FailureCause::UnknownToEngine,
+        _ => FailureCause::Other,
     }
 }

@@ -1,6 +1,6 @@
 //! Removes the links that `pipework` attached to an earlier container with the same name.
 //!
-//! The agent gives a recreated container the links of its predecessor. However, a script that calls
+//! Netpipe's daemon gives a recreated container the links of its predecessor. However, a script that calls
 //! `pipework` again expects a container without links, as with the original pipework.
 
 use super::compare::find_matching_attachment;
@@ -9,7 +9,7 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::TargetPresence;
 use netpipe_lookup::ResolvedTarget;
-use netpipe_registry::record::{AttachmentRecord, RecordState};
+use netpipe_registry::record::{AttachmentId, AttachmentRecord, RecordState};
 use netpipe_spec::AttachRequest;
 
 /// For a pipework request, removes the links inherited from an earlier container. Then runs `work`
@@ -50,15 +50,17 @@ fn restore_removed_link(
     resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<()> {
+    // Mark the record as being repaired, so that crash recovery keeps it.
     let pending = AttachmentRecord {
         state: RecordState::Pending,
         restoring: true,
         ..record.clone()
     };
     let addresses = Vec::from_iter(record.all_addresses().map(|address| address.ip()));
+    let stored_record = None;
     let reservation = ctx
         .registry()?
-        .reserve_attachment(&pending, None, &addresses)?;
+        .reserve_attachment(&pending, stored_record, &addresses)?;
     // Fail if another attachment has taken one of the link's addresses meanwhile.
     reservation.into_result()?;
 
@@ -82,11 +84,7 @@ fn remove_inherited_pipework_links(
         return Ok(records);
     };
 
-    let unchanged = find_matching_attachment(request, &records).filter(|(record, difference)| {
-        let address_count = record.addresses.len() + record.leasing.requested_kinds.len();
-        difference.is_satisfied() && address_count == request.addresses.len()
-    });
-    let unchanged = unchanged.map(|(record, _)| &record.owner);
+    let kept_link = find_exactly_matching_link(request, &records);
 
     // Remove the links that were made for another container. `pipework_for` holds the ID of the
     // container for which `pipework` was called.
@@ -95,7 +93,7 @@ fn remove_inherited_pipework_links(
             .pipework_for
             .as_ref()
             .is_some_and(|id| id != container);
-        if is_inherited && Some(&record.owner) != unchanged {
+        if is_inherited && Some(&record.owner) != kept_link {
             remove::remove_attachment(ctx, TargetPresence::Here(resolved_target), record)?;
             removed.push(record.clone());
         }
@@ -109,10 +107,23 @@ fn remove_inherited_pipework_links(
     let mut remaining = ctx
         .registry()?
         .attachments_of_target(&resolved_target.target)?;
+    // Leave out the records that the caller had already excluded.
     remaining.retain(|current| {
         records
             .iter()
             .any(|original| original.owner == current.owner)
     });
     Ok(remaining)
+}
+
+/// Returns the attachment that satisfies the request and has no further addresses or leases.
+fn find_exactly_matching_link<'r>(
+    request: &AttachRequest,
+    records: &'r [AttachmentRecord],
+) -> Option<&'r AttachmentId> {
+    let (record, difference) = find_matching_attachment(request, records)?;
+    // A request lists its static addresses and its kinds of lease together.
+    let address_count = record.addresses.len() + record.leasing.requested_kinds.len();
+    let is_exact = difference.is_satisfied() && address_count == request.addresses.len();
+    is_exact.then_some(&record.owner)
 }

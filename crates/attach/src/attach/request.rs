@@ -1,10 +1,14 @@
 //! Builds a validated attach request from arguments. The command line and all engines use this
 //! module.
+//!
+//! The link argument `net:NAME` stands for the link of a registered network, and the address `auto`
+//! for one that netpipe allocates.
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_spec::{
-    AddressSpec, AttachLinkArgs, AttachRequest, LinkArg, LinkSpec, Target, has_ovs_prefix,
+    AddressSpec, AttachLinkArgs, AttachRequest, IfName, LinkArg, LinkSpec, NetworkName, Target,
+    has_ovs_prefix,
 };
 use netpipe_tenants::ipam::network::{self, ResolvedAttachLinkArg};
 
@@ -35,6 +39,7 @@ pub(super) fn build_for_resolved_link(
         }
     }
     request.inherit_network_vlan(resolved_link.vlan)?;
+    // A metric is only valid with a default route, which this network provides anyway.
     if resolved_link.gives_default_route && request.metric.is_some() {
         request.default_route = true;
     }
@@ -77,19 +82,22 @@ pub fn resolve_link_arg_as_network(
     };
     // With addresses, a host link of this name takes precedence over a network. A request without
     // addresses is valid only for a network.
-    if !args.addresses.is_empty() {
-        let would_be_created = name.as_str().starts_with("br") || has_ovs_prefix(name);
-        if would_be_created || ctx.has_host_link(name)? {
-            return Ok(args);
-        }
+    if !args.addresses.is_empty() && is_or_will_be_host_link(ctx, name)? {
+        return Ok(args);
     }
 
-    let name = name.as_str().parse()?;
+    let network_name: NetworkName = name.as_str().parse()?;
     if ctx.records.store_exists()
-        && let Some(network) = ctx.registry()?.network(&name)?
+        && let Some(network) = ctx.registry()?.network(&network_name)?
         && (network.bridge.is_some() || network.is_routed())
     {
-        args.link = LinkArg::Network(name);
+        args.link = LinkArg::Network(network_name);
     }
     Ok(args)
+}
+
+/// Returns whether the host has this link, or its name makes netpipe create it as a bridge.
+fn is_or_will_be_host_link(ctx: &Context, name: &IfName) -> Result<bool> {
+    let is_bridge_name = name.as_str().starts_with("br") || has_ovs_prefix(name);
+    Ok(is_bridge_name || ctx.has_host_link(name)?)
 }

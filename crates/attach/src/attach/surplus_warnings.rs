@@ -15,9 +15,21 @@ pub(super) fn omitted_settings_kept_warning(
     record: &AttachmentRecord,
     previous_records: &[AttachmentRecord],
 ) -> Option<String> {
-    if previous_records.iter().all(|old| old.owner != record.owner) {
-        return old_interface_stays_warning(request, record, previous_records);
+    let is_new_attachment = previous_records.iter().all(|old| old.owner != record.owner);
+    if is_new_attachment {
+        old_interface_stays_warning(request, record, previous_records)
+    } else {
+        surplus_settings_warning(ctx, request, record)
     }
+}
+
+/// Returns a warning that lists the settings which an existing attachment has and the request omits.
+fn surplus_settings_warning(
+    ctx: &Context,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> Option<String> {
+    // A container engine's link gets its settings from the engine, not from this command.
     if record.engine_network.is_some() || is_lists_or_services_only(request) {
         return None;
     }
@@ -51,31 +63,47 @@ fn old_interface_stays_warning(
     new: &AttachmentRecord,
     previous_records: &[AttachmentRecord],
 ) -> Option<String> {
+    // With `--ifname` or `--same-subnet`, the user has asked for another interface.
     if request.ifname.is_some() || request.same_subnet {
         return None;
     }
 
-    let is_on_shared_segment = !matches!(new.kind, LinkKind::Routed | LinkKind::Dummy);
-    let mut candidates = previous_records
-        .iter()
-        .filter(|old| old.engine_network.is_none());
-    let on_same_link = candidates
-        .clone()
-        .find(|old| is_on_shared_segment && old.link == new.link);
-    let old = match on_same_link {
-        Some(old) => old,
-        None if request.replace => candidates.next()?,
-        None => return None,
-    };
-
-    let vlan = old.vlan.as_ref().map(|vlan| format!(", VLAN {vlan},"));
+    let old = find_interface_meant_to_move(request, new, previous_records)?;
     let ifname = &old.owner.ifname;
+    let vlan = match &old.vlan {
+        Some(vlan) => format!(", VLAN {vlan},"),
+        None => String::new(),
+    };
     Some(format!(
         "`{ifname}` stays in {}{} with {}; to remove it, run `netpipe detach {} {ifname}`; with \
-         --exact, `attach` moves an interface instead of adding one",
+             --exact, `attach` moves an interface instead of adding one",
         old.link_label(),
-        vlan.unwrap_or_default(),
+        vlan,
         comma_list_or_dash(old.static_and_leased_addresses()),
         old.owner.target,
     ))
+}
+
+/// Returns an old attachment on the same link as `new` or, with `--replace`, the first old one.
+/// Ignores the links that a container engine manages.
+fn find_interface_meant_to_move<'r>(
+    request: &AttachRequest,
+    new: &AttachmentRecord,
+    previous_records: &'r [AttachmentRecord],
+) -> Option<&'r AttachmentRecord> {
+    let candidates = || {
+        previous_records
+            .iter()
+            .filter(|old| old.engine_network.is_none())
+    };
+
+    let is_on_shared_segment = !matches!(new.kind, LinkKind::Routed | LinkKind::Dummy);
+    if is_on_shared_segment && let Some(old) = candidates().find(|old| old.link == new.link) {
+        return Some(old);
+    }
+    if request.replace {
+        candidates().next()
+    } else {
+        None
+    }
 }

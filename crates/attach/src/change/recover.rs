@@ -1,7 +1,11 @@
-//! Crash recovery: completes or rolls back the records of operations whose process has died.
+//! Crash recovery: completes or rolls back the records of operations whose process has died
+//! (`recover_pending_records`). Also reclaims abandoned addresses and ports that a new attachment
+//! needs (`try_free_abandoned_address`).
 //!
-//! Each operation marks the record as *unfinished* before it changes the kernel, and makes it
-//! *active* afterwards. `LifecyclePhase` says which operation an unfinished record was in.
+//! Each operation marks the record as *unfinished*, or *pending*, before it changes the kernel, and
+//! makes it *active* afterwards. `LifecyclePhase` says which operation an unfinished record was in.
+//! An attachment is *orphaned* if its target no longer exists. An address is *abandoned* if its
+//! attachment is orphaned, or was left unfinished by a crash.
 
 use super::{remove, transaction, update};
 use crate::inspect::{self, find_attachment_drift, list_sysctl_keys};
@@ -12,7 +16,7 @@ use netpipe_context::Context;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
 use netpipe_context::undo::first_failed_step_error;
-use netpipe_exec::Executor;
+use netpipe_exec::{Executor, FailedSteps};
 use netpipe_lookup::ResolvedTarget;
 use netpipe_plan::update::host_side_update_steps;
 use netpipe_plan::{Step, teardown};
@@ -59,33 +63,39 @@ impl AttachmentRecoveryOutcome {
 
 impl std::fmt::Display for AttachmentRecoveryOutcome {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let target = match self {
-            Self::Completed(_) => return f.write_str("completed"),
-            Self::RolledBack => return f.write_str("rolled back"),
-            Self::Detached => return f.write_str("detached, to finish an interrupted command"),
+        match self {
+            Self::Completed(_) => f.write_str("completed"),
+            Self::RolledBack => f.write_str("rolled back"),
+            Self::Detached => f.write_str("detached, to finish an interrupted command"),
+            Self::AdditionsRolledBack(record) if record.addresses.is_empty() => {
+                f.write_str("rolled back to no address")
+            }
             Self::AdditionsRolledBack(record) => {
                 let kept: Vec<_> = record.addresses.iter().map(ToString::to_string).collect();
-                return if kept.is_empty() {
-                    f.write_str("rolled back to no address")
-                } else {
-                    write!(f, "rolled back to {}", kept.join(","))
-                };
+                write!(f, "rolled back to {}", kept.join(","))
             }
             Self::KeptAfterReboot(record) => {
-                f.write_str("kept from before the reboot")?;
-                &record.owner.target
+                write_with_repair_hint(f, "kept from before the reboot", record)
             }
             Self::LinkRemoved(record) => {
-                f.write_str("link removed after an interrupted repair")?;
-                &record.owner.target
+                write_with_repair_hint(f, "link removed after an interrupted repair", record)
             }
             Self::ReplacementRolledBack(record) => {
-                f.write_str("rolled back to the attachment that it replaced")?;
-                &record.owner.target
+                write_with_repair_hint(f, "rolled back to the attachment that it replaced", record)
             }
-        };
-        write!(f, "; to restore it: netpipe check {target} --repair")
+        }
     }
+}
+
+/// Writes `outcome`, followed by the command that recreates the record's link.
+fn write_with_repair_hint(
+    f: &mut std::fmt::Formatter<'_>,
+    outcome: &str,
+    record: &AttachmentRecord,
+) -> std::fmt::Result {
+    let target = &record.owner.target;
+    f.write_str(outcome)?;
+    write!(f, "; to restore it: netpipe check {target} --repair")
 }
 
 /// Recovers a target's unfinished records, and removes the records of a deleted container that had
@@ -103,34 +113,49 @@ pub fn recover_pending_records(
     let registry = ctx.registry()?;
     let mut remaining = Vec::new();
     for record in registry.attachments_of_target(&resolved_target.target)? {
-        target_state::reject_other_host_netns(ctx, &record)?;
-        let is_in_target_netns = || -> Result<bool> {
-            Ok(record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?))
-        };
-
-        if record.sandbox.is_some() != resolved_target.sandbox.is_some() {
-            // Do not recover or remove a record that a container engine created if the user runs
-            // this command, or the reverse.
-            if is_in_target_netns()? {
-                remaining.push(record);
-            }
-        } else if record.container != resolved_target.container {
-            // The record belongs to an earlier container with this name.
-            target_state::reject_if_container_exists(ctx, &record)?;
-            remove::remove_attachment(ctx, TargetPresence::Gone, &record)?;
-        } else if resolved_target.target.is_pid_based() && !is_in_target_netns()? {
-            // The process id was reused, so the record belongs to another process.
-            remove::remove_attachment(ctx, TargetPresence::Gone, &record)?;
-        } else if record.is_unfinished() {
-            let outcome = complete_or_roll_back(ctx, Some(resolved_target), &record)?;
-            if let Some(recovered) = outcome.into_remaining_record() {
-                remaining.push(recovered);
-            }
-        } else {
-            remaining.push(record);
-        }
+        remaining.extend(recover_record(ctx, resolved_target, record)?);
     }
     Ok(remaining)
+}
+
+/// Recovers or removes one record that is stored under the target's name. Returns the record if it
+/// still describes an attachment of this target.
+fn recover_record(
+    ctx: &Context,
+    resolved_target: &ResolvedTarget,
+    record: AttachmentRecord,
+) -> Result<Option<AttachmentRecord>> {
+    target_state::reject_other_host_netns(ctx, &record)?;
+    let is_in_target_netns = || -> Result<bool> {
+        Ok(record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?))
+    };
+
+    // Do not recover or remove a record that a container engine created if the user runs this
+    // command, or the reverse. Only an engine's call has a sandbox.
+    let was_created_by_engine = record.sandbox.is_some();
+    let is_called_by_engine = resolved_target.sandbox.is_some();
+    if was_created_by_engine != is_called_by_engine {
+        let belongs_to_target = is_in_target_netns()?;
+        return Ok(belongs_to_target.then_some(record));
+    }
+
+    if record.container != resolved_target.container {
+        // The record belongs to an earlier container with this name.
+        target_state::reject_if_container_exists(ctx, &record)?;
+        remove::remove_attachment(ctx, TargetPresence::Gone, &record)?;
+        return Ok(None);
+    }
+    if resolved_target.target.is_pid_based() && !is_in_target_netns()? {
+        // The process id was reused, so the record belongs to another process.
+        remove::remove_attachment(ctx, TargetPresence::Gone, &record)?;
+        return Ok(None);
+    }
+
+    if !record.is_unfinished() {
+        return Ok(Some(record));
+    }
+    let outcome = complete_or_roll_back(ctx, Some(resolved_target), &record)?;
+    Ok(outcome.into_remaining_record())
 }
 
 /// Completes a pending record if the kernel already matches it, and otherwise rolls it back.
@@ -284,8 +309,27 @@ fn run_rollback_and_restore_record(
     before: &AttachmentRecord,
     steps: &[Step],
 ) -> Result<()> {
-    // Run the rollback steps in the target if it still has the recorded network namespace.
-    let restoring = record.phase() == LifecyclePhase::Restoring;
+    let failed = run_rollback_steps(ctx, open_target, record, steps)?;
+    fail_if_rollback_must_be_repeated(ctx, record, failed)?;
+
+    // Restore the record, and then release what only the pending record had.
+    ctx.registry()?.update_attachment(record, before)?;
+    publish::withdraw_ports_and_access_lists(ctx, &[record])?;
+    let mut freed = record.adding.clone();
+    freed.extend(record.leasing.addresses());
+    freed.retain(|ip| !before.has_address(before.network.as_ref(), ip.ip()));
+    ctx.registry()?.free_addresses(record, &freed)
+}
+
+/// Runs the rollback steps, in the target if it still has the recorded network namespace. Returns the
+/// failed steps.
+fn run_rollback_steps(
+    ctx: &Context,
+    open_target: Option<OpenTarget<'_>>,
+    record: &AttachmentRecord,
+    steps: &[Step],
+) -> Result<FailedSteps> {
+    let removes_link = record.phase() == LifecyclePhase::Restoring;
     let resolved_target = open_target
         .as_ref()
         .map(|open_target| open_target.resolved_target);
@@ -296,14 +340,14 @@ fn run_rollback_and_restore_record(
             open_target.executor(ctx).run_steps_best_effort(steps)
         }
         // The link was deleted together with its namespace, but may have left objects on the host.
-        _ if restoring && record.has_host_side_link() => {
+        _ if removes_link && record.has_host_side_link() => {
             Executor::new(&mut ctx.open_host_netlink()?, None, &ctx.interrupt)
                 .run_steps_best_effort(steps)
         }
         _ => Vec::new(),
     };
 
-    if restoring && let Some(resolved_target) = resolved_target {
+    if removes_link && let Some(resolved_target) = resolved_target {
         // Restore the routes and sysctls that the link displaced in the target, because the link
         // stays missing until a repair recreates it.
         failed.extend(displaced_config::restore_routes_and_sysctls(
@@ -312,23 +356,25 @@ fn run_rollback_and_restore_record(
             record,
         )?);
     }
+    Ok(failed)
+}
 
-    failed =
+/// Fails with the first of the `failed` steps that cannot be ignored.
+fn fail_if_rollback_must_be_repeated(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    failed: FailedSteps,
+) -> Result<()> {
+    let mut failed =
         physical_nic::filter_failures_to_retry(ctx, &mut ctx.open_host_netlink()?, record, failed)?;
     // An unreachable Open vSwitch does not block the rollback: `gc` later finds the port by its
     // owner mark.
     failed.retain(|(step, error)| {
-        !(matches!(step, Step::Ovs(_)) && error.kind() == ErrorKind::Unreachable)
+        let is_ovs_unreachable =
+            matches!(step, Step::Ovs(_)) && error.kind() == ErrorKind::Unreachable;
+        !is_ovs_unreachable
     });
-    first_failed_step_error(failed)?;
-
-    // Restore the record, and then release what only the pending record had.
-    ctx.registry()?.update_attachment(record, before)?;
-    publish::withdraw_ports_and_access_lists(ctx, &[record])?;
-    let mut freed = record.adding.clone();
-    freed.extend(record.leasing.addresses());
-    freed.retain(|ip| !before.has_address(before.network.as_ref(), ip.ip()));
-    ctx.registry()?.free_addresses(record, &freed)
+    first_failed_step_error(failed)
 }
 
 /// Frees the addresses in `spaces` whose targets no longer exist. If there are none, frees the
@@ -344,7 +390,7 @@ pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Res
         {
             ctx.interrupt.fail_if_interrupted()?;
             let conflict = registry.build_address_conflict(address_record, &network, ip);
-            match free_address_if_abandoned(ctx, &conflict) {
+            match reclaim_address(ctx, &conflict) {
                 Ok(true) => freed = true,
                 // Stop if the engine is unreachable: each further container would wait for the same
                 // timeout.
@@ -368,14 +414,15 @@ pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Res
 /// crashed while reserving it. Returns whether the address was freed. A target that is locked or in
 /// an unknown state is left alone.
 pub fn try_free_abandoned_address(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
-    match free_address_if_abandoned(ctx, conflict) {
+    match reclaim_address(ctx, conflict) {
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
         freed => Ok(freed.unwrap_or(false)),
     }
 }
 
-/// Does the work of `try_free_abandoned_address`, but returns all errors.
-fn free_address_if_abandoned(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
+/// Does the work of `try_free_abandoned_address`, but returns all errors. The address becomes free
+/// when its whole attachment is removed or rolled back.
+fn reclaim_address(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
     if let Some(entry) = conflict.as_host_address() {
         let free_if_stale = true;
         return ctx
@@ -391,10 +438,10 @@ fn free_address_if_abandoned(ctx: &Context, conflict: &AddressConflict) -> Resul
     let registry = ctx.registry()?;
     let is_locked_by_this_process = ctx.holds_target_lock(&owner.target);
     let unlocked_record = registry.attachment(owner)?;
-    let target_state = unlocked_record
-        .as_ref()
-        .map(|unlocked_record| target_state::query_both_ends_before_locking(ctx, unlocked_record))
-        .transpose()?;
+    let target_state = match &unlocked_record {
+        Some(record) => Some(target_state::query_both_ends_before_locking(ctx, record)?),
+        None => None,
+    };
 
     // Give up if another process holds the lock, or has changed the record meanwhile.
     let Some(_lock) = ctx.try_lock_target(&owner.target)? else {
@@ -405,29 +452,32 @@ fn free_address_if_abandoned(ctx: &Context, conflict: &AddressConflict) -> Resul
         return Ok(false);
     }
     let (Some(record), Some(target_state)) = (record, target_state) else {
+        // The owner has no record.
         return registry.free_orphan_address(&conflict.network, conflict.ip, owner);
     };
 
-    let _peer_lock = match &record.peer {
-        Some(peer) => match ctx.try_lock_target(&peer.target)? {
-            None => return Ok(false),
-            lock => lock,
-        },
-        None => None,
-    };
+    let mut _peer_lock = None;
+    if let Some(peer) = &record.peer {
+        let Some(lock) = ctx.try_lock_target(&peer.target)? else {
+            return Ok(false);
+        };
+        _peer_lock = Some(lock);
+    }
 
-    // Remove the attachment of an ended target, or recover one whose command crashed.
-    let was_interrupted = record.is_unfinished()
-        && !is_locked_by_this_process
-        && !matches!(target_state, TargetState::Gone(_));
     if target_state::may_reclaim_addresses_and_ports(ctx, &record, &target_state)? {
         remove_orphaned_attachment(ctx, &record)?;
-    } else if was_interrupted {
+    } else if !is_locked_by_this_process && needs_crash_recovery(&record, &target_state) {
         complete_or_roll_back(ctx, target_state.into_resolved().as_deref(), &record)?;
     } else {
         return Ok(false);
     }
     Ok(!registry.is_address_used(&conflict.network, conflict.ip)?)
+}
+
+/// Returns whether a record that no process is working on was left unfinished in a target that still
+/// exists.
+fn needs_crash_recovery(record: &AttachmentRecord, target_state: &TargetState) -> bool {
+    record.is_unfinished() && !matches!(target_state, TargetState::Gone(_))
 }
 
 /// Frees the request's ports if they are published by another target's attachment that is
@@ -438,31 +488,20 @@ pub fn reclaim_abandoned_published_ports(
     target: &Target,
     request: &AttachRequest,
 ) -> Result<()> {
-    let ports = &request.publish;
-    if ports.is_empty() {
+    if request.publish.is_empty() {
         return Ok(());
     }
 
     for record in ctx.registry()?.attachments_publishing_ports()? {
-        let is_same_service = record.network == request.network
-            && record.published_ports_service() == request.services.first();
-        let service = if is_same_service {
-            record.published_ports_service_id()
-        } else {
-            None
-        };
-        let has_conflict = record.owner.target != *target
-            && publish::find_attachment_with_clashing_port(ports, service.as_ref(), [&record])
-                .is_some();
-        if !has_conflict {
+        if record.owner.target == *target || !publishes_requested_port(&record, request) {
             continue;
         }
         let (Some(network), Some(ip)) = (&record.network, record.addresses.first()) else {
             continue;
         };
 
-        // Reclaiming the attachment's address removes the whole attachment, which frees its ports
-        // too.
+        // Treat the attachment's first address as if it were in conflict: reclaiming that address
+        // removes the whole attachment, which frees its ports too.
         let address_record = AddressRecord::new_owned_by(&record.owner);
         try_free_abandoned_address(
             ctx,
@@ -471,6 +510,20 @@ pub fn reclaim_abandoned_published_ports(
         )?;
     }
     Ok(())
+}
+
+/// Returns whether the attachment publishes one of the request's ports, and may not share it as a
+/// backend of the same service.
+fn publishes_requested_port(record: &AttachmentRecord, request: &AttachRequest) -> bool {
+    let is_same_service = record.network == request.network
+        && record.published_ports_service() == request.services.first();
+    let service = if is_same_service {
+        record.published_ports_service_id()
+    } else {
+        None
+    };
+    publish::find_attachment_with_clashing_port(&request.publish, service.as_ref(), [record])
+        .is_some()
 }
 
 /// Removes the remains of an attachment whose target no longer exists.

@@ -1,6 +1,10 @@
 //! Removes an attachment from the kernel: its link, and the host objects that no other attachment
 //! needs. Also restores the routes and sysctls that the attachment *displaced*, which are those
-//! that it replaced in the target.
+//! that it replaced in the target. Start at `remove_attachment`.
+//!
+//! A record is `restoring` while its link is removed only to be recreated, so its leases, its
+//! bridge's record and VLAN filtering stay. To *converge* is to bring the host's routers and
+//! firewall rules in line with the records.
 //!
 //! An *owner mark* is the text by which netpipe recognises its own kernel objects. A *host shim* is
 //! an extra macvlan or ipvlan through which the host reaches the containers on a NIC. *Fault
@@ -28,6 +32,161 @@ use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{addr, firewall};
 use netpipe_tenants::{ConvergeScope, converge};
+
+/// Detaches one attachment. The caller holds the target's lock. The record is first marked as
+/// detaching, so that another command can finish the removal after a crash.
+///
+/// # Errors
+/// Lists everything that could not be removed. The record is kept, so that the command can be
+/// repeated.
+pub fn remove_attachment(
+    ctx: &Context,
+    presence: TargetPresence<'_>,
+    record: &AttachmentRecord,
+) -> Result<()> {
+    let registry = ctx.registry()?;
+    let _target_locks = ctx.lock_target_and_peer(record)?;
+    let _bridge_lock = if record.detaching {
+        // The detach has already begun, so a signal must not interrupt the wait for the lock.
+        ctx.lock_bridge_uninterruptibly(&record.link)?
+    } else {
+        ctx.lock_bridge(&record.link)?
+    };
+
+    // Use the record as it is stored now: detaching another attachment may have added routes or
+    // sysctls to restore to this record.
+    let Some(record) = registry.mark_detaching(&[&record.owner])?.pop() else {
+        return Ok(());
+    };
+
+    tear_down_kernel_state(ctx, presence, &record)?;
+    publish::withdraw_ports_and_access_lists(ctx, &[&record])?;
+    if let TargetPresence::Here(resolved_target) = presence {
+        bypass_guard::release_docker_dns_block_of_link(&record, &resolved_target.netns)?;
+    }
+
+    displaced_config::transfer_to_other_attachments(ctx, &record)?;
+    registry.delete_attachment(&record)?;
+    // Skip `resolv.conf` for a stopped or deleted container: the engine rewrites the file at the
+    // next start.
+    if !matches!(presence, TargetPresence::Gone) {
+        super::resolv_conf::remove_netpipe_dns_if_unreachable(ctx, &record);
+    }
+    Ok(())
+}
+
+/// Removes an attachment from the kernel. The caller holds the locks of its target and its link.
+pub fn tear_down_kernel_state(
+    ctx: &Context,
+    presence: TargetPresence<'_>,
+    record: &AttachmentRecord,
+) -> Result<()> {
+    let registry = ctx.registry()?;
+    let mut host = ctx.open_host_netlink()?;
+    let mut link_netns = find_link_netns(ctx, presence, record)?;
+
+    // Withdraw the attachment from its router and firewall first. Ignore errors, so that they
+    // cannot prevent the link's removal: `withdraw_ports_and_access_lists` later converges again
+    // and reports any error.
+    let _ = converge(ctx, ConvergeScope::Leaving(record));
+    let lease_failures =
+        release_dhcp_leases_best_effort(ctx, presence, record, &record.leasing.requested_kinds);
+    // Remove the port from Open vSwitch before the link, or Open vSwitch would keep looking for the
+    // missing link.
+    let delete_port = plan::delete_port_step(record);
+    let mut ovs_failures = run_ovs_removal(ctx, &mut host, delete_port.as_slice());
+    let mut failed = remove_link(ctx, &mut host, &mut link_netns, presence, record)?;
+    failed = physical_nic::filter_failures_to_retry(ctx, &mut host, record, failed)?;
+
+    if !failed.is_empty() && link_exists_or_lookup_fails(&mut host, &mut link_netns, record) {
+        let last_failure = failed.pop();
+        if let Some((_step, error)) = last_failure {
+            // The link was not removed, so clear the `detaching` flag: there is no detach left to
+            // finish.
+            let before = AttachmentRecord {
+                detaching: false,
+                ..record.clone()
+            };
+            registry.update_attachment(record, &before)?;
+            return Err(publish::roll_back_published_ports(ctx, &[&before], error));
+        }
+    }
+
+    failed.append(&mut ovs_failures);
+    clean_up_after_link(ctx, &mut host, presence, record, failed, lease_failures)
+}
+
+/// Cleans up what a removed link leaves behind. Fails with all failures, including the earlier ones.
+fn clean_up_after_link(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    presence: TargetPresence<'_>,
+    record: &AttachmentRecord,
+    link_failures: FailedSteps,
+    lease_failures: FailedSteps,
+) -> Result<()> {
+    let mut failed = link_failures;
+    failed.extend(delete_engine_returned_links(ctx, host, record)?);
+    failed.extend(lease_failures);
+    failed.extend(veth::restore_peer_sysctls(ctx, record)?);
+    failed.extend(restore_target_routes_and_sysctls(ctx, presence, record)?);
+    if failed.is_empty() {
+        failed = delete_unused_host_links_and_rules(ctx, host, record)?;
+    }
+
+    if failed.is_empty() {
+        return Ok(());
+    }
+    let errors = failed.into_iter().map(|(_step, error)| error).collect();
+    Err(first_error_with_rest_as_hints(errors))
+}
+
+/// Runs steps that need no target, and returns those that failed.
+fn run_on_host(ctx: &Context, host: &mut NetlinkSocket, steps: &[Step]) -> FailedSteps {
+    let no_target = None;
+    Executor::new(host, no_target, &ctx.interrupt).run_steps_best_effort(steps)
+}
+
+/// Returns whether the link is a veth pair with one end in the host's namespace.
+fn has_veth_end_on_host(record: &AttachmentRecord) -> bool {
+    record.host_end().is_ok()
+}
+
+/// The namespace in which an attachment's link is deleted.
+enum LinkNetns {
+    /// The host's namespace: deleting the host end of a veth pair deletes both ends.
+    Host,
+    Target(NetlinkSocket),
+    /// The target's previous namespace.
+    Old(OldNetns),
+    /// No namespace: the link was deleted together with its namespace.
+    Gone,
+}
+
+/// Finds the namespace in which the record's link must be deleted.
+fn find_link_netns(
+    ctx: &Context,
+    presence: TargetPresence<'_>,
+    record: &AttachmentRecord,
+) -> Result<LinkNetns> {
+    if has_veth_end_on_host(record) {
+        return Ok(LinkNetns::Host);
+    }
+
+    match presence {
+        TargetPresence::Unknown => return Err(engine_unreachable_error()),
+        TargetPresence::Here(resolved_target) => {
+            let netlink = resolved_target.open_netlink()?;
+            if record.is_in_netns(ctx.boot_id()?, netlink.netns_cookie()) {
+                return Ok(LinkNetns::Target(netlink));
+            }
+        }
+        TargetPresence::Gone => {}
+    }
+
+    let old = old_netns::find_netns_with_stale_link(ctx, record)?;
+    Ok(old.map_or(LinkNetns::Gone, LinkNetns::Old))
+}
 
 /// Removes the attachment's link from whichever namespace it is in. If that namespace is gone,
 /// restores a moved NIC on the host, or deletes a remaining veth peer. Returns the failed steps.
@@ -57,62 +216,6 @@ fn remove_link(
     Ok(Executor::new(host, target_netns, &ctx.interrupt).run_steps_best_effort(&steps))
 }
 
-/// Removes an attachment from the kernel. The caller holds the locks of its target and its link.
-pub fn tear_down_kernel_state(
-    ctx: &Context,
-    presence: TargetPresence<'_>,
-    record: &AttachmentRecord,
-) -> Result<()> {
-    let registry = ctx.registry()?;
-    let mut host = ctx.open_host_netlink()?;
-    let mut link_netns = find_link_netns(ctx, presence, record)?;
-
-    // Withdraw the attachment from its router and firewall first. Ignore errors, so that they
-    // cannot prevent the link's removal: `withdraw_ports_and_access_lists` later converges again
-    // and reports any error.
-    let _ = converge(ctx, ConvergeScope::Leaving(record));
-    let lease_failures =
-        release_dhcp_leases_best_effort(ctx, presence, record, &record.leasing.requested_kinds);
-    // Remove the port from Open vSwitch before the link, or Open vSwitch would keep looking for the
-    // missing link.
-    let delete_port = plan::delete_port_step(record);
-    let mut ovs_failures = run_ovs_removal(ctx, &mut host, delete_port.as_slice());
-    let mut failed = remove_link(ctx, &mut host, &mut link_netns, presence, record)?;
-    failed = physical_nic::filter_failures_to_retry(ctx, &mut host, record, failed)?;
-
-    if !failed.is_empty()
-        && link_exists_or_lookup_fails(&mut host, &mut link_netns, record)
-        && let Some((_, error)) = failed.pop()
-    {
-        // The link was not removed, so clear the `detaching` flag: there is no detach left to
-        // finish.
-        let before = AttachmentRecord {
-            detaching: false,
-            ..record.clone()
-        };
-        registry.update_attachment(record, &before)?;
-        return Err(publish::roll_back_published_ports(ctx, &[&before], error));
-    }
-
-    // The link no longer exists. Clean up what it leaves behind, and collect all failures.
-    failed.append(&mut ovs_failures);
-    failed.extend(delete_engine_returned_links(ctx, &mut host, record)?);
-    failed.extend(lease_failures);
-    failed.extend(veth::restore_peer_sysctls(ctx, record)?);
-    failed.extend(restore_target_routes_and_sysctls(ctx, presence, record)?);
-    if failed.is_empty() {
-        failed = delete_unused_host_links_and_rules(ctx, &mut host, record)?;
-    }
-
-    if failed.is_empty() {
-        Ok(())
-    } else {
-        Err(first_error_with_rest_as_hints(
-            failed.into_iter().map(|(_, error)| error).collect(),
-        ))
-    }
-}
-
 /// Deletes links that an engine has moved back to the host. An engine that moves links itself
 /// returns them before calling its driver, which normally deletes them. If that call was missed,
 /// only the owner mark identifies the link.
@@ -122,7 +225,7 @@ fn delete_engine_returned_links(
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
     let missed_driver_call = record.engine_network.is_some() && ctx.origin.driver_call().is_none();
-    if !missed_driver_call || record.host_end().is_ok() || record.kind == LinkKind::Phys {
+    if !missed_driver_call || has_veth_end_on_host(record) || record.kind == LinkKind::Phys {
         return Ok(FailedSteps::new());
     }
 
@@ -139,7 +242,7 @@ fn delete_engine_returned_links(
             mark: link.alias,
         });
     }
-    Ok(Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps))
+    Ok(run_on_host(ctx, host, &steps))
 }
 
 /// Restores the routes and sysctls that an attachment displaced in its target. Failed steps become
@@ -198,10 +301,47 @@ fn delete_unused_host_links_and_rules(
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
     let registry = ctx.registry()?;
-    // Delete the port security table, and turn VLAN filtering off if no attachment needs it.
+    let mut failed = remove_port_filters(ctx, host, record)?;
+
+    // Remove the bridge and its rules before the record, so that after any interruption the record
+    // still shows what is left to do. After a failure, nothing more is removed.
+    let is_last_user = || registry.are_only_link_users(&[&record.owner], &record.link);
+    match record.kind {
+        LinkKind::Ovs if failed.is_empty() && is_last_user()? => {
+            let delete_bridge = plan::delete_unused_bridge_step(record);
+            failed = run_ovs_removal(ctx, host, delete_bridge.as_slice());
+        }
+        LinkKind::Bridge => {
+            if failed.is_empty() && is_last_user()? {
+                failed = clean_up_unused_bridge(ctx, host, record)?;
+            }
+            // The bridge's MTU rises when its lowest-MTU port is removed, which can re-enable IPv6
+            // with default settings.
+            mtu::disable_accept_ra_again(
+                &ctx.to_uninterruptible(),
+                &record.link,
+                record.port_mtu(),
+            )?;
+        }
+        _ => {}
+    }
+
+    if failed.is_empty() && record.nic.is_some() {
+        let steps = shim_and_vlan_deletion_steps(ctx, host, record)?;
+        failed = run_on_host(ctx, host, &steps);
+    }
+    Ok(failed)
+}
+
+/// Deletes the port security table, and turns VLAN filtering off if no attachment needs it. Returns
+/// the failed steps.
+fn remove_port_filters(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+) -> Result<FailedSteps> {
     let table_step = port_security::delete_nft_table_step(record);
-    let mut failed =
-        Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(table_step.as_slice());
+    let mut failed = run_on_host(ctx, host, table_step.as_slice());
     if !record.restoring {
         let steps = vlan_filtering::plan_disable_after_detach(
             ctx,
@@ -209,30 +349,7 @@ fn delete_unused_host_links_and_rules(
             record,
             std::slice::from_ref(record),
         )?;
-        failed.extend(Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps));
-    }
-
-    // Remove the bridge and its rules before the record, so that after any interruption the record
-    // still shows what is left to do.
-    let is_last_user = || registry.are_only_link_users(&[&record.owner], &record.link);
-    if failed.is_empty() && record.kind == LinkKind::Ovs && is_last_user()? {
-        let delete_bridge = plan::delete_unused_bridge_step(record);
-        failed.extend(run_ovs_removal(ctx, host, delete_bridge.as_slice()));
-    }
-
-    if failed.is_empty() && record.kind == LinkKind::Bridge && is_last_user()? {
-        failed.extend(clean_up_unused_bridge(ctx, host, record)?);
-    }
-
-    if record.kind == LinkKind::Bridge {
-        // The bridge's MTU rises when its lowest-MTU port is removed, which can re-enable IPv6 with
-        // default settings.
-        mtu::disable_accept_ra_again(&ctx.to_uninterruptible(), &record.link, record.port_mtu())?;
-    }
-
-    if failed.is_empty() && record.nic.is_some() {
-        let steps = shim_and_vlan_deletion_steps(ctx, host, record)?;
-        failed.extend(Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps));
+        failed.extend(run_on_host(ctx, host, &steps));
     }
     Ok(failed)
 }
@@ -253,7 +370,7 @@ fn clean_up_unused_bridge(
 
     let bridge_existed = links::find(host, &record.link)?.is_some();
     let steps = teardown::unused_bridge_cleanup_steps(record, rules);
-    let failed = Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps);
+    let failed = run_on_host(ctx, host, &steps);
 
     // Delete the bridge's record if the bridge was just removed. A bridge that is missing only
     // because of a reboot keeps its record and VLANs.
@@ -341,10 +458,12 @@ fn shim_and_vlan_deletion_steps(
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Result<Vec<Step>> {
-    let has_no_shim_or_vlan = *record.parent_link() == record.link && record.host_shim()?.is_none();
+    let may_have_created_links =
+        *record.parent_link() != record.link || record.host_shim()?.is_some();
     let error_message = || "cannot list the host's links".to_owned();
-    let uplink = link::find(host, record.parent_link().as_str()).or_fail_with(error_message)?;
-    if has_no_shim_or_vlan && uplink.is_none_or(|link| link.vlan.is_none()) {
+    let parent = link::find(host, record.parent_link().as_str()).or_fail_with(error_message)?;
+    let is_parent_a_vlan = parent.is_some_and(|link| link.vlan.is_some());
+    if !may_have_created_links && !is_parent_a_vlan {
         // The link is directly on the NIC, so nothing was created for it.
         return Ok(Vec::new());
     }
@@ -357,7 +476,7 @@ fn shim_and_vlan_deletion_steps(
 /// Runs removal steps in Open vSwitch. If Open vSwitch is unreachable, only warns, so that the
 /// detach is not blocked: `gc` later finds the leftovers by their owner mark.
 fn run_ovs_removal(ctx: &Context, host: &mut NetlinkSocket, steps: &[Step]) -> FailedSteps {
-    let mut failed = Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(steps);
+    let mut failed = run_on_host(ctx, host, steps);
     let unreachable = failed.extract_if(.., |(_, error)| error.kind() == ErrorKind::Unreachable);
     for (step, error) in unreachable {
         ctx.warn(format!(
@@ -366,42 +485,6 @@ fn run_ovs_removal(ctx: &Context, host: &mut NetlinkSocket, steps: &[Step]) -> F
         ));
     }
     failed
-}
-
-/// The namespace in which an attachment's link is deleted.
-enum LinkNetns {
-    /// The host's namespace: deleting the host end of a veth pair deletes both ends.
-    Host,
-    Target(NetlinkSocket),
-    /// The target's previous namespace.
-    Old(OldNetns),
-    /// No namespace: the link was deleted together with its namespace.
-    Gone,
-}
-
-/// Finds the namespace in which the record's link must be deleted.
-fn find_link_netns(
-    ctx: &Context,
-    presence: TargetPresence<'_>,
-    record: &AttachmentRecord,
-) -> Result<LinkNetns> {
-    if record.host_end().is_ok() {
-        return Ok(LinkNetns::Host);
-    }
-
-    match presence {
-        TargetPresence::Unknown => return Err(engine_unreachable_error()),
-        TargetPresence::Here(resolved_target) => {
-            let netlink = resolved_target.open_netlink()?;
-            if record.is_in_netns(ctx.boot_id()?, netlink.netns_cookie()) {
-                return Ok(LinkNetns::Target(netlink));
-            }
-        }
-        TargetPresence::Gone => {}
-    }
-
-    let old = old_netns::find_netns_with_stale_link(ctx, record)?;
-    Ok(old.map_or(LinkNetns::Gone, LinkNetns::Old))
 }
 
 /// Returns the error for a link that is inside a target which cannot be resolved because the
@@ -425,55 +508,13 @@ fn link_exists_or_lookup_fails(
 
     // For a moved NIC, also check the owner mark: the NIC may already be back on the host, and the
     // failure may have come from another step.
-    let (_, name, ..) = record.primary_link();
+    let (_side, name, ..) = record.primary_link();
     let mark = record.owner_mark();
     match link::find(netlink, name.as_str()) {
         Ok(Some(link)) => record.kind != LinkKind::Phys || link.alias == Some(mark),
         Ok(None) => false,
         Err(_) => true,
     }
-}
-
-/// Detaches one attachment. The caller holds the target's lock. The record is first marked as
-/// detaching, so that another command can finish the removal after a crash.
-///
-/// # Errors
-/// Lists everything that could not be removed. The record is kept, so that the command can be
-/// repeated.
-pub fn remove_attachment(
-    ctx: &Context,
-    presence: TargetPresence<'_>,
-    record: &AttachmentRecord,
-) -> Result<()> {
-    let registry = ctx.registry()?;
-    let _target_locks = ctx.lock_target_and_peer(record)?;
-    let _bridge_lock = if record.detaching {
-        // The detach has already begun, so a signal must not interrupt the wait for the lock.
-        ctx.lock_bridge_uninterruptibly(&record.link)?
-    } else {
-        ctx.lock_bridge(&record.link)?
-    };
-
-    // Use the record as it is stored now: detaching another attachment may have added routes or
-    // sysctls to restore to this record.
-    let Some(record) = registry.mark_detaching(&[&record.owner])?.pop() else {
-        return Ok(());
-    };
-
-    tear_down_kernel_state(ctx, presence, &record)?;
-    publish::withdraw_ports_and_access_lists(ctx, &[&record])?;
-    if let TargetPresence::Here(resolved_target) = presence {
-        bypass_guard::release_docker_dns_block_of_link(&record, &resolved_target.netns)?;
-    }
-
-    displaced_config::transfer_to_other_attachments(ctx, &record)?;
-    registry.delete_attachment(&record)?;
-    // Skip `resolv.conf` for a stopped or deleted container: the engine rewrites the file at the
-    // next start.
-    if !matches!(presence, TargetPresence::Gone) {
-        super::resolv_conf::remove_netpipe_dns_if_unreachable(ctx, &record);
-    }
-    Ok(())
 }
 
 /// Removes an attachment from the kernel before it is replaced. The record stays in the store as
@@ -578,6 +619,7 @@ pub fn free_nic_held_by_gone_target(
             .as_ref()
             .is_some_and(|original_nic| original_nic.kind.is_some());
         let has_target_ended = match target_state {
+            // The target has a new namespace, or is a new container with the same name.
             Ok(TargetState::Renewed(_) | TargetState::Recreated(_)) => true,
             Ok(ref state @ TargetState::Gone(_)) => {
                 !is_virtual || target_state::may_reclaim_addresses_and_ports(ctx, &record, state)?

@@ -1,5 +1,10 @@
 //! Maintains netpipe's `nameserver` line in the `resolv.conf` of a running container that gains or
 //! loses a link.
+//!
+//! Netpipe's DNS server runs in the *agent*, netpipe's daemon, and answers at the gateway of each
+//! *managed network*, which is one whose gateway netpipe provides. A record's `described_in` is the
+//! path where the engine stores its containers' metadata. `at_start` marks a link that is created
+//! at each start of the container.
 
 use std::io;
 use std::net::IpAddr;
@@ -72,36 +77,46 @@ fn point_container_at_netpipe_dns(
         return Ok(());
     };
 
-    // With custom DNS servers, edit the file only if netpipe must be the only server and cannot
-    // take the place of Docker's embedded server.
     if !container.dns.is_empty() {
+        // With custom DNS servers, netpipe forwards to them. It takes the place of Docker's embedded
+        // server if the container uses that, and edits the file only if it must be the only server.
         let uses_docker_dns =
             ResolvConf::read(&file).is_ok_and(|conf| conf.has_only_docker_nameserver());
-        if uses_docker_dns || is_only_server {
+        if uses_docker_dns {
             record_container_dns_servers(ctx, record, &container.dns, container.pid);
-        }
-        if uses_docker_dns || !is_only_server {
             return Ok(());
         }
+        if !is_only_server {
+            return Ok(());
+        }
+        record_container_dns_servers(ctx, record, &container.dns, container.pid);
     }
 
-    // Add netpipe's server to the file.
+    list_netpipe_in_file(ctx, record, &file, container.pid, is_only_server)
+}
+
+/// Adds netpipe's server to `file`, the `resolv.conf` of the container whose first process is
+/// `process`, and stores that path in the record.
+fn list_netpipe_in_file(
+    ctx: &Context,
+    record: &mut AttachmentRecord,
+    file: &Path,
+    process: Option<u32>,
+    is_only_server: bool,
+) -> Result<()> {
     let Some(server) = find_usable_netpipe_nameserver(ctx, record) else {
         return Ok(());
     };
     let _lock = ctx.lock_targets([&record.owner.target])?;
     // Update the record first: netpipe's DNS server needs the path of `resolv.conf` to find the
     // engine's own DNS server.
-    let Some(updated) = update_record_and_access_rules(ctx, record, |record| {
-        record.resolv_conf = Some(file.clone());
-    })?
-    else {
+    let store_path = |record: &mut AttachmentRecord| record.resolv_conf = Some(file.to_path_buf());
+    let Some(updated) = update_record_and_access_rules(ctx, record, store_path)? else {
         return Ok(());
     };
     *record = updated;
 
-    let process = container.pid;
-    edit_or_warn(ctx, &file, |conf| {
+    edit_or_warn(ctx, file, |conf| {
         conf.netpipe_server
             .get_or_insert(NetpipeNameserver { server, process });
         if is_only_server {
@@ -170,30 +185,44 @@ pub fn remove_netpipe_dns_if_unreachable(ctx: &Context, former: &AttachmentRecor
     };
 
     edit_or_warn(ctx, &file, |conf| {
-        let Some(listed) = conf.netpipe_server else {
-            return;
-        };
-        if !can_reach(former, listed.server) {
-            return;
-        }
-        let read_remaining = || ctx.registry()?.attachments_of_target(&former.owner.target);
-        let Ok(remaining) = read_remaining() else {
-            return;
-        };
-        if remaining
-            .iter()
-            .any(|record| can_reach(record, listed.server))
+        if let Some(listed) = conf.netpipe_server
+            && let Some(remaining) = list_remaining_if_server_is_lost(ctx, former, listed.server)
         {
-            return;
+            let next_gateway = remaining
+                .iter()
+                .find_map(|record| server::find_attachment_gateway(ctx, record));
+            conf.netpipe_server = next_gateway.map(|server| NetpipeNameserver { server, ..listed });
         }
-
-        let next_gateway = remaining
-            .iter()
-            .find_map(|record| server::find_attachment_gateway(ctx, record));
-        conf.netpipe_server = next_gateway.map(|server| NetpipeNameserver { server, ..listed });
     });
 
     bypass_guard::hide_or_show_resolv_conf_servers(ctx, former);
+}
+
+/// Returns the target's remaining attachments if only `former` could reach `server`. Returns `None`
+/// in other cases, and if the store cannot be read.
+fn list_remaining_if_server_is_lost(
+    ctx: &Context,
+    former: &AttachmentRecord,
+    server: IpAddr,
+) -> Option<Vec<AttachmentRecord>> {
+    if !can_reach(former, server) {
+        return None;
+    }
+    let remaining = ctx
+        .registry()
+        .ok()?
+        .attachments_of_target(&former.owner.target)
+        .ok()?;
+    let is_still_reachable = remaining.iter().any(|record| can_reach(record, server));
+    (!is_still_reachable).then_some(remaining)
+}
+
+/// Returns the gateways that the record inherited from its network, or else its own.
+fn list_network_gateways(record: &AttachmentRecord) -> &[IpAddr] {
+    match &record.inherited {
+        Some(inherited) => &inherited.settings.gateways,
+        None => &record.gateways,
+    }
 }
 
 /// Returns whether `server` is in one of the attachment's subnets.
@@ -209,10 +238,8 @@ pub(super) fn update_nameserver_to_new_gateway(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) {
-    let [old, new] = [before, after].map(|record| {
-        let inherited = record.inherited.as_ref();
-        inherited.map_or(&record.gateways, |inherited| &inherited.settings.gateways)
-    });
+    let old = list_network_gateways(before);
+    let new = list_network_gateways(after);
     // The target is locked, so the container engine must not be queried for the file's path.
     let knows_file = before.described_in.is_some() || before.resolv_conf.is_some();
     if old == new || !knows_file || server::find_managed_network(ctx, after).is_none() {
@@ -222,6 +249,7 @@ pub(super) fn update_nameserver_to_new_gateway(
     let reachable_gateways = new
         .iter()
         .filter(|ip| after.addresses.iter().any(|address| address.contains(**ip)));
+    // Prefer an IPv4 gateway.
     if let Some(server) = reachable_gateways.min_by_key(|ip| ip.is_ipv6())
         && let Some(file) = find_resolv_conf_path(ctx, before)
     {

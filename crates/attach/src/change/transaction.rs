@@ -1,9 +1,11 @@
 //! Reserves records and addresses, runs the steps and commits, or rolls everything back. Handles a
-//! single attachment as well as many links in several targets.
+//! single attachment as well as many links in several targets. Start at `reserve_apply_and_commit`.
 //!
 //! To *reserve* is to write a record as `Pending`, together with its addresses. To *activate* is to
-//! mark it as complete. To *converge* is to bring the host's routers and firewall rules in line
-//! with the records. `inject_if_due` marks the points at which tests can inject a failure.
+//! mark it as complete. Both are *store transactions*. To *commit* is to keep the changes to the
+//! kernel, which an `OpenTransaction` can undo until then. To *converge* is to bring the host's
+//! routers and firewall rules in line with the records. `inject_if_due` marks the points at which
+//! tests can inject a failure.
 
 use std::net::IpAddr;
 
@@ -103,9 +105,9 @@ pub fn reserve_apply_and_commit(
             OpenTransaction::begin_and_run_steps(ctx, target_plan, &mut bridge_locks)
         })
         .collect();
-    // Mark the pending records as active. If that fails, roll back, but only if the batch has just
-    // one target.
-    if let Err(error) = mark_pending_records_active(ctx, &mut transactions)
+
+    // A failed activation rolls back only a batch with a single target.
+    if let Err(error) = activate_finished_records(ctx, &mut transactions)
         && let [Ok(transaction)] = transactions.as_mut_slice()
     {
         transactions = vec![Err(transaction.roll_back(ctx, error))];
@@ -199,16 +201,17 @@ fn reserve_pending_records_and_ips(
 /// Activates the records whose steps have finished. If that fails, the next command on the target
 /// completes the activation. An error, which causes a rollback, is returned only for a single
 /// target and only if the store is reachable.
-fn mark_pending_records_active(
+fn activate_finished_records(
     ctx: &Context,
     transactions: &mut [Result<OpenTransaction<'_>>],
 ) -> Result<()> {
     let is_single = transactions.len() == 1;
+    // `flatten` skips the targets that failed and have been rolled back.
     let finished: Vec<_> = transactions
         .iter()
         .flatten()
-        .flat_map(|transaction| &transaction.leased)
-        .map(|leased| &leased.record)
+        .flat_map(|transaction| &transaction.finished)
+        .map(|finished| &finished.record)
         .collect();
     let activation = match finished.as_slice() {
         [] => return Ok(()),
@@ -216,14 +219,8 @@ fn mark_pending_records_active(
         records => ctx.registry()?.activate_attachments(records),
     };
 
-    let result = activation.and_then(|active| {
-        let leased = transactions
-            .iter_mut()
-            .flatten()
-            .flat_map(|transaction| &mut transaction.leased);
-        for (leased, active) in leased.zip(active) {
-            leased.record = active;
-        }
+    let result = activation.and_then(|active_records| {
+        replace_finished_records(transactions, active_records);
         fault_injection::inject_if_due("the commit")
     });
 
@@ -236,8 +233,43 @@ fn mark_pending_records_active(
     }
 }
 
-/// A record with its DHCP leases added.
-struct LeasedRecord {
+/// Puts the activated records, in order, in place of those of the targets that have not failed.
+fn replace_finished_records(
+    transactions: &mut [Result<OpenTransaction<'_>>],
+    active_records: Vec<AttachmentRecord>,
+) {
+    let finished_records = transactions
+        .iter_mut()
+        .flatten()
+        .flat_map(|transaction| &mut transaction.finished);
+    for (finished, active) in finished_records.zip(active_records) {
+        finished.record = active;
+    }
+}
+
+/// A target's steps, split into the three phases in which they run.
+struct StepPhases<'a> {
+    links: &'a [Step],
+    leases: &'a [Step],
+    after_commit: &'a [Step],
+}
+
+impl<'a> StepPhases<'a> {
+    fn split(steps: &'a [Step]) -> Self {
+        let (before_commit, after_commit) =
+            split_steps_before(steps, |step| matches!(step, Step::AwaitForwarding { .. }));
+        let (links, leases) =
+            split_steps_before(before_commit, |step| matches!(step, Step::Dhcp(_)));
+        Self {
+            links,
+            leases,
+            after_commit,
+        }
+    }
+}
+
+/// A record whose steps have run, with its DHCP leases, if any, added.
+struct FinishedRecord {
     record: AttachmentRecord,
     /// The reserved addresses that the record no longer needs. They are freed at the commit.
     unused_addresses: Vec<IpNetwork>,
@@ -247,15 +279,15 @@ struct LeasedRecord {
 struct OpenTransaction<'a> {
     executor: Executor<'a>,
     reservations: Vec<PendingRecordAndNewIps<'a>>,
-    /// The records after their leases were added, in the order of `reservations`. Empty until then.
-    leased: Vec<LeasedRecord>,
+    /// The records whose steps have run, in the order of `reservations`. Empty until then.
+    finished: Vec<FinishedRecord>,
     /// The steps that run after the commit: waiting for the bridge port to forward, and announcing
     /// addresses.
     steps_after_commit: &'a [Step],
     /// The target's network namespace.
     netns: &'a Netns,
     /// Whether a new link needs netpipe's DNS server, because of its outbound access list or
-    /// because its network uses an exit.
+    /// because its network uses an *exit*, a chosen place where its outbound traffic leaves.
     needs_netpipe_dns: bool,
 }
 
@@ -264,6 +296,7 @@ impl<'a> OpenTransaction<'a> {
     /// because the ports already exist.
     fn request_leases(&mut self, steps: &[Step], bridge_locks: &mut Vec<FileLock>) -> Result<()> {
         if !steps.is_empty() {
+            // Dropping the locks releases them.
             bridge_locks.clear();
         }
         self.executor.run_steps(steps)
@@ -279,87 +312,92 @@ impl<'a> OpenTransaction<'a> {
         let OpenTarget {
             resolved_target,
             netns_state,
-            target_netlink: target,
-            host_netlink: host,
+            target_netlink,
+            host_netlink,
             peer,
             ..
         } = target_plan.open_target;
         let resolved_target: &ResolvedTarget = resolved_target;
-        let (peer_target, peer_netns) = match peer {
-            Some(peer) => (
-                Some(&peer.resolved_target),
-                Some((&peer.resolved_target.netns, &mut peer.netlink)),
-            ),
-            None => (None, None),
-        };
-        let target = Some((&resolved_target.netns, target));
+        let target_netns = Some((&resolved_target.netns, target_netlink));
+        let mut involved_targets = vec![resolved_target];
+        let mut peer_netns = None;
+        if let Some(peer) = peer {
+            involved_targets.push(&peer.resolved_target);
+            peer_netns = Some((&peer.resolved_target.netns, &mut peer.netlink));
+        }
 
-        // Split the steps into three phases: links, DHCP leases, and what follows the commit.
-        let (steps, steps_after_commit) = split_steps_before(target_plan.steps, |step| {
-            matches!(step, Step::AwaitForwarding { .. })
-        });
-        let (link_steps, lease_steps) =
-            split_steps_before(steps, |step| matches!(step, Step::Dhcp(_)));
-
+        let phases = StepPhases::split(target_plan.steps);
         let mut transaction = Self {
-            executor: Executor::new(host, target, &ctx.interrupt).with_peer_netns(peer_netns),
+            executor: Executor::new(host_netlink, target_netns, &ctx.interrupt)
+                .with_peer_netns(peer_netns),
             reservations: target_plan.reservations,
-            leased: Vec::new(),
-            steps_after_commit,
+            finished: Vec::new(),
+            steps_after_commit: phases.after_commit,
             netns: &resolved_target.netns,
             needs_netpipe_dns: false,
         };
 
-        let pending = Vec::from_iter(transaction.pending_records());
-        let mut run_phases = || -> Result<()> {
-            fault_injection::inject_if_due("the reservation")?;
-            for record in &pending {
-                transaction.claim_ports_and_guard_dns(ctx, record)?;
-            }
-
-            // Update the tenant's router and the nftables rules before creating the links, so that
-            // the rules are ready for the first packet.
-            netpipe_tenants::converge(ctx, ConvergeScope::NewAttachments(&pending))?;
-            transaction.executor.run_steps(link_steps)?;
-            netpipe_tenants::converge(ctx, ConvergeScope::Linked(&pending))?;
-            transaction.request_leases(lease_steps, bridge_locks)?;
-
-            resolved_target.require_alive()?;
-            if let Some(peer_target) = peer_target {
-                peer_target.require_alive()?;
-            }
-            transaction.apply_leases(ctx, netns_state)
-        };
-
-        match run_phases() {
+        match transaction.run_until_commit(
+            ctx,
+            &phases,
+            &involved_targets,
+            netns_state,
+            bridge_locks,
+        ) {
             Ok(()) => Ok(transaction),
             Err(error) => Err(transaction.roll_back(ctx, error)),
         }
     }
 
-    /// Checks that the link's network is unchanged, claims its services and fabric ports, and
-    /// blocks Docker's DNS if needed. Runs before the link exists.
-    fn claim_ports_and_guard_dns(
+    /// Prepares the host, creates the links and obtains their leases. Fails if one of the
+    /// `involved_targets` has ended meanwhile.
+    fn run_until_commit(
         &mut self,
         ctx: &Context,
-        record: &AttachmentRecord,
+        phases: &StepPhases<'_>,
+        involved_targets: &[&ResolvedTarget],
+        netns_state: &NetnsSnapshot,
+        bridge_locks: &mut Vec<FileLock>,
     ) -> Result<()> {
-        let network = check_network_unchanged(ctx, record)?;
-        services::allocate::recreate_services_if_removed(ctx, record)?;
-        port_claims::claim_fabric_ports(ctx, record)?;
+        let pending = Vec::from_iter(self.pending_records());
+        fault_injection::inject_if_due("the reservation")?;
+        for record in &pending {
+            let network = check_network_unchanged(ctx, record)?;
+            services::allocate::recreate_services_if_removed(ctx, record)?;
+            port_claims::claim_fabric_ports(ctx, record)?;
+            self.restrict_dns(record, network.as_ref())?;
+        }
 
-        let list = network
-            .as_ref()
-            .and_then(|spec| record.effective_outbound_list(spec));
-        let uses_exit = network.as_ref().is_some_and(NetworkSpec::uses_exit);
+        // Update the tenant's router and the nftables rules before creating the links, so that the
+        // rules are ready for the first packet.
+        netpipe_tenants::converge(ctx, ConvergeScope::NewAttachments(&pending))?;
+        self.executor.run_steps(phases.links)?;
+        netpipe_tenants::converge(ctx, ConvergeScope::Linked(&pending))?;
+        self.request_leases(phases.leases, bridge_locks)?;
+
+        for target in involved_targets {
+            target.require_alive()?;
+        }
+        self.apply_leases(ctx, netns_state)
+    }
+
+    /// Blocks Docker's DNS if the new link needs that, and sets `needs_netpipe_dns`. Runs before the
+    /// link exists.
+    fn restrict_dns(
+        &mut self,
+        record: &AttachmentRecord,
+        network: Option<&NetworkSpec>,
+    ) -> Result<()> {
+        let list = network.and_then(|spec| record.effective_outbound_list(spec));
+        let uses_exit = network.is_some_and(NetworkSpec::uses_exit);
         let restricts_dns = uses_exit || list.is_some_and(|list| list.needs_netpipe_dns());
         if restricts_dns && !record.awaits_engine_move() {
             self.needs_netpipe_dns = true;
         }
-        bypass_guard::block_docker_dns_for_new_link(record, network.as_ref(), self.netns)
+        bypass_guard::block_docker_dns_for_new_link(record, network, self.netns)
     }
 
-    /// Reserves and configures the addresses that DHCP or SLAAC provided, and fills `leased`.
+    /// Reserves and configures the addresses that DHCP or SLAAC provided, and fills `finished`.
     fn apply_leases(&mut self, ctx: &Context, netns_state: &NetnsSnapshot) -> Result<()> {
         for reservation in &mut self.reservations {
             let executor = &mut self.executor;
@@ -370,7 +408,7 @@ impl<'a> OpenTransaction<'a> {
                 reservation.pending,
                 &mut reservation.new_ips,
             )?;
-            self.leased.push(LeasedRecord {
+            self.finished.push(FinishedRecord {
                 record,
                 unused_addresses,
             });
@@ -409,14 +447,18 @@ impl<'a> OpenTransaction<'a> {
     /// warning, because the attachment is complete and can no longer be rolled back.
     fn commit_and_announce(mut self, ctx: &Context) -> Vec<AttachmentRecord> {
         self.executor.commit();
-        for leased in &self.leased {
-            dhcp::free_previous_addresses_or_warn(ctx, &leased.record, &leased.unused_addresses);
+        for finished in &self.finished {
+            dhcp::free_previous_addresses_or_warn(
+                ctx,
+                &finished.record,
+                &finished.unused_addresses,
+            );
         }
 
         // Make the DNS server reload: the agent may still have cached the address's previous owner,
         // which had another outbound list.
         if self.needs_netpipe_dns
-            && let Some(LeasedRecord { record, .. }) = self.leased.first()
+            && let Some(FinishedRecord { record, .. }) = self.finished.first()
         {
             agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
         }
@@ -426,9 +468,9 @@ impl<'a> OpenTransaction<'a> {
         {
             ctx.warn(format!("attached, but not announced: {error}"));
         }
-        self.leased
+        self.finished
             .into_iter()
-            .map(|leased| leased.record)
+            .map(|finished| finished.record)
             .collect()
     }
 }

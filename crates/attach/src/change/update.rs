@@ -1,4 +1,4 @@
-//! Changes an attachment in place, from its old record to a new one.
+//! Changes an attachment in place, from its old record to a new one. Start at `update_attachment`.
 //!
 //! The new record is written first, with the old record in `replaces`, so that the addresses of
 //! both stay reserved. The record stays active, so other hosts keep using it. A rollback is the
@@ -81,30 +81,36 @@ pub fn update_attachment(
     }
 
     after.saved = update::routes_and_sysctls_still_displaced(before, &after);
-    let prepared = PreparedUpdate::plan(ctx, resolved_target, before, &after)?;
-    let steps = [&prepared.plan.steps[..], &prepared.plan.optional_steps].concat();
-
-    // Save the sysctl values and the other links' routes that the steps will overwrite, so that a
-    // detach can restore them.
-    let mut displaced = displaced_config::collect_from_steps(&after, &steps);
-    displaced.routes.retain(|route| {
-        let is_also_added = steps.contains(&Step::AddRoute(route.clone()));
-        route.dev != after.owner.ifname && !is_also_added
-    });
-    displaced
-        .sysctls
-        .retain(|sysctl| after.required_sysctl_value(&sysctl.key).is_some());
-    after.saved = displaced_config::merge_saved_routes_and_sysctls(&after.saved, displaced);
+    let prepared = PreparedUpdate::new(ctx, resolved_target, before, &after)?;
+    save_displaced_config(&mut after, &prepared.plan);
 
     // Create the missing services, and remove them again if the update fails.
     ctx.interrupt.fail_if_interrupted()?;
     let created_services = services::allocate::ensure_backend_services(ctx, &mut after)?;
-    after.replaces = Some(Box::new(before.clone()));
-    let result = reserve_and_apply_update(ctx, resolved_target, prepared, before, &after);
+    let pending = AttachmentRecord {
+        replaces: Some(Box::new(before.clone())),
+        ..after
+    };
+    let result = reserve_and_apply_update(ctx, resolved_target, prepared, before, &pending);
     if !matches!(result, Ok(ReservationOutcome::Reserved(_))) {
         created_services.remove_if_unused(ctx);
     }
     result
+}
+
+/// Adds to `record.saved` the sysctl values and the other links' routes that the plan will overwrite,
+/// so that a detach can restore them.
+fn save_displaced_config(record: &mut AttachmentRecord, plan: &LinkUpdatePlan) {
+    let steps = [&plan.steps[..], &plan.optional_steps].concat();
+    let mut displaced = displaced_config::collect_from_steps(record, &steps);
+    displaced.routes.retain(|route| {
+        let is_also_added = steps.contains(&Step::AddRoute(route.clone()));
+        route.dev != record.owner.ifname && !is_also_added
+    });
+    displaced
+        .sysctls
+        .retain(|sysctl| record.required_sysctl_value(&sysctl.key).is_some());
+    record.saved = displaced_config::merge_saved_routes_and_sysctls(&record.saved, displaced);
 }
 
 /// Writes `pending` with its new addresses, and applies it. Changes back to `before` on failure.
@@ -155,7 +161,7 @@ pub(super) fn resume_interrupted_update(
     };
 
     let resume = || {
-        let mut prepared = PreparedUpdate::plan(ctx, resolved_target, before, pending)?;
+        let mut prepared = PreparedUpdate::new(ctx, resolved_target, before, pending)?;
         if before.addresses != pending.addresses {
             prepared
                 .plan
@@ -199,7 +205,7 @@ fn undo_update(
     reverting.replaces = Some(Box::new(failed.clone()));
 
     ctx.registry()?.update_attachment(pending, &reverting)?;
-    PreparedUpdate::plan(ctx, resolved_target, &failed, &reverting)?
+    PreparedUpdate::new(ctx, resolved_target, &failed, &reverting)?
         .apply_and_activate(ctx, &failed, &reverting)
 }
 
@@ -211,7 +217,7 @@ struct PreparedUpdate<'p> {
 }
 
 impl<'p> PreparedUpdate<'p> {
-    fn plan(
+    fn new(
         ctx: &Context,
         resolved_target: Option<&'p ResolvedTarget>,
         before: &AttachmentRecord,
@@ -261,16 +267,8 @@ impl<'p> PreparedUpdate<'p> {
         before: &AttachmentRecord,
         after: &AttachmentRecord,
     ) -> Result<Self> {
-        let is_host_end_missing = match after.host_end() {
-            Ok((name, mac)) => {
-                let port = links::find(&mut ctx.open_host_netlink()?, name)?;
-                let mark = after.owner_mark();
-                port.is_none_or(|port| !port.matches_mac_or_owner_mark(Some(mac), Some(&mark)))
-            }
-            Err(_) => false,
-        };
-
-        let before_tables = if is_host_end_missing {
+        // `before_tables` has the host's steps, which run before the access lists and ports change.
+        let before_tables = if has_lost_host_end(ctx, after)? {
             Vec::from_iter(port_security::delete_nft_table_step(before))
         } else {
             update::host_side_update_steps(Some(before), after)?
@@ -286,7 +284,8 @@ impl<'p> PreparedUpdate<'p> {
     }
 
     /// Returns the step that resets `promote_secondaries` to its default, if an interrupted update
-    /// left it enabled.
+    /// left it enabled. An update enables it while deleting an IPv4 address, so that the subnet's
+    /// other addresses stay.
     fn promote_secondaries_reset_step(&self, record: &AttachmentRecord) -> Option<Step> {
         let sysctls = &self.open_target.as_ref()?.netns_state.sysctls;
         let key = update::promote_secondaries_sysctl_key(record.owner.ifname.as_str());
@@ -312,22 +311,17 @@ impl<'p> PreparedUpdate<'p> {
     ) -> Result<AttachmentRecord> {
         // The executor does not roll these steps back. If the update fails, the plan of the reverse
         // update undoes them.
-        Executor::new(&mut ctx.open_host_netlink()?, None, &ctx.interrupt)
+        let no_target = None;
+        Executor::new(&mut ctx.open_host_netlink()?, no_target, &ctx.interrupt)
             .run_steps(&self.plan.before_tables)?;
-        update_lists_services_and_ports(ctx, before, pending, self.open_target.is_some())?;
+        services::allocate::recreate_services_if_removed(ctx, pending)?;
+        fabric_port::update_port_claims(ctx, before, pending)?;
 
-        // Change the link in the target. A failure of the optional steps only causes a warning.
         if let Some(open_target) = &mut self.open_target {
-            let mut executor = open_target.executor(ctx);
-            let outcome = executor.run_steps(&self.plan.steps);
-            keep_or_roll_back_steps(executor, outcome, || Ok(()))?;
-            let failed = open_target
-                .executor(ctx)
-                .run_steps_best_effort(&self.plan.optional_steps);
-            if let Some((_, error)) = failed.first() {
-                update_steps::warn_settings_need_container_restart(ctx, pending, error);
-            }
-            converge(ctx, ConvergeScope::Linked(&[pending]))?;
+            update_router_and_dns(ctx, before, pending)?;
+            change_link_in_target(ctx, open_target, &self.plan, pending)?;
+        } else {
+            converge(ctx, ConvergeScope::Attachments(&[pending]))?;
         }
 
         // Update what depends on the link's MTU, addresses and gateway.
@@ -337,17 +331,60 @@ impl<'p> PreparedUpdate<'p> {
         delete_flows_of_freed_ips(ctx, before, pending)?;
         resolv_conf::update_nameserver_to_new_gateway(ctx, before, pending);
 
-        // Store the changes to the target's other records, and activate this one.
+        self.activate(ctx, before, pending)
+    }
+
+    /// Stores the changes to the target's other records, and activates `pending`.
+    fn activate(
+        &self,
+        ctx: &Context,
+        before: &AttachmentRecord,
+        pending: &AttachmentRecord,
+    ) -> Result<AttachmentRecord> {
         let registry = ctx.registry()?;
         for (other, updated) in &self.plan.sibling_updates {
             registry.update_attachment(other, updated)?;
         }
         let active = registry.activate_attachment(pending)?;
+
         if self.open_target.is_some() && before.addresses != active.addresses {
             resolv_conf::remove_netpipe_dns_if_unreachable(ctx, before);
         }
         Ok(active)
     }
+}
+
+/// Runs the plan's main steps. A failure of its optional steps only causes a warning.
+fn change_link_in_target(
+    ctx: &Context,
+    open_target: &mut OpenTarget<'_>,
+    plan: &LinkUpdatePlan,
+    pending: &AttachmentRecord,
+) -> Result<()> {
+    let mut executor = open_target.executor(ctx);
+    let outcome = executor.run_steps(&plan.steps);
+    let leave_record_to_caller = || Ok(());
+    keep_or_roll_back_steps(executor, outcome, leave_record_to_caller)?;
+
+    let failed = open_target
+        .executor(ctx)
+        .run_steps_best_effort(&plan.optional_steps);
+    if let Some((_step, error)) = failed.first() {
+        update_steps::warn_settings_need_container_restart(ctx, pending, error);
+    }
+    converge(ctx, ConvergeScope::Linked(&[pending]))?;
+    Ok(())
+}
+
+/// Returns whether the record has a veth end on the host, and that end no longer exists.
+fn has_lost_host_end(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    let Ok((name, mac)) = record.host_end() else {
+        return Ok(false);
+    };
+    let Some(port) = links::find(&mut ctx.open_host_netlink()?, name)? else {
+        return Ok(true);
+    };
+    Ok(!port.matches_mac_or_owner_mark(Some(mac), Some(&record.owner_mark())))
 }
 
 /// Returns whether the record's link is in the target's current namespace. The link is also found
@@ -375,27 +412,22 @@ pub(crate) fn is_link_in_target(
     Ok(renamed_link.is_some())
 }
 
-/// Applies the updated record's access lists, DNS names, services and published ports on the host.
-/// `has_link` says whether the link is in the target.
-fn update_lists_services_and_ports(
+/// Applies the access lists, DNS names, services and published ports of a link that is in its target.
+fn update_router_and_dns(
     ctx: &Context,
     before: &AttachmentRecord,
     pending: &AttachmentRecord,
-    has_link: bool,
 ) -> Result<()> {
-    services::allocate::recreate_services_if_removed(ctx, pending)?;
-    fabric_port::update_port_claims(ctx, before, pending)?;
-    if !has_link {
-        return converge(ctx, ConvergeScope::Attachments(&[pending])).map(drop);
-    }
-
+    // Prepare the router as for a new attachment, because the link changes only afterwards.
     let update_router = || converge(ctx, ConvergeScope::NewAttachments(&[pending])).map(drop);
-    let is_same_client =
-        before.outbound == pending.outbound && before.addresses == pending.addresses;
-    if is_same_client || pending.tenant.is_none() || pending.is_host_target() {
-        return update_router();
+
+    // The DNS server applies a container's outbound list to the queries from its addresses.
+    let is_tenant_container = pending.tenant.is_some() && !pending.is_host_target();
+    let affects_dns = before.outbound != pending.outbound || before.addresses != pending.addresses;
+    if is_tenant_container && affects_dns {
+        return bypass_guard::apply_attachment_acl_and_dns_block(ctx, pending, update_router);
     }
-    bypass_guard::apply_attachment_acl_and_dns_block(ctx, pending, update_router)
+    update_router()
 }
 
 /// Deletes the tenant router's conntrack entries of the freed addresses, so that their next owner
@@ -412,6 +444,7 @@ fn delete_flows_of_freed_ips(
         && !dry_run::is_enabled()
         && let Some(router) = lookup::open_router_netns(ctx, tenant)?
     {
+        // The outer result is that of entering the namespace.
         let deletion = router
             .run_inside(|| netpipe_exec::access_lists::delete_conntrack_flows_of_ips(&freed))?;
         deletion?;

@@ -1,9 +1,11 @@
 //! Plans the steps that change an existing link from one record to another, given the current state
-//! of its target.
+//! of its target. Start at `plan_in_place_link_update`.
 //!
 //! A record's `saved` field holds the routes and sysctls that the link *displaced* (replaced) in
-//! the target, which a detach restores. A *self-managed* container has `NET_ADMIN` and may change
-//! its own network configuration, as a VPN client does.
+//! the target, which a detach restores. A *sibling* is another attachment of the same target. A
+//! *self-managed* container has `NET_ADMIN` and may change its own network configuration, as a VPN
+//! client does. A *shim* is the host's own subinterface on a NIC, through which the host reaches
+//! its containers there.
 
 use ipnetwork::IpNetwork;
 
@@ -24,6 +26,7 @@ use netpipe_plan::{
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{IPV6_MIN_MTU, Sysctl};
 use netpipe_sys::qdisc;
+use netpipe_sys::route::Route;
 
 const DEFAULT_DISABLE_IPV6_SYSCTL: &str = "net/ipv6/conf/default/disable_ipv6";
 
@@ -40,49 +43,6 @@ pub struct LinkUpdatePlan {
     /// The target's other attachments whose saved routes and sysctls change, each as the old and
     /// the new record.
     pub sibling_updates: Vec<(AttachmentRecord, AttachmentRecord)>,
-}
-
-/// Returns the sysctl keys whose values [`plan_in_place_link_update`] needs.
-pub fn list_needed_sysctl_keys(
-    before: &AttachmentRecord,
-    after: &AttachmentRecord,
-    netns_state: &NetnsSnapshot,
-) -> Vec<String> {
-    let mut keys = addressing::sysctl_keys_to_read_for_attachment(before, netns_state);
-    keys.extend(addressing::sysctl_keys_to_read_for_attachment(
-        after,
-        netns_state,
-    ));
-    keys.extend(displaced_config::list_saved_sysctl_keys(before));
-    keys.extend(
-        [after.owner.ifname.as_str(), "default"].map(update::promote_secondaries_sysctl_key),
-    );
-
-    keys.sort();
-    keys.dedup();
-    keys
-}
-
-/// Rejects enabling port security on a port with tc ingress filters: frames that CNI's `bandwidth`
-/// plugin redirects would bypass port security. That plugin fails on a port that is secured from
-/// the start, so only a later change needs this check.
-fn reject_securing_tc_filtered_port(
-    open_target: &mut OpenTarget<'_>,
-    before: &AttachmentRecord,
-    after: &AttachmentRecord,
-) -> Result<()> {
-    if !before.has_port_security()
-        && let Some(port) = SecuredPort::from_record(after).filter(|port| port.is_chained)
-        && let Some(link) = links::find(&mut open_target.host_netlink, &port.name)?
-        && qdisc::has_ingress_filters(&mut open_target.host_netlink, link.index)
-            .or_fail_with(|| format!("cannot read the tc filters of `{}`", port.name))?
-    {
-        let message = format!("the tc filters of `{}` may bypass port security", port.name);
-        return Err(Error::conflict(message).with_hint(
-            "remove the egress limit of CNI's `bandwidth` plugin, and restart the container",
-        ));
-    }
-    Ok(())
 }
 
 /// Plans the change of a link from `before` to `after`: on the host, in the tenant's router and
@@ -129,6 +89,50 @@ pub fn plan_in_place_link_update(
         nic_side::plan_shim_routes(&mut open_target.host_netlink, after, &after.addresses)?;
     plan.steps.extend(host_routes);
     Ok(plan)
+}
+
+/// Returns the sysctl keys whose values [`plan_in_place_link_update`] needs.
+pub fn list_needed_sysctl_keys(
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+    netns_state: &NetnsSnapshot,
+) -> Vec<String> {
+    let mut keys = addressing::sysctl_keys_to_read_for_attachment(before, netns_state);
+    keys.extend(addressing::sysctl_keys_to_read_for_attachment(
+        after,
+        netns_state,
+    ));
+    keys.extend(displaced_config::list_saved_sysctl_keys(before));
+    keys.extend(
+        [after.owner.ifname.as_str(), "default"].map(update::promote_secondaries_sysctl_key),
+    );
+
+    keys.sort();
+    keys.dedup();
+    keys
+}
+
+/// Rejects enabling port security on a port with tc ingress filters: frames that CNI's `bandwidth`
+/// plugin redirects would bypass port security. That plugin fails on a port that is secured from
+/// the start, so only a later change needs this check.
+fn reject_securing_tc_filtered_port(
+    open_target: &mut OpenTarget<'_>,
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+) -> Result<()> {
+    // `is_chained` says that other CNI plugins may run after netpipe.
+    if !before.has_port_security()
+        && let Some(port) = SecuredPort::from_record(after).filter(|port| port.is_chained)
+        && let Some(link) = links::find(&mut open_target.host_netlink, &port.name)?
+        && qdisc::has_ingress_filters(&mut open_target.host_netlink, link.index)
+            .or_fail_with(|| format!("cannot read the tc filters of `{}`", port.name))?
+    {
+        let message = format!("the tc filters of `{}` may bypass port security", port.name);
+        return Err(Error::conflict(message).with_hint(
+            "remove the egress limit of CNI's `bandwidth` plugin, and restart the container",
+        ));
+    }
+    Ok(())
 }
 
 /// Adds the steps inside a container that manages its own network, except steps that would bypass
@@ -179,26 +183,41 @@ fn step_would_bypass_vpn(
         return false;
     }
 
-    let own_link = netns_state.link(dev).map(|link| link.index);
     match step {
         Step::DelRoute(old) => old.route.is_default() && old.dev != *dev,
         Step::AddRoute(new) if new.route.is_default() => {
-            let replaces_own_default = recorded_defaults
+            let container_removed_default = recorded_defaults
                 .iter()
-                .any(|old| old.destination == new.route.destination);
-            let has_other_default = netns_state
-                .routes
-                .iter()
-                .any(|route| route.is_default() && Some(route.link) != own_link);
-            let container_removed_default = !recorded_defaults
-                .iter()
-                .all(|old| netns_state.has_route(dev, old));
-            let competes_with_other_default =
-                has_other_default && !replaces_own_default && before.metric.is_none();
-            container_removed_default || competes_with_other_default
+                .any(|old| !netns_state.has_route(dev, old));
+            container_removed_default
+                || competes_with_other_default(&new.route, before, &recorded_defaults, netns_state)
         }
         _ => false,
     }
+}
+
+/// Returns whether the default route `new` is an additional one without a metric, in a target where
+/// another link has a default route.
+fn competes_with_other_default(
+    new: &Route,
+    before: &AttachmentRecord,
+    recorded_defaults: &[Route],
+    netns_state: &NetnsSnapshot,
+) -> bool {
+    let replaces_own_default = recorded_defaults
+        .iter()
+        .any(|old| old.destination == new.destination);
+    if replaces_own_default || before.metric.is_some() {
+        return false;
+    }
+
+    let own_link = netns_state
+        .link(&before.owner.ifname)
+        .map(|link| link.index);
+    netns_state
+        .routes
+        .iter()
+        .any(|route| route.is_default() && Some(route.link) != own_link)
 }
 
 /// Returns whether two records differ in addresses, routes, sysctls, MTU or traffic shaping, which
@@ -238,44 +257,34 @@ fn plan_netns_changes(
     let mut plan = LinkUpdatePlan::default();
 
     // This update may stop overriding some routes and sysctls in the target, so plan the steps that
-    // restore their saved originals. `released` is the old record, reduced to the saved entries
-    // that the new record drops.
-    let mut released = before.clone();
-    released.routes.clear();
-    released
-        .saved
-        .routes
-        .retain(|route| !after.saved.routes.contains(route));
-    released
-        .saved
-        .sysctls
-        .retain(|sysctl| !after.saved.sysctls.contains(sysctl));
+    // restore their saved originals.
+    let released = copy_with_only_released_config(before, after);
     let shared_sysctls = displaced_config::load_shared_sysctl_keys(ctx, &released)?;
     let restore_steps =
         teardown::restore_routes_and_sysctls_steps(&released, &shared_sysctls, netns_state);
 
-    // Update the routes and sysctls that the target's other attachments will restore when they are
-    // detached.
-    let mut others = ctx
+    let target_records = ctx
         .registry()?
         .attachment_list_of_target(&after.owner.target)?
         .records;
-    others.retain(|other| other.owner != after.owner);
-    for other in &mut others {
-        let updated = recompute_sibling_routes_to_restore(other, &released, after);
-        if updated != *other {
-            let original = std::mem::replace(other, updated.clone());
-            plan.sibling_updates.push((original, updated));
+    let mut updated_siblings = Vec::new();
+    for sibling in target_records {
+        if sibling.owner == after.owner {
+            continue;
         }
+        let updated = update_saved_config_of_sibling(&sibling, &released, after);
+        if updated != sibling {
+            plan.sibling_updates.push((sibling, updated.clone()));
+        }
+        updated_siblings.push(updated);
     }
 
-    // Plan the link's own changes.
     plan.steps
         .extend(plan_mtu_and_shaping(before, after, netns_state)?);
     plan.steps.extend(plan_address_and_route_changes(
         before,
         after,
-        &others,
+        &updated_siblings,
         restore_steps,
         netns_state,
     )?);
@@ -284,48 +293,77 @@ fn plan_netns_changes(
     Ok(plan)
 }
 
-/// Returns a copy of `other`, another attachment of the target, with updates to the routes and
-/// sysctls that it restores at its detach.
-///
-/// `other` may have saved a default route of the updated link that no longer exists. That entry is
-/// replaced by the link's new default route, and by the routes that the link itself had saved for
-/// the same destination.
-fn recompute_sibling_routes_to_restore(
-    other: &AttachmentRecord,
+/// Returns the old record, reduced to the saved routes and sysctls that the new record drops. The
+/// functions that plan a detach can then plan the restoration of just those.
+fn copy_with_only_released_config(
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+) -> AttachmentRecord {
+    let mut released = before.clone();
+    released.routes.clear();
+    let saved = &mut released.saved;
+    saved
+        .routes
+        .retain(|route| !after.saved.routes.contains(route));
+    saved
+        .sysctls
+        .retain(|sysctl| !after.saved.sysctls.contains(sysctl));
+    released
+}
+
+/// Returns a copy of `sibling` with updates to the routes and sysctls that it restores at its detach.
+/// It must not restore a default route that the updated link no longer has.
+fn update_saved_config_of_sibling(
+    sibling: &AttachmentRecord,
     released: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> AttachmentRecord {
-    let [old, new] = [released, after].map(update::default_routes_from_record);
-    let mut updated = other.clone();
-    updated.saved.sysctls =
-        displaced_config::compute_inherited_routes_and_sysctls(other, released).sysctls;
-    updated.saved.routes.clear();
+    let old_defaults = update::default_routes_from_record(released);
+    let new_defaults = update::default_routes_from_record(after);
 
-    for saved in &other.saved.routes {
-        let is_saved_route = |route| saved.route.is_same_as(route);
-        let is_removed_default = saved.dev == after.owner.ifname
-            && old.iter().any(is_saved_route)
-            && !new.iter().any(is_saved_route);
-        if !is_removed_default {
-            updated.saved.routes.push(saved.clone());
-            continue;
+    let mut routes = Vec::new();
+    for saved in &sibling.saved.routes {
+        let is_among =
+            |defaults: &[Route]| defaults.iter().any(|route| saved.route.is_same_as(route));
+        let is_removed_default =
+            saved.dev == after.owner.ifname && is_among(&old_defaults) && !is_among(&new_defaults);
+        if is_removed_default {
+            routes.extend(list_successors_of_default_route(
+                saved,
+                &new_defaults,
+                released,
+            ));
+        } else {
+            routes.push(saved.clone());
         }
-
-        let destination = saved.route.destination;
-        let replacements = new
-            .iter()
-            .filter(|route| route.metric == saved.route.metric);
-        let replacements = replacements.map(|route| RouteWithIfName {
-            dev: saved.dev.clone(),
-            route: route.clone(),
-        });
-        let candidates = replacements.chain(released.saved.routes.iter().cloned());
-        updated
-            .saved
-            .routes
-            .extend(candidates.filter(|route| route.route.destination == destination));
     }
+
+    let mut updated = sibling.clone();
+    updated.saved.routes = routes;
+    updated.saved.sysctls =
+        displaced_config::compute_inherited_routes_and_sysctls(sibling, released).sysctls;
     updated
+}
+
+/// Returns the routes to restore in place of a `removed` default route: the link's new default route
+/// with the same metric, and the routes that the link itself had saved for that destination.
+fn list_successors_of_default_route(
+    removed: &RouteWithIfName,
+    new_defaults: &[Route],
+    released: &AttachmentRecord,
+) -> Vec<RouteWithIfName> {
+    let mut successors = Vec::new();
+    for route in new_defaults {
+        if route.metric == removed.route.metric {
+            successors.push(RouteWithIfName {
+                dev: removed.dev.clone(),
+                route: route.clone(),
+            });
+        }
+    }
+    successors.extend(released.saved.routes.iter().cloned());
+    successors.retain(|successor| successor.route.destination == removed.route.destination);
+    successors
 }
 
 fn plan_mtu_and_shaping(
@@ -349,13 +387,16 @@ fn plan_mtu_and_shaping(
     }
     // A link that regains IPv6 follows router advertisements again (`addrconf_notify` in
     // net/ipv6/addrconf.c).
-    let regains_ipv6 = link.mtu < IPV6_MIN_MTU && after.target_side_mtu() >= IPV6_MIN_MTU;
-    if regains_ipv6 && before.mtu < IPV6_MIN_MTU && netns_state.has_ipv6() && !after.accepts_ra() {
-        let key = format!("net/ipv6/conf/{ifname}/accept_ra");
+    let regains_ipv6 = before.mtu < IPV6_MIN_MTU
+        && link.mtu < IPV6_MIN_MTU
+        && after.target_side_mtu() >= IPV6_MIN_MTU;
+    if regains_ipv6 && netns_state.has_ipv6() && !after.accepts_ra() {
+        let ignore_ra = Sysctl::new(format!("net/ipv6/conf/{ifname}/accept_ra"), "0");
+        let value_for_rollback = "0";
         steps.push(Step::new_set_sysctl(
             NetnsSide::Target,
-            Sysctl::new(key, "0"),
-            "0",
+            ignore_ra,
+            value_for_rollback,
         ));
     }
 
@@ -380,67 +421,115 @@ fn plan_address_and_route_changes(
     restore_steps: Vec<Step>,
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
-    let dev = &after.owner.ifname;
-    let index = netns_state.link(dev).map(|link| link.index);
-    let mut missing_addresses = after.addresses.clone();
-    missing_addresses.retain(|ip| {
-        !netns_state
-            .addresses
-            .iter()
-            .any(|address| Some(address.link) == index && address.ip == *ip)
-    });
+    let missing_addresses = list_missing_addresses(after, netns_state);
 
     // Remove an old routing table early only if the new routes reuse it. Otherwise it stays in use
     // until its replacement is complete.
-    let blocks_new_table = |step: &Step| {
-        matches!(step, Step::Policy(PolicyRoutingStep::DelRoute { route, .. })
-            if after.routes.iter().any(|spec| spec.table == Some(route.table)))
-    };
-    let removals =
-        policy_routing_step::plan_route_and_rule_removals(before, after, netns_state).into_iter();
-    let (mut steps, old_table_steps): (Vec<Step>, Vec<Step>) =
-        removals.map(Step::Policy).partition(blocks_new_table);
+    let mut early_removals = Vec::new();
+    let mut late_removals = Vec::new();
+    for removal in policy_routing_step::plan_route_and_rule_removals(before, after, netns_state) {
+        if empties_reused_table(&removal, after) {
+            early_removals.push(Step::Policy(removal));
+        } else {
+            late_removals.push(Step::Policy(removal));
+        }
+    }
 
     // Delete the link's obsolete routes, and restore the routes and sysctls that it no longer
     // overrides. Plan the remaining steps against a simulation of the result.
     let stale = update::find_routes_to_delete_first(before, after, netns_state);
-    steps.extend(stale.into_iter().map(Step::DelRoute));
-    steps.extend(restore_steps);
+    early_removals.extend(stale.into_iter().map(Step::DelRoute));
+    early_removals.extend(restore_steps);
     let mut simulated_state = netns_state.clone();
-    steps::simulate_steps_on_snapshot(&mut simulated_state, &steps);
+    steps::simulate_steps_on_snapshot(&mut simulated_state, &early_removals);
 
-    let mut defaults = default_routes::list_not_displaced_by_other_attachment(after, others);
-    defaults.retain(|default| {
-        let route = default.to_route(default_routes::metrics_for_attachment(after));
-        !after.is_routed_by_docker()
-            && !route.is_ok_and(|route| simulated_state.has_route(dev, &route))
-    });
-    // Plan the link as if it were new, and leave out what is already there. Addresses are planned
-    // below.
-    let mut routing_steps = Vec::new();
-    for step in
-        steps::plan_addresses_and_routes(after, &defaults, &missing_addresses, &simulated_state)?
-    {
-        match &step {
-            Step::AddAddress { .. } => {}
-            Step::AddRoute(new) if simulated_state.has_route(dev, &new.route) => {}
-            Step::SetSysctl { setting, .. } if after.sysctls.contains(setting) => {}
-            Step::SetSysctl { .. } => steps.push(step),
-            _ => routing_steps.push(step),
-        }
-    }
-
+    let additions =
+        plan_missing_sysctls_and_routes(after, others, &missing_addresses, &simulated_state)?;
     let addresses =
         update::address_update_steps(before, after, &missing_addresses, &simulated_state);
+
+    // Temporary placeholder addresses and routes enclose all other changes. The addresses change
+    // before the routes that depend on them.
     Ok([
         addresses.add_placeholders,
-        steps,
+        early_removals,
+        additions.sysctls,
         addresses.changes,
-        routing_steps,
-        old_table_steps,
+        additions.routing,
+        late_removals,
         addresses.delete_placeholders,
     ]
     .concat())
+}
+
+/// Returns the record's addresses that its link does not have.
+fn list_missing_addresses(
+    record: &AttachmentRecord,
+    netns_state: &NetnsSnapshot,
+) -> Vec<IpNetwork> {
+    let index = netns_state
+        .link(&record.owner.ifname)
+        .map(|link| link.index);
+    let is_on_link = |ip: &IpNetwork| {
+        netns_state
+            .addresses
+            .iter()
+            .any(|address| Some(address.link) == index && address.ip == *ip)
+    };
+    let mut missing = record.addresses.clone();
+    missing.retain(|ip| !is_on_link(ip));
+    missing
+}
+
+/// Returns whether `removal` deletes a route from a table that the routes of `after` use too.
+fn empties_reused_table(removal: &PolicyRoutingStep, after: &AttachmentRecord) -> bool {
+    let PolicyRoutingStep::DelRoute { route, .. } = removal else {
+        return false;
+    };
+    after
+        .routes
+        .iter()
+        .any(|spec| spec.table == Some(route.table))
+}
+
+/// The steps that add what a link lacks, apart from addresses.
+#[derive(Default)]
+struct AdditionSteps {
+    /// These run before the addresses change.
+    sysctls: Vec<Step>,
+    /// These run after the addresses change.
+    routing: Vec<Step>,
+}
+
+/// Plans the link as if it were new, and leaves out the addresses and what is already there.
+fn plan_missing_sysctls_and_routes(
+    after: &AttachmentRecord,
+    others: &[AttachmentRecord],
+    missing_addresses: &[IpNetwork],
+    netns_state: &NetnsSnapshot,
+) -> Result<AdditionSteps> {
+    let dev = &after.owner.ifname;
+    let mut defaults = default_routes::list_not_displaced_by_other_attachment(after, others);
+    defaults.retain(|default| {
+        let route = default.to_route(default_routes::metrics_for_attachment(after));
+        let already_exists = route.is_ok_and(|route| netns_state.has_route(dev, &route));
+        !after.is_routed_by_docker() && !already_exists
+    });
+
+    let mut additions = AdditionSteps::default();
+    for step in steps::plan_addresses_and_routes(after, &defaults, missing_addresses, netns_state)?
+    {
+        match &step {
+            // The caller plans the addresses.
+            Step::AddAddress { .. } => {}
+            Step::AddRoute(new) if netns_state.has_route(dev, &new.route) => {}
+            // The user's own sysctls are not set again.
+            Step::SetSysctl { setting, .. } if after.sysctls.contains(setting) => {}
+            Step::SetSysctl { .. } => additions.sysctls.push(step),
+            _ => additions.routing.push(step),
+        }
+    }
+    Ok(additions)
 }
 
 /// Returns the step that disables IPv6 again on a link where it was enabled only for the link's

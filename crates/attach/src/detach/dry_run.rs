@@ -1,6 +1,9 @@
 //! `detach --dry-run`: prints a detach as shell commands, with the same checks and in the same
 //! order as a real detach. Each step is planned against the state that the previous steps would
 //! leave.
+//!
+//! The *target* is the container, process or namespace that has the links. A *shim* is the host's
+//! own subinterface on a NIC, through which the host reaches its containers there.
 
 use super::InterfaceSelector;
 use crate::change::remove;
@@ -29,14 +32,13 @@ pub fn plan_detach_commands(
     selector: &InterfaceSelector,
 ) -> Result<Vec<String>> {
     with_error_context(&format!("cannot detach `{target}`"), || {
-        let (selects_own_links, veths) =
-            detach::select_own_links_and_incoming_veths(ctx, target, selector)?;
-        let mut commands = if selects_own_links {
+        let selection = detach::select_own_links_and_incoming_veths(ctx, target, selector)?;
+        let mut commands = if selection.includes_own_links {
             plan_commands_for_target(ctx, target, selector)?
         } else {
             Vec::new()
         };
-        for owner in veths {
+        for owner in selection.incoming_veths {
             commands.extend(plan_commands_for_target(
                 ctx,
                 &owner.target,
@@ -60,6 +62,7 @@ fn plan_commands_for_target(
     let name = detach::recorded_target_name(ctx, target, &lookup)?;
     let (lookup, records) = detach::load_and_check_records_to_detach(ctx, lookup, &name, selector)?;
     let Some(presence) = detach::target_lookup_to_presence(&lookup, &records) else {
+        // The lookup has failed with a fatal error, so return that.
         return lookup.map(|_| Vec::new());
     };
     if records.is_empty() {
@@ -84,16 +87,16 @@ struct DetachSimulation<'a> {
     /// The state of the target's namespace, or `None` if the target cannot be entered.
     netns_state: Option<NetnsSnapshot>,
     /// The links in the target that the detach deletes.
-    links_to_delete: Vec<Link>,
-    /// The target's records that have not been detached yet.
-    remaining: Vec<AttachmentRecord>,
+    target_links: Vec<Link>,
+    /// The host's links, without those that the simulated steps have deleted.
+    host_links: Vec<Link>,
     /// The Open vSwitch bridges and ports of the attachments.
     ovs_state: AttachmentOvsBridgesSnapshot,
-    /// The host's links, without those that the simulated steps have deleted.
-    links: Vec<Link>,
+    /// All of the target's records that the simulated store still has.
+    stored_records: Vec<AttachmentRecord>,
     /// The attachments to detach, in order.
-    records: &'a [AttachmentRecord],
-    /// How many of `records` have been processed.
+    selected: &'a [AttachmentRecord],
+    /// How many of `selected` have been processed.
     detached_count: usize,
 }
 
@@ -129,68 +132,50 @@ impl<'a> DetachSimulation<'a> {
             check_detachable_while_engine_down(records)?;
         }
 
-        let remaining = ctx.registry()?.attachment_list_of_target(name)?.records;
-        let sysctl_keys = || {
-            remaining
-                .iter()
-                .flat_map(displaced_config::list_saved_sysctl_keys)
-        };
+        let stored_records = ctx.registry()?.attachment_list_of_target(name)?.records;
 
-        // Read the target's network state, and remove from it the links that the detach deletes.
-        let mut links_to_delete = Vec::new();
-        let netns_state = match presence {
-            TargetPresence::Here(resolved_target) => {
-                let (mut netns_state, _) =
-                    NetnsSnapshot::read(&resolved_target.netns, |_| sysctl_keys().collect())?;
-                // A detach deletes all links before it restores anything.
-                let boot_id = ctx.boot_id()?;
-                let cookie = netns_state.cookie;
-                for record in records {
-                    if !record.is_in_netns(boot_id, cookie) {
-                        continue;
-                    }
-                    if let Some(link) = netns_state.link(&record.owner.ifname) {
-                        links_to_delete.push(link.clone());
-                    }
-                    netns_state.remove_link(&record.owner.ifname);
-                }
-                Some(netns_state)
-            }
-            TargetPresence::Gone | TargetPresence::Unknown => None,
-        };
+        let mut netns_state = None;
+        let mut target_links = Vec::new();
+        if let TargetPresence::Here(resolved_target) = presence {
+            let sysctl_keys = stored_records
+                .iter()
+                .flat_map(displaced_config::list_saved_sysctl_keys);
+            let (mut snapshot, _) =
+                NetnsSnapshot::read(&resolved_target.netns, |_| sysctl_keys.clone().collect())?;
+            // A detach deletes all links before it restores anything.
+            target_links = take_links_from_snapshot(&mut snapshot, ctx.boot_id()?, records);
+            netns_state = Some(snapshot);
+        }
 
         Ok(Self {
             netns_state,
-            links_to_delete,
-            remaining,
+            target_links,
+            stored_records,
             ovs_state: AttachmentOvsBridgesSnapshot::read(ctx, records)?,
-            links: links::list(&mut ctx.open_host_netlink()?)?,
-            records,
+            host_links: links::list(&mut ctx.open_host_netlink()?)?,
+            selected: records,
             detached_count: 0,
         })
+    }
+
+    /// Returns the attachments that have been detached so far.
+    fn detached(&self) -> &'a [AttachmentRecord] {
+        self.selected.get(..self.detached_count).unwrap_or_default()
     }
 
     /// Returns the steps that release the leases and delete the links of all attachments.
     fn simulate_link_removal(&mut self, ctx: &Context) -> Result<Vec<Step>> {
         let mut steps = Vec::new();
-        for record in self.records {
+        for record in self.selected {
             steps.extend(self.orphaned_link_steps(ctx, record)?);
-            // Check which parts of the attachment still exist.
-            let (side, name, mac) = record.primary_link();
-            let is_attachment_link = |link: &Link| {
-                link_has_name(link, name)
-                    && link.matches_mac_or_owner_mark(mac, Some(&record.owner_mark()))
-            };
-            let link_exists = match side {
-                NetnsSide::Host => self.links.iter().any(is_attachment_link),
-                NetnsSide::Target => self.links_to_delete.iter().any(is_attachment_link),
-            };
-            let is_in_target = self
-                .links_to_delete
-                .iter()
-                .any(|link| link_has_name(link, &record.owner.ifname));
 
-            if is_in_target {
+            // Releasing a lease needs the interface in the target.
+            let ifname = &record.owner.ifname;
+            if self
+                .target_links
+                .iter()
+                .any(|link| link_has_name(link, ifname))
+            {
                 steps.extend(remove::plan_lease_release(
                     ctx,
                     record,
@@ -200,28 +185,43 @@ impl<'a> DetachSimulation<'a> {
             if self.ovs_state.has_port(record) {
                 steps.extend(ovs::delete_port_step(record));
             }
-            if link_exists {
-                let detach_steps = teardown::detach_link_steps(record)?.into_iter();
-                // The Open vSwitch port was handled above.
-                steps.extend(detach_steps.filter(|step| !matches!(step, Step::Ovs(_))));
-            }
-
-            if side == NetnsSide::Host {
-                self.links.retain(|link| !is_attachment_link(link));
-            }
+            steps.extend(self.simulate_link_deletion(record)?);
         }
         Ok(steps)
     }
 
-    /// Returns the steps for links that outlived the target: a NIC that the kernel returned to the
-    /// host, or a veth pair's peer end.
+    /// Returns the steps that delete an attachment's link, if it still exists.
+    fn simulate_link_deletion(&mut self, record: &AttachmentRecord) -> Result<Vec<Step>> {
+        // The primary link is the host's end of a veth pair, or else the interface in the target.
+        let (side, name, mac) = record.primary_link();
+        let is_primary_link = |link: &Link| {
+            link_has_name(link, name)
+                && link.matches_mac_or_owner_mark(mac, Some(&record.owner_mark()))
+        };
+        let candidates = match side {
+            NetnsSide::Host => &self.host_links,
+            NetnsSide::Target => &self.target_links,
+        };
+        if !candidates.iter().any(is_primary_link) {
+            return Ok(Vec::new());
+        }
+
+        let mut steps = teardown::detach_link_steps(record)?;
+        // The caller handles the Open vSwitch port.
+        steps.retain(|step| !matches!(step, Step::Ovs(_)));
+        if side == NetnsSide::Host {
+            self.host_links.retain(|link| !is_primary_link(link));
+        }
+        Ok(steps)
+    }
+
+    /// Returns the steps for links that outlived the target: a veth pair's peer end, or a NIC that
+    /// the kernel returned to the host.
     fn orphaned_link_steps(&self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         let boot_id = ctx.boot_id()?;
-        let is_in_current_netns = self
-            .netns_state
-            .as_ref()
-            .is_some_and(|netns_state| record.is_in_netns(boot_id, netns_state.cookie));
-        if is_in_current_netns {
+        if let Some(netns_state) = &self.netns_state
+            && record.is_in_netns(boot_id, netns_state.cookie)
+        {
             return Ok(Vec::new());
         }
 
@@ -234,15 +234,19 @@ impl<'a> DetachSimulation<'a> {
                 teardown::delete_link_step(&peer_record),
             )]);
         }
+        if record.kind == LinkKind::Phys {
+            return self.returned_nic_steps(record);
+        }
+        Ok(Vec::new())
+    }
 
+    /// Returns the steps that restore a moved NIC, if the kernel has returned it to the host.
+    fn returned_nic_steps(&self, record: &AttachmentRecord) -> Result<Vec<Step>> {
         let mark = record.owner_mark();
         let has_mark = |link: &&Link| link.alias.as_ref() == Some(&mark);
-        let Some(returned_link) = self.links.iter().find(has_mark) else {
+        let Some(returned_link) = self.host_links.iter().find(has_mark) else {
             return Ok(Vec::new());
         };
-        if record.kind != LinkKind::Phys {
-            return Ok(Vec::new());
-        }
 
         let mut nic = physical_nic::record_to_moved_nic(record)?;
         nic.ifname = returned_link.name.parse()?;
@@ -250,8 +254,10 @@ impl<'a> DetachSimulation<'a> {
             PhysicalNicStep::ReturnToHost(nic.clone()),
             PhysicalNicStep::Unmark(nic),
         ];
-        // These steps run on the host, so they need no `nsenter` prefix.
-        let on_host = |step| veth_step::step_in_peer_netns("", Step::Phys(Box::new(step)));
+        // These steps run on the host, so override the target's `nsenter` prefix with an empty one.
+        let no_nsenter_prefix = "";
+        let on_host =
+            |step| veth_step::step_in_peer_netns(no_nsenter_prefix, Step::Phys(Box::new(step)));
         Ok(steps.map(on_host).into())
     }
 
@@ -292,41 +298,60 @@ impl<'a> DetachSimulation<'a> {
         self.detached_count += 1;
 
         if record.enabled_vlan_filtering {
-            let detached = self.records.get(..self.detached_count).unwrap_or_default();
             let mut host = ctx.open_host_netlink()?;
             steps.extend(vlan_filtering::plan_disable_after_detach(
-                ctx, &mut host, record, detached,
+                ctx,
+                &mut host,
+                record,
+                self.detached(),
             )?);
         }
+        steps.extend(self.simulate_host_link_cleanup(ctx, record)?);
+        self.simulate_record_deletion(record);
+        Ok(steps)
+    }
 
-        // Remove the host links that only the attachments detached so far were using.
-        let owners: Vec<_> = self.records.iter().map(|record| &record.owner).collect();
-        let detached = owners.get(..self.detached_count).unwrap_or_default();
+    /// Returns the steps that remove the host links that only the detached attachments were using.
+    fn simulate_host_link_cleanup(
+        &mut self,
+        ctx: &Context,
+        record: &AttachmentRecord,
+    ) -> Result<Vec<Step>> {
+        let detached_ids: Vec<_> = self
+            .detached()
+            .iter()
+            .map(|detached| &detached.owner)
+            .collect();
         if record.nic.is_some() {
             let addresses = links::list_addresses(&mut ctx.open_host_netlink()?)?;
-            let cleanup_steps = nic_side::plan_shim_and_vlan_cleanup(
+            let steps = nic_side::plan_shim_and_vlan_cleanup(
                 ctx,
                 record,
-                detached,
-                &self.links,
+                &detached_ids,
+                &self.host_links,
                 &addresses,
             )?;
-            self.drop_deleted_links(&cleanup_steps);
-            steps.extend(cleanup_steps);
-        } else if ctx
-            .registry()?
-            .are_only_link_users(detached, &record.link)?
-        {
-            steps.extend(self.bridge_cleanup_steps(ctx, record)?);
+            self.drop_deleted_links(&steps);
+            return Ok(steps);
         }
 
-        // Pass this attachment's saved routes and sysctls on to the target's remaining attachments,
-        // which restore them at their own detach.
-        self.remaining.retain(|other| other.owner != record.owner);
-        for sibling in &mut self.remaining {
+        if ctx
+            .registry()?
+            .are_only_link_users(&detached_ids, &record.link)?
+        {
+            return self.bridge_cleanup_steps(ctx, record);
+        }
+        Ok(Vec::new())
+    }
+
+    /// Removes the record, and passes its saved routes and sysctls on to the target's remaining
+    /// attachments, which restore them at their own detach.
+    fn simulate_record_deletion(&mut self, record: &AttachmentRecord) {
+        self.stored_records
+            .retain(|other| other.owner != record.owner);
+        for sibling in &mut self.stored_records {
             sibling.saved = displaced_config::compute_inherited_routes_and_sysctls(sibling, record);
         }
-        Ok(steps)
     }
 
     /// Removes the links that `steps` delete from the simulated host.
@@ -337,14 +362,18 @@ impl<'a> DetachSimulation<'a> {
             else {
                 continue;
             };
-            self.links.retain(|link| !link_has_name(link, name));
+            self.host_links.retain(|link| !link_has_name(link, name));
         }
     }
 
     /// Returns the steps that restore the routes and sysctls that the attachment displaced.
     fn simulate_config_restore(&mut self, boot_id: &str, record: &AttachmentRecord) -> Vec<Step> {
         let has_same_id = |current: &&AttachmentRecord| current.owner == record.owner;
-        let record = self.remaining.iter().find(has_same_id).unwrap_or(record);
+        let record = self
+            .stored_records
+            .iter()
+            .find(has_same_id)
+            .unwrap_or(record);
         let netns_state = self.netns_state.as_mut();
         let Some(netns_state) =
             netns_state.filter(|netns_state| record.is_in_netns(boot_id, netns_state.cookie))
@@ -352,7 +381,7 @@ impl<'a> DetachSimulation<'a> {
             return Vec::new();
         };
 
-        let shared = displaced_config::find_shared_sysctl_keys(&self.remaining, record);
+        let shared = displaced_config::find_shared_sysctl_keys(&self.stored_records, record);
         let steps = teardown::restore_routes_and_sysctls_steps(record, &shared, netns_state);
         steps::simulate_steps_on_snapshot(netns_state, &steps);
         steps
@@ -363,15 +392,17 @@ impl<'a> DetachSimulation<'a> {
     /// and is now unused.
     fn bridge_cleanup_steps(&self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         if record.kind == LinkKind::Ovs {
-            let detached = self.records.get(..self.detached_count).unwrap_or_default();
-            if !self.ovs_state.is_unused_auto_bridge(record, detached) {
+            if !self
+                .ovs_state
+                .is_unused_auto_bridge(record, self.detached())
+            {
                 return Ok(Vec::new());
             }
             return Ok(Vec::from_iter(ovs::delete_unused_bridge_step(record)));
         }
 
         let bridge = self
-            .links
+            .host_links
             .iter()
             .find(|link| link_has_name(link, &record.link));
         let mut steps = teardown::unused_bridge_cleanup_steps(
@@ -382,7 +413,7 @@ impl<'a> DetachSimulation<'a> {
         let addresses = links::list_addresses(&mut ctx.open_host_netlink()?)?;
         steps.retain(|step| match step {
             Step::DelUnusedBridge { mac, mark, .. } => bridge.is_some_and(|bridge| {
-                teardown::is_unused_auto_bridge(bridge, *mac, mark, &self.links, &addresses)
+                teardown::is_unused_auto_bridge(bridge, *mac, mark, &self.host_links, &addresses)
             }),
             _ => true,
         });
@@ -403,12 +434,28 @@ impl<'a> DetachSimulation<'a> {
                     .as_deref()
                     .is_some_and(linux_bridge::is_attachment_mark)
         };
-        if self.links.iter().any(needs_rules) {
+        if self.host_links.iter().any(needs_rules) {
             Ok(Vec::new())
         } else {
             firewall::list_own_bridge_accept_rules(Some(record.link.as_str()))
         }
     }
+}
+
+/// Removes the links of `records` from the snapshot, and returns those that existed.
+fn take_links_from_snapshot(
+    netns_state: &mut NetnsSnapshot,
+    boot_id: &str,
+    records: &[AttachmentRecord],
+) -> Vec<Link> {
+    let mut taken = Vec::new();
+    for record in records {
+        if record.is_in_netns(boot_id, netns_state.cookie) {
+            taken.extend(netns_state.link(&record.owner.ifname).cloned());
+            netns_state.remove_link(&record.owner.ifname);
+        }
+    }
+    taken
 }
 
 fn link_has_name(link: &Link, name: &IfName) -> bool {

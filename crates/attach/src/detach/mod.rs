@@ -1,5 +1,10 @@
 //! The `detach` command: removes links, firewall rules, addresses and records, and restores the
-//! routes and sysctls that the links displaced in the target.
+//! routes and sysctls that the links displaced in the target. Start at `detach_interfaces`.
+//!
+//! The *target* is a container, process or namespace, and may no longer exist. So a *lookup*, the
+//! `Result` of resolving it, is passed around as a value until `target_lookup_to_presence` decides
+//! whether its error matters. Records are stored under the target's *recorded name*, which may
+//! differ from the name that the user typed.
 
 pub mod dry_run;
 pub mod select;
@@ -52,30 +57,8 @@ pub fn detach_interfaces(
     selector: &InterfaceSelector,
 ) -> Result<DetachOutcome> {
     let outcome = with_error_context(&format!("cannot detach `{target}`"), || {
-        let (selects_own_links, veths) =
-            select_own_links_and_incoming_veths(ctx, target, selector)?;
-        let mut outcome = DetachOutcome::default();
-        if selects_own_links {
-            outcome.removed = lock_target_and_detach_links(ctx, target, selector)?;
-        }
-
-        // A veth pair whose peer end is in this target is recorded under the other target. Detach
-        // the pair from that target, holding both targets' locks.
-        for owner in veths {
-            let removed = lock_target_and_detach_links(
-                ctx,
-                &owner.target,
-                &InterfaceSelector::Named(owner.ifname),
-            )?;
-            outcome.removed.extend(removed);
-        }
-
-        crate::disconnected::delete_eviction_markers(ctx, target)?;
-        if outcome.removed.is_empty() {
-            reject_mistyped_names(ctx, target, selector)?;
-            outcome.others = list_target_ifnames(ctx, target)?;
-        }
-        Ok(outcome)
+        let selection = select_own_links_and_incoming_veths(ctx, target, selector)?;
+        detach_selected_links(ctx, target, selector, selection)
     })?;
 
     // Now that the locks are released, delete the objects of stopped Compose services that only
@@ -88,17 +71,46 @@ pub fn detach_interfaces(
     Ok(outcome)
 }
 
+/// Detaches the links of `selection`. If there are none, checks the names for typing mistakes.
+fn detach_selected_links(
+    ctx: &Context,
+    target: &Target,
+    selector: &InterfaceSelector,
+    selection: SelectedLinks,
+) -> Result<DetachOutcome> {
+    let mut outcome = DetachOutcome::default();
+    if selection.includes_own_links {
+        outcome.removed = lock_target_and_detach_links(ctx, target, selector)?;
+    }
+    for owner in selection.incoming_veths {
+        let veth_selector = InterfaceSelector::Named(owner.ifname);
+        outcome.removed.extend(lock_target_and_detach_links(
+            ctx,
+            &owner.target,
+            &veth_selector,
+        )?);
+    }
+
+    // An eviction marker notes why netpipe itself disconnected the container.
+    crate::disconnected::delete_eviction_markers(ctx, target)?;
+    if outcome.removed.is_empty() {
+        reject_mistyped_names(ctx, target, selector)?;
+        outcome.others = list_target_ifnames(ctx, target)?;
+    }
+    Ok(outcome)
+}
+
 /// Returns the interface names of a target's own attachments, and of the peer ends that other
 /// targets' veth pairs have in it.
 pub fn list_target_ifnames(ctx: &Context, target: &Target) -> Result<Vec<IfName>> {
     let registry = ctx.registry()?;
-    let name = ctx.recorded_target_name(target)?;
+    let recorded_name = ctx.recorded_target_name(target)?;
     let own_records = registry
-        .attachment_list_of_target(&name)?
+        .attachment_list_of_target(&recorded_name)?
         .records
         .into_iter();
     let peer_names = registry
-        .veth_peers_in_target(&name)?
+        .veth_peers_in_target(&recorded_name)?
         .into_iter()
         .map(|(ifname, _)| ifname);
     Ok(own_records
@@ -143,45 +155,57 @@ fn reject_target_as_ifname(
     }
 }
 
-/// Applies an interface selector to a target. Returns whether to detach the target's own
-/// attachments, and the ids of the selected veth pairs whose peer end is in the target.
+/// The links that an interface selector refers to.
+pub(crate) struct SelectedLinks {
+    /// Whether to apply the selector to the attachments that are recorded under the target.
+    includes_own_links: bool,
+    /// The veth pairs whose peer end is in the target. They are recorded under their other target.
+    incoming_veths: Vec<AttachmentId>,
+}
+
+/// Applies an interface selector to a target.
 pub(crate) fn select_own_links_and_incoming_veths(
     ctx: &Context,
     target: &Target,
     selector: &InterfaceSelector,
-) -> Result<(bool, Vec<AttachmentId>)> {
+) -> Result<SelectedLinks> {
     let registry = ctx.registry()?;
-    let name = ctx.recorded_target_name(target)?;
-    let mut veths = registry.veth_peers_in_target(&name)?;
+    let recorded_name = ctx.recorded_target_name(target)?;
+    let mut veths = registry.veth_peers_in_target(&recorded_name)?;
     if veths.is_empty() {
-        return Ok((true, Vec::new()));
+        return Ok(SelectedLinks {
+            includes_own_links: true,
+            incoming_veths: Vec::new(),
+        });
     }
 
     let own_ifnames: Vec<IfName> = registry
-        .attachment_list_of_target(&name)?
+        .attachment_list_of_target(&recorded_name)?
         .records
         .into_iter()
         .map(|record| record.owner.ifname)
         .collect();
-    match selector {
-        InterfaceSelector::All => {}
-        InterfaceSelector::Named(ifname) => veths.retain(|(peer_ifname, _)| peer_ifname == ifname),
+    let includes_own_links = match selector {
+        InterfaceSelector::All => true,
+        InterfaceSelector::Named(ifname) => {
+            veths.retain(|(peer_ifname, _)| peer_ifname == ifname);
+            own_ifnames.contains(ifname) || veths.is_empty()
+        }
         InterfaceSelector::Only if own_ifnames.len() + veths.len() > 1 => {
             let peer_ifnames = veths.iter().map(|(peer_ifname, _)| peer_ifname);
             return Err(ambiguous_interface_error(
                 own_ifnames.iter().chain(peer_ifnames),
             ));
         }
-        InterfaceSelector::Only => {}
-    }
-
-    let owners: Vec<AttachmentId> = veths.into_iter().map(|(_, owner)| owner).collect();
-    let selects_own_links = match selector {
-        InterfaceSelector::Named(ifname) => own_ifnames.contains(ifname) || owners.is_empty(),
-        InterfaceSelector::Only => owners.is_empty(),
-        InterfaceSelector::All => true,
+        // The only interface is the incoming veth.
+        InterfaceSelector::Only => false,
     };
-    Ok((selects_own_links, owners))
+
+    let incoming_veths = veths.into_iter().map(|(_, owner)| owner).collect();
+    Ok(SelectedLinks {
+        includes_own_links,
+        incoming_veths,
+    })
 }
 
 fn ambiguous_interface_error<'n>(names: impl Iterator<Item = &'n IfName>) -> Error {
@@ -193,12 +217,12 @@ fn ambiguous_interface_error<'n>(names: impl Iterator<Item = &'n IfName>) -> Err
 /// Locks a target and the peer targets of its selected veth pairs.
 fn lock_target_and_peers(
     ctx: &Context,
-    name: &Target,
+    recorded_name: &Target,
     selector: &InterfaceSelector,
 ) -> Result<Vec<TargetLock>> {
     let registry = ctx.registry()?;
-    let mut targets = vec![name.clone()];
-    for record in registry.attachment_list_of_target(name)?.records {
+    let mut targets = vec![recorded_name.clone()];
+    for record in registry.attachment_list_of_target(recorded_name)?.records {
         let is_selected = match selector {
             InterfaceSelector::Named(ifname) => record.owner.ifname == *ifname,
             InterfaceSelector::Only | InterfaceSelector::All => true,
@@ -216,27 +240,50 @@ fn lock_target_and_detach_links(
     target: &Target,
     selector: &InterfaceSelector,
 ) -> Result<Vec<AttachmentRecord>> {
-    let mut lookup = ctx.resolve_target(target, None);
-    let mut name = recorded_target_name(ctx, target, &lookup)?;
-    let mut lock = lock_target_and_peers(ctx, &name, selector)?;
-    if lookup
-        .as_ref()
-        .is_ok_and(|resolved_target| !resolved_target.still_has_same_netns())
+    let mut locked = resolve_and_lock(ctx, target, selector)?;
+    if let Ok(resolved_target) = &locked.lookup
+        && !resolved_target.still_has_same_netns()
     {
-        // The target restarted or was removed while this process waited for the lock, so resolve it
-        // again.
-        drop(lock);
-        lookup = ctx.resolve_target(target, None);
-        name = recorded_target_name(ctx, target, &lookup)?;
-        lock = lock_target_and_peers(ctx, &name, selector)?;
+        // The target restarted or was removed while this process waited for the lock, so release the
+        // locks and resolve it again.
+        locked.locks.clear();
+        locked = resolve_and_lock(ctx, target, selector)?;
     }
 
-    let _lock = lock;
-    let (lookup, records) = load_and_check_records_to_detach(ctx, lookup, &name, selector)?;
-    match target_lookup_to_presence(&lookup, &records) {
-        Some(presence) => remove_attachments(ctx, presence, records),
-        None => lookup.map(|_| Vec::new()),
-    }
+    let LockedLookup {
+        lookup,
+        recorded_name,
+        locks: _locks,
+    } = locked;
+    let (lookup, records) =
+        load_and_check_records_to_detach(ctx, lookup, &recorded_name, selector)?;
+    let Some(presence) = target_lookup_to_presence(&lookup, &records) else {
+        // The lookup has failed with a fatal error, so return that.
+        return lookup.map(|_| Vec::new());
+    };
+    remove_attachments(ctx, presence, records)
+}
+
+/// A target's lookup and recorded name, with the locks for a detach.
+struct LockedLookup {
+    locks: Vec<TargetLock>,
+    lookup: Result<ResolvedTarget>,
+    recorded_name: Target,
+}
+
+fn resolve_and_lock(
+    ctx: &Context,
+    target: &Target,
+    selector: &InterfaceSelector,
+) -> Result<LockedLookup> {
+    let lookup = ctx.resolve_target(target, None);
+    let recorded_name = recorded_target_name(ctx, target, &lookup)?;
+    let locks = lock_target_and_peers(ctx, &recorded_name, selector)?;
+    Ok(LockedLookup {
+        locks,
+        lookup,
+        recorded_name,
+    })
 }
 
 /// Loads the selected records and checks that they may be detached. Returns the target that they
@@ -244,18 +291,31 @@ fn lock_target_and_detach_links(
 pub fn load_and_check_records_to_detach(
     ctx: &Context,
     lookup: Result<ResolvedTarget>,
-    name: &Target,
+    recorded_name: &Target,
     selector: &InterfaceSelector,
 ) -> Result<(Result<ResolvedTarget>, Vec<AttachmentRecord>)> {
-    let records = load_selected_interface_records(ctx, name, selector)?;
+    let records = load_selected_interface_records(ctx, recorded_name, selector)?;
     for record in &records {
         target_state::reject_other_host_netns(ctx, record)?;
         ctx.origin.reject_engine_managed_link(record)?;
     }
-    Ok((
-        resolve_target_by_recorded_id(ctx, lookup, &records)?,
-        records,
-    ))
+
+    let Some(record) = records.iter().find(|record| record.container.is_some()) else {
+        return Ok((lookup, records));
+    };
+    let corrected_lookup = match &lookup {
+        // The name now belongs to another container.
+        Ok(resolved_target) if resolved_target.container != record.container => {
+            target_state::reject_if_container_exists(ctx, record)?;
+            Err(Error::not_found("its container no longer exists"))
+        }
+        // The name belongs to no container, or is an id prefix that matches several.
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage) => {
+            resolve_target_by_recorded_id(ctx, record, lookup)
+        }
+        _ => lookup,
+    };
+    Ok((corrected_lookup, records))
 }
 
 /// Converts the result of a target lookup to a `TargetPresence`. Returns `None` if the lookup's
@@ -277,38 +337,25 @@ pub fn target_lookup_to_presence<'p>(
     }
 }
 
-/// Resolves the target by its recorded container id. The name may now belong to another container
-/// or to no container, and an id prefix may match several containers.
-///
-/// The inner result replaces `lookup`. An outer error stops the detach.
+/// Resolves the record's target by its container id. Returns `failed_lookup` if that container is not
+/// running.
 fn resolve_target_by_recorded_id(
     ctx: &Context,
-    lookup: Result<ResolvedTarget>,
-    records: &[AttachmentRecord],
-) -> Result<Result<ResolvedTarget>> {
-    let Some(record) = records.iter().find(|record| record.container.is_some()) else {
-        return Ok(lookup);
-    };
-
-    match &lookup {
-        Ok(resolved_target) if resolved_target.container != record.container => {
-            target_state::reject_if_container_exists(ctx, record)?;
-            Ok(Err(Error::not_found("its container no longer exists")))
+    record: &AttachmentRecord,
+    failed_lookup: Result<ResolvedTarget>,
+) -> Result<ResolvedTarget> {
+    match target_state::query_for_record(ctx, record) {
+        // `Renewed` means that the target has another namespace now.
+        Ok(TargetState::Here(resolved_target) | TargetState::Renewed(resolved_target)) => {
+            Ok(*resolved_target)
         }
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage) => {
-            match target_state::query_for_record(ctx, record) {
-                Ok(TargetState::Here(resolved_target) | TargetState::Renewed(resolved_target)) => {
-                    Ok(Ok(*resolved_target))
-                }
-                Ok(TargetState::Recreated(_) | TargetState::Stopped | TargetState::Gone(_)) => {
-                    Ok(lookup)
-                }
-                // Report the target as unreachable: a different engine cannot prove that the
-                // container no longer exists.
-                Err(error) => Ok(Err(Error::unreachable(error.to_string()))),
-            }
+        // `Recreated` means that a new container has taken the name.
+        Ok(TargetState::Recreated(_) | TargetState::Stopped | TargetState::Gone(_)) => {
+            failed_lookup
         }
-        _ => Ok(lookup),
+        // Report the target as unreachable: a different engine cannot prove that the container no
+        // longer exists.
+        Err(error) => Err(Error::unreachable(error.to_string())),
     }
 }
 

@@ -1,4 +1,8 @@
 //! Finds the interface that the arguments of `netpipe detach` refer to.
+//!
+//! `resolve_search_term_to_ifname` handles a container followed by a search term, as in
+//! `detach web br0`. `select_by_address_or_host_ifname` handles a first argument that is not a
+//! container, as in `detach 10.0.0.5`.
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -33,8 +37,9 @@ pub fn resolve_search_term_to_ifname(
         }
     };
 
-    // Reject a name such as `eth1` that matches only the host's link. Otherwise, repeating
-    // `detach web eth1` would remove another interface: a macvlan on the host's eth1.
+    // Reject a term that looks like an interface in the container but matches only a host's link.
+    // Suppose that `web` had an `eth1`, and also has a macvlan on the host's NIC of that name:
+    // repeating `detach web eth1` would then remove the macvlan.
     if ifname.as_str() != name.as_str() && is_eth_or_np_numbered_name(name) {
         let message = format!(
             "`{target}` has no attached interface `{name}`, but its `{ifname}` is on `{name}`"
@@ -53,7 +58,8 @@ fn is_eth_or_np_numbered_name(name: &AttachmentSearchTerm) -> bool {
 }
 
 /// Returns the attachment whose IP address, MAC or host-side interface is `name`, if any.
-/// `narrowing` is a second search term that the attachment must match.
+/// `narrowing` is the command's second argument, such as `eth1`, which the attachment must match
+/// too.
 ///
 /// # Errors
 /// Fails if `name` belongs to another host, or refers to something else, such as a host link:
@@ -71,34 +77,41 @@ pub fn select_by_address_or_host_ifname(
         return Ok(None);
     };
     if first.owner.host != ctx.host {
-        let host = escape_and_truncate(&first.owner.host);
-        return Err(Error::not_found(format!("`{name}` is not on this host"))
-            .with_hint(format!("host `{host}` has it: run the command there")));
+        return Err(other_host_error(name, first));
     }
 
     // A container often has the same name as its network, tenant or service, and scripts detach a
     // container after removing it. Such a detach must succeed, so it only gets a warning.
     let may_be_removed_container = matches
         .iter()
-        .any(|record| may_have_named_a_container(record, name));
+        .any(|record| is_network_tenant_or_alias_of(record, name));
 
+    // Build the error before narrowing, so that it lists every user of `name`.
     let error = not_a_container_error(name, first, &matches);
     if let Some(narrowing) = narrowing {
         filter_by_ifname_else_other_fields(&mut matches, narrowing);
     }
-    match &matches[..] {
-        [only] if matches_ip_mac_or_host_ifname(only, name) => Ok(Some(only.owner.clone())),
-        _ if may_be_removed_container => {
-            ctx.warn(format!("{error}; {}", error.hints().join("; ")));
-            Ok(None)
-        }
-        _ => Err(error),
+    if let [only] = &matches[..]
+        && matches_ip_mac_or_host_ifname(only, name)
+    {
+        return Ok(Some(only.owner.clone()));
     }
+
+    if !may_be_removed_container {
+        return Err(error);
+    }
+    ctx.warn(format!("{error}; {}", error.hints().join("; ")));
+    Ok(None)
 }
 
-/// Returns whether `name` is the record's network, tenant, name or alias. Containers often have
-/// such names.
-fn may_have_named_a_container(record: &AttachmentRecord, name: &AttachmentSearchTerm) -> bool {
+fn other_host_error(name: &AttachmentSearchTerm, record: &AttachmentRecord) -> Error {
+    let host = escape_and_truncate(&record.owner.host);
+    Error::not_found(format!("`{name}` is not on this host"))
+        .with_hint(format!("host `{host}` has it: run the command there"))
+}
+
+/// Returns whether `name` is the record's network, tenant, name or alias.
+fn is_network_tenant_or_alias_of(record: &AttachmentRecord, name: &AttachmentSearchTerm) -> bool {
     // Ignore a network whose name starts with the link's: an attachment without a registered
     // network gets such a name.
     let is_network = record.network.as_ref().is_some_and(|network| {

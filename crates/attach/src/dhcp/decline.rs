@@ -1,5 +1,6 @@
 //! Declines a leased address that is already in use (RFC 2131 section 3.1), and requests another
-//! until the DHCP timeout.
+//! until the DHCP timeout. The `Executor` runs the DHCP requests, and holds the leases that they
+//! have obtained.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -39,27 +40,30 @@ pub fn probe_leased_ipv4_for_conflict(
         return Ok(None);
     };
 
-    // Name the address's owner in the error, if the store knows it.
-    let owner_on_segment = match &record.network {
-        Some(network) => ctx.registry()?.find_owner_on_segment(network, ip)?,
-        None => None,
-    };
-    let other_owner = owner_on_segment
-        .filter(|(_, address_record)| address_record.owner.as_ref() != Some(&record.owner));
-    let error = match other_owner {
-        Some((network, address_record)) => Error::from(AddressConflict {
-            network,
-            ip,
-            existing: address_record,
-            host: ctx.host.clone(),
-        }),
-        None => Error::conflict("an unregistered host on this link replies to probes for it")
-            .with_hint("check which host has that MAC, and which addresses the DHCP server assigns")
-            .with_hint("to use it anyway, pass --no-probe"),
-    };
-
+    let error = describe_conflict(ctx, record, ip)?;
     let error = address_in_use_error(ip, Some(mac), error);
     Ok(Some(DeclineReason { ip, error }))
+}
+
+/// Builds the error for an address that answers probes. Names its owner, if the store knows it.
+fn describe_conflict(ctx: &Context, record: &AttachmentRecord, ip: IpAddr) -> Result<Error> {
+    if let Some(own_network) = &record.network
+        && let Some((network, existing)) = ctx.registry()?.find_owner_on_segment(own_network, ip)?
+        && existing.owner.as_ref() != Some(&record.owner)
+    {
+        return Ok(Error::from(AddressConflict {
+            network,
+            ip,
+            existing,
+            host: ctx.host.clone(),
+        }));
+    }
+
+    Ok(
+        Error::conflict("an unregistered host on this link replies to probes for it")
+            .with_hint("check which host has that MAC, and which addresses the DHCP server assigns")
+            .with_hint("to use it anyway, pass --no-probe"),
+    )
 }
 
 /// Builds the reason to decline an address that the store has reserved for another owner.
@@ -106,6 +110,7 @@ pub fn decline_and_request_another(
     attempt: u32,
 ) -> Result<()> {
     let DeclineReason { ip, error } = reason;
+    // Only a DHCPv4 address can be declined.
     let Some(dhcp_lease) = find_acquired_dhcp4_lease(executor)
         .filter(|dhcp_lease| IpAddr::V4(dhcp_lease.address) == ip)
     else {
@@ -123,9 +128,11 @@ pub fn decline_and_request_another(
     };
 
     match executor.decline_and_request_another(&request, &dhcp_lease, pause) {
-        Err(request_error) if !matches!(request_error.kind(), ErrorKind::Interrupted(_)) => {
-            Err(error)
+        Ok(()) => Ok(()),
+        Err(interruption) if matches!(interruption.kind(), ErrorKind::Interrupted(_)) => {
+            Err(interruption)
         }
-        result => result,
+        // The conflict tells the user more than the failure to get another address does.
+        Err(_) => Err(error),
     }
 }

@@ -17,11 +17,17 @@ pub fn allow_fallback_in_steps(ctx: &Context, record: &AttachmentRecord, steps: 
         if let Step::Dhcp(DhcpStep::Ask(request)) = step {
             request.previous_lease = record.leasing.leases_of_kind(request.kind).next().cloned();
             request.keep_previous_on_timeout = true;
-            request.optional = ctx.origin.starting_container().is_some()
-                && !record.leasing.is_released()
-                && agent::running_pid(&ctx.state_dir).is_some();
+            request.optional = may_start_without_address(ctx, record);
         }
     }
+}
+
+/// Returns whether a container is starting, and the agent, netpipe's daemon, will request its leases
+/// later. The agent does not do that after `dhcp release`.
+fn may_start_without_address(ctx: &Context, record: &AttachmentRecord) -> bool {
+    ctx.origin.starting_container().is_some()
+        && !record.leasing.is_released()
+        && agent::running_pid(&ctx.state_dir).is_some()
 }
 
 /// Returns the recorded leases that were reused because no server answered. Warns about each
@@ -41,7 +47,7 @@ pub(super) fn take_reused_leases(ctx: &Context, executor: &mut Executor<'_>) -> 
 }
 
 /// Resets the start time of each reused lease in `new` to its recorded value, so that the lease
-/// expires at the original time.
+/// expires at the original time. Warns about each such lease.
 pub(super) fn backdate_reused_leases(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -49,7 +55,8 @@ pub(super) fn backdate_reused_leases(
     reused: &[AddressLease],
 ) {
     // A lease that was rebuilt from the record, instead of sent by a server, has `rebind` set to 0.
-    for lease in new.iter_mut().filter(|lease| lease.rebind == 0) {
+    let is_rebuilt_from_record = |lease: &AddressLease| lease.rebind == 0;
+    for lease in new.iter_mut().filter(|lease| is_rebuilt_from_record(lease)) {
         if let Some(original) = reused
             .iter()
             .find(|original| original.address == lease.address)

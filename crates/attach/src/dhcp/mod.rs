@@ -1,8 +1,10 @@
-//! Requests, renews and releases an attachment's DHCP and SLAAC addresses.
+//! Requests, renews and releases an attachment's DHCP and SLAAC addresses. The commands come first.
+//! They and the attach share `reserve_and_configure_leases`, which applies a `LeaseUpdate`.
 //!
 //! A *lease* is one such address with its lifetime, and its *kind* is DHCPv4, DHCPv6 or SLAAC. A
 //! *renewer* is a process, or a thread of the agent, that renews an attachment's leases in the
-//! background.
+//! background. A *reused* lease is an earlier one that stands in when no server answers. A *shim*
+//! is the host's own subinterface on a NIC, through which the host reaches its containers there.
 
 mod decline;
 pub mod lease_fallback;
@@ -26,12 +28,201 @@ use netpipe_context::undo::add_failed_undo_hints;
 use netpipe_exec::{Executor, fault_injection};
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::{DhcpStep, Step, lease as plan, lease_dependent_routes, update};
-use netpipe_registry::ReservationOutcome;
 use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, RecordState};
+use netpipe_registry::{Registry, ReservationOutcome};
 use netpipe_spec::{AttachRequest, IfName, Target, join_with_commas};
 use netpipe_sys::dhcp::DhcpOrSlaacResult;
 use validate::{LeaseValidator, response_to_valid_leases};
+
+/// Renews all of an attachment's leases, keeping the addresses if the servers agree.
+pub fn renew_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
+    let context = format!("cannot renew the leases of `{}`", owner.target);
+    with_error_context(&context, || {
+        let (resolved_target, record, _locks) = lock_and_load_leased_attachment(ctx, owner)?;
+        let mut open_target = OpenTarget::open(ctx, &resolved_target, |_| Vec::new())?;
+        let request_steps = plan::dhcp_or_slaac_request_steps(
+            &record,
+            &record.leasing.requested_kinds,
+            &open_target.netns_state,
+        );
+        obtain_and_apply_leases(ctx, &mut open_target, &record, &request_steps, None)
+    })
+}
+
+/// Releases an attachment's DHCP leases, and stops their background renewal. The attachment stays,
+/// without those addresses. SLAAC addresses are kept.
+///
+/// # Errors
+/// Fails if the attachment is not found, if a dedicated renewer process is running (it would
+/// request the leases again), or if the store fails. A step that fails in the kernel only causes a
+/// warning.
+pub fn release_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
+    let context = format!("cannot release the leases of `{}`", owner.target);
+    with_error_context(&context, || {
+        if let Some(pid) = renewer_process::find_renewer_pid(ctx, owner) {
+            return Err(Error::conflict(format!("process {pid} renews them"))
+                .with_hint(format!("`kill {pid}` stops it, and it then releases them")));
+        }
+        let (resolved_target, record, _locks) = lock_and_load_leased_attachment(ctx, owner)?;
+        release_leases_in_target(
+            ctx,
+            &resolved_target,
+            &save_keep_renewed_flag(ctx, &record, false)?,
+        )
+    })
+}
+
+/// Returns the attachments that use DHCP or SLAAC, for one target or for all targets.
+pub fn list_leased_attachments(
+    ctx: &Context,
+    target: Option<&Target>,
+) -> Result<Vec<AttachmentRecord>> {
+    let registry = ctx.registry()?;
+    let mut records = match target {
+        Some(target) => registry.attachments_of_target(&ctx.recorded_target_name(target)?)?,
+        None => registry.attachments()?.records,
+    };
+    records.retain(|record| !record.leasing.requested_kinds.is_empty());
+    Ok(records)
+}
+
+/// Returns the id of the target's attachment named `ifname`, or else of its only attachment with
+/// leases.
+pub fn select_leased_attachment(
+    ctx: &Context,
+    target: &Target,
+    ifname: Option<&IfName>,
+) -> Result<AttachmentId> {
+    let name = ctx.recorded_target_name(target)?;
+    if let Some(ifname) = ifname {
+        return Ok(ctx.attachment_id(&name, ifname));
+    }
+
+    let mut records = ctx.registry()?.attachments_of_target(&name)?;
+    records.retain(|record| !record.leasing.requested_kinds.is_empty());
+    match records.as_slice() {
+        [record] => Ok(record.owner.clone()),
+        [] => Err(
+            Error::not_found(format!("`{target}` has no attachment with leases"))
+                .with_hint("attach it with `dhcp`, `dhcp6` or `slaac` as ADDRESS"),
+        ),
+        several => {
+            let names = join_with_commas(several.iter().map(|record| &record.owner.ifname));
+            let message = format!("it has several interfaces with leases: {names}");
+            Err(Error::usage(message).with_hint("name one"))
+        }
+    }
+}
+
+/// Atomically changes the leases of an attachment whose link exists. The new leases come from
+/// running `request_steps`, or from `response`, which the DHCP renewer has already received.
+/// Returns the updated record.
+///
+/// # Errors
+/// Fails if a step fails or an address is in use, after rolling everything back.
+pub fn obtain_and_apply_leases(
+    ctx: &Context,
+    open_target: &mut OpenTarget<'_>,
+    record: &AttachmentRecord,
+    request_steps: &[Step],
+    response: Option<DhcpOrSlaacResult>,
+) -> Result<AttachmentRecord> {
+    open_target.netns_state.is_self_managed = is_target_self_managed(ctx, open_target, record)?;
+    let registry = ctx.registry()?;
+    let target = Some((
+        &open_target.resolved_target.netns,
+        &mut open_target.target_netlink,
+    ));
+    let mut executor = Executor::new(&mut open_target.host_netlink, target, &ctx.interrupt);
+    let mut new_ips = Vec::new();
+
+    let result = executor.run_steps(request_steps).and_then(|()| {
+        if let Some(response) = response {
+            executor.add_acquired_lease(response);
+        }
+        reserve_and_configure_leases(
+            ctx,
+            &mut executor,
+            &open_target.netns_state,
+            record,
+            &mut new_ips,
+        )
+    });
+
+    // Commit, or undo the steps and restore the record.
+    match result {
+        Ok((after, freed)) => {
+            executor.commit();
+            free_previous_addresses_or_warn(ctx, &after, &freed);
+            Ok(after)
+        }
+        Err(error) => {
+            let failed_undo_steps = executor.roll_back();
+            let store_rollback = match registry.attachment(&record.owner)? {
+                Some(stored) => restore_record(&registry, &stored, record, &new_ips),
+                None => Ok(()),
+            };
+            Err(add_failed_undo_hints(
+                error,
+                failed_undo_steps,
+                store_rollback,
+            ))
+        }
+    }
+}
+
+/// Reserves and configures the leases that the executor has obtained. If a DHCPv4 address is in
+/// use, declines it and requests another. Adds the reserved addresses to `new_ips`. Returns the
+/// updated record, and the addresses to free after the commit. Returns the record unchanged if the
+/// executor has no lease.
+///
+/// # Errors
+/// A conflict if an address is in use, or the error of a failed step. The caller must roll back.
+pub fn reserve_and_configure_leases(
+    ctx: &Context,
+    executor: &mut Executor<'_>,
+    netns_state: &NetnsSnapshot,
+    record: &AttachmentRecord,
+    new_ips: &mut Vec<IpAddr>,
+) -> Result<(AttachmentRecord, Vec<IpNetwork>)> {
+    let reused_leases = lease_fallback::take_reused_leases(ctx, executor);
+    // Each declined address starts another attempt, until `decline_and_request_another` gives up.
+    for attempt in 0.. {
+        let responses = executor.acquired_leases();
+        if responses.is_empty() {
+            break;
+        }
+
+        // Decline an address that another machine answers for.
+        if let Some(reason) = decline::probe_leased_ipv4_for_conflict(ctx, executor, record)? {
+            decline::decline_and_request_another(executor, record, reason, attempt)?;
+            continue;
+        }
+
+        // Reserve the addresses, and decline one that the store has for another owner.
+        let (change, host_route_steps) = plan_update_from_responses(
+            ctx,
+            executor,
+            netns_state,
+            record,
+            &responses,
+            &reused_leases,
+        )?;
+        let reservation =
+            ctx.registry()?
+                .reserve_attachment(&change.after, Some(record), &change.new_ips)?;
+        if let ReservationOutcome::AddressInUse(conflict) = reservation {
+            let reason = decline::reason_from_registry_conflict(ctx, *conflict)?;
+            decline::decline_and_request_another(executor, record, reason, attempt)?;
+            continue;
+        }
+
+        new_ips.extend(&change.new_ips);
+        return change.apply(executor, &host_route_steps);
+    }
+    Ok((record.clone(), Vec::new()))
+}
 
 /// Validates the servers' responses and converts them into leases.
 fn responses_to_validated_leases(
@@ -86,45 +277,36 @@ impl LeaseUpdate {
         netns_state: &NetnsSnapshot,
     ) -> Result<Self> {
         let leases = record.leasing.leases.iter().cloned();
-        let (old, kept): (Vec<AddressLease>, Vec<AddressLease>) =
+        let (old, other_kinds): (Vec<AddressLease>, Vec<AddressLease>) =
             leases.partition(|lease| kinds.contains(&lease.kind));
-        let on_link =
-            |lease: &AddressLease| plan::is_leased_address_on_link(record, lease, netns_state);
+        let is_lifetime_only = only_extends_lifetimes(record, &old, &new, netns_state);
+
         // Plan the steps only from the old leases whose address is on the link: a recreated link
         // has none of them yet.
-        let configured: Vec<AddressLease> =
-            old.iter().filter(|lease| on_link(lease)).cloned().collect();
-        let change = plan::OldAndNewLeases {
+        let mut old_on_link = old.clone();
+        old_on_link.retain(|lease| plan::is_leased_address_on_link(record, lease, netns_state));
+        let old_and_new = plan::OldAndNewLeases {
             record,
-            old: &configured,
+            old: &old_on_link,
             new: &new,
             netns_state,
         };
-
-        let is_lifetime_only = netns_state.is_self_managed
-            && !record.is_unfinished()
-            && renews_same_unexpired_addresses(&old, &new)
-            && !has_new_router(record, &old, &new, netns_state);
-        let mut steps = if is_lifetime_only {
-            change.extend_lifetime_steps(unix_now_secs())
+        let target_steps = if is_lifetime_only {
+            old_and_new.extend_lifetime_steps(unix_now_secs())
         } else {
-            change.plan_steps(unix_now_secs())?
+            old_and_new.plan_steps(unix_now_secs())?
         };
 
-        // Build the new record, and find the addresses to reserve and to free.
         let mut after = record.clone();
-        after.leasing.leases = kept;
+        after.leasing.leases = other_kinds;
         after.leasing.leases.extend(new);
         after.leasing.leases.sort_by_key(|lease| lease.kind);
-        steps.splice(..0, update::host_side_update_steps(Some(record), &after)?);
 
-        let new_ips = list_unreserved_ips(record, &after);
-        let mut freed_addresses: Vec<_> = old.iter().map(|lease| lease.address).collect();
-        freed_addresses.retain(|freed| after.all_addresses().all(|kept| kept.ip() != freed.ip()));
-
+        let mut steps = update::host_side_update_steps(Some(record), &after)?;
+        steps.extend(target_steps);
         Ok(Self {
-            new_ips,
-            freed_addresses,
+            new_ips: list_unreserved_ips(record, &after),
+            freed_addresses: list_dropped_addresses(&old, &after),
             after,
             steps,
             is_lifetime_only,
@@ -158,6 +340,29 @@ impl LeaseUpdate {
             addresses: leased_ips,
         })
     }
+}
+
+/// Returns whether to update only the addresses' lifetimes. That is the case if the container manages
+/// its own configuration, the attachment is complete, and the leases say nothing new.
+fn only_extends_lifetimes(
+    record: &AttachmentRecord,
+    old: &[AddressLease],
+    new: &[AddressLease],
+    netns_state: &NetnsSnapshot,
+) -> bool {
+    if !netns_state.is_self_managed || record.is_unfinished() {
+        return false;
+    }
+    renews_same_unexpired_addresses(old, new) && !has_new_router(record, old, new, netns_state)
+}
+
+/// Returns the addresses of the `old` leases that the record `after` no longer has.
+fn list_dropped_addresses(old: &[AddressLease], after: &AttachmentRecord) -> Vec<IpNetwork> {
+    let is_kept = |ip| after.all_addresses().any(|address| address.ip() == ip);
+    old.iter()
+        .map(|lease| lease.address)
+        .filter(|address| !is_kept(address.ip()))
+        .collect()
 }
 
 /// Returns the addresses of `after` that are not yet reserved for `before`. The addresses of a
@@ -208,60 +413,9 @@ fn renews_same_unexpired_addresses(old: &[AddressLease], new: &[AddressLease]) -
     !new.is_empty() && valid.map(addresses).eq(new.iter().map(addresses))
 }
 
-/// Reserves and configures the leases that the executor has obtained. If a DHCPv4 address is in
-/// use, declines it and requests another. Adds the reserved addresses to `new_ips`. Returns the
-/// updated record, and the addresses to free after the commit. Returns the record unchanged if the
-/// executor has no lease.
-///
-/// # Errors
-/// A conflict if an address is in use, or the error of a failed step. The caller must roll back.
-pub fn reserve_and_configure_leases(
-    ctx: &Context,
-    executor: &mut Executor<'_>,
-    netns_state: &NetnsSnapshot,
-    record: &AttachmentRecord,
-    new_ips: &mut Vec<IpAddr>,
-) -> Result<(AttachmentRecord, Vec<IpNetwork>)> {
-    let reused_leases = lease_fallback::take_reused_leases(ctx, executor);
-    for attempt in 0.. {
-        let responses = executor.acquired_leases();
-        if responses.is_empty() {
-            break;
-        }
-
-        // Decline an address that another machine answers for.
-        if let Some(reason) = decline::probe_leased_ipv4_for_conflict(ctx, executor, record)? {
-            decline::decline_and_request_another(executor, record, reason, attempt)?;
-            continue;
-        }
-
-        // Reserve the addresses, and decline one that the store has for another owner.
-        let (change, host_route_steps) = plan_lease_update(
-            ctx,
-            executor,
-            netns_state,
-            record,
-            &responses,
-            &reused_leases,
-        )?;
-        let reservation =
-            ctx.registry()?
-                .reserve_attachment(&change.after, Some(record), &change.new_ips)?;
-        if let ReservationOutcome::AddressInUse(conflict) = reservation {
-            let reason = decline::reason_from_registry_conflict(ctx, *conflict)?;
-            decline::decline_and_request_another(executor, record, reason, attempt)?;
-            continue;
-        }
-
-        new_ips.extend(&change.new_ips);
-        return change.apply(executor, &host_route_steps);
-    }
-    Ok((record.clone(), Vec::new()))
-}
-
 /// Plans the changes that new leases cause, and the steps that add the host's routes to the leased
 /// addresses.
-fn plan_lease_update(
+fn plan_update_from_responses(
     ctx: &Context,
     executor: &mut Executor<'_>,
     netns_state: &NetnsSnapshot,
@@ -299,67 +453,21 @@ fn response_to_lease_kind(response: &DhcpOrSlaacResult) -> LeaseKind {
     }
 }
 
-/// Atomically changes the leases of an attachment whose link exists. The new leases come from
-/// running `request_steps`, or from `response`, which the DHCP renewer has already received.
-/// Returns the updated record.
-///
-/// # Errors
-/// Fails if a step fails or an address is in use, after rolling everything back.
-pub fn obtain_and_apply_leases(
-    ctx: &Context,
-    open_target: &mut OpenTarget<'_>,
-    record: &AttachmentRecord,
-    request_steps: &[Step],
-    response: Option<DhcpOrSlaacResult>,
-) -> Result<AttachmentRecord> {
-    open_target.netns_state.is_self_managed = is_target_self_managed(ctx, open_target, record)?;
-    let registry = ctx.registry()?;
-    let target = Some((
-        &open_target.resolved_target.netns,
-        &mut open_target.target_netlink,
-    ));
-    let mut executor = Executor::new(&mut open_target.host_netlink, target, &ctx.interrupt);
-    let mut new_ips = Vec::new();
-
-    let result = executor.run_steps(request_steps).and_then(|()| {
-        if let Some(response) = response {
-            executor.add_acquired_lease(response);
-        }
-        reserve_and_configure_leases(
-            ctx,
-            &mut executor,
-            &open_target.netns_state,
-            record,
-            &mut new_ips,
-        )
-    });
-
-    // Commit, or undo the steps and restore the record.
-    match result {
-        Ok((after, freed)) => {
-            executor.commit();
-            free_previous_addresses_or_warn(ctx, &after, &freed);
-            Ok(after)
-        }
-        Err(error) => {
-            let failed_undo_steps = executor.roll_back();
-            let store_rollback = match registry.attachment(&record.owner)? {
-                Some(stored) if stored != *record => {
-                    registry.update_attachment(&stored, record).and_then(|()| {
-                        let mut freed: Vec<_> = stored.all_addresses().copied().collect();
-                        freed.retain(|ip| new_ips.contains(&ip.ip()));
-                        registry.free_addresses(&stored, &freed)
-                    })
-                }
-                _ => Ok(()),
-            };
-            Err(add_failed_undo_hints(
-                error,
-                failed_undo_steps,
-                store_rollback,
-            ))
-        }
+/// Puts `original` back in place of the `stored` record, and frees the newly reserved `new_ips`.
+fn restore_record(
+    registry: &Registry<'_>,
+    stored: &AttachmentRecord,
+    original: &AttachmentRecord,
+    new_ips: &[IpAddr],
+) -> Result<()> {
+    if stored == original {
+        return Ok(());
     }
+
+    registry.update_attachment(stored, original)?;
+    let mut freed: Vec<_> = stored.all_addresses().copied().collect();
+    freed.retain(|ip| new_ips.contains(&ip.ip()));
+    registry.free_addresses(stored, &freed)
 }
 
 /// Frees the addresses of leases that an attachment no longer has. A failure is only a warning,
@@ -438,7 +546,9 @@ pub fn find_leases_to_release(
         .collect();
 
     let mut kinds = record.leasing.requested_kinds.clone();
-    kinds.retain(|kind| !is_same_client || !requested.contains(kind));
+    if is_same_client {
+        kinds.retain(|kind| !requested.contains(kind));
+    }
     kinds
 }
 
@@ -451,34 +561,6 @@ fn require_dhcp_or_slaac(record: &AttachmentRecord) -> Result<Vec<LeaseKind>> {
         .with_hint("attach it with `dhcp`, `dhcp6` or `slaac` as ADDRESS"))
     } else {
         Ok(record.leasing.requested_kinds.clone())
-    }
-}
-
-/// Returns the id of the target's attachment named `ifname`, or else of its only attachment with
-/// leases.
-pub fn select_leased_attachment(
-    ctx: &Context,
-    target: &Target,
-    ifname: Option<&IfName>,
-) -> Result<AttachmentId> {
-    let name = ctx.recorded_target_name(target)?;
-    if let Some(ifname) = ifname {
-        return Ok(ctx.attachment_id(&name, ifname));
-    }
-
-    let mut records = ctx.registry()?.attachments_of_target(&name)?;
-    records.retain(|record| !record.leasing.requested_kinds.is_empty());
-    match records.as_slice() {
-        [record] => Ok(record.owner.clone()),
-        [] => Err(
-            Error::not_found(format!("`{target}` has no attachment with leases"))
-                .with_hint("attach it with `dhcp`, `dhcp6` or `slaac` as ADDRESS"),
-        ),
-        several => {
-            let names = join_with_commas(several.iter().map(|record| &record.owner.ifname));
-            let message = format!("it has several interfaces with leases: {names}");
-            Err(Error::usage(message).with_hint("name one"))
-        }
     }
 }
 
@@ -544,44 +626,6 @@ fn lock_and_load_leased_attachment(
     Ok((resolved_target, locked.record, locked.locks))
 }
 
-/// Renews all of an attachment's leases, keeping the addresses if the servers agree.
-pub fn renew_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
-    let context = format!("cannot renew the leases of `{}`", owner.target);
-    with_error_context(&context, || {
-        let (resolved_target, record, _locks) = lock_and_load_leased_attachment(ctx, owner)?;
-        let mut open_target = OpenTarget::open(ctx, &resolved_target, |_| Vec::new())?;
-        let request_steps = plan::dhcp_or_slaac_request_steps(
-            &record,
-            &record.leasing.requested_kinds,
-            &open_target.netns_state,
-        );
-        obtain_and_apply_leases(ctx, &mut open_target, &record, &request_steps, None)
-    })
-}
-
-/// Releases an attachment's DHCP leases, and stops their background renewal. The attachment stays,
-/// without those addresses. SLAAC addresses are kept.
-///
-/// # Errors
-/// Fails if the attachment is not found, if a dedicated renewer process is running (it would
-/// request the leases again), or if the store fails. A step that fails in the kernel only causes a
-/// warning.
-pub fn release_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
-    let context = format!("cannot release the leases of `{}`", owner.target);
-    with_error_context(&context, || {
-        if let Some(pid) = renewer_process::find_renewer_pid(ctx, owner) {
-            return Err(Error::conflict(format!("process {pid} renews them"))
-                .with_hint(format!("`kill {pid}` stops it, and it then releases them")));
-        }
-        let (resolved_target, record, _locks) = lock_and_load_leased_attachment(ctx, owner)?;
-        release_leases_in_target(
-            ctx,
-            &resolved_target,
-            &save_keep_renewed_flag(ctx, &record, false)?,
-        )
-    })
-}
-
 /// Releases the attachment's DHCP leases in a resolved target. The caller holds the target's lock.
 fn release_leases_in_target(
     ctx: &Context,
@@ -599,18 +643,4 @@ fn release_leases_in_target(
         &kinds,
         ServerNotice::SendRelease,
     )
-}
-
-/// Returns the attachments that use DHCP or SLAAC, for one target or for all targets.
-pub fn list_leased_attachments(
-    ctx: &Context,
-    target: Option<&Target>,
-) -> Result<Vec<AttachmentRecord>> {
-    let registry = ctx.registry()?;
-    let mut records = match target {
-        Some(target) => registry.attachments_of_target(&ctx.recorded_target_name(target)?)?,
-        None => registry.attachments()?.records,
-    };
-    records.retain(|record| !record.leasing.requested_kinds.is_empty());
-    Ok(records)
 }

@@ -1,5 +1,9 @@
 //! The main loop of a DHCP renewer: renews an attachment's leases and applies the changes that the
-//! servers send.
+//! servers send. Start at `LeaseRenewer::run_renewal_loop`.
+//!
+//! The *agent* is netpipe's daemon. A *fabric* is a set of hosts that share a store, which is
+//! either an external etcd or the fabric's own Raft cluster. Without a shared store, a host uses an
+//! *embedded* one in a file.
 
 use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -52,8 +56,344 @@ pub enum RenewerMode {
     /// stops it.
     Process,
     /// A thread of the agent. The thread exits when the other end of this nonblocking socket is
-    /// closed, and keeps the leases for the next agent.
+    /// closed, and then keeps the leases for the next agent. It may release them when the target
+    /// ends.
     Agent(UnixStream),
+}
+
+/// What the renewer does after an event.
+enum NextStep {
+    KeepRenewing,
+    Exit(RenewerExitReason),
+}
+
+/// The state of a running DHCP renewer.
+pub struct LeaseRenewer {
+    mode: RenewerMode,
+    resolved_target: ResolvedTarget,
+    record: AttachmentRecord,
+    /// The interface index of the attachment's link in the target.
+    link_index: u32,
+    dhcp_client: DhcpRenewalClient,
+    /// Becomes readable when the target may have ended.
+    exit_watch: TargetExitWatch,
+    /// Becomes readable when a link in the target changes.
+    link_monitor: LinkMonitor,
+}
+
+impl LeaseRenewer {
+    pub fn start(
+        ctx: &Context,
+        mode: RenewerMode,
+        resolved_target: ResolvedTarget,
+        record: AttachmentRecord,
+    ) -> Result<Self> {
+        let error_message = || format!("cannot watch `{}`", record.owner.target);
+        let exit_watch = resolved_target
+            .watch_for_exit()
+            .or_fail_with(error_message)?;
+        let dev = &record.owner.ifname;
+        let link_monitor = resolved_target
+            .netns
+            .run_inside(LinkMonitor::subscribe)?
+            .or_fail_with(error_message)?;
+        let link_index = find_link_index(&resolved_target, &record)?
+            .ok_or_else(|| Error::failed(format!("the link `{dev}` does not exist")))?;
+
+        let dhcp_client = start_dhcp_client(ctx, &resolved_target, &record, link_index)?;
+
+        Ok(Self {
+            mode,
+            resolved_target,
+            record,
+            link_index,
+            dhcp_client,
+            exit_watch,
+            link_monitor,
+        })
+    }
+
+    /// Renews the leases until the target ends, the link is deleted, or the renewer is stopped.
+    /// Then releases them, depending on the mode and on why it ended. Calls `log` with one line for
+    /// each event.
+    pub fn run_renewal_loop(
+        mut self,
+        ctx: &Context,
+        log: &dyn Fn(&str),
+    ) -> Result<RenewerExitReason> {
+        log(&self.format_status_line());
+        let is_process = matches!(self.mode, RenewerMode::Process);
+
+        let result = loop {
+            match self.handle_next_event(ctx, log) {
+                Ok(NextStep::KeepRenewing) => {}
+                Ok(NextStep::Exit(reason)) => break Ok(reason),
+                Err(error) if is_process && matches!(error.kind(), ErrorKind::Interrupted(_)) => {
+                    ctx.interrupt.clear_received_signal();
+                    break Ok(RenewerExitReason::Stopped);
+                }
+                Err(error) => break Err(error),
+            }
+        };
+
+        let may_release = match result {
+            Ok(RenewerExitReason::Detached) => false,
+            // Keep a container's lease: a server may reassign a released address, and the container
+            // expects it back at its next start.
+            Ok(RenewerExitReason::Gone) => {
+                !matches!(self.record.owner.target, Target::Container(_))
+            }
+            Ok(RenewerExitReason::Stopped) | Err(_) => is_process,
+        };
+        if may_release {
+            with_reopened_store(ctx, |ctx| self.release_leases(ctx))?;
+        }
+        result
+    }
+
+    fn format_status_line(&self) -> String {
+        let owner = &self.record.owner;
+        let addresses: Vec<_> = self
+            .record
+            .leasing
+            .leases
+            .iter()
+            .map(|lease| lease.address.to_string())
+            .collect();
+        format!(
+            "holding: {} {} with {}",
+            owner.target,
+            owner.ifname,
+            if addresses.is_empty() {
+                "nothing yet".to_owned()
+            } else {
+                addresses.join(",")
+            }
+        )
+    }
+
+    /// Waits for the next event and handles it.
+    fn handle_next_event(&mut self, ctx: &Context, log: &dyn Fn(&str)) -> Result<NextStep> {
+        let mut watched: Vec<BorrowedFd<'_>> =
+            vec![self.exit_watch.as_fd(), self.link_monitor.as_fd()];
+        if let RenewerMode::Agent(stop) = &self.mode {
+            watched.push(stop.as_fd());
+        }
+
+        let netns = &self.resolved_target.netns;
+        let dhcp_client = &mut self.dhcp_client;
+        let interrupt = &ctx.interrupt;
+        let event = netns.run_inside(|| dhcp_client.run_until_event(&watched, interrupt))??;
+
+        match event {
+            DhcpClientEvent::Woken => self.poll_exit_reason(ctx),
+            DhcpClientEvent::Leased4(lease) => self.apply_dhcp4_lease(ctx, lease, log),
+            DhcpClientEvent::Leased6(lease) => {
+                self.apply_lease(ctx, &DhcpOrSlaacResult::V6(lease), log)
+            }
+            DhcpClientEvent::Lost4 => self.handle_lost_lease(ctx, LeaseKind::Dhcp, log),
+            DhcpClientEvent::Lost6 => self.handle_lost_lease(ctx, LeaseKind::Dhcp6, log),
+        }
+    }
+
+    /// Removes a lease that has ended, and logs that. Never ends the renewer.
+    fn handle_lost_lease(
+        &mut self,
+        ctx: &Context,
+        kind: LeaseKind,
+        log: &dyn Fn(&str),
+    ) -> Result<NextStep> {
+        retry_while_store_unreachable(ctx, log, |ctx| self.drop_lost_lease(ctx, kind))?;
+        let dev = &self.record.owner.ifname;
+        log(&format!("{dev}: the lease ended, requesting another one"));
+        Ok(NextStep::KeepRenewing)
+    }
+
+    /// Exits if the target or the link no longer exists, or if the agent has stopped this renewer.
+    fn poll_exit_reason(&mut self, ctx: &Context) -> Result<NextStep> {
+        self.exit_watch.discard_events();
+        let error_message = || "cannot list the links of the target".to_owned();
+        self.link_monitor
+            .discard_pending_events()
+            .or_fail_with(error_message)?;
+
+        if !self.resolved_target.still_has_same_netns() {
+            let Some(resolved_target) = self.find_target_again(ctx)? else {
+                return Ok(NextStep::Exit(RenewerExitReason::Gone));
+            };
+            self.exit_watch = resolved_target
+                .watch_for_exit()
+                .or_fail_with(error_message)?;
+            self.resolved_target = resolved_target;
+        }
+
+        if let RenewerMode::Agent(stop) = &mut self.mode
+            && has_agent_hung_up(stop)
+        {
+            return Ok(NextStep::Exit(RenewerExitReason::Stopped));
+        }
+
+        let mut netlink = self.resolved_target.open_netlink()?;
+        let link = link::get_by_index(&mut netlink, self.link_index).or_fail_with(error_message)?;
+        if link.is_none() {
+            return Ok(NextStep::Exit(RenewerExitReason::Detached));
+        }
+        Ok(NextStep::KeepRenewing)
+    }
+
+    /// Looks the target up again by its namespace's cookie, if it was found that way before. Such a
+    /// container was reached through one of its processes, and may outlive that process.
+    fn find_target_again(&self, ctx: &Context) -> Result<Option<ResolvedTarget>> {
+        // A lookup by cookie sets `sandbox` in the resolved target, although the record has none.
+        let was_found_by_cookie = self.resolved_target.sandbox.is_some();
+        if !was_found_by_cookie {
+            return Ok(None);
+        }
+        find_target_by_netns_cookie(ctx, &self.record)
+    }
+
+    /// Reloads the record from the store. Returns `false` if the record is missing, unfinished, or
+    /// for another network namespace.
+    fn reload_record(&mut self, ctx: &Context) -> Result<bool> {
+        match ctx.registry()?.attachment(&self.record.owner)? {
+            Some(stored)
+                if !stored.is_unfinished() && stored.netns_cookie == self.record.netns_cookie =>
+            {
+                self.record = stored;
+                Ok(true)
+            }
+            _ => Ok(false),
+        }
+    }
+
+    /// Applies a DHCPv4 lease. If its address is in use, another address is requested, and the DHCP
+    /// client continues with the final lease.
+    fn apply_dhcp4_lease(
+        &mut self,
+        ctx: &Context,
+        lease: Dhcp4Lease,
+        log: &dyn Fn(&str),
+    ) -> Result<NextStep> {
+        let address = lease.address;
+        let next_step = match self.apply_lease(ctx, &DhcpOrSlaacResult::V4(lease), log) {
+            // After an address conflict, start DHCP over: the address may be free by the time the
+            // server offers it again.
+            Err(error) if error.kind() == ErrorKind::Conflict => {
+                log(&error.to_string());
+                self.dhcp_client.set_v4_binding(None)?;
+                return Ok(NextStep::KeepRenewing);
+            }
+            result => result?,
+        };
+        if matches!(next_step, NextStep::Exit(_)) {
+            return Ok(next_step);
+        }
+
+        let binding = self
+            .record
+            .leasing
+            .leases_of_kind(LeaseKind::Dhcp)
+            .find_map(lease_to_dhcp4_binding);
+        if binding.is_some_and(|binding| binding.address != address) {
+            self.dhcp_client.set_v4_binding(binding)?;
+        }
+        Ok(NextStep::KeepRenewing)
+    }
+
+    /// Applies and records new leases. Waits for the store if it is unreachable, because no other
+    /// process renews these leases. Exits if the attachment no longer exists.
+    fn apply_lease(
+        &mut self,
+        ctx: &Context,
+        response: &DhcpOrSlaacResult,
+        log: &dyn Fn(&str),
+    ) -> Result<NextStep> {
+        retry_while_store_unreachable(ctx, log, |ctx| {
+            let _lock = ctx.lock_target(&self.record.owner.target)?;
+            if !self.reload_record(ctx)? {
+                return Ok(NextStep::Exit(RenewerExitReason::Detached));
+            }
+
+            let mut open_target = OpenTarget::open(ctx, &self.resolved_target, |_| Vec::new())?;
+            let old_addresses: Vec<_> = self.record.leasing.addresses().copied().collect();
+            self.record = obtain_and_apply_leases(
+                ctx,
+                &mut open_target,
+                &self.record,
+                &[],
+                Some(response.clone()),
+            )?;
+
+            let is_same = self.record.leasing.addresses().eq(&old_addresses);
+            let verb = if is_same { "renewed" } else { "changed" };
+            let dev = &self.record.owner.ifname;
+            for lease in self
+                .record
+                .leasing
+                .leases_of_kind(response_to_lease_kind(response))
+            {
+                let ip = lease.address.ip();
+                let seconds = lease.seconds;
+                log(&format!("{verb}: {dev}: {ip} for {seconds} s"));
+            }
+            for warning in ctx.take_warnings() {
+                log(&warning);
+            }
+            Ok(NextStep::KeepRenewing)
+        })
+    }
+
+    /// Removes a lease that has expired or been refused from the link and the record, unless
+    /// another process has meanwhile leased a different address.
+    fn drop_lost_lease(&mut self, ctx: &Context, kind: LeaseKind) -> Result<()> {
+        let _lock = ctx.lock_target(&self.record.owner.target)?;
+        // Only a DHCPv4 lease has a binding, so the check for another address skips other kinds.
+        let lost_binding = self
+            .record
+            .leasing
+            .leases_of_kind(kind)
+            .find_map(lease_to_dhcp4_binding);
+        let lost_address = lost_binding.map(|binding| binding.address);
+        if !self.reload_record(ctx)? {
+            return Ok(());
+        }
+
+        let current_binding = unexpired_leases(&self.record, kind).find_map(lease_to_dhcp4_binding);
+        if let Some(binding) = current_binding
+            && Some(binding.address) != lost_address
+        {
+            // Another process renewed the lease meanwhile and got a different address.
+            return self.dhcp_client.set_v4_binding(Some(binding));
+        }
+
+        if matches!(self.mode, RenewerMode::Agent(_)) && !self.record.leasing.is_released() {
+            // An attachment that has neither leases nor `keep_renewed` looks as if the user had run
+            // `dhcp release`, so set that flag before the lease is removed.
+            self.record = save_keep_renewed_flag(ctx, &self.record, true)?;
+        }
+
+        let mut open_target = OpenTarget::open(ctx, &self.resolved_target, |_| Vec::new())?;
+        self.record = remove_leases_from_link_and_record(
+            ctx,
+            &mut open_target,
+            &self.record,
+            &[kind],
+            ServerNotice::None,
+        )?;
+        Ok(())
+    }
+
+    /// Releases the leases through the target's namespace, which this renewer still holds open.
+    fn release_leases(&mut self, ctx: &Context) -> Result<()> {
+        let _lock = ctx.lock_target(&self.record.owner.target)?;
+        // The agent releases leases only if the record has `keep_renewed`. Other leases stay
+        // reserved, so that the target gets the same address again.
+        let is_process = matches!(self.mode, RenewerMode::Process);
+        if self.reload_record(ctx)? && (is_process || self.record.leasing.keep_renewed) {
+            self.record = release_leases_in_target(ctx, &self.resolved_target, &self.record)?;
+        }
+        Ok(())
+    }
 }
 
 /// Returns whether finding the attachment's namespace normally requires querying a container
@@ -144,322 +484,6 @@ fn has_agent_hung_up(stop: &mut UnixStream) -> bool {
     !result.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
 
-/// The state of a running DHCP renewer.
-pub struct LeaseRenewer {
-    mode: RenewerMode,
-    resolved_target: ResolvedTarget,
-    record: AttachmentRecord,
-    /// The interface index of the attachment's link in the target.
-    link_index: u32,
-    dhcp_client: DhcpRenewalClient,
-    /// Becomes readable when the target may have ended.
-    exit_watch: TargetExitWatch,
-    /// Becomes readable when a link in the target changes.
-    link_monitor: LinkMonitor,
-}
-
-impl LeaseRenewer {
-    pub fn start(
-        ctx: &Context,
-        mode: RenewerMode,
-        resolved_target: ResolvedTarget,
-        record: AttachmentRecord,
-    ) -> Result<Self> {
-        let error_message = || format!("cannot watch `{}`", record.owner.target);
-        let exit_watch = resolved_target
-            .watch_for_exit()
-            .or_fail_with(error_message)?;
-        let dev = &record.owner.ifname;
-        let link_monitor = resolved_target
-            .netns
-            .run_inside(LinkMonitor::subscribe)?
-            .or_fail_with(error_message)?;
-        let link_index = find_link_index(&resolved_target, &record)?
-            .ok_or_else(|| Error::failed(format!("the link `{dev}` does not exist")))?;
-
-        let dhcp_client = start_dhcp_client(ctx, &resolved_target, &record, link_index)?;
-
-        Ok(Self {
-            mode,
-            resolved_target,
-            record,
-            link_index,
-            dhcp_client,
-            exit_watch,
-            link_monitor,
-        })
-    }
-
-    /// Renews the leases until the target ends, the link is deleted, or the renewer is stopped.
-    /// Then releases them, depending on the mode and on why it ended. Calls `log` with one line for
-    /// each event.
-    pub fn run_renewal_loop(
-        mut self,
-        ctx: &Context,
-        log: &dyn Fn(&str),
-    ) -> Result<RenewerExitReason> {
-        log(&self.format_status_line());
-        let is_process = matches!(self.mode, RenewerMode::Process);
-
-        let result = loop {
-            match self.handle_next_event(ctx, log) {
-                Ok(None) => {}
-                Ok(Some(reason)) => break Ok(reason),
-                Err(error) if is_process && matches!(error.kind(), ErrorKind::Interrupted(_)) => {
-                    ctx.interrupt.clear_received_signal();
-                    break Ok(RenewerExitReason::Stopped);
-                }
-                Err(error) => break Err(error),
-            }
-        };
-
-        let may_release = match result {
-            Ok(RenewerExitReason::Detached) => false,
-            // Keep a container's lease: a server may reassign a released address, and the container
-            // expects it back at its next start.
-            Ok(RenewerExitReason::Gone) => {
-                !matches!(self.record.owner.target, Target::Container(_))
-            }
-            Ok(RenewerExitReason::Stopped) | Err(_) => is_process,
-        };
-        if may_release {
-            with_reopened_store(ctx, |ctx| self.release_leases(ctx))?;
-        }
-        result
-    }
-
-    fn format_status_line(&self) -> String {
-        let owner = &self.record.owner;
-        let addresses: Vec<_> = self
-            .record
-            .leasing
-            .leases
-            .iter()
-            .map(|lease| lease.address.to_string())
-            .collect();
-        format!(
-            "holding: {} {} with {}",
-            owner.target,
-            owner.ifname,
-            if addresses.is_empty() {
-                "nothing yet".to_owned()
-            } else {
-                addresses.join(",")
-            }
-        )
-    }
-
-    /// Waits for the next event and handles it. Returns a reason if the renewer must exit.
-    fn handle_next_event(
-        &mut self,
-        ctx: &Context,
-        log: &dyn Fn(&str),
-    ) -> Result<Option<RenewerExitReason>> {
-        let mut watched: Vec<BorrowedFd<'_>> =
-            vec![self.exit_watch.as_fd(), self.link_monitor.as_fd()];
-        if let RenewerMode::Agent(stop) = &self.mode {
-            watched.push(stop.as_fd());
-        }
-
-        let netns = &self.resolved_target.netns;
-        let dhcp_client = &mut self.dhcp_client;
-        let interrupt = &ctx.interrupt;
-        let event = netns.run_inside(|| dhcp_client.run_until_event(&watched, interrupt))??;
-
-        let lost_kind = match event {
-            DhcpClientEvent::Woken => return self.poll_exit_reason(ctx),
-            DhcpClientEvent::Leased4(lease) => return self.apply_dhcp4_lease(ctx, lease, log),
-            DhcpClientEvent::Leased6(lease) => {
-                return self.apply_lease(ctx, &DhcpOrSlaacResult::V6(lease), log);
-            }
-            DhcpClientEvent::Lost4 => LeaseKind::Dhcp,
-            DhcpClientEvent::Lost6 => LeaseKind::Dhcp6,
-        };
-
-        retry_while_store_unreachable(ctx, log, |ctx| self.drop_lost_lease(ctx, lost_kind))?;
-        let dev = &self.record.owner.ifname;
-        log(&format!("{dev}: the lease ended, requesting another one"));
-        Ok(None)
-    }
-
-    /// Returns a reason to exit if the target or the link no longer exists, or if the agent has
-    /// stopped this renewer.
-    fn poll_exit_reason(&mut self, ctx: &Context) -> Result<Option<RenewerExitReason>> {
-        self.exit_watch.discard_events();
-        let error_message = || "cannot list the links of the target".to_owned();
-        self.link_monitor
-            .discard_pending_events()
-            .or_fail_with(error_message)?;
-
-        if !self.resolved_target.still_has_same_netns() {
-            // A container that was found through one of its processes may outlive that process, so
-            // look it up again by cookie.
-            let was_found_by_cookie = self.resolved_target.sandbox.is_some();
-            let current_target = if was_found_by_cookie {
-                find_target_by_netns_cookie(ctx, &self.record)?
-            } else {
-                None
-            };
-            let Some(resolved_target) = current_target else {
-                return Ok(Some(RenewerExitReason::Gone));
-            };
-            self.exit_watch = resolved_target
-                .watch_for_exit()
-                .or_fail_with(error_message)?;
-            self.resolved_target = resolved_target;
-        }
-
-        if let RenewerMode::Agent(stop) = &mut self.mode
-            && has_agent_hung_up(stop)
-        {
-            return Ok(Some(RenewerExitReason::Stopped));
-        }
-
-        let mut netlink = self.resolved_target.open_netlink()?;
-        let link = link::get_by_index(&mut netlink, self.link_index).or_fail_with(error_message)?;
-        Ok(link.is_none().then_some(RenewerExitReason::Detached))
-    }
-
-    /// Reloads the record from the store. Returns `false` if the record is missing, unfinished, or
-    /// for another network namespace.
-    fn reload_record(&mut self, ctx: &Context) -> Result<bool> {
-        match ctx.registry()?.attachment(&self.record.owner)? {
-            Some(stored)
-                if !stored.is_unfinished() && stored.netns_cookie == self.record.netns_cookie =>
-            {
-                self.record = stored;
-                Ok(true)
-            }
-            _ => Ok(false),
-        }
-    }
-
-    /// Applies a DHCPv4 lease. If its address is in use, another address is requested, and the DHCP
-    /// client continues with the final lease.
-    fn apply_dhcp4_lease(
-        &mut self,
-        ctx: &Context,
-        lease: Dhcp4Lease,
-        log: &dyn Fn(&str),
-    ) -> Result<Option<RenewerExitReason>> {
-        let address = lease.address;
-        match self.apply_lease(ctx, &DhcpOrSlaacResult::V4(lease), log) {
-            // After an address conflict, start DHCP over: the address may be free by the time the
-            // server offers it again.
-            Err(error) if error.kind() == ErrorKind::Conflict => {
-                log(&error.to_string());
-                self.dhcp_client.set_v4_binding(None)?;
-                return Ok(None);
-            }
-            Ok(None) => {}
-            result => return result,
-        }
-
-        let binding = self
-            .record
-            .leasing
-            .leases_of_kind(LeaseKind::Dhcp)
-            .find_map(lease_to_dhcp4_binding);
-        if binding.is_some_and(|binding| binding.address != address) {
-            self.dhcp_client.set_v4_binding(binding)?;
-        }
-        Ok(None)
-    }
-
-    /// Applies and records new leases. Waits for the store if it is unreachable, because no other
-    /// process renews these leases. Returns a reason to exit if the attachment no longer exists.
-    fn apply_lease(
-        &mut self,
-        ctx: &Context,
-        response: &DhcpOrSlaacResult,
-        log: &dyn Fn(&str),
-    ) -> Result<Option<RenewerExitReason>> {
-        retry_while_store_unreachable(ctx, log, |ctx| {
-            let _lock = ctx.lock_target(&self.record.owner.target)?;
-            if !self.reload_record(ctx)? {
-                return Ok(Some(RenewerExitReason::Detached));
-            }
-
-            let mut open_target = OpenTarget::open(ctx, &self.resolved_target, |_| Vec::new())?;
-            let old_addresses: Vec<_> = self.record.leasing.addresses().copied().collect();
-            self.record = obtain_and_apply_leases(
-                ctx,
-                &mut open_target,
-                &self.record,
-                &[],
-                Some(response.clone()),
-            )?;
-
-            let is_same = self.record.leasing.addresses().eq(&old_addresses);
-            let verb = if is_same { "renewed" } else { "changed" };
-            let dev = &self.record.owner.ifname;
-            for lease in self
-                .record
-                .leasing
-                .leases_of_kind(response_to_lease_kind(response))
-            {
-                let ip = lease.address.ip();
-                let seconds = lease.seconds;
-                log(&format!("{verb}: {dev}: {ip} for {seconds} s"));
-            }
-            for warning in ctx.take_warnings() {
-                log(&warning);
-            }
-            Ok(None)
-        })
-    }
-
-    /// Removes a lease that has expired or been refused from the link and the record, unless
-    /// another process has meanwhile leased a different address.
-    fn drop_lost_lease(&mut self, ctx: &Context, kind: LeaseKind) -> Result<()> {
-        let _lock = ctx.lock_target(&self.record.owner.target)?;
-        let lost_binding = self
-            .record
-            .leasing
-            .leases_of_kind(kind)
-            .find_map(lease_to_dhcp4_binding);
-        let lost_address = lost_binding.map(|binding| binding.address);
-        if !self.reload_record(ctx)? {
-            return Ok(());
-        }
-
-        let current_binding = unexpired_leases(&self.record, kind).find_map(lease_to_dhcp4_binding);
-        if let Some(binding) = current_binding
-            && Some(binding.address) != lost_address
-        {
-            // Another process renewed the lease meanwhile and got a different address.
-            return self.dhcp_client.set_v4_binding(Some(binding));
-        }
-
-        if matches!(self.mode, RenewerMode::Agent(_)) && !self.record.leasing.is_released() {
-            // Set `keep_renewed`, or the record would look as if the user had run `dhcp release`.
-            self.record = save_keep_renewed_flag(ctx, &self.record, true)?;
-        }
-
-        let mut open_target = OpenTarget::open(ctx, &self.resolved_target, |_| Vec::new())?;
-        self.record = remove_leases_from_link_and_record(
-            ctx,
-            &mut open_target,
-            &self.record,
-            &[kind],
-            ServerNotice::None,
-        )?;
-        Ok(())
-    }
-
-    /// Releases the leases through the target's namespace, which this renewer still holds open.
-    fn release_leases(&mut self, ctx: &Context) -> Result<()> {
-        let _lock = ctx.lock_target(&self.record.owner.target)?;
-        // The agent releases leases only if the record has `keep_renewed`. Other leases stay
-        // reserved, so that the target gets the same address again.
-        let is_process = matches!(self.mode, RenewerMode::Process);
-        if self.reload_record(ctx)? && (is_process || self.record.leasing.keep_renewed) {
-            self.record = release_leases_in_target(ctx, &self.resolved_target, &self.record)?;
-        }
-        Ok(())
-    }
-}
-
 /// Runs `work` with a freshly opened shared store, or with the local copy while the store is
 /// unreachable. A renewer outlives store outages, so it must choose again each time.
 fn with_reopened_store<T>(ctx: &Context, work: impl FnOnce(&Context) -> Result<T>) -> Result<T> {
@@ -474,6 +498,7 @@ fn with_reopened_store<T>(ctx: &Context, work: impl FnOnce(&Context) -> Result<T
     // Raft voters may have changed.
     let membership = FabricMembership::read(&ctx.state_dir)?;
     let has_joined_or_left = config.fabric.is_some() != membership.is_some();
+    // Without an external etcd, the fabric runs its own store.
     let uses_fabric_store = membership
         .as_ref()
         .is_some_and(|membership| membership.etcd.is_none());

@@ -1,5 +1,8 @@
-//! Finds, starts and stops the renewer of an attachment's DHCP leases: a dedicated process if there
-//! is one, and otherwise the agent.
+//! Finds, starts and stops the renewer of an attachment's DHCP leases: a dedicated process
+//! (`netpipe dhcp hold`) if there is one, and otherwise the *agent*, netpipe's daemon.
+//!
+//! A record has `keep_renewed` if its leases must be renewed in the background, so that a missing
+//! renewer is started again.
 
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader, Read};
@@ -138,12 +141,13 @@ pub fn restart_if_needed(ctx: &Context, owner: &AttachmentId, is_new_link: bool)
         return Ok(());
     }
 
-    let is_missing = if is_new_link {
-        wait_for_exit(ctx, owner)?
+    let is_renewer_running = if is_new_link {
+        let has_exited = wait_for_exit(ctx, owner)?;
+        !has_exited
     } else {
-        find_renewer_pid(ctx, owner).is_none()
+        find_renewer_pid(ctx, owner).is_some()
     };
-    if !is_missing {
+    if is_renewer_running {
         return Ok(());
     }
 
@@ -202,21 +206,24 @@ fn spawn_renewer(ctx: &Context, owner: &AttachmentId) -> Result<u32> {
         return Ok(child.id());
     }
 
-    // Report the first line of the renewer's error output.
-    let mut stderr_text = String::new();
-    if let Some(mut stderr) = child.stderr.take() {
-        stderr
-            .read_to_string(&mut stderr_text)
-            .or_fail_with(error_message)?;
-    }
-    child.wait().or_fail_with(error_message)?;
-    let message = stderr_text.lines().next().unwrap_or_default();
-    let message = message.trim_start_matches("error: ");
+    let message = read_startup_error(&mut child).or_fail_with(error_message)?;
     Err(Error::failed(if message.is_empty() {
         error_message()
     } else {
-        message.to_owned()
+        message
     }))
+}
+
+/// Waits for a renewer that failed to start, and returns the first line of its error output.
+fn read_startup_error(child: &mut std::process::Child) -> std::io::Result<String> {
+    let mut stderr_text = String::new();
+    if let Some(mut stderr) = child.stderr.take() {
+        stderr.read_to_string(&mut stderr_text)?;
+    }
+    child.wait()?;
+
+    let first_line = stderr_text.lines().next().unwrap_or_default();
+    Ok(first_line.trim_start_matches("error: ").to_owned())
 }
 
 /// Returns the store's password as an environment variable for the renewer process. It is not
@@ -241,8 +248,9 @@ fn build_dhcp_hold_args(ctx: &Context, owner: &AttachmentId) -> Result<Vec<OsStr
         args.extend(["--ovs-db".into(), ovs_db.to_string().into()]);
     }
 
-    // In a fabric, the renewer finds the store by itself, so pass the store's options only outside
-    // a fabric.
+    // In a fabric, a set of hosts with a shared store, the renewer finds the store by itself.
+    // Elsewhere, pass the shared store's options. If this command uses the embedded store, make the
+    // renewer do so too.
     if ctx.membership.is_none()
         && let Some(remote) = ctx.records.shared_store_config()
     {

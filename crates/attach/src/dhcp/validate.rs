@@ -98,8 +98,9 @@ fn validate_host_address(lease: &Dhcp4Lease) -> Result<IpNetwork, String> {
 
 /// Returns a route's destination subnet, or `None` if it is not a unicast subnet.
 fn parse_unicast_route_destination(destination: Ipv4Addr, length: u8) -> Option<IpNetwork> {
-    let is_unicast =
-        !destination.is_multicast() && !destination.is_loopback() && destination.octets()[0] != 0;
+    let is_unicast = !destination.is_multicast()
+        && !destination.is_loopback()
+        && !is_in_zero_network(destination);
     if !is_unicast {
         return None;
     }
@@ -108,6 +109,76 @@ fn parse_unicast_route_destination(destination: Ipv4Addr, length: u8) -> Option<
     Ipv4Network::new(network.network(), length)
         .map(IpNetwork::V4)
         .ok()
+}
+
+/// Returns whether the address is in 0.0.0.0/8, which is never a valid destination (RFC 1122).
+fn is_in_zero_network(ip: Ipv4Addr) -> bool {
+    ip.octets()[0] == 0
+}
+
+/// A classless static route as a DHCP server offers it (RFC 3442).
+struct OfferedRoute {
+    destination: Ipv4Addr,
+    prefix_len: u8,
+    /// `None` for a route that is directly on the link.
+    router: Option<Ipv4Addr>,
+}
+
+impl OfferedRoute {
+    fn is_default(&self) -> bool {
+        self.prefix_len == 0
+    }
+}
+
+fn list_offered_routes(lease: &Dhcp4Lease) -> Vec<OfferedRoute> {
+    let mut routes = Vec::new();
+    for &(destination, prefix_len, router) in lease.routes.as_deref().unwrap_or_default() {
+        let router = (!router.is_unspecified()).then_some(router);
+        routes.push(OfferedRoute {
+            destination,
+            prefix_len,
+            router,
+        });
+    }
+    routes
+}
+
+/// Returns the routers that the server offers for the default route. Classless static routes override
+/// the router option (RFC 3442).
+fn list_offered_routers(lease: &Dhcp4Lease) -> Vec<Ipv4Addr> {
+    if lease.routes.is_none() {
+        return lease
+            .routers
+            .iter()
+            .copied()
+            .take(MAX_OPTION_ENTRIES)
+            .collect();
+    }
+
+    let offered = list_offered_routes(lease);
+    let gateway = offered
+        .iter()
+        .filter(|route| route.is_default())
+        .find_map(|route| route.router);
+    Vec::from_iter(gateway)
+}
+
+/// Returns the first of `routers` that is on-link. Warns if there are routers, but none is usable.
+fn choose_on_link_router(
+    routers: &[Ipv4Addr],
+    address: IpNetwork,
+    routes: &[RouteSpec],
+    warn: &mut dyn FnMut(String),
+) -> Option<Ipv4Addr> {
+    let first = routers.first()?;
+    let is_on_link = |router: &Ipv4Addr| is_router_on_link(address, routes, IpAddr::V4(*router));
+    let usable_router = routers.iter().copied().find(is_on_link);
+    if usable_router.is_none() {
+        warn(format!(
+            "its router {first} is not on the link of {address}, so there is no default route"
+        ));
+    }
+    usable_router
 }
 
 /// Returns whether a router is on-link: another valid host address in the subnet of `address`, or
@@ -128,40 +199,25 @@ impl LeaseValidator<'_> {
         let address = validate_host_address(lease)
             .map_err(|reason| unusable_lease_error(&source, &reason))?;
         let mut warn = |text: String| warnings.push(format!("{source}: {text}"));
-        let (routes, classless_gateway) = self.usable_classless_routes(lease, address, &mut warn);
 
-        // Classless static routes override the router option (RFC 3442).
-        let routers: Vec<Ipv4Addr> = match lease.routes {
-            Some(_) => classless_gateway.into_iter().collect(),
-            None => lease
-                .routers
-                .iter()
-                .copied()
-                .take(MAX_OPTION_ENTRIES)
-                .collect(),
-        };
-
-        // Use the first on-link router as the gateway, if the attachment takes a default route.
-        let on_link = |router: &Ipv4Addr| is_router_on_link(address, &routes, IpAddr::V4(*router));
-        let usable_router = routers.iter().copied().find(on_link);
-        if let (None, Some(first)) = (usable_router, routers.first()) {
-            warn(format!(
-                "its router {first} is not on the link of {address}, so there is no default route"
-            ));
-        }
-
-        let (accepts_default_route, _) = self.accepts_default_routes;
-        let gateway = if accepts_default_route {
+        let routes = self.usable_classless_routes(lease, address, &mut warn);
+        let routers = list_offered_routers(lease);
+        let usable_router = choose_on_link_router(&routers, address, &routes, &mut warn);
+        let (accepts_ipv4_default, _accepts_ipv6_default) = self.accepts_default_routes;
+        let gateway = if accepts_ipv4_default {
             usable_router
         } else {
             None
         };
+
         let id = dhcp_client_identity(self.record).id;
+        let mut client_id = vec![id.type_byte()];
+        client_id.extend_from_slice(id.value());
         Ok(AddressLease {
             kind: LeaseKind::Dhcp,
             address,
             server: Some(IpAddr::V4(lease.server)),
-            client: format_colon_hex(&[&[id.type_byte()], id.value()].concat()),
+            client: format_colon_hex(&client_id),
             iaid: None,
             server_id: None,
             obtained: unix_now_secs(),
@@ -179,36 +235,23 @@ impl LeaseValidator<'_> {
         })
     }
 
-    /// Returns the usable classless static routes, on-link routes first, and the gateway of their
-    /// default route.
+    /// Returns the usable classless static routes, on-link routes first, without the default route.
     fn usable_classless_routes(
         &self,
         lease: &Dhcp4Lease,
         address: IpNetwork,
         warn: &mut dyn FnMut(String),
-    ) -> (Vec<RouteSpec>, Option<Ipv4Addr>) {
-        let offered = lease.routes.as_deref().unwrap_or_default();
+    ) -> Vec<RouteSpec> {
+        // Take the routes without a router first, because they can make other routers reachable.
+        let mut offered = list_offered_routes(lease);
+        offered.sort_by_key(|route| route.router.is_some());
+
         let mut routes: Vec<RouteSpec> = Vec::new();
         let mut ignored_count = 0;
-
-        // Take the routes without a router first, because they can make other routers reachable.
-        let (defaults, others): (Vec<_>, Vec<_>) = offered
-            .iter()
-            .copied()
-            .partition(|(_, length, _)| *length == 0);
-        let (direct, indirect): (Vec<_>, Vec<_>) = others
-            .into_iter()
-            .partition(|(_, _, router)| router.is_unspecified());
-
-        for (destination, length, router) in direct.into_iter().chain(indirect) {
-            let via = (!router.is_unspecified()).then_some(IpAddr::V4(router));
-            let is_reachable = via.is_none_or(|via| is_router_on_link(address, &routes, via));
-            let is_usable = is_reachable && routes.len() < MAX_ROUTES;
-            match parse_unicast_route_destination(destination, length) {
-                Some(destination) if is_usable && !self.has_route_to(&routes, destination) => {
-                    routes.push(RouteSpec::new(destination, via));
-                }
-                _ => ignored_count += 1,
+        for route in offered.iter().filter(|route| !route.is_default()) {
+            match self.validate_route(route, address, &routes) {
+                Some(valid) => routes.push(valid),
+                None => ignored_count += 1,
             }
         }
 
@@ -219,10 +262,24 @@ impl LeaseValidator<'_> {
                 offered.len()
             ));
         }
+        routes
+    }
 
-        let mut default_routers = defaults.into_iter().map(|(_, _, router)| router);
-        let gateway = default_routers.find(|router| !router.is_unspecified());
-        (routes, gateway)
+    /// Returns the offered route if it is valid, reachable, and may be added to the `accepted` ones.
+    fn validate_route(
+        &self,
+        route: &OfferedRoute,
+        address: IpNetwork,
+        accepted: &[RouteSpec],
+    ) -> Option<RouteSpec> {
+        let destination = parse_unicast_route_destination(route.destination, route.prefix_len)?;
+        if accepted.len() >= MAX_ROUTES || self.has_route_to(accepted, destination) {
+            return None;
+        }
+
+        let via = route.router.map(IpAddr::V4);
+        let is_reachable = via.is_none_or(|via| is_router_on_link(address, accepted, via));
+        is_reachable.then(|| RouteSpec::new(destination, via))
     }
 
     /// Returns whether the record or `routes` already has a route to `destination`, or another link
@@ -308,7 +365,7 @@ impl LeaseValidator<'_> {
     fn lease_from_slaac(&self, address: &SlaacAddress) -> AddressLease {
         let router = address.router.map(IpAddr::V6);
         let (valid_secs, preferred_secs) = address.lifetimes;
-        let (_, accepts_default_route) = self.accepts_default_routes;
+        let (_accepts_ipv4_default, accepts_ipv6_default) = self.accepts_default_routes;
         AddressLease {
             kind: LeaseKind::Slaac,
             address: address.ip,
@@ -322,7 +379,7 @@ impl LeaseValidator<'_> {
             renew: preferred_secs,
             rebind: preferred_secs,
             routers: router.into_iter().collect(),
-            default_via: if accepts_default_route { router } else { None },
+            default_via: if accepts_ipv6_default { router } else { None },
             routes: Vec::new(),
             mtu: None,
             dns: Vec::new(),
@@ -338,8 +395,9 @@ fn filter_valid_nameservers(
     warn: &mut dyn FnMut(String),
 ) -> Vec<IpAddr> {
     let (mut valid, invalid): (Vec<_>, Vec<_>) = servers.partition(|ip| {
-        let is_broadcast = matches!(ip, IpAddr::V4(v4) if v4.is_broadcast() || v4.octets()[0] == 0);
-        !ip.is_multicast() && !ip.is_unspecified() && !is_broadcast
+        let is_special_ipv4 =
+            matches!(ip, IpAddr::V4(v4) if v4.is_broadcast() || is_in_zero_network(*v4));
+        !ip.is_multicast() && !ip.is_unspecified() && !is_special_ipv4
     });
 
     let ignored_count = valid.len().saturating_sub(MAX_OPTION_ENTRIES) + invalid.len();

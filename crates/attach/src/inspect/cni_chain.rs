@@ -1,6 +1,7 @@
 //! Recognises the changes that plugins after netpipe in a CNI chain may make. `tuning` sets the
-//! MAC, the MTU and sysctls, and `sbr` and `vrf` move routes to another table. Such changes are not
-//! drift, and a repair does not undo them.
+//! MAC, the MTU and sysctls, and `sbr` and `vrf` move routes to another table. Such changes do not
+//! count as *drift*, a difference between the record and the kernel, so a repair does not undo
+//! them.
 
 use std::borrow::Cow;
 
@@ -16,27 +17,6 @@ use netpipe_sys::route::Route;
 pub fn allows_chained_plugins(record: &AttachmentRecord) -> bool {
     let network = record.engine_network.as_ref();
     network.is_some_and(EngineNetworkMembership::allows_cni_chaining)
-}
-
-/// Returns whether the link has a route to `destination` in a table other than the main table,
-/// although the record does not request it there.
-fn is_route_in_other_table(
-    record: &AttachmentRecord,
-    netns_state: &NetnsSnapshot,
-    destination: IpNetwork,
-) -> bool {
-    let link = netns_state
-        .link(&record.owner.ifname)
-        .map(|link| link.index);
-    let is_requested = |table: u32, route: &Route| {
-        let mut requested = record.routes.iter();
-        requested.any(|entry| entry.table == Some(table) && entry.destination == route.destination)
-    };
-    netns_state.policy.routes.iter().any(|entry| {
-        Some(entry.route.link) == link
-            && entry.route.destination == destination
-            && !is_requested(entry.table, &entry.route)
-    })
 }
 
 /// Returns whether a later CNI plugin may have caused this drift on purpose.
@@ -60,28 +40,6 @@ pub fn may_be_plugin_change(
     }
 }
 
-/// Returns the table to which a later plugin has moved the link's subnet route of the given family.
-/// The link's gateways are reachable only in that table.
-fn find_subnet_route_table(
-    record: &AttachmentRecord,
-    netns_state: &NetnsSnapshot,
-    is_ipv4: bool,
-) -> Option<u32> {
-    let link = netns_state.link(&record.owner.ifname)?.index;
-    let is_subnet = |route: &Route| {
-        let mut addresses = record.addresses.iter().filter(|ip| ip.is_ipv4() == is_ipv4);
-        let destination = (route.destination.ip(), route.destination.prefix());
-        route.link == link && addresses.any(|ip| (ip.network(), ip.prefix()) == destination)
-    };
-
-    let moved = netns_state
-        .policy
-        .routes
-        .iter()
-        .find(|entry| is_subnet(&entry.route))?;
-    (!netns_state.routes.iter().any(is_subnet)).then_some(moved.table)
-}
-
 /// Returns the record adjusted for the changes that later plugins in a CNI chain made to the link.
 ///
 /// The copy has the link's current MAC, unless port security is on. Routes that a plugin moved to
@@ -102,17 +60,24 @@ pub fn copy_record_with_plugin_changes<'r>(
         adjusted.mac = mac;
     }
 
-    let moved_table = |destination: IpNetwork| {
-        find_subnet_route_table(record, netns_state, destination.is_ipv4())
-    };
+    // Moved default routes become ordinary routes, so that the next step handles them too.
+    convert_moved_default_routes(&mut adjusted, record, netns_state);
+    assign_routes_to_plugin_table(&mut adjusted.routes, record, netns_state);
+    Cow::Owned(adjusted)
+}
 
-    // If a plugin has moved a default route to another table, record it as an ordinary route to the
-    // same destination.
+/// Replaces each default route that a plugin has moved to another table with an ordinary route to the
+/// same destination.
+fn convert_moved_default_routes(
+    adjusted: &mut AttachmentRecord,
+    record: &AttachmentRecord,
+    netns_state: &NetnsSnapshot,
+) {
     for default in default_routes::list_in_attachment_record(record) {
         let Ok(route) = default.to_route(default_routes::metrics_for_attachment(record)) else {
             continue;
         };
-        let was_moved = moved_table(route.destination).is_some()
+        let was_moved = find_subnet_route_table(record, netns_state, route.destination).is_some()
             || is_route_in_other_table(record, netns_state, route.destination);
         if was_moved {
             adjusted.default_route = false;
@@ -124,19 +89,84 @@ pub fn copy_record_with_plugin_changes<'r>(
                 .push(RouteSpec::new(route.destination, route.gateway));
         }
     }
+}
 
-    // Drop the routes that already exist in a plugin's table, and put the missing ones there.
-    adjusted.routes.retain(|route| {
+/// Drops the routes that already exist in a plugin's table, and puts the missing ones there.
+fn assign_routes_to_plugin_table(
+    routes: &mut Vec<RouteSpec>,
+    record: &AttachmentRecord,
+    netns_state: &NetnsSnapshot,
+) {
+    routes.retain(|route| {
         route.table.is_some() || !is_route_in_other_table(record, netns_state, route.destination)
     });
-    let is_in_main =
-        |spec: &RouteSpec| netns_state.has_route(&record.owner.ifname, &Route::from(*spec));
-    for route in adjusted
-        .routes
-        .iter_mut()
-        .filter(|route| !is_in_main(route))
-    {
-        route.table = route.table.or(moved_table(route.destination));
+
+    for route in routes {
+        let is_in_main_table = netns_state.has_route(&record.owner.ifname, &Route::from(*route));
+        if route.table.is_none() && !is_in_main_table {
+            route.table = find_subnet_route_table(record, netns_state, route.destination);
+        }
     }
-    Cow::Owned(adjusted)
+}
+
+/// Returns whether the link has a route to `destination` in a table other than the main table,
+/// although the record does not request it there.
+fn is_route_in_other_table(
+    record: &AttachmentRecord,
+    netns_state: &NetnsSnapshot,
+    destination: IpNetwork,
+) -> bool {
+    let Some(link) = netns_state.link(&record.owner.ifname) else {
+        return false;
+    };
+    let is_requested_in = |table: u32| {
+        record
+            .routes
+            .iter()
+            .any(|spec| spec.table == Some(table) && spec.destination == destination)
+    };
+
+    for table_route in &netns_state.policy.routes {
+        let route = &table_route.route;
+        if route.link == link.index
+            && route.destination == destination
+            && !is_requested_in(table_route.table)
+        {
+            return true;
+        }
+    }
+    false
+}
+
+/// Returns the table to which a later plugin has moved the link's subnet route in the IP family of
+/// `destination`. The link's gateways are reachable only in that table.
+fn find_subnet_route_table(
+    record: &AttachmentRecord,
+    netns_state: &NetnsSnapshot,
+    destination: IpNetwork,
+) -> Option<u32> {
+    let link = netns_state.link(&record.owner.ifname)?.index;
+    let is_subnet_route = |route: &Route| {
+        route.link == link
+            && route.destination.is_ipv4() == destination.is_ipv4()
+            && is_subnet_of_record(record, route.destination)
+    };
+
+    let is_in_main_table = netns_state.routes.iter().any(is_subnet_route);
+    if is_in_main_table {
+        return None;
+    }
+    let moved = netns_state
+        .policy
+        .routes
+        .iter()
+        .find(|table_route| is_subnet_route(&table_route.route))?;
+    Some(moved.table)
+}
+
+fn is_subnet_of_record(record: &AttachmentRecord, subnet: IpNetwork) -> bool {
+    record
+        .addresses
+        .iter()
+        .any(|address| address.network() == subnet.ip() && address.prefix() == subnet.prefix())
 }

@@ -14,6 +14,7 @@ use netpipe_sys::qdisc::{RootQdiscOwnership, ShapingQdiscs};
 /// One difference between an attachment's record and the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Drift {
+    // The target and its network.
     /// The target no longer exists. Holds the reason.
     TargetGone(String),
     /// The target or the attachment's host side could not be read. Holds the reason.
@@ -27,6 +28,8 @@ pub enum Drift {
     NetworkChanged(String),
     /// The attachment's network has moved to another bridge or VLAN.
     NetworkMoved,
+
+    // The links, and the host's side.
     /// The veth end on the host is missing.
     NoHostLink(IfName),
     /// The interface in the target is missing.
@@ -51,6 +54,7 @@ pub enum Drift {
     Down(IfName),
     /// The MTU differs: interface, actual, expected.
     Mtu(IfName, u32, u32),
+    /// The interface does not have the recorded MAC.
     Mac(IfName),
     /// The macvlan or ipvlan mode or the source MACs differ: interface, actual, expected.
     SubinterfaceMode(IfName, MacvlanOrIpvlanMode, MacvlanOrIpvlanMode),
@@ -59,6 +63,8 @@ pub enum Drift {
     NoShim(IfName),
     /// The host has no route to this address through its shim.
     NoHostRoute(IpAddr),
+
+    // Addresses, routes and other settings in the target.
     NoAddress(ipnetwork::IpNetwork),
     /// The interface has the address but cannot use it, because duplicate address detection failed.
     Duplicate(ipnetwork::IpNetwork),
@@ -66,10 +72,11 @@ pub enum Drift {
     Lease(LeaseKind, String),
     /// No process renews the attachment's DHCP leases.
     NoRenewer,
-    /// The nftables table that blocks Docker's DNS server in the target is missing or changed
-    /// although the outbound list or the network's exit needs it, or is present although it is not
-    /// needed.
+    /// The nftables table that blocks Docker's DNS server in the target is in the wrong state. It
+    /// is needed if an outbound access list restricts names, or if the network's outbound traffic
+    /// must leave through a chosen *exit*.
     DnsGuard {
+        /// If true, the table is missing or changed. If false, it is present without need.
         is_needed: bool,
     },
     /// A route is missing: its destination, and a description.
@@ -83,6 +90,8 @@ pub enum Drift {
     Shape(IfName, Box<(RootQdiscOwnership, ShapingQdiscs)>),
     /// A requested sysctl differs: expected, actual.
     Sysctl(Sysctl, String),
+
+    // Other parts.
     /// A firewall rule that accepts the bridge's traffic is missing.
     NoRule(Box<BridgeAcceptRule>),
     Ovs(OvsDrift),
@@ -93,9 +102,9 @@ pub enum Drift {
 impl Drift {
     /// Returns whether this drift can only be repaired by recreating the link. Other drift is
     /// repaired in place.
-    fn needs_new_link(&self) -> bool {
+    fn rules_out_in_place_repair(&self) -> bool {
         match self {
-            Self::Peer(drift) => drift.needs_new_link(),
+            Self::Peer(drift) => drift.rules_out_in_place_repair(),
             Self::SubinterfaceMode(_, actual, expected) => !actual.can_change_in_place_to(expected),
             Self::NewNamespace
             | Self::NoHostLink(_)
@@ -211,5 +220,5 @@ pub fn needs_new_link(record: &AttachmentRecord, drifts: &[Drift]) -> bool {
     let needs_bridge_move =
         |drift: &Drift| matches!(drift, Drift::NoBridge(_) | Drift::NotInBridge(_));
     let would_leak_vlan = record.vlan.is_some() && drifts.iter().any(needs_bridge_move);
-    would_leak_vlan || drifts.iter().any(Drift::needs_new_link)
+    would_leak_vlan || drifts.iter().any(Drift::rules_out_in_place_repair)
 }

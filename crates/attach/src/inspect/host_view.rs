@@ -1,4 +1,6 @@
-//! Reads the host side of many attachments from a single dump of the host's links.
+//! Reads the host side of many attachments from a single dump of the host's links. An *attachment*
+//! is one interface that netpipe gave to a container, and its *host side* is everything outside
+//! that container, such as its bridge.
 
 use std::collections::HashMap;
 
@@ -12,6 +14,7 @@ use netpipe_sys::firewall::{self, BridgeAcceptRule};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
+/// The host's links at one moment, indexed for lookups.
 pub struct HostLinkSnapshot<'a> {
     ctx: &'a Context,
     netlink: NetlinkSocket,
@@ -60,17 +63,19 @@ impl<'a> HostLinkSnapshot<'a> {
             return inspect::read_host_side(self.ctx, &mut self.netlink, record);
         }
 
-        let (name, _) = record.host_end()?;
-        let port = self.link_by_name(name).cloned();
-        let bridge = self.link_by_name(&record.link).cloned();
+        let (host_end_name, _mac) = record.host_end()?;
+        let bridge_name = &record.link;
+        let port = self.link_by_name(host_end_name).cloned();
+        let bridge = self.link_by_name(bridge_name).cloned();
         let rules = if record.firewall {
-            self.missing_firewall_rules(&record.link, bridge.as_ref())?
+            self.missing_firewall_rules(bridge_name, bridge.as_ref())?
         } else {
             Vec::new()
         };
 
         let names = &self.names_by_index;
         let links = &self.links;
+        // Look the port's master up in the dump, which needs no socket.
         let by_index = |_: &mut NetlinkSocket, index| {
             let name = names.get(&index);
             Ok(name.and_then(|name| links.get(name)).cloned())
@@ -89,10 +94,12 @@ impl<'a> HostLinkSnapshot<'a> {
             return Ok(cached.clone());
         }
 
+        // These flags say whether the bridge passes its frames to the host's firewall.
         let nf_call = bridge
             .filter(|link| link.is_bridge())
             .map(|bridge| bridge.nf_call)
             .unwrap_or_default();
+        // `name` may be an alternative name, but the rules match the primary one.
         let kernel_name = bridge.map_or(name.as_str(), |bridge| &bridge.name);
         let rules = firewall::missing_bridge_accept_rules(kernel_name, nf_call)?;
         self.rules.insert(name.clone(), rules.clone());

@@ -1,6 +1,6 @@
-//! Compares an attachment's leases and default routes with the kernel.
-
-use std::net::IpAddr;
+//! Compares an attachment's leases and default routes with the kernel. `others` are the other
+//! attachments of the same container. One of them may have *displaced* this attachment's default
+//! route, by replacing it with its own.
 
 use super::drift::Drift;
 use netpipe_base::unix_now_secs;
@@ -11,70 +11,6 @@ use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::RouteSpec;
 use netpipe_sys::link::Link;
-
-fn describe_if_expired(lease: &AddressLease) -> Option<String> {
-    let now = unix_now_secs();
-    // SLAAC addresses never count as expired: router advertisements renew them without netpipe.
-    (lease.is_expired(now) && lease.kind != LeaseKind::Slaac).then(|| {
-        let overdue_secs = now - lease.obtained - u64::from(lease.seconds);
-        format!(
-            "the lease of {} expired {overdue_secs} s ago",
-            lease.address
-        )
-    })
-}
-
-/// Describes how a lease has expired, or the first of its address and routes that the link has
-/// lost. Returns `None` if the lease is intact.
-fn describe_lease_drift(
-    record: &AttachmentRecord,
-    others: &[AttachmentRecord],
-    link: &Link,
-    netns_state: &NetnsSnapshot,
-    lease: &AddressLease,
-) -> Option<String> {
-    if let Some(expiry) = describe_if_expired(lease) {
-        return Some(expiry);
-    }
-
-    let address = lease.address;
-    let mut addresses = netns_state.addresses_on_link(link.index);
-    if !addresses.any(|present| present.ip == address) {
-        return Some(format!("address {address} is missing"));
-    }
-
-    let default = lease.default_via.filter(IpAddr::is_ipv4);
-    let has_default = |via| {
-        is_default_route_satisfied(
-            record,
-            others,
-            link,
-            netns_state,
-            DefaultRouteNextHop::Via(via),
-        )
-    };
-    if default.is_some_and(|via| !has_default(via)) {
-        return Some("its default route is missing".into());
-    }
-
-    let mut routes = lease.routes.iter();
-    let route = routes.find(|route| !link_has_route_with_any_metric(link, netns_state, route))?;
-    Some(format!("route `{}` is missing", route.destination))
-}
-
-/// Returns whether the link has the expected route, with any metric.
-pub fn link_has_route_with_any_metric(
-    link: &Link,
-    netns_state: &NetnsSnapshot,
-    expected: &RouteSpec,
-) -> bool {
-    let mut link_routes = netns_state
-        .routes
-        .iter()
-        .filter(|route| route.link == link.index);
-    link_routes
-        .any(|route| route.destination == expected.destination && route.gateway == expected.via)
-}
 
 /// Returns the drift of the attachment's leases. Expiry is decided by the clock, not by the
 /// kernel's state.
@@ -114,6 +50,65 @@ fn collect_lease_drift(
     drifts
 }
 
+fn describe_if_expired(lease: &AddressLease) -> Option<String> {
+    let now = unix_now_secs();
+    // SLAAC addresses never count as expired: router advertisements renew them without netpipe.
+    (lease.is_expired(now) && lease.kind != LeaseKind::Slaac).then(|| {
+        let overdue_secs = now - lease.obtained - u64::from(lease.seconds);
+        format!(
+            "the lease of {} expired {overdue_secs} s ago",
+            lease.address
+        )
+    })
+}
+
+/// Describes how a lease has expired, or the first of its address and routes that the link has
+/// lost. Returns `None` if the lease is intact.
+fn describe_lease_drift(
+    record: &AttachmentRecord,
+    others: &[AttachmentRecord],
+    link: &Link,
+    netns_state: &NetnsSnapshot,
+    lease: &AddressLease,
+) -> Option<String> {
+    if let Some(expiry) = describe_if_expired(lease) {
+        return Some(expiry);
+    }
+
+    let address = lease.address;
+    let mut addresses = netns_state.addresses_on_link(link.index);
+    if !addresses.any(|present| present.ip == address) {
+        return Some(format!("address {address} is missing"));
+    }
+
+    if let Some(router) = lease.default_via
+        && router.is_ipv4()
+    {
+        let next_hop = DefaultRouteNextHop::Via(router);
+        if !is_default_route_satisfied(record, others, link, netns_state, next_hop) {
+            return Some("its default route is missing".into());
+        }
+    }
+
+    let mut routes = lease.routes.iter();
+    let route = routes.find(|route| !link_has_route_with_any_metric(link, netns_state, route))?;
+    Some(format!("route `{}` is missing", route.destination))
+}
+
+/// Returns whether the link has the expected route, with any metric.
+pub fn link_has_route_with_any_metric(
+    link: &Link,
+    netns_state: &NetnsSnapshot,
+    expected: &RouteSpec,
+) -> bool {
+    let mut link_routes = netns_state
+        .routes
+        .iter()
+        .filter(|route| route.link == link.index);
+    link_routes
+        .any(|route| route.destination == expected.destination && route.gateway == expected.via)
+}
+
 /// Returns whether the link has the default route, with any metric, or another attachment of the
 /// target has displaced that route.
 pub fn is_default_route_satisfied(
@@ -124,6 +119,7 @@ pub fn is_default_route_satisfied(
     default: DefaultRouteNextHop,
 ) -> bool {
     let Ok(expected) = default.to_route(metrics_for_attachment(record)) else {
+        // No such route can be built, so none is missing.
         return true;
     };
 
@@ -133,5 +129,9 @@ pub fn is_default_route_satisfied(
             && route.gateway == expected.gateway
             && route.destination.is_ipv4() == expected.destination.is_ipv4()
     });
-    is_present || !is_not_displaced_by_other_attachment(record, others, default)
+    if is_present {
+        return true;
+    }
+    let is_still_expected = is_not_displaced_by_other_attachment(record, others, default);
+    !is_still_expected
 }

@@ -1,9 +1,17 @@
-//! Compares attachment records with the kernel. Each difference is a `Drift`.
+//! Compares attachment records with the kernel. Each difference is a `Drift`. Callers run
+//! `read_host_side`, and then `find_attachment_drift`.
 //!
 //! An attachment's *host side* is everything outside its target, such as its bridge or NIC. The
 //! *host end* is its veth end on the host. An *owner mark* is the text in a link's alias by which
 //! netpipe recognises the link. A *self-managed* container has `NET_ADMIN` and may change its own
-//! network configuration, so only its host side and leases are compared.
+//! network configuration, so only its host side and leases are compared. A record's `link` field is
+//! the name of its bridge or NIC.
+//!
+//! There are three ways to find an attachment's link in the target:
+//!
+//! - By its name, and then `is_attachment_link`: in an ordinary container.
+//! - `find_attachment_link`: if the container may have changed the name or the MAC.
+//! - `find_link_ignoring_name`: if the name means nothing. It may cost a query on the host.
 
 pub mod cni_chain;
 pub mod drift;
@@ -32,6 +40,41 @@ use netpipe_sys::firewall::{self, BridgeAcceptRule};
 use netpipe_sys::link::{self, BridgeNfCallFlags, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::{self, Route};
+
+/// The observed state of an attachment's host side.
+#[derive(Debug)]
+pub enum HostSideState {
+    Bridge(BridgeSideState),
+    /// A macvlan or ipvlan.
+    OnNic(Box<NicSideState>),
+    /// Any other link with a parent NIC, such as an IPoIB child. Holds that NIC, or `None` if it is
+    /// missing.
+    Nic(Option<Link>),
+    Ovs(OvsSideState),
+    /// A routed attachment. Holds the drift if its port in the tenant's router is missing.
+    Router(Option<Drift>),
+    /// The attachment has no host side, because it is entirely in the target.
+    Nothing,
+    /// A veth pair between targets, which has no host side. Holds the drift of its peer end.
+    Peer(Vec<Drift>),
+}
+
+/// The observed host side of an attachment to a bridge.
+#[derive(Debug, Default)]
+pub struct BridgeSideState {
+    /// The host end, or `None` if it is missing.
+    pub link: Option<Link>,
+    /// The bridge, or `None` if it is missing.
+    pub bridge: Option<Link>,
+    /// The host end's master, if that is not the recorded bridge.
+    pub other_master: Option<IfName>,
+    /// The host end's VLANs, if VLANs were requested and the host end is in the bridge.
+    pub vlans: Option<PortVlans>,
+    pub missing_rules: Vec<BridgeAcceptRule>,
+    /// The host end's name, if its port security rules are missing or outdated. These rules are
+    /// repaired first, because repairing other drift may let frames pass.
+    pub unsecured_port: Option<IfName>,
+}
 
 /// Reads the current state of an attachment's host side.
 pub fn read_host_side(
@@ -117,32 +160,41 @@ pub fn find_attachment_drift(
         return vec![Drift::NewNamespace];
     }
 
-    let ifname = &record.owner.ifname;
-    let link = if netns_state.is_self_managed {
-        find_attachment_link(record, netns_state)
-    } else {
-        netns_state
-            .link(ifname)
-            .filter(|link| is_attachment_link(record, link))
-    };
-
-    let mut drifts = find_host_side_drift(record, host, link);
     if netns_state.is_self_managed {
-        drifts.retain(|item| !matches!(item, Drift::SubinterfaceMode(..)));
-        // Do not report a link with a host end as missing: both ends of a veth pair exist together,
-        // whatever the container has done to its end.
-        if link.is_none() && !record.kind.has_host_end() && record.kind != LinkKind::Routed {
-            drifts.push(Drift::NoLink(ifname.clone()));
-        }
-        drifts.extend(leases::find_missing_or_expired(record));
-        return drifts;
+        return find_drift_of_self_managed(record, host, netns_state);
     }
 
+    let ifname = &record.owner.ifname;
+    let link = netns_state
+        .link(ifname)
+        .filter(|link| is_attachment_link(record, link));
+    let mut drifts = find_host_side_drift(record, host, link);
     match link {
         None => drifts.push(Drift::NoLink(ifname.clone())),
         Some(link) => drifts.extend(find_target_side_drift(record, others, link, netns_state)),
     }
     drifts.retain(|item| !cni_chain::may_be_plugin_change(record, netns_state, item));
+    drifts
+}
+
+/// Compares only what a self-managed container may not change: the host side, the existence of the
+/// link, and the leases.
+fn find_drift_of_self_managed(
+    record: &AttachmentRecord,
+    host: &HostSideState,
+    netns_state: &NetnsSnapshot,
+) -> Vec<Drift> {
+    let link = find_attachment_link(record, netns_state);
+    let mut drifts = find_host_side_drift(record, host, link);
+    drifts.retain(|item| !matches!(item, Drift::SubinterfaceMode(..)));
+
+    // Do not report a veth end as missing: both ends of the pair exist together, whatever the
+    // container has done to its end.
+    let has_end_outside_target = record.kind.has_host_end() || record.kind == LinkKind::Routed;
+    if link.is_none() && !has_end_outside_target {
+        drifts.push(Drift::NoLink(record.owner.ifname.clone()));
+    }
+    drifts.extend(leases::find_missing_or_expired(record));
     drifts
 }
 
@@ -206,13 +258,24 @@ pub fn find_attachment_link<'i>(
     record: &AttachmentRecord,
     netns_state: &'i NetnsSnapshot,
 ) -> Option<&'i Link> {
+    if let Some(link) = find_link_by_mark_then_mac(record, netns_state) {
+        return Some(link);
+    }
+    netns_state
+        .link(&record.owner.ifname)
+        .filter(|link| is_attachment_link(record, link))
+}
+
+fn find_link_by_mark_then_mac<'i>(
+    record: &AttachmentRecord,
+    netns_state: &'i NetnsSnapshot,
+) -> Option<&'i Link> {
     let mark = Some(record.owner_mark());
-    let by_name = netns_state.link(&record.owner.ifname);
+    if let Some(marked) = netns_state.links.iter().find(|link| link.alias == mark) {
+        return Some(marked);
+    }
     // Skip bridges: a bridge inside the container takes the MAC of its port.
-    let by_mac = || find_link_by_mac_or_alias(record, netns_state).filter(|link| !link.is_bridge());
-    (netns_state.links.iter().find(|link| link.alias == mark))
-        .or_else(by_mac)
-        .or(by_name.filter(|link| is_attachment_link(record, link)))
+    find_link_by_mac_or_alias(record, netns_state).filter(|link| !link.is_bridge())
 }
 
 /// Finds a record's link in a target without using its name, because an engine may choose the name,
@@ -222,11 +285,7 @@ pub fn find_link_ignoring_name<'i>(
     host: &mut NetlinkSocket,
     netns_state: &'i NetnsSnapshot,
 ) -> Result<Option<&'i Link>> {
-    let mark = Some(record.owner_mark());
-    let marked = netns_state.links.iter().find(|link| link.alias == mark);
-    // Skip bridges: a bridge inside the container takes the MAC of its port.
-    let by_mac = find_link_by_mac_or_alias(record, netns_state).filter(|link| !link.is_bridge());
-    if let Some(link) = marked.or(by_mac) {
+    if let Some(link) = find_link_by_mark_then_mac(record, netns_state) {
         return Ok(Some(link));
     }
 
@@ -320,31 +379,44 @@ fn find_bridge_port_and_rule_drift(
     record: &AttachmentRecord,
     host: &BridgeSideState,
 ) -> Vec<Drift> {
+    let bridge_name = &record.link;
+    let host_end = host.link.as_ref();
+
     let mut drifts = Vec::from_iter(host.unsecured_port.clone().map(Drift::Unsecured));
     match &host.bridge {
-        None => drifts.push(Drift::NoBridge(record.link.clone())),
-        Some(bridge) if !bridge.up => drifts.push(Drift::Down(record.link.clone())),
-        Some(_) => {}
-    }
-
-    let is_outside_bridge = |link: &Link| {
-        let bridge = host.bridge.as_ref();
-        bridge.is_some_and(|bridge| link.master != Some(bridge.index))
-    };
-    if host.link.as_ref().is_some_and(is_outside_bridge) {
-        drifts.push(Drift::NotInBridge(record.link.clone()));
+        None => drifts.push(Drift::NoBridge(bridge_name.clone())),
+        Some(bridge) => {
+            if !bridge.up {
+                drifts.push(Drift::Down(bridge_name.clone()));
+            }
+            if host_end.is_some_and(|host_end| host_end.master != Some(bridge.index)) {
+                drifts.push(Drift::NotInBridge(bridge_name.clone()));
+            }
+        }
     }
     drifts.extend(find_vlan_drift(record, host));
-    drifts.extend(find_host_end_drift(record, host.link.as_ref()));
+    drifts.extend(find_host_end_drift(record, host_end));
 
-    // Check the port's and the bridge's flags and the firewall rules, but only if the host end
-    // exists.
-    let (Some(port), Some(_)) = (&record.host_ifname, &host.link) else {
-        return drifts;
-    };
+    if let Some(port_name) = &record.host_ifname
+        && host_end.is_some()
+    {
+        drifts.extend(find_flag_drift(record, host, port_name));
+        let missing_rules = host.missing_rules.iter().cloned();
+        drifts.extend(missing_rules.map(|rule| Drift::NoRule(Box::new(rule))));
+    }
+    drifts
+}
+
+/// Returns the recorded flags that the bridge or its port, the host end, lacks.
+fn find_flag_drift(
+    record: &AttachmentRecord,
+    host: &BridgeSideState,
+    port_name: &IfName,
+) -> Vec<Drift> {
+    let mut drifts = Vec::new();
     for flag in &record.bridge_flags {
         let (name, link) = if flag.is_port_flag() {
-            (port, &host.link)
+            (port_name, &host.link)
         } else {
             (&record.link, &host.bridge)
         };
@@ -352,9 +424,6 @@ fn find_bridge_port_and_rule_drift(
             drifts.push(Drift::NoFlag(name.clone(), *flag));
         }
     }
-
-    let missing = host.missing_rules.iter().cloned();
-    drifts.extend(missing.map(|rule| Drift::NoRule(Box::new(rule))));
     drifts
 }
 
@@ -380,20 +449,20 @@ fn find_vlan_drift(record: &AttachmentRecord, host: &BridgeSideState) -> Vec<Dri
 }
 
 /// Returns the drift of a veth pair's host end.
-fn find_host_end_drift(record: &AttachmentRecord, link: Option<&Link>) -> Vec<Drift> {
+fn find_host_end_drift(record: &AttachmentRecord, host_end: Option<&Link>) -> Vec<Drift> {
     let Some(name) = &record.host_ifname else {
         return Vec::new();
     };
-    let Some(link) = link else {
+    let Some(host_end) = host_end else {
         return vec![Drift::NoHostLink(name.clone())];
     };
 
     let mut drifts = Vec::new();
-    if !link.up {
+    if !host_end.up {
         drifts.push(Drift::Down(name.clone()));
     }
-    if link.mtu != record.port_mtu() {
-        drifts.push(Drift::Mtu(name.clone(), link.mtu, record.port_mtu()));
+    if host_end.mtu != record.port_mtu() {
+        drifts.push(Drift::Mtu(name.clone(), host_end.mtu, record.port_mtu()));
     }
     drifts
 }
@@ -590,40 +659,6 @@ pub fn list_sysctl_keys(record: &AttachmentRecord) -> Vec<String> {
         .collect()
 }
 
-/// The observed state of an attachment's host side.
-#[derive(Debug)]
-pub enum HostSideState {
-    Bridge(BridgeSideState),
-    /// A macvlan or ipvlan.
-    OnNic(Box<NicSideState>),
-    /// The parent NIC of a link in the target, or `None` if that NIC is missing.
-    Nic(Option<Link>),
-    Ovs(OvsSideState),
-    /// A routed attachment. Holds the drift if its port in the tenant's router is missing.
-    Router(Option<Drift>),
-    /// The attachment has no host side, because it is entirely in the target.
-    Nothing,
-    /// A veth pair between targets, which has no host side. Holds the drift of its peer end.
-    Peer(Vec<Drift>),
-}
-
-/// The observed host side of an attachment to a bridge.
-#[derive(Debug, Default)]
-pub struct BridgeSideState {
-    /// The host end, or `None` if it is missing.
-    pub link: Option<Link>,
-    /// The bridge, or `None` if it is missing.
-    pub bridge: Option<Link>,
-    /// The host end's master, if that is not the recorded bridge.
-    pub other_master: Option<IfName>,
-    /// The host end's VLANs, if VLANs were requested and the host end is in the bridge.
-    pub vlans: Option<PortVlans>,
-    pub missing_rules: Vec<BridgeAcceptRule>,
-    /// The host end's name, if its port security rules are missing or outdated. These rules are
-    /// repaired first, because repairing other drift may let frames pass.
-    pub unsecured_port: Option<IfName>,
-}
-
 fn read_bridge_side(
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
@@ -674,8 +709,9 @@ impl BridgeSideState {
             None => None,
         };
 
+        let is_in_recorded_bridge = master.is_some() && other_master.is_none();
         let vlans = match &link {
-            Some(link) if record.vlan.is_some() && master.is_some() && other_master.is_none() => {
+            Some(link) if record.vlan.is_some() && is_in_recorded_bridge => {
                 let vlans = bridge_vlan::get_port_vlans(netlink, link.index);
                 Some(vlans.or_fail_with(|| format!("cannot read the VLANs of `{name}`"))?)
             }

@@ -17,7 +17,8 @@ use netpipe_registry::record::AttachmentRecord;
 
 /// Returns whether the container manages the record's link itself: it has `NET_ADMIN`, and netpipe
 /// has finished configuring the link in this namespace. Always `false` if the request forces a
-/// repair inside the container.
+/// repair inside the container. `processes` leads to the container's processes, and is `None` if
+/// the target is not a container.
 pub fn is_self_managed(
     ctx: &Context,
     processes: Option<&NetnsInodeAndMainPid>,
@@ -59,9 +60,12 @@ pub fn has_container_moved_default_route(
     Ok(had_default_route && has_other_default && is_target_self_managed(ctx, open_target, record)?)
 }
 
-/// Compares a record with the kernel. If there is drift and the container is self-managed, sets
-/// [`NetnsSnapshot::is_self_managed`] and ignores the container's own changes. The container's
-/// capabilities are read only if there is drift.
+/// Compares a record with the kernel. `others` are the target's other records.
+///
+/// Reading the container's capabilities is needed only if there is drift, so the first comparison
+/// treats it as an ordinary container. If there is drift and the container is self-managed, sets
+/// [`NetnsSnapshot::is_self_managed`], which makes a second comparison ignore the container's own
+/// changes.
 pub fn find_drift_unless_self_managed(
     ctx: &Context,
     processes: Option<&NetnsInodeAndMainPid>,

@@ -1,6 +1,7 @@
 //! Tracks the default routes and sysctls that attachments *displace* in their targets, by deleting
-//! a route or overwriting a value. The original values are saved in the records, passed on when an
-//! attachment is detached, and restored by the last detach.
+//! a route or overwriting a value. The original values are *saved* in the record. When an
+//! attachment is detached, a *sibling*, another attachment of the same target, may *inherit* them.
+//! The last detach restores them.
 
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -40,12 +41,15 @@ pub fn collect_from_steps(record: &AttachmentRecord, steps: &[Step]) -> SavedRou
 pub fn original_peer_sysctls_from_steps(peer: &VethPeerRecord, steps: &[Step]) -> Vec<Sysctl> {
     let mut originals = Vec::new();
     for step in steps {
-        if let Step::Veth(VethStep::InPeer {
+        let Step::Veth(VethStep::InPeer {
             step: peer_step, ..
         }) = step
-            && let Step::SetSysctl {
-                setting, before, ..
-            } = &**peer_step
+        else {
+            continue;
+        };
+        if let Step::SetSysctl {
+            setting, before, ..
+        } = peer_step.as_ref()
             && !setting.belongs_to_interface(&peer.ifname)
         {
             originals.push(Sysctl::new(setting.key.clone(), before.clone()));
@@ -137,28 +141,25 @@ pub fn restore_routes_and_sysctls(
     resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
-    let mut failed = restore_record_routes_and_sysctls(ctx, resolved_target, record)?;
+    let mut failed = run_restore_steps(ctx, resolved_target, record)?;
     if let Some(before) = record.record_before_update() {
-        failed.extend(restore_record_routes_and_sysctls(
-            ctx,
-            resolved_target,
-            before,
-        )?);
+        failed.extend(run_restore_steps(ctx, resolved_target, before)?);
     }
     Ok(failed)
 }
 
-fn restore_record_routes_and_sysctls(
+/// Does the work of `restore_routes_and_sysctls` for one version of the record.
+fn run_restore_steps(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
-    let has_rules = record.routes.iter().any(|route| route.table.is_some());
-    if record.saved == SavedRoutesAndSysctls::default() && !has_rules {
+    let has_policy_rules = record.routes.iter().any(|route| route.table.is_some());
+    if record.saved == SavedRoutesAndSysctls::default() && !has_policy_rules {
         return Ok(FailedSteps::new());
     }
 
-    let (netns_state, mut target) =
+    let (netns_state, mut target_netlink) =
         NetnsSnapshot::read(&resolved_target.netns, |_| list_saved_sysctl_keys(record))?;
     if !record.is_in_netns(ctx.boot_id()?, netns_state.cookie) {
         return Ok(FailedSteps::new());
@@ -170,7 +171,7 @@ fn restore_record_routes_and_sysctls(
         &netns_state,
     );
     let mut host = ctx.open_host_netlink()?;
-    let target = Some((&resolved_target.netns, &mut target));
+    let target = Some((&resolved_target.netns, &mut target_netlink));
     Ok(Executor::new(&mut host, target, &ctx.interrupt).run_steps_best_effort(&steps))
 }
 
@@ -185,12 +186,13 @@ pub fn transfer_to_other_attachments(ctx: &Context, record: &AttachmentRecord) -
     }
 }
 
-/// Hands the saved routes and sysctls of the attachment `owner` over to the other attachments of
-/// one target. `detached` is the record of `owner`, as seen from its end in that target.
+/// Hands the saved routes and sysctls of `detached` over to the other attachments of its target.
+/// `stored_id` is the id under which that attachment is stored. It differs from `detached.owner` if
+/// `detached` is the view from a veth pair's peer end.
 fn transfer_to_records_of_same_target(
     ctx: &Context,
     detached: &AttachmentRecord,
-    owner: &AttachmentId,
+    stored_id: &AttachmentId,
 ) -> Result<()> {
     let registry = ctx.registry()?;
     let target = &detached.owner.target;
@@ -215,7 +217,7 @@ fn transfer_to_records_of_same_target(
     }
 
     for (sibling, after) in updates {
-        if sibling.owner != *owner && after != sibling {
+        if sibling.owner != *stored_id && after != sibling {
             registry.update_attachment(&sibling, &after)?;
         }
     }
@@ -223,6 +225,9 @@ fn transfer_to_records_of_same_target(
 }
 
 /// Returns the routes and sysctls that `sibling` must restore once `detached` has been detached.
+///
+/// For example, `detached` displaced the engine's default route, and `sibling` then displaced that
+/// of `detached`. `sibling` must now restore the engine's route.
 pub fn compute_inherited_routes_and_sysctls(
     sibling: &AttachmentRecord,
     detached: &AttachmentRecord,
@@ -232,20 +237,19 @@ pub fn compute_inherited_routes_and_sysctls(
     // has such a route, give it the detached link's own saved routes instead.
     for is_ipv4 in [true, false] {
         let is_of_family = |route: &RouteWithIfName| route.route.destination.is_ipv4() == is_ipv4;
-        let count_before = saved.routes.len();
-        saved
-            .routes
-            .retain(|route| !(is_of_family(route) && route.dev == detached.owner.ifname));
-        if saved.routes.len() < count_before {
-            saved.routes.extend(
-                detached
-                    .saved
-                    .routes
-                    .iter()
-                    .filter(|route| is_of_family(route))
-                    .cloned(),
-            );
+        let is_on_detached_link =
+            |route: &RouteWithIfName| is_of_family(route) && route.dev == detached.owner.ifname;
+        if !saved.routes.iter().any(is_on_detached_link) {
+            continue;
         }
+
+        saved.routes.retain(|route| !is_on_detached_link(route));
+        let inherited = detached
+            .saved
+            .routes
+            .iter()
+            .filter(|route| is_of_family(route));
+        saved.routes.extend(inherited.cloned());
     }
 
     // Take over the original value of each sysctl that `sibling` also sets.

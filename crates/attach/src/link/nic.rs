@@ -1,5 +1,10 @@
 //! Resolves a request's link to its *attach point*, the bridge, NIC or router on this host that it
 //! refers to. For macvlans and ipvlans, also checks that the NIC can carry the new link.
+//!
+//! With `--vlan`, netpipe stacks *auto VLAN* links on the NIC, and marks them as its own in their
+//! alias. The *parent* is the link directly below the macvlan or ipvlan: the topmost VLAN link, or
+//! else the NIC. For a stacked link, `Link::peer` is the index of the link below it. The *host
+//! shim* is the host's own macvlan or ipvlan, through which it reaches the containers on the NIC.
 
 use super::ovs_side;
 use netpipe_base::{Error, Result, ResultExt as _};
@@ -18,8 +23,8 @@ use netpipe_spec::{
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// Resolves a request's link and VLANs to an attach point. `cached_link` is the result of an
-/// earlier lookup by name, if there was one.
+/// Resolves a request's link and VLANs to an attach point. `cached_link` is `None` if the link has
+/// not been looked up by name, and `Some(None)` if the lookup found nothing.
 pub fn resolve_request_attach_point(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -96,36 +101,44 @@ fn load_vlan_links_into_attach_point(
     svlan: Option<VlanId>,
     name: &IfName,
 ) -> Result<AttachPoint> {
-    let inner = match (&attach_point, vlan) {
-        (AttachPoint::OnNic(_), Some(PortVlanMode::Trunk(_))) => {
-            return Err(Error::usage(format!(
-                "--trunk applies only to bridge ports, and `{name}` is a network interface"
-            ))
-            .with_hint(
-                "a link on a network interface has one VLAN: attach once for each, with --vlan",
-            ));
-        }
-        (AttachPoint::Nothing, Some(_)) => {
-            return Err(Error::usage(
-                "a dummy interface has no parent link, so it cannot have a VLAN",
-            ));
-        }
-        (_, Some(PortVlanMode::Access(id))) => Some(*id),
-        _ => None,
-    };
+    reject_unsupported_vlan(&attach_point, vlan, name)?;
 
     if let AttachPoint::OnNic(nic) = &mut attach_point {
         reject_abbreviated_auto_vlan_as_parent(netlink, &nic.link)?;
-        let outer = svlan.map(|id| (id, VlanProtocol::Dot1ad));
-        let inner = inner.map(|id| (id, VlanProtocol::Dot1q));
-        let ids: Vec<_> = outer.into_iter().chain(inner).collect();
-        nic.load_vlan_links(netlink, &ids)?;
+        let mut tags = Vec::new();
+        if let Some(outer_id) = svlan {
+            tags.push((outer_id, VlanProtocol::Dot1ad));
+        }
+        if let Some(PortVlanMode::Access(inner_id)) = vlan {
+            tags.push((*inner_id, VlanProtocol::Dot1q));
+        }
+        nic.load_vlan_links(netlink, &tags)?;
     }
     Ok(attach_point)
 }
 
-/// Rejects one of netpipe's own VLAN links as the parent if its name was shortened, because that
-/// name does not show its NIC.
+/// Rejects a trunk on a NIC, and any VLAN on a dummy interface.
+fn reject_unsupported_vlan(
+    attach_point: &AttachPoint,
+    vlan: Option<&PortVlanMode>,
+    name: &IfName,
+) -> Result<()> {
+    match (attach_point, vlan) {
+        (AttachPoint::OnNic(_), Some(PortVlanMode::Trunk(_))) => Err(Error::usage(format!(
+            "--trunk applies only to bridge ports, and `{name}` is a network interface"
+        ))
+        .with_hint(
+            "a link on a network interface has one VLAN: attach once for each, with --vlan",
+        )),
+        (AttachPoint::Nothing, Some(_)) => Err(Error::usage(
+            "a dummy interface has no parent link, so it cannot have a VLAN",
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Rejects an auto VLAN link as the parent if its name was shortened, because that name does not
+/// show its NIC. A name of the form `NIC.ID`, such as `eth0.10`, is accepted.
 fn reject_abbreviated_auto_vlan_as_parent(netlink: &mut NetlinkSocket, link: &Link) -> Result<()> {
     let is_auto = |alias: &str| alias.starts_with(&auto_vlan_owner_mark(None));
     let (Some((id, _)), Some(lower_index)) = (link.vlan, link.peer) else {
@@ -267,7 +280,7 @@ pub(crate) fn check_nic_type_state_and_mtu(nic: &ParentNic, mtu: u32) -> Result<
 /// Rejects a parent that cannot carry any macvlan or ipvlan.
 fn check_usable_as_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &Link) -> Result<()> {
     if is_macvlan_or_ipvlan(parent) {
-        return reject_subinterface_as_parent(netlink, parent);
+        return Err(subinterface_as_parent_error(netlink, parent));
     }
 
     let Some(master) = parent.master else {
@@ -301,12 +314,12 @@ fn check_usable_as_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &L
     )))
 }
 
-/// Fails for a parent that is itself a macvlan or ipvlan. The hint names the NIC below it, if the
-/// host has that NIC.
-fn reject_subinterface_as_parent(netlink: &mut NetlinkSocket, parent: &Link) -> Result<()> {
-    let nic = match parent.peer {
-        Some(index) if !parent.peer_in_other_netns => find_link_by_index(netlink, index)?,
-        _ => None,
+/// Returns the error for a parent that is itself a macvlan or ipvlan, or the error from looking up
+/// the NIC below it. The hint names that NIC, if the host has it.
+fn subinterface_as_parent_error(netlink: &mut NetlinkSocket, parent: &Link) -> Error {
+    let lookup = match parent.peer {
+        Some(index) if !parent.peer_in_other_netns => find_link_by_index(netlink, index),
+        _ => Ok(None),
     };
 
     let name = &parent.name;
@@ -314,13 +327,14 @@ fn reject_subinterface_as_parent(netlink: &mut NetlinkSocket, parent: &Link) -> 
     let error = Error::conflict(format!(
         "`{name}` is a link of kind {kind}, not a network interface"
     ));
-    Err(match nic {
-        Some(nic) => error.with_hint(format!(
+    match lookup {
+        Ok(Some(nic)) => error.with_hint(format!(
             "specify the network interface itself: {}",
             nic.name
         )),
-        None => error.with_hint("specify the network interface itself; see `ip link`"),
-    })
+        Ok(None) => error.with_hint("specify the network interface itself; see `ip link`"),
+        Err(lookup_error) => lookup_error,
+    }
 }
 
 fn is_macvlan_or_ipvlan(link: &Link) -> bool {
@@ -401,14 +415,7 @@ fn find_other_links_on_parent(
     record: &AttachmentRecord,
 ) -> Result<Vec<SiblingLink>> {
     let mut siblings = Vec::new();
-    let may_conflict = |other: &AttachmentRecord| {
-        let is_compatible = |mode: NicSubinterfaceMode| {
-            mode.link_kind() == record.kind
-                && Some(mode) == record.nic_mode()
-                && mode != NicSubinterfaceMode::Passthru
-        };
-        other.owner != record.owner && !other.nic_mode().is_none_or(is_compatible)
-    };
+    let may_conflict = |other: &AttachmentRecord| may_conflict_on_parent(record, other);
 
     for other in ctx
         .registry()?
@@ -439,6 +446,19 @@ fn find_other_links_on_parent(
     Ok(siblings)
 }
 
+/// Returns whether `other` is another macvlan or ipvlan that may not fit beside `record`. Links of the
+/// same kind and mode always fit, unless that mode is `passthru`.
+fn may_conflict_on_parent(record: &AttachmentRecord, other: &AttachmentRecord) -> bool {
+    let Some(other_mode) = other.nic_mode() else {
+        return false;
+    };
+    let is_same_kind_and_mode =
+        other_mode.link_kind() == record.kind && Some(other_mode) == record.nic_mode();
+    let always_fits = is_same_kind_and_mode && other_mode != NicSubinterfaceMode::Passthru;
+    other.owner != record.owner && !always_fits
+}
+
+/// Returns the host's own macvlans and ipvlans on `parent`, except the record's host shim.
 fn find_host_sibling_links(
     netlink: &mut NetlinkSocket,
     parent: &Link,

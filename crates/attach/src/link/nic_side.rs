@@ -2,7 +2,9 @@
 //! shim.
 //!
 //! The host shim is the host's own macvlan or ipvlan on that NIC. The host needs it to reach the
-//! containers there.
+//! containers there. An *auto VLAN* is a VLAN link that netpipe created for `--vlan`, or for
+//! `svlan`, the outer tag of QinQ. An *owner mark* is the text in a link's alias that names the
+//! store, netpipe's database, to which the link belongs.
 
 use std::net::IpAddr;
 
@@ -12,7 +14,7 @@ use netpipe_lookup::nic::{HostShimKernelState, format_vlan_ifname};
 use netpipe_plan::link_kind::macvlan_ipvlan as plan;
 use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{Step, teardown};
-use netpipe_registry::nic_link::{HostShim, auto_vlan_owner_mark};
+use netpipe_registry::nic_link::{HostShim, MacvlanOrIpvlanRecord, auto_vlan_owner_mark};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, format_owner_mark};
 use netpipe_spec::IfName;
 use netpipe_sys::addr::InterfaceAddress;
@@ -40,32 +42,35 @@ pub fn plan_shim_routes(
 /// The observed host side of an attachment on a NIC.
 #[derive(Debug)]
 pub struct NicSideState {
+    /// The link directly below the attachment's link: the NIC or a VLAN. `None` if it is missing.
     pub parent: Option<Link>,
     /// The outer VLAN link, if the attachment uses QinQ.
     pub outer: Option<Link>,
+    /// The state of the host shim, or `None` if the attachment uses none.
     pub shim: Option<HostShimKernelState>,
 }
 
 impl NicSideState {
     pub fn read(netlink: &mut NetlinkSocket, record: &AttachmentRecord) -> Result<Self> {
-        let mut find = |name: &IfName| links::find(netlink, name);
         let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
-        let outer = svlan
-            .map(|svlan| format_vlan_ifname(&record.link, svlan))
-            .transpose()?;
-        let parent = find(record.parent_link())?;
-        let outer = match outer {
-            Some(name) => find(&name)?,
+        let outer_name = match svlan {
+            Some(svlan) => Some(format_vlan_ifname(&record.link, svlan)?),
             None => None,
         };
-        let shim = record.host_shim()?;
 
+        let parent = links::find(netlink, record.parent_link())?;
+        let outer = match outer_name {
+            Some(name) => links::find(netlink, &name)?,
+            None => None,
+        };
+        let shim = match record.host_shim()? {
+            Some(shim) => Some(HostShimKernelState::read(netlink, shim)?),
+            None => None,
+        };
         Ok(Self {
             parent,
             outer,
-            shim: shim
-                .map(|shim| HostShimKernelState::read(netlink, shim))
-                .transpose()?,
+            shim,
         })
     }
 
@@ -139,42 +144,57 @@ pub fn plan_shim_and_vlan_cleanup(
     };
 
     let registry = ctx.registry()?;
-    let mut links = links.to_vec();
-    let mut steps = plan_shim_cleanup(ctx, record, detached, &mut links)?;
+    let mut remaining_links = links.to_vec();
+    let mut steps = plan_shim_cleanup(ctx, record, detached, &mut remaining_links)?;
 
     let is_used_by_others = |name: &IfName| -> Result<bool> {
         let users = registry.link_users_on_machine(name)?;
         Ok(users.iter().any(|user| !detached.contains(&user)))
     };
     let mark = auto_vlan_owner_mark(record.store);
-    let mut next_vlan = Some(match nic.svlan {
-        // Start at the outer VLAN if the inner VLAN was never created or has been deleted.
-        Some(svlan) if !links.iter().any(|link| link.name == nic.parent.as_str()) => {
-            format_vlan_ifname(&record.link, svlan)?
-        }
-        _ => nic.parent.clone(),
-    });
 
     // Walk down the stack of VLAN links, and delete each until one is still in use.
-    while let Some(name) = next_vlan.take() {
-        let Some(link) = links.iter().find(|link| link.name == name.as_str()) else {
-            break;
-        };
-        let is_unused = teardown::is_unused_auto_vlan(link, &mark, &links, addresses);
-        if !is_unused
+    let mut name = find_topmost_vlan_name(record, nic, &remaining_links)?;
+    while let Some(link) = remaining_links
+        .iter()
+        .find(|link| link.name == name.as_str())
+    {
+        if !teardown::is_unused_auto_vlan(link, &mark, &remaining_links, addresses)
             || is_used_by_others(&name)?
             || has_foreign_uppers_in_other_netns(link, record, detached)?
         {
             break;
         }
+        steps.push(Step::Nic(NicSubinterfaceStep::DelUnusedVlan {
+            name: name.clone(),
+            mark: mark.clone(),
+        }));
 
-        let lower = links.iter().find(|lower| Some(lower.index) == link.peer);
-        next_vlan = lower.map(|lower| lower.name.parse()).transpose()?;
-        links.retain(|link| link.name != name.as_str());
-        let mark = mark.clone();
-        steps.push(Step::Nic(NicSubinterfaceStep::DelUnusedVlan { name, mark }));
+        let Some(lower) = remaining_links
+            .iter()
+            .find(|lower| Some(lower.index) == link.peer)
+        else {
+            break;
+        };
+        let lower_name: IfName = lower.name.parse()?;
+        remaining_links.retain(|link| link.name != name.as_str());
+        name = lower_name;
     }
     Ok(steps)
+}
+
+/// Returns the name of the attachment's parent link or, if that is an inner VLAN which was never
+/// created or has been deleted, the name of the outer VLAN.
+fn find_topmost_vlan_name(
+    record: &AttachmentRecord,
+    nic: &MacvlanOrIpvlanRecord,
+    links: &[Link],
+) -> Result<IfName> {
+    let parent_exists = links.iter().any(|link| link.name == nic.parent.as_str());
+    match nic.svlan {
+        Some(svlan) if !parent_exists => format_vlan_ifname(&record.link, svlan),
+        _ => Ok(nic.parent.clone()),
+    }
 }
 
 /// Returns whether `link` has upper links in other namespaces that do not belong to the `detached`
@@ -188,13 +208,12 @@ fn has_foreign_uppers_in_other_netns(
         .iter()
         .map(|owner| format_owner_mark(record.store, &owner.to_string()))
         .collect();
-    let is_foreign = |other: &Link| {
-        other
+    let is_being_detached = |upper: &Link| {
+        upper
             .alias
             .as_ref()
-            .is_none_or(|alias| !marks.contains(alias))
+            .is_some_and(|alias| marks.contains(alias))
     };
-    Ok(other_netns::find_upper_links(link.index)?
-        .iter()
-        .any(is_foreign))
+    let uppers = other_netns::find_upper_links(link.index)?;
+    Ok(uppers.iter().any(|upper| !is_being_detached(upper)))
 }

@@ -1,5 +1,7 @@
 //! Detects and repairs drift, which is a difference from the record, in the Open vSwitch part of an
-//! attachment. The *host end* is the veth end that is a port of the Open vSwitch bridge.
+//! attachment. The *host end* is the veth end that is a port of the Open vSwitch bridge. A record's
+//! `link` is the name of that bridge. An *owner mark* is the text by which netpipe recognises its
+//! own ports.
 
 use std::fmt;
 
@@ -133,27 +135,20 @@ pub fn build_connect_options<'a>(
 }
 
 pub fn find_bridge_and_port_drift(record: &AttachmentRecord, side: &OvsSideState) -> Vec<OvsDrift> {
-    let (bridge, port) = match &side.ovsdb {
+    let (bridge, bridge_name_and_port) = match &side.ovsdb {
         OvsdbState::Unreachable(reason) => return vec![OvsDrift::Unreachable(reason.clone())],
         OvsdbState::Reachable(bridge, port) => (bridge, port),
     };
 
     let mut drifts = Vec::new();
-    if bridge.row.is_none() {
+    let bridge_exists = bridge.row.is_some();
+    if !bridge_exists {
         drifts.push(OvsDrift::NoBridge(record.link.clone()));
     }
 
-    let port = match port {
-        Some((bridge_name, port))
-            if bridge_name == record.link.as_str()
-                && port.matches_owner_mark(&record.owner_mark()) =>
-        {
-            port
-        }
-        _ => {
-            drifts.push(OvsDrift::NoPort(record.link.clone()));
-            return drifts;
-        }
+    let Some(port) = find_recorded_port(record, bridge_name_and_port.as_ref()) else {
+        drifts.push(OvsDrift::NoPort(record.link.clone()));
+        return drifts;
     };
     let Some(name) = &record.host_ifname else {
         return drifts;
@@ -174,6 +169,17 @@ pub fn find_bridge_and_port_drift(record: &AttachmentRecord, side: &OvsSideState
         drifts.push(OvsDrift::Unusable(name.clone(), error.clone()));
     }
     drifts
+}
+
+/// Returns the port if it is in the recorded bridge and has the attachment's owner mark.
+fn find_recorded_port<'p>(
+    record: &AttachmentRecord,
+    bridge_name_and_port: Option<&'p (String, OvsPortRow)>,
+) -> Option<&'p OvsPortRow> {
+    let (bridge_name, port) = bridge_name_and_port?;
+    let is_recorded =
+        bridge_name == record.link.as_str() && port.matches_owner_mark(&record.owner_mark());
+    is_recorded.then_some(port)
 }
 
 /// Returns the steps that repair any drift in Open vSwitch, by recreating the port.
@@ -210,7 +216,7 @@ pub fn remove_dead_port(ctx: &Context, record: &AttachmentRecord) -> Result<bool
     };
     let mut netlink = ctx.open_host_netlink()?;
     let side = read_host_end_and_ovs_port(ctx, &mut netlink, record)?;
-    let OvsdbState::Reachable(_, Some((_, port))) = &side.ovsdb else {
+    let OvsdbState::Reachable(_bridge, Some((_bridge_name, port))) = &side.ovsdb else {
         return Ok(false);
     };
     if side.link.is_some() || !port.matches_owner_mark(&record.owner_mark()) {

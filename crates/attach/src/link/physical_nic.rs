@@ -1,5 +1,13 @@
 //! Handles NICs that are moved into a target: checks them before the move, saves their state on the
-//! host, and restores that state when they return.
+//! host (`validate_and_snapshot_nic`), and restores that state when they return:
+//!
+//! - `restore_nic_on_host`: for a detach after the target's namespace was destroyed.
+//! - `restore_nic_after_stop`: when a container has stopped, and its attachment stays.
+//! - `return_nic_to_host`: for a repair, which then moves the NIC in again.
+//!
+//! When a namespace is destroyed, the kernel returns a physical NIC to the host and destroys a
+//! *virtual* one, which is one with a link `kind`. An *owner mark* is the text in a link's alias by
+//! which netpipe recognises the link.
 
 use std::time::{Duration, Instant};
 
@@ -25,8 +33,12 @@ use netpipe_sys::wiphy::Nl80211Socket;
 const NIC_RETURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The protocols of routes that the kernel learns again by itself: redirects and router
-/// advertisements (RTPROT_* in linux/rtnetlink.h).
-const LEARNED_ROUTE_PROTOCOLS: [u8; 2] = [1, 9];
+/// advertisements.
+const LEARNED_ROUTE_PROTOCOLS: [u8; 2] = [RTPROT_REDIRECT, RTPROT_RA];
+
+// From linux/rtnetlink.h.
+const RTPROT_REDIRECT: u8 = 1;
+const RTPROT_RA: u8 = 9;
 
 /// Whether a NIC that carries the host's default route may be moved into a target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,10 +80,12 @@ pub fn validate_and_snapshot_nic(
         .map(|(_, address)| address)
         .filter(|address| !address.is_ipv6_link_local() && !address.is_privacy_address)
         .collect();
-    let (routes, duplicate_routes) = select_routes_to_restore(ctx, nic, &all_routes, &addresses);
-    let radio = match nic.kind {
-        None => find_movable_wiphy(ctx, netlink, nic)?,
-        Some(_) => None,
+    let routes = select_routes_to_restore(ctx, nic, &all_routes, &addresses);
+    let is_virtual = nic.kind.is_some();
+    let radio = if is_virtual {
+        None
+    } else {
+        find_movable_wiphy(ctx, netlink, nic)?
     };
 
     Ok(OriginalNicState {
@@ -81,8 +95,8 @@ pub fn validate_and_snapshot_nic(
         mtu: nic.mtu,
         up: nic.up,
         addresses,
-        routes,
-        tied_routes: duplicate_routes,
+        routes: routes.unique,
+        tied_routes: routes.tied,
         settings: read_non_default_sysctls(&name),
         radio,
     })
@@ -118,45 +132,59 @@ fn check_no_default_route(nic: &Link, routes: &[(u32, RawRoute)]) -> Result<()> 
     )))
 }
 
-/// Returns the routes to restore when a NIC returns to the host, in two lists: the unique routes,
-/// and the routes that share destination and metric with another route. Warns about multipath
-/// routes, which are not restored.
+/// The routes to restore when a NIC returns to the host.
+#[derive(Default)]
+struct RoutesToRestore {
+    unique: Vec<RawRoute>,
+    /// The routes that have the same destination, metric and table as another route.
+    tied: Vec<RawRoute>,
+}
+
+/// Selects the NIC's routes from `all_routes`, in which each route has the index of its link. Warns
+/// about multipath routes, which are not restored.
 fn select_routes_to_restore(
     ctx: &Context,
     nic: &Link,
     all_routes: &[(u32, RawRoute)],
     addresses: &[RawAddress],
-) -> (Vec<RawRoute>, Vec<RawRoute>) {
-    let needs_restoring = |(link, route): &&(u32, RawRoute)| {
-        let implies_route = |address: &RawAddress| address.implies_prefix_route(route.destination);
-        let is_connected_route = route.is_proto_kernel() && addresses.iter().any(implies_route);
-        *link == nic.index
-            && !route.is_kernel_local_or_multicast()
-            && !is_connected_route
-            && !LEARNED_ROUTE_PROTOCOLS.contains(&route.protocol)
-    };
-
-    let (multipath, restorable): (Vec<_>, Vec<_>) = all_routes
-        .iter()
-        .filter(needs_restoring)
-        .map(|(_, route)| route.clone())
-        .partition(|route| route.shared);
-    for route in multipath {
-        ctx.warn(format!(
-            "the route `{route} dev {}` has several next hops or a next-hop object, and will \
-             not be restored automatically",
-            nic.name
-        ));
-    }
-
+) -> RoutesToRestore {
     let route_key = |route: &RawRoute| (route.destination, route.metric, route.table);
-    let is_unique = |route: &RawRoute| {
-        let same_key = all_routes
+
+    let mut selected = RoutesToRestore::default();
+    for (link_index, route) in all_routes {
+        if *link_index != nic.index || is_recreated_by_kernel(route, addresses) {
+            continue;
+        }
+
+        let is_multipath = route.shared;
+        if is_multipath {
+            ctx.warn(format!(
+                "the route `{route} dev {}` has several next hops or a next-hop object, and will \
+                 not be restored automatically",
+                nic.name
+            ));
+            continue;
+        }
+
+        let with_same_key = all_routes
             .iter()
             .filter(|(_, other)| route_key(other) == route_key(route));
-        same_key.count() == 1
-    };
-    restorable.into_iter().partition(is_unique)
+        if with_same_key.count() == 1 {
+            selected.unique.push(route.clone());
+        } else {
+            selected.tied.push(route.clone());
+        }
+    }
+    selected
+}
+
+/// Returns whether the kernel adds the route again by itself, once the NIC has its `addresses`.
+fn is_recreated_by_kernel(route: &RawRoute, addresses: &[RawAddress]) -> bool {
+    let implies_route = |address: &RawAddress| address.implies_prefix_route(route.destination);
+    let is_connected_route = route.is_proto_kernel() && addresses.iter().any(implies_route);
+    route.is_kernel_local_or_multicast()
+        || is_connected_route
+        || LEARNED_ROUTE_PROTOCOLS.contains(&route.protocol)
 }
 
 /// Rejects a bridge, a port of another link, and a NIC that other links or attachments depend on.
@@ -340,16 +368,12 @@ fn wait_for_nic_return(
     let error_message = || format!("cannot wait for `{}`", record.link);
     let deadline = Instant::now() + NIC_RETURN_TIMEOUT;
     let events = LinkMonitor::subscribe().or_fail_with(error_message)?;
-    let is_virtual = record
-        .original_nic_state
-        .as_ref()
-        .is_none_or(|original_nic| original_nic.kind.is_some());
 
     loop {
         if find_nic_on_host(netlink, record)?.is_some() {
             return Ok(true);
         }
-        if is_virtual || Instant::now() >= deadline {
+        if !can_return_to_host(record) || Instant::now() >= deadline {
             return Ok(false);
         }
         ctx.interrupt.fail_if_interrupted()?;
@@ -357,6 +381,14 @@ fn wait_for_nic_return(
             .wait_for_change(&ctx.interrupt, Some(deadline))
             .or_fail_with(error_message)?;
     }
+}
+
+/// Returns whether the record's NIC is physical, and so survives the end of its namespace.
+fn can_return_to_host(record: &AttachmentRecord) -> bool {
+    record
+        .original_nic_state
+        .as_ref()
+        .is_some_and(|original_nic| original_nic.kind.is_none())
 }
 
 /// Explains why a NIC has not returned to the host.
@@ -381,11 +413,7 @@ fn missing_nic_message(record: &AttachmentRecord) -> String {
 /// Waits for a physical NIC to return to the host after its target has ended. Fails if it does not
 /// return in time. Does nothing for a virtual NIC or another kind of attachment.
 pub fn wait_for_nic_return_or_fail(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    let can_return = record
-        .original_nic_state
-        .as_ref()
-        .is_some_and(|original_nic| original_nic.kind.is_none());
-    if record.kind != LinkKind::Phys || !can_return {
+    if record.kind != LinkKind::Phys || !can_return_to_host(record) {
         return Ok(());
     }
 
@@ -427,15 +455,17 @@ pub fn filter_failures_to_retry(
 
     let is_on_host =
         find_nic_on_host(host, record)?.is_some_and(|link| link.name == record.link.as_str());
+    // No failed step reports the missing NIC, so tell the user here.
     if !is_on_host && failed.is_empty() {
         ctx.warn(missing_nic_message(record));
     }
 
     let mut to_retry = FailedSteps::new();
     for (step, error) in failed {
-        let is_return_step =
-            matches!(&step, Step::Phys(nic) if matches!(**nic, PhysicalNicStep::ReturnToHost(_)));
-        if is_on_host && is_return_step && !fault_injection::is_injected_error(&error) {
+        if is_on_host
+            && is_return_to_host_step(&step)
+            && !fault_injection::is_injected_error(&error)
+        {
             let hints = error.hints().join("; ");
             ctx.warn(format!(
                 "`{}` is back on the host, but {error} {hints}",
@@ -446,6 +476,13 @@ pub fn filter_failures_to_retry(
         }
     }
     Ok(to_retry)
+}
+
+fn is_return_to_host_step(step: &Step) -> bool {
+    let Step::Phys(nic_step) = step else {
+        return false;
+    };
+    matches!(**nic_step, PhysicalNicStep::ReturnToHost(_))
 }
 
 /// Restores a stopped container's NIC on the host. Returns whether there was a NIC to restore,

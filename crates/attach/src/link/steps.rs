@@ -1,4 +1,6 @@
-//! Plans the steps that create an attachment, from its record and the target's current state.
+//! Plans the steps that create an attachment, from its record and the target's current state. A
+//! *step* is one change to the kernel. The *attach point* is the bridge, NIC or router on this host
+//! that the link connects to.
 
 use ipnetwork::IpNetwork;
 
@@ -22,9 +24,76 @@ use netpipe_sys::link::Link;
 use netpipe_sys::route::Route;
 use netpipe_sys::sysctl;
 
-/// Returns the current `accept_ra` sysctl of a bridge whose creation was interrupted, or the
-/// default value for a bridge that is about to be created. Returns `None` for any other bridge,
-/// whose setting is left alone.
+/// Plans the steps that create an attachment from scratch, with the default routes in `defaults`.
+/// `rules` are the firewall rules to add for its bridge, and `peer` is the other target of a veth
+/// pair.
+///
+/// The steps run in this order: deleting a leftover port table, creating the link, traffic shaping,
+/// addresses and routes, leases, waiting for the bridge port, and announcements.
+pub fn plan_attachment(
+    record: &AttachmentRecord,
+    defaults: &[DefaultRouteNextHop],
+    attach_point: &AttachPoint,
+    rules: &[BridgeAcceptRule],
+    netns_state: &NetnsSnapshot,
+    peer: Option<link_kind::veth::VethPeerTarget<'_>>,
+) -> Result<Vec<Step>> {
+    let accept_ra = read_accept_ra_if_bridge_is_new(record, attach_point);
+    let input = link_kind::LinkPlanInput {
+        record,
+        attach_point,
+        rules,
+        accept_ra: accept_ra.as_deref(),
+        peer,
+    };
+    let peer_nsenter = input.peer.as_ref().map(|peer| peer.enter);
+    let link_steps = link_kind::create_link_steps(&input)?;
+
+    let mut steps = Vec::from_iter(plan_leftover_table_deletion(record));
+    steps.extend(link_steps);
+    // Set up traffic shaping before the link is up, so that no packet leaves unshaped.
+    steps.extend(shaping::new_link_qdisc_steps(record, peer_nsenter)?);
+    steps.extend(plan_addresses_and_routes(
+        record,
+        defaults,
+        &record.addresses,
+        netns_state,
+    )?);
+
+    let lease_steps =
+        lease::dhcp_or_slaac_request_steps(record, &record.leasing.requested_kinds, netns_state);
+    insert_before_announcement(&mut steps, lease_steps);
+    if let (AttachPoint::Bridge(bridge), Some(port)) = (attach_point, &record.host_ifname) {
+        delay_announcement_until_forwarding(port, bridge, &mut steps);
+    }
+    if *attach_point == AttachPoint::Veth {
+        steps.extend(link_kind::veth::peer_announce_steps(&input)?);
+    }
+    Ok(steps)
+}
+
+/// Plans deleting any leftover nftables table of the record's port: a stopped container may have used
+/// the same user-chosen port name.
+fn plan_leftover_table_deletion(record: &AttachmentRecord) -> Option<Step> {
+    let port = record.host_ifname.as_ref()?;
+    let has_old_table =
+        || !names::is_generated_host_ifname(port.as_str()) && PortIngressTable(port).is_present();
+    (record.has_port_security() || has_old_table()).then(|| Step::DelUnusedPortTable(port.clone()))
+}
+
+/// Inserts `new_steps` before the address announcement, or at the end if there is none.
+fn insert_before_announcement(steps: &mut Vec<Step>, new_steps: impl IntoIterator<Item = Step>) {
+    let index = find_announce_step_index(steps).unwrap_or(steps.len());
+    steps.splice(index..index, new_steps);
+}
+
+fn find_announce_step_index(steps: &[Step]) -> Option<usize> {
+    let is_announce = |step: &Step| matches!(step, Step::Announce { .. });
+    steps.iter().position(is_announce)
+}
+/// Returns the `accept_ra` value that setting up a new bridge starts from: the current sysctl of a
+/// bridge whose creation was interrupted, or the default for a bridge that is about to be created.
+/// Returns `None` for any other bridge, whose setting is left alone.
 fn read_accept_ra_if_bridge_is_new(
     record: &AttachmentRecord,
     attach_point: &AttachPoint,
@@ -46,7 +115,7 @@ fn read_accept_ra_if_bridge_is_new(
 /// Makes the address announcement wait until the bridge port `name` is forwarding, because an
 /// earlier announcement would be lost. A separate waiting step is added only if the bridge runs
 /// spanning tree.
-fn insert_forwarding_wait_step(
+fn delay_announcement_until_forwarding(
     name: &IfName,
     bridge: &ExistingOrMissingBridge,
     steps: &mut Vec<Step>,
@@ -61,68 +130,6 @@ fn insert_forwarding_wait_step(
         let port = name.clone();
         steps.insert(announce_index, Step::AwaitForwarding { port });
     }
-}
-
-/// Plans the steps that create an attachment from scratch, with the default routes in `defaults`.
-/// `rules` are the firewall rules to add for its bridge, and `peer` is the other target of a veth
-/// pair.
-pub fn plan_attachment(
-    record: &AttachmentRecord,
-    defaults: &[DefaultRouteNextHop],
-    attach_point: &AttachPoint,
-    rules: &[BridgeAcceptRule],
-    netns_state: &NetnsSnapshot,
-    peer: Option<link_kind::veth::VethPeerTarget<'_>>,
-) -> Result<Vec<Step>> {
-    let accept_ra = read_accept_ra_if_bridge_is_new(record, attach_point);
-    let input = link_kind::LinkPlanInput {
-        record,
-        attach_point,
-        rules,
-        accept_ra: accept_ra.as_deref(),
-        peer,
-    };
-    let peer_nsenter = input.peer.as_ref().map(|peer| peer.enter);
-
-    let mut steps = link_kind::create_link_steps(&input)?;
-    // First delete any leftover nftables table of this port: a stopped container may have used the
-    // same user-chosen port name.
-    let may_have_old_table = |port: &IfName| {
-        !names::is_generated_host_ifname(port.as_str()) && PortIngressTable(port).is_present()
-    };
-    if let Some(port) = &record.host_ifname
-        && (record.has_port_security() || may_have_old_table(port))
-    {
-        steps.insert(0, Step::DelUnusedPortTable(port.clone()));
-    }
-
-    // Set up traffic shaping before the link is up, so that no packet leaves unshaped.
-    steps.extend(shaping::new_link_qdisc_steps(record, peer_nsenter)?);
-    steps.extend(plan_addresses_and_routes(
-        record,
-        defaults,
-        &record.addresses,
-        netns_state,
-    )?);
-
-    // Request leases before the address announcement, or last if there is no announcement.
-    let announce_index = find_announce_step_index(&steps).unwrap_or(steps.len());
-    let lease_steps =
-        lease::dhcp_or_slaac_request_steps(record, &record.leasing.requested_kinds, netns_state);
-    steps.splice(announce_index..announce_index, lease_steps);
-
-    if let (AttachPoint::Bridge(bridge), Some(port)) = (attach_point, &record.host_ifname) {
-        insert_forwarding_wait_step(port, bridge, &mut steps);
-    }
-    if *attach_point == AttachPoint::Veth {
-        steps.extend(link_kind::veth::peer_announce_steps(&input)?);
-    }
-    Ok(steps)
-}
-
-fn find_announce_step_index(steps: &[Step]) -> Option<usize> {
-    let is_announce = |step: &Step| matches!(step, Step::Announce { .. });
-    steps.iter().position(is_announce)
 }
 
 /// Plans the steps that give the record's interface `addresses`, the default routes in `defaults`,
@@ -153,6 +160,8 @@ pub fn plan_addresses_and_routes(
     };
     let mut steps = addressing::ip_config_steps(&desired, netns_state)?;
 
+    // If IPv6 is off in the namespace, the steps turn it on for loopback. The host's own settings
+    // must not be changed, so fail there instead.
     let turns_on_ipv6 = |step: &Step| match step {
         Step::SetSysctl { setting, .. } => setting.key == LO_DISABLE_IPV6_SYSCTL,
         _ => false,
@@ -162,11 +171,8 @@ pub fn plan_addresses_and_routes(
             .with_hint("specify only an IPv4 address, or the network's IPv4 subnet as --subnet"));
     }
 
-    // Add the policy routes and rules before the address announcement.
-    let announce_index = find_announce_step_index(&steps).unwrap_or(steps.len());
-    let policy =
-        policy_routing_step::plan_route_and_rule_additions(record, netns_state).into_iter();
-    steps.splice(announce_index..announce_index, policy.map(Step::Policy));
+    let policy_steps = policy_routing_step::plan_route_and_rule_additions(record, netns_state);
+    insert_before_announcement(&mut steps, policy_steps.into_iter().map(Step::Policy));
     Ok(steps)
 }
 
@@ -187,16 +193,19 @@ pub fn simulate_steps_on_snapshot(netns_state: &mut NetnsSnapshot, steps: &[Step
             Step::Policy(PolicyRoutingStep::DelRoute { route: deleted, .. }) => {
                 let routes = &mut netns_state.policy.routes;
                 routes.retain(|entry| {
-                    entry.table != deleted.table || !entry.route.is_same_as(&deleted.route)
+                    let is_deleted =
+                        entry.table == deleted.table && entry.route.is_same_as(&deleted.route);
+                    !is_deleted
                 });
             }
             Step::DelRoute(deleted) => {
                 let link = netns_state.link(&deleted.dev).map(|link| link.index);
-                netns_state.routes.retain(|route| {
-                    Some(route.link) != link
-                        || route.destination != deleted.route.destination
-                        || route.metric != deleted.route.metric
-                });
+                let is_deleted = |route: &Route| {
+                    Some(route.link) == link
+                        && route.destination == deleted.route.destination
+                        && route.metric == deleted.route.metric
+                };
+                netns_state.routes.retain(|route| !is_deleted(route));
             }
             Step::SetSysctl {
                 side: NetnsSide::Target,

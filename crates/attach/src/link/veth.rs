@@ -1,5 +1,6 @@
 //! Handles the peer end of a veth pair between two targets. The pair has one record, under the
-//! target that was attached; the *peer* is the end in the other target.
+//! target that was attached; the *peer* is the end in the other target. `peer_view()` returns a
+//! copy of the record with the two ends swapped.
 
 use std::iter;
 use std::time::Duration;
@@ -20,14 +21,18 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{AttachRequest, IfName};
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// Resolves and locks a request's target and, for a veth pair, the peer target. If a target gets a
-/// new namespace during the wait for the locks, the targets are resolved once more.
+/// How many times the targets are resolved and locked before giving up.
+const MAX_LOCK_ATTEMPTS: usize = 2;
+
+/// Resolves and locks a request's target and, for a veth pair, the peer target. Returns the target,
+/// the peer target and the locks. If a target gets a new namespace during the wait for the locks,
+/// the targets are resolved once more.
 pub fn resolve_and_lock_targets(
     ctx: &Context,
     request: &AttachRequest,
     wait: Option<Duration>,
 ) -> Result<(ResolvedTarget, Option<ResolvedTarget>, Vec<TargetLock>)> {
-    for _ in 0..2 {
+    for _ in 0..MAX_LOCK_ATTEMPTS {
         let (resolved_target, peer_target) = resolve_target_and_peer(ctx, request, wait)?;
         let targets = || iter::once(&resolved_target).chain(&peer_target);
         let locks = ctx.lock_targets(targets().map(|target| &target.target))?;
@@ -97,27 +102,12 @@ pub fn build_peer_end_record(
         return Err(Error::failed("the other end is not known"));
     };
 
-    // Choose the peer end's name.
     let peer = &peer_target.resolved_target;
     let target = &peer.target;
-    let taken_names = list_ifnames_taken_in_peer_target(ctx, peer_target, pair_owner)?;
-    let ifname = match &request.peer_ifname {
-        None => peer_target
-            .netns_state
-            .first_free_ifname(peer, &taken_names),
-        Some(name)
-            if peer_target.netns_state.link(name).is_some() || taken_names.contains(name) =>
-        {
-            return Err(
-                Error::conflict(format!("`{name}` already exists in `{target}`"))
-                    .with_hint("specify another name with --peer-ifname"),
-            );
-        }
-        Some(name) => name.clone(),
-    };
+    let ifname = choose_peer_ifname(ctx, peer_target, pair_owner, request.peer_ifname.as_ref())?;
 
-    // Check its addresses against the peer target's other links.
-    let owner = ctx.attachment_id(target, &ifname);
+    // Check the peer end's addresses against the peer target's other links.
+    let peer_id = ctx.attachment_id(target, &ifname);
     let addresses: Vec<_> = request
         .peer_addresses
         .iter()
@@ -135,7 +125,7 @@ pub fn build_peer_end_record(
         target: target.clone(),
         mac: match &request.peer_mac {
             Some(mac) => mac.0,
-            None => names::derive_target_mac(&owner),
+            None => names::derive_target_mac(&peer_id),
         },
         ifname,
         container: peer.container.clone(),
@@ -147,6 +137,30 @@ pub fn build_peer_end_record(
         shape: spec.shape,
         saved: Vec::new(),
     })
+}
+
+/// Returns the `requested` name for the peer end if it is free, or else, without one, the first free
+/// name.
+fn choose_peer_ifname(
+    ctx: &Context,
+    peer_target: &OpenVethPeerTarget,
+    pair_owner: &AttachmentId,
+    requested: Option<&IfName>,
+) -> Result<IfName> {
+    let taken_names = list_ifnames_taken_in_peer_target(ctx, peer_target, pair_owner)?;
+    let netns_state = &peer_target.netns_state;
+    let Some(name) = requested else {
+        return Ok(netns_state.first_free_ifname(&peer_target.resolved_target, &taken_names));
+    };
+
+    if netns_state.link(name).is_some() || taken_names.contains(name) {
+        let target = &peer_target.resolved_target.target;
+        return Err(
+            Error::conflict(format!("`{name}` already exists in `{target}`"))
+                .with_hint("specify another name with --peer-ifname"),
+        );
+    }
+    Ok(name.clone())
 }
 
 /// Returns the interface names that are recorded in the peer target, whether or not their links
@@ -189,6 +203,8 @@ pub fn is_peer_target_gone_for_good(ctx: &Context, record: &AttachmentRecord) ->
         return Ok(false);
     };
     Ok(match target_state::query_for_record(ctx, &peer_record)? {
+        // `Recreated`: a new container has the name. `Renewed`: the name or path refers to another
+        // namespace.
         TargetState::Here(_) | TargetState::Recreated(_) | TargetState::Stopped => false,
         TargetState::Renewed(_) | TargetState::Gone(_) => true,
     })

@@ -1,5 +1,6 @@
 //! Changes the services and the health of an attachment in place. An attachment that receives a
-//! service's connections is a *backend* of that service.
+//! service's connections is a *backend* of that service. The *router* is the network namespace that
+//! balances those connections, and to *converge* is to bring it in line with the records.
 
 use crate::{fabric_port, publish, record_update};
 use netpipe_base::Result;
@@ -41,6 +42,7 @@ pub fn restore_lost_service_records(
     ctx: &Context,
     owner: &AttachmentId,
 ) -> Result<AttachmentRecord> {
+    // No edit is needed: every call of this function creates the missing services.
     edit_record_and_sync_router(ctx, owner, |_| Ok(()))
 }
 
@@ -51,17 +53,19 @@ pub fn edit_record_and_sync_router(
     owner: &AttachmentId,
     edit: impl FnOnce(&mut AttachmentRecord) -> Result<()>,
 ) -> Result<AttachmentRecord> {
+    // `change` notes the services that it creates, so that they can be removed after a failure.
     let mut created_services = CreatedServiceIds::default();
     let change = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
         edit(after)?;
         created_services = services::allocate::ensure_backend_services(ctx, after)?;
-        if before.published_ports_service() == after.published_ports_service()
-            && before.publish == after.publish
-        {
-            Ok(None)
-        } else {
-            publish::lock_and_check_ports(ctx, after, Some(before))
+
+        let ports_changed = before.publish != after.publish
+            || before.published_ports_service() != after.published_ports_service();
+        if ports_changed {
+            return publish::lock_and_check_ports(ctx, after, Some(before));
         }
+        let no_ports_lock = None;
+        Ok(no_ports_lock)
     };
 
     let apply_to_host = |ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord| {

@@ -1,5 +1,6 @@
 //! Chooses a backend's initial health, which applies until the agent starts monitoring its
-//! container.
+//! container. A *backend* is a container behind a load-balanced service, and the *agent* is
+//! netpipe's daemon, which follows the container engines' health checks.
 
 use std::path::PathBuf;
 
@@ -34,16 +35,21 @@ fn choose_initial_status(ctx: &Context, resolved_target: &ResolvedTarget) -> Bac
 
     let is_starting = matches!(engine_network, Some(EngineNetworkName::Podman(_)))
         || ctx.origin.starting_container().is_some();
-    let expected = match resolved_target.health {
-        _ if is_starting => BackendHealth::Starting,
-        Some(health) => health,
-        None => return BackendHealth::Healthy,
+    let status_if_monitored = if is_starting {
+        BackendHealth::Starting
+    } else if let Some(reported) = resolved_target.health {
+        reported
+    } else {
+        // The container is running and has no health check.
+        return BackendHealth::Healthy;
     };
 
     if agent_watches_engine(ctx, resolved_target.engine.as_deref()) {
-        return expected;
+        return status_if_monitored;
     }
-    if resolved_target.health.is_some() {
+
+    let has_health_check = resolved_target.health.is_some();
+    if has_health_check {
         ctx.warn_once(unwatched_health_check_warning(&resolved_target.target));
     }
     BackendHealth::Healthy
@@ -58,6 +64,7 @@ pub fn agent_watches_engine(ctx: &Context, engine: Option<&str>) -> bool {
 
     let is_engine_socket = |socket: &PathBuf| match engine {
         Some(engine) => engine_socket::is_same_socket(socket, engine),
+        // Without a socket to compare with, recognise Podman's by its path.
         None => socket.to_string_lossy().contains("podman"),
     };
     match agent::query_status(&ctx.state_dir) {

@@ -1,4 +1,9 @@
-//! Chooses which of a container's links get the services and ports in its labels.
+//! Chooses which of a container's links get the services and ports in its labels. The last
+//! functions set the services of an existing attachment.
+//!
+//! A *backend* is a container behind a load-balanced *service*, and a *tenant* is an isolated group
+//! of networks. A *fabric port* is a service's port that every host opens. *Reply routes* send a
+//! backend's replies out of the link on which the requests came in.
 //!
 //! Engines connect a container's networks one at a time. The container must be a backend only once
 //! in each tenant, and only one link publishes the ports. A backend's ports belong to its service,
@@ -48,6 +53,13 @@ impl OtherContainerLink {
         self.backend_in.is_some() && self.backend_in == network.tenant
     }
 
+    /// Returns whether this link stays the tenant's backend when a link in `network` is added. It gives
+    /// way only if it lacks outbound NAT and the new link has it.
+    fn keeps_services_from(&self, network: &NetworkSpec) -> bool {
+        let gives_way = network.has_outbound_nat() && !self.has_outbound_nat;
+        self.is_backend_in(network) && !gives_way
+    }
+
     pub fn from_records(ctx: &Context, records: &[AttachmentRecord]) -> Result<Vec<Self>> {
         records
             .iter()
@@ -95,12 +107,15 @@ pub fn select_for_link(
     network: &NetworkSpec,
     others: &[OtherContainerLink],
 ) -> ServicesAndPorts {
-    let is_preferred = |other: &OtherContainerLink| {
-        other.is_backend_in(network) && (other.has_outbound_nat || !network.has_outbound_nat())
-    };
-    let gets_services =
-        network.router_bypass_reason().is_none() && !others.iter().any(is_preferred);
-    let gets_ports = network.has_outbound_nat() && (gets_services || labelled.services.is_empty());
+    let is_routed_by_tenant = network.router_bypass_reason().is_none();
+    let gets_services = is_routed_by_tenant
+        && !others
+            .iter()
+            .any(|other| other.keeps_services_from(network));
+
+    // If there are services, the ports must go on the same link.
+    let ports_may_go_here = gets_services || labelled.services.is_empty();
+    let gets_ports = network.has_outbound_nat() && ports_may_go_here;
 
     ServicesAndPorts {
         services: if gets_services {
@@ -181,32 +196,34 @@ pub fn add_services_and_ports_to_request(
     )?;
     links.retain(|link| Some(&link.owner.ifname) != request.ifname.as_ref());
 
-    let choose = if is_last {
-        select_remainder_for_last_link
+    let others = OtherContainerLink::from_records(ctx, &links)?;
+    let selected = if is_last {
+        select_remainder_for_last_link(labelled, network, &others)
     } else {
-        select_for_link
+        select_for_link(labelled, network, &others)
     };
-    let selected = choose(
-        labelled,
-        network,
-        &OtherContainerLink::from_records(ctx, &links)?,
-    );
     if !selected.services.is_empty() {
         request.services = selected.services;
     }
-
-    let engine_port_count = request.publish.len();
-    merge_published_ports(&mut request.config.publish, &selected.ports);
-    // Check that the label's ports are free. Podman does this for the ports of `-p` by binding
-    // them, but does not know the label's ports.
-    let mut label_ports = request.publish[engine_port_count..].to_vec();
-    // Skip fabric ports: the attach checks them later, unless the service has already claimed them.
-    label_ports.retain(|port| !port.fabric);
-    publish::check_host_ip_and_port_available(
-        &ctx.for_origin(RequestOrigin::Netpipe),
-        &label_ports,
-    )?;
+    add_and_check_label_ports(ctx, request, &selected.ports)?;
     Ok(links)
+}
+
+/// Adds the label's ports to the request, and checks that the added ones are free. Podman does this
+/// for the ports of `-p` by binding them, but does not know the label's ports.
+fn add_and_check_label_ports(
+    ctx: &Context,
+    request: &mut AttachRequest,
+    label_ports: &[PortMapping],
+) -> Result<()> {
+    let engine_port_count = request.publish.len();
+    merge_published_ports(&mut request.config.publish, label_ports);
+
+    // The merge appends to the engine's ports.
+    let mut added_ports = request.publish[engine_port_count..].to_vec();
+    // Skip fabric ports: the attach checks them later, unless the service has already claimed them.
+    added_ports.retain(|port| !port.fabric);
+    publish::check_host_ip_and_port_available(&ctx.for_origin(RequestOrigin::Netpipe), &added_ports)
 }
 
 /// Connects a container with its labelled services and ports. As on Docker's networks, a container
@@ -301,9 +318,9 @@ pub(crate) fn set_services_and_reply_routes(
         record_to_edit.set_services(services);
         if is_new_backend {
             health::set_initial_status(ctx, open_target.resolved_target, record_to_edit);
-        }
-        if is_new_backend && has_other_links {
-            multihomed::add_reply_routes_to_record(record_to_edit, &network);
+            if has_other_links {
+                multihomed::add_reply_routes_to_record(record_to_edit, &network);
+            }
         }
         if has_other_links {
             multihomed::add_service_routes_to_record(record_to_edit, &network, &addresses, &others);
@@ -332,10 +349,15 @@ mod tests {
             services: vec!["api".parse().unwrap()],
             ports: vec!["80:80".parse().unwrap()],
         };
-        let backend = |has_outbound_nat: bool| OtherContainerLink {
+        let nat_backend = || OtherContainerLink {
             backend_in: "a".parse().ok(),
-            has_outbound_nat,
-            ports: labelled.ports[..usize::from(has_outbound_nat)].to_vec(),
+            has_outbound_nat: true,
+            ports: labelled.ports.clone(),
+        };
+        let internal_backend = OtherContainerLink {
+            backend_in: "a".parse().ok(),
+            has_outbound_nat: false,
+            ports: Vec::new(),
         };
 
         let external = tenant_network("a");
@@ -350,14 +372,16 @@ mod tests {
         };
         let count = |selected: ServicesAndPorts| (selected.services.len(), selected.ports.len());
 
-        // Each expectation is the number of services and the number of ports that the link gets.
+        // Each case has the link's network, the container's other link, and what the link gets when
+        // more links follow and when it is the last. What it gets is a number of services and a
+        // number of ports.
         for (case, network, other, expected, expected_as_last) in [
             ("the first", &external, None, (1, 1), (1, 1)),
-            ("the second", &external, Some(backend(true)), (0, 0), (0, 0)),
+            ("the second", &external, Some(nat_backend()), (0, 0), (0, 0)),
             (
                 "another tenant",
                 &other_tenant,
-                Some(backend(true)),
+                Some(nat_backend()),
                 (1, 0),
                 (1, 0),
             ),
@@ -365,12 +389,12 @@ mod tests {
             (
                 "after an internal one",
                 &external,
-                Some(backend(false)),
+                Some(internal_backend),
                 (1, 1),
                 (1, 1),
             ),
             ("only layer 2", &layer2, None, (0, 0), (1, 1)),
-            ("also layer 2", &layer2, Some(backend(true)), (0, 0), (0, 0)),
+            ("also layer 2", &layer2, Some(nat_backend()), (0, 0), (0, 0)),
         ] {
             let others = other.as_slice();
             assert_eq!(

@@ -1,5 +1,9 @@
 //! Applies a starting container's access lists to the links that earlier starts or commands have
 //! recorded.
+//!
+//! An *access list* says which clients may connect to a container, or where it may connect. *The
+//! hook* is netpipe's OCI hook, which runs at the container's start. *Image lists* come from labels
+//! that the container shares with its image.
 
 use crate::access;
 use crate::access::labels;
@@ -20,6 +24,8 @@ pub(super) fn apply_to_attachments(
 ) -> Result<Vec<AttachmentRecord>> {
     let mut updated = Vec::new();
     for mut record in records {
+        // `at_start` has the arguments that asked for a link, and so pairs a request with its
+        // record.
         let request = requests
             .iter()
             .find(|request| request.at_start == record.at_start);
@@ -28,16 +34,18 @@ pub(super) fn apply_to_attachments(
             None => label_lists.clone().with_defaults(record.own_access_lists()),
         };
         if lists != record.own_access_lists() {
-            record = access::set_access_lists_and_names(ctx, &record, lists, |_| {})?;
+            let keep_names = |_: &mut AttachmentRecord| {};
+            record = access::set_access_lists_and_names(ctx, &record, lists, keep_names)?;
         }
         updated.push(record);
     }
     Ok(updated)
 }
 
-/// Rejects the access lists of a container that gets no link from the hook, unless another link
-/// enforces them or Docker may still connect it to a netpipe network. A container without any
-/// network is allowed, because it may be attached later.
+/// Fails if nothing can enforce the access lists of a container that gets no link from the hook.
+///
+/// The container is allowed if another link enforces the lists, if Docker may still connect it to a
+/// netpipe network, or if it has no network at all and so may be attached later.
 pub(super) fn check_enforceable(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -52,17 +60,23 @@ pub(super) fn check_enforceable(
 
     let netns = AttachmentFilter::Netns(ctx.boot_id()?, resolved_target.netns.cookie()?);
     let links = ctx.registry()?.find_attachments(&[netns])?;
-    let enforces_lists = |link: &AttachmentRecord| {
-        link.owner.target == resolved_target.target
-            || labels::link_matches_access_lists(link, label_lists)
+    let is_link_of_other_container_with_other_lists = |link: &AttachmentRecord| {
+        link.owner.target != resolved_target.target
+            && !labels::link_matches_access_lists(link, label_lists)
     };
-    if starting.shares_network || !links.iter().all(enforces_lists) {
+    if starting.shares_network
+        || links
+            .iter()
+            .any(is_link_of_other_container_with_other_lists)
+    {
         return Err(Error::usage(labels::SHARED_NETNS_MESSAGE));
     }
 
-    // Allow a container on a user-defined Docker network: Docker connects it after the hook, and
-    // that network may be netpipe's.
-    if links.is_empty() && resolved_target.has_networks && !starting.uses_docker_dns {
+    // Docker's DNS server shows that the container is on a user-defined network. Docker connects
+    // such a network after the hook, and it may be netpipe's.
+    let may_get_netpipe_network = starting.uses_docker_dns;
+    let has_only_engine_networks = links.is_empty() && resolved_target.has_networks;
+    if has_only_engine_networks && !may_get_netpipe_network {
         let message =
             "its access lists cannot be enforced, because none of its networks is netpipe's";
         return Err(Error::usage(message)

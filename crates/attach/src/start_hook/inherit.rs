@@ -1,5 +1,10 @@
 //! Lets a starting container take over existing attachment records: its own records from an earlier
 //! start, or the records of an earlier container with the same name.
+//!
+//! In a record, `container` is the container's id, `engine` is the engine's socket, and
+//! `described_in` is the engine's state directory. Only links of engine plugins have a `sandbox`.
+
+use std::path::Path;
 
 use crate::check;
 use crate::link::names;
@@ -7,6 +12,7 @@ use netpipe_base::{Error, Result};
 use netpipe_containers::{engine_socket, starting};
 use netpipe_context::Context;
 use netpipe_lookup::ResolvedTarget;
+use netpipe_registry::Registry;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::Target;
@@ -19,9 +25,11 @@ pub(super) struct InheritedRecord {
 }
 
 /// Returns the records under the container's name, except those of a plugin or of another engine.
-/// The records of an earlier container with that name are transferred to the new container and
-/// added to `inherited`. The earlier container has been deleted, or was renamed and may be removed
-/// once the new container runs. Its links are deleted when the new links are created.
+///
+/// The records of an earlier container with that name are transferred to the new container. They
+/// are also added to `inherited`, which the caller needs even after an error. The earlier container
+/// has been deleted, or was renamed and may be removed once the new container runs. Its links are
+/// deleted when the new links are created.
 pub(super) fn take_over_same_name_attachments(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -42,7 +50,10 @@ pub(super) fn take_over_same_name_attachments(
             continue;
         }
         if belongs_to_other_engine(&record, resolved_target) {
-            reject_container_name_in_two_engines(&record, has_requests)?;
+            // A container that requests no links does not need its name in the records.
+            if has_requests {
+                return Err(name_in_two_engines_error(&record));
+            }
             continue;
         }
 
@@ -66,40 +77,39 @@ pub(super) fn take_over_same_name_attachments(
 /// with the same socket, but each has its own state directory, which lists a container for as long
 /// as it exists.
 fn belongs_to_other_engine(record: &AttachmentRecord, resolved_target: &ResolvedTarget) -> bool {
-    match (&record.described_in, &resolved_target.described_in) {
-        (Some(recorded_dir), Some(current_dir)) => {
-            let id = record.container.as_deref().unwrap_or_default();
-            recorded_dir != current_dir
-                && !matches!(starting::find_container_on_disk(recorded_dir, id), Ok(None))
+    if let (Some(recorded_dir), Some(current_dir)) =
+        (&record.described_in, &resolved_target.described_in)
+    {
+        return recorded_dir != current_dir && !is_known_to_be_deleted(record, recorded_dir);
+    }
+
+    match (&record.engine, &resolved_target.engine) {
+        (None, _) => false,
+        (Some(_), None) => true,
+        (Some(recorded_socket), Some(current_socket)) => {
+            !engine_socket::is_same_socket(current_socket, recorded_socket)
         }
-        _ => record.engine.as_ref().is_some_and(|recorded_socket| {
-            let current_socket = resolved_target.engine.as_ref();
-            current_socket.is_none_or(|current_socket| {
-                !engine_socket::is_same_socket(current_socket, recorded_socket)
-            })
-        }),
     }
 }
 
-/// Rejects a container name that two engines both use, because records identify containers by name.
-/// Only applies if the container requests links.
-fn reject_container_name_in_two_engines(
-    record: &AttachmentRecord,
-    has_requests: bool,
-) -> Result<()> {
-    if !has_requests {
-        return Ok(());
-    }
+/// Returns whether the engine's state directory is readable and lacks the record's container.
+fn is_known_to_be_deleted(record: &AttachmentRecord, state_dir: &Path) -> bool {
+    let id = record.container.as_deref().unwrap_or_default();
+    matches!(starting::find_container_on_disk(state_dir, id), Ok(None))
+}
 
+/// Returns the error for a container name that two engines both use. Records identify containers by
+/// name, so only one of the containers can have links.
+fn name_in_two_engines_error(record: &AttachmentRecord) -> Error {
     let target = &record.owner.target;
     let engine = match (&record.described_in, &record.engine) {
         (Some(directory), _) => format!("with its containers in {}", directory.display()),
         (None, engine) => format!("at {}", engine.as_deref().unwrap_or_default()),
     };
-    Err(Error::conflict(format!(
+    Error::conflict(format!(
         "the engine {engine} also has a container `{target}` with netpipe attachments"
     ))
-    .with_hint("give this container another name; if the other one was deleted: netpipe gc"))
+    .with_hint("give this container another name; if the other one was deleted: netpipe gc")
 }
 
 /// Moves a renamed container's records to its new name, unless that name already has records. Skips
@@ -109,6 +119,7 @@ fn move_records_after_rename(ctx: &Context, resolved_target: &ResolvedTarget) ->
     let Some(registry) = ctx.records.up_to_date_registry()? else {
         return Ok(());
     };
+    // A container that starts for the first time cannot have records under an older name.
     let is_new = ctx
         .origin
         .starting_container()
@@ -121,12 +132,12 @@ fn move_records_after_rename(ctx: &Context, resolved_target: &ResolvedTarget) ->
         // Skip veth pairs: their other end refers to this container by its old name.
         record.container == resolved_target.container && record.peer.is_none()
     };
-    let id = resolved_target
+    let id_filter = resolved_target
         .container
         .as_deref()
         .map(AttachmentFilter::ContainerId);
     for record in registry
-        .find_attachments(id.as_slice())?
+        .find_attachments(id_filter.as_slice())?
         .into_iter()
         .filter(belongs_to_container)
     {
@@ -162,40 +173,48 @@ pub(super) fn return_records_to_old_container(
     inherited: &[InheritedRecord],
 ) -> Result<()> {
     let registry = ctx.registry()?;
-    for InheritedRecord {
-        before,
-        after: transferred,
-    } in inherited
-    {
-        let current = registry.attachment(&before.owner)?;
-        let restored = AttachmentRecord {
-            container: before.container.clone(),
-            engine: before.engine.clone(),
-            described_in: before.described_in.clone(),
-            inbound: before.inbound.clone(),
-            outbound: before.outbound.clone(),
-            backend: before.backend.clone(),
-            ..current.as_ref().unwrap_or(before).clone()
-        };
+    for record in inherited {
+        return_record(ctx, &registry, record)?;
+    }
+    Ok(())
+}
 
-        match &current {
-            Some(current) => registry.update_attachment(current, &restored)?,
-            // The record was removed because the new container did not request it.
-            None => {
-                let ips: Vec<_> = restored.all_addresses().map(|ip| ip.ip()).collect();
-                registry
-                    .reserve_attachment(&restored, None, &ips)?
-                    .into_result()?;
-            }
-        }
+/// Gives one record back, and recreates the old container's link if this start has disturbed it.
+fn return_record(
+    ctx: &Context,
+    registry: &Registry<'_>,
+    inherited: &InheritedRecord,
+) -> Result<()> {
+    let before = &inherited.before;
+    let stored = registry.attachment(&before.owner)?;
+    let restored = AttachmentRecord {
+        container: before.container.clone(),
+        engine: before.engine.clone(),
+        described_in: before.described_in.clone(),
+        inbound: before.inbound.clone(),
+        outbound: before.outbound.clone(),
+        backend: before.backend.clone(),
+        ..stored.as_ref().unwrap_or(before).clone()
+    };
 
-        // Recreate the old container's link if this start has changed the record after taking it
-        // over.
-        if current.as_ref() != Some(transferred)
-            && let Err(error) = check::repair_attachment_and_renewer(ctx, &restored, true)
-        {
-            tracing::info!(%error, owner = %restored.owner, "cannot restore an attachment of the previous container");
+    match &stored {
+        Some(stored) => registry.update_attachment(stored, &restored)?,
+        // The record was removed because the new container did not request it.
+        None => {
+            let ips: Vec<_> = restored.all_addresses().map(|ip| ip.ip()).collect();
+            registry
+                .reserve_attachment(&restored, None, &ips)?
+                .into_result()?;
         }
+    }
+
+    let is_unchanged_since_takeover = stored.as_ref() == Some(&inherited.after);
+    if is_unchanged_since_takeover {
+        return Ok(());
+    }
+    let recreates_link = true;
+    if let Err(error) = check::repair_attachment_and_renewer(ctx, &restored, recreates_link) {
+        tracing::info!(%error, owner = %restored.owner, "cannot restore an attachment of the previous container");
     }
     Ok(())
 }

@@ -38,42 +38,46 @@ pub fn attach_starting_container(
     with_error_context(&format!("cannot connect `{target}`"), || {
         let resolved_target = ctx.resolve_target(target, None)?;
         let _lock = ctx.lock_target(&resolved_target.target)?;
-        // Complete each request's access lists from the container's labels.
         let label_lists = labels::read_access_lists(ctx, &resolved_target)?;
-        for request in &mut requests {
-            let lists = request
-                .config
-                .access_lists()
-                .with_defaults(label_lists.clone());
-            request.inbound = lists.inbound;
-            request.outbound = lists.outbound;
-        }
-
+        complete_access_lists(&mut requests, &label_lists);
         reject_new_during_outage(ctx, &resolved_target, &requests)?;
+
         let mut inherited = Vec::new();
-        let result = take_over_and_attach(
+        let outcomes = take_over_and_attach(
             ctx,
             &resolved_target,
             requests,
             &label_lists,
             &mut inherited,
-        );
+        )
+        .inspect_err(|_| give_records_back_or_warn(ctx, &inherited))?;
 
-        // After a failure, give the records back to the earlier container with this name.
-        if result.is_err()
-            && let Err(error) = inherit::return_records_to_old_container(ctx, &inherited)
-        {
-            ctx.warn(format!(
-                "the previous container of this name has no links: {error}"
-            ));
-        }
-
-        let outcomes = result?;
-        if let Err(error) = restore_manual_attachments(ctx, &resolved_target) {
+        if let Err(error) = restore_missing_attachments(ctx, &resolved_target) {
             ctx.warn(format!("cannot check the manually attached links: {error}"));
         }
         Ok(outcomes)
     })
+}
+
+/// Fills in the access lists that a request omits from the container's labels.
+fn complete_access_lists(requests: &mut [AttachRequest], label_lists: &AccessLists) {
+    for request in requests {
+        let lists = request
+            .config
+            .access_lists()
+            .with_defaults(label_lists.clone());
+        request.inbound = lists.inbound;
+        request.outbound = lists.outbound;
+    }
+}
+
+/// Gives the records back to the earlier container with this name, after a failed start.
+fn give_records_back_or_warn(ctx: &Context, inherited: &[inherit::InheritedRecord]) {
+    if let Err(error) = inherit::return_records_to_old_container(ctx, inherited) {
+        ctx.warn(format!(
+            "the previous container of this name has no links: {error}"
+        ));
+    }
 }
 
 /// Updates a starting container's records to match `requests`, and creates the requested links.
@@ -87,17 +91,21 @@ fn take_over_and_attach(
     inherited: &mut Vec<inherit::InheritedRecord>,
 ) -> Result<Vec<AttachOutcome>> {
     let has_requests = !requests.is_empty();
-    let records =
+    let all_records =
         inherit::take_over_same_name_attachments(ctx, resolved_target, has_requests, inherited)?;
-    let records = remove_no_longer_requested_links(ctx, resolved_target, &requests, records)?;
-    let records = access_lists::apply_to_attachments(ctx, label_lists, &requests, records)?;
+    let kept_records =
+        remove_no_longer_requested_links(ctx, resolved_target, &requests, all_records)?;
+    let updated_records =
+        access_lists::apply_to_attachments(ctx, label_lists, &requests, kept_records)?;
 
-    if requests.is_empty() && records.is_empty() {
-        access_lists::check_enforceable(ctx, resolved_target, label_lists)?;
-    } else {
+    // Without a link from this hook, something else must enforce the lists in the labels.
+    let gets_link = has_requests || !updated_records.is_empty();
+    if gets_link {
         access_lists::warn_about_engine_networks(ctx, resolved_target, label_lists);
+    } else {
+        access_lists::check_enforceable(ctx, resolved_target, label_lists)?;
     }
-    attach_all_or_roll_back(ctx, resolved_target, requests, &records)
+    attach_all_or_roll_back(ctx, resolved_target, requests, &updated_records)
 }
 
 /// Rejects requests that have no record yet while a shared store is unreachable. This runs before
@@ -183,7 +191,8 @@ fn attach_all_or_roll_back(
     }
 
     for request in requests {
-        match attach_or_recreate_if_changed(ctx, with_recorded_ifname(request, records), records) {
+        let request = with_recorded_ifname(request, records);
+        match attach_or_recreate_if_changed(ctx, request, records) {
             Ok(outcome) => outcomes.push(outcome),
             Err(error) => {
                 ctx.interrupt.clear_received_signal();
@@ -215,6 +224,7 @@ fn attach_or_recreate_if_changed(
     request.replace = true;
     let previous_ips = previous.addresses.iter().map(IpNetwork::ip);
     if previous.auto && (request.network.is_none() || request.network == previous.network) {
+        // Limit the ranges of `auto` to the previous addresses, so that it chooses them again.
         request.ranges = previous_ips.map(AddressRange::from).collect();
     }
 
@@ -282,9 +292,10 @@ fn roll_back_new_attachments(
     error
 }
 
-/// Restores the container's other recorded attachments that are not yet in its new namespace. A
-/// failure of one is only a warning, and `netpipe check` reports it later.
-fn restore_manual_attachments(ctx: &Context, resolved_target: &ResolvedTarget) -> Result<()> {
+/// Restores the container's recorded attachments that are not yet in its new namespace. The
+/// requested ones are there by now, which leaves the manual ones. A failure of one is only a
+/// warning, and `netpipe check` reports it later.
+fn restore_missing_attachments(ctx: &Context, resolved_target: &ResolvedTarget) -> Result<()> {
     let cookie = resolved_target.netns.cookie()?;
     let registry = ctx.registry()?;
     let mut records = registry
@@ -310,8 +321,8 @@ fn restore_manual_attachments(ctx: &Context, resolved_target: &ResolvedTarget) -
         if is_present {
             continue;
         }
-        // `true`: the repair recreates the link.
-        if let Err(error) = check::repair_attachment_and_renewer(ctx, &record, true) {
+        let recreates_link = true;
+        if let Err(error) = check::repair_attachment_and_renewer(ctx, &record, recreates_link) {
             let ifname = &record.owner.ifname;
             let target = &record.owner.target;
             ctx.warn(format!("`{ifname}` of `{target}` is missing: {error}"));

@@ -1,4 +1,8 @@
 //! Plans the steps that repair an attachment whose link still exists.
+//!
+//! *Drift* is a difference between the attachment's record and the kernel. A *self-managed*
+//! container manages its own addresses and routes. A *shim* is the host's own subinterface on a
+//! NIC. A *chained* CNI plugin is one that runs after netpipe and may change the link.
 
 use crate::inspect::drift::Drift;
 use crate::inspect::{HostSideState, cni_chain, find_missing_connected_routes};
@@ -12,8 +16,76 @@ use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::step::veth_step;
 use netpipe_plan::{NetnsSide, Step, VlanStep, default_routes, shaping, update};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::IfName;
+use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::route::RouteWithIfName;
+
+/// Plans the steps that repair an attachment whose link still exists. `records` are all attachments
+/// of its target.
+pub(crate) fn plan_repair_steps(
+    record: &AttachmentRecord,
+    records: &[AttachmentRecord],
+    drift: &[Drift],
+    host: &HostSideState,
+    netns_state: &NetnsSnapshot,
+) -> Result<Vec<Step>> {
+    // Without a known old record, the port security rules are set up from scratch.
+    let has_port_security_drift = drift.iter().any(|item| matches!(item, Drift::Unsecured(_)));
+    let known_old_record = if has_port_security_drift {
+        None
+    } else {
+        Some(record)
+    };
+    let mut steps = update::host_side_update_steps(known_old_record, record)?;
+    for item in drift {
+        steps.extend(drift_to_repair_steps(record, host, netns_state, item));
+    }
+
+    if let HostSideState::Ovs(side) = host
+        && drift.iter().any(|item| matches!(item, Drift::Ovs(_)))
+    {
+        steps.extend(ovs_side::plan_port_repair(record, side)?);
+    }
+    if !netns_state.is_self_managed {
+        steps.extend(plan_ip_config_steps(record, records, drift, netns_state)?);
+    }
+    if let HostSideState::OnNic(side) = host {
+        steps.extend(side.shim_repair_steps(record));
+    }
+    Ok(steps)
+}
+
+/// Plans the steps that repair the existing peer end of a veth pair.
+pub(crate) fn plan_peer_repair_steps(
+    record: &AttachmentRecord,
+    drift: &[Drift],
+    open_target: &OpenTarget<'_>,
+) -> Result<Vec<Step>> {
+    let (Some(peer_record), Some(peer_target)) = (record.peer_view(), &open_target.peer) else {
+        return Ok(Vec::new());
+    };
+    let peer_drift: Vec<Drift> = drift
+        .iter()
+        .filter_map(|item| match item {
+            Drift::Peer(peer_item) => Some((**peer_item).clone()),
+            _ => None,
+        })
+        .collect();
+    if peer_drift.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let steps = plan_repair_steps(
+        &peer_record,
+        &[],
+        &peer_drift,
+        &HostSideState::Nothing,
+        &peer_target.netns_state,
+    )?;
+    Ok(steps
+        .into_iter()
+        .map(|step| veth_step::step_in_peer_netns(&peer_target.exec_prefix, step))
+        .collect())
+}
 
 /// Returns the step that puts the host end back into its bridge. Undoing the step restores the
 /// previous master.
@@ -38,6 +110,7 @@ fn drift_to_repair_steps(
 ) -> Vec<Step> {
     let ifname = &record.owner.ifname;
     match drift {
+        // A name other than `ifname` is that of the host's end of the veth pair.
         Drift::Down(name) if name != ifname => vec![Step::new_link_up(NetnsSide::Host, name)],
         Drift::NotInBridge(_) => Vec::from_iter(build_set_master_step(record, host)),
         Drift::Mtu(name, actual, expected) => vec![Step::SetMtu {
@@ -102,18 +175,23 @@ fn drift_to_repair_steps(
                 root.netpipe_shaping(),
             )]
         }
-        Drift::Down(_)
-        | Drift::Unsecured(_)
-        | Drift::NoShim(_)
-        | Drift::NoHostRoute(_)
-        | Drift::NoAddress(_)
+        // `plan_ip_config_steps` handles these.
+        Drift::NoAddress(_)
         | Drift::NoRoute(..)
         | Drift::DefaultRouteOverridden(_)
         | Drift::NoPolicy(_)
-        | Drift::Lease(..)
+        | Drift::Sysctl(..)
+        | Drift::Down(_) => Vec::new(),
+        // `plan_repair_steps` and `plan_peer_repair_steps` handle these.
+        Drift::Unsecured(_)
+        | Drift::NoShim(_)
+        | Drift::NoHostRoute(_)
+        | Drift::Ovs(_)
+        | Drift::Peer(_) => Vec::new(),
+        // These need a new link, or a repair that does not consist of steps on the link.
+        Drift::Lease(..)
         | Drift::NoRenewer
         | Drift::DnsGuard { .. }
-        | Drift::Sysctl(..)
         | Drift::TargetGone(_)
         | Drift::TargetUnreadable(_)
         | Drift::Stopped(_)
@@ -124,72 +202,8 @@ fn drift_to_repair_steps(
         | Drift::NoLink(_)
         | Drift::NoParent(_)
         | Drift::WrongParent(_)
-        | Drift::NoRouterPort(_)
-        | Drift::Ovs(_)
-        | Drift::Peer(_) => Vec::new(),
+        | Drift::NoRouterPort(_) => Vec::new(),
     }
-}
-
-/// Plans the steps that repair an attachment whose link still exists.
-pub(crate) fn plan_repair_steps(
-    record: &AttachmentRecord,
-    records: &[AttachmentRecord],
-    drift: &[Drift],
-    host: &HostSideState,
-    netns_state: &NetnsSnapshot,
-) -> Result<Vec<Step>> {
-    let to_steps = |item| drift_to_repair_steps(record, host, netns_state, item);
-    // If the port security rules have drifted, pass `None` as the old record, so that they are set
-    // up from scratch.
-    let is_port_as_recorded = !drift.iter().any(|item| matches!(item, Drift::Unsecured(_)));
-    let mut steps = update::host_side_update_steps(is_port_as_recorded.then_some(record), record)?;
-    steps.extend(drift.iter().flat_map(to_steps));
-
-    if let HostSideState::Ovs(side) = host
-        && drift.iter().any(|item| matches!(item, Drift::Ovs(_)))
-    {
-        steps.extend(ovs_side::plan_port_repair(record, side)?);
-    }
-    if !netns_state.is_self_managed {
-        steps.extend(plan_ip_config_steps(record, records, drift, netns_state)?);
-    }
-    if let HostSideState::OnNic(side) = host {
-        steps.extend(side.shim_repair_steps(record));
-    }
-    Ok(steps)
-}
-
-/// Plans the steps that repair the existing peer end of a veth pair.
-pub(crate) fn plan_peer_repair_steps(
-    record: &AttachmentRecord,
-    drift: &[Drift],
-    open_target: &OpenTarget<'_>,
-) -> Result<Vec<Step>> {
-    let (Some(peer_record), Some(peer_target)) = (record.peer_view(), &open_target.peer) else {
-        return Ok(Vec::new());
-    };
-    let peer_drift: Vec<Drift> = drift
-        .iter()
-        .filter_map(|item| match item {
-            Drift::Peer(peer_item) => Some((**peer_item).clone()),
-            _ => None,
-        })
-        .collect();
-    if peer_drift.is_empty() {
-        return Ok(Vec::new());
-    }
-
-    let steps = plan_repair_steps(
-        &peer_record,
-        &[],
-        &peer_drift,
-        &HostSideState::Nothing,
-        &peer_target.netns_state,
-    )?;
-    Ok(steps
-        .into_iter()
-        .map(|step| veth_step::step_in_peer_netns(&peer_target.exec_prefix, step))
-        .collect())
 }
 
 /// Plans the steps that restore the link's missing addresses, routes and sysctls.
@@ -207,48 +221,72 @@ fn plan_ip_config_steps(
             _ => None,
         })
         .collect();
-    // A link loses its routes when it goes down.
-    let needs_routes = drift.iter().any(|item| match item {
-        Drift::Down(name) => name == ifname,
-        item => matches!(item, Drift::NoRoute(..) | Drift::DefaultRouteOverridden(_)),
-    });
 
-    // Plan the link as if it were new, and keep only the steps that the drift calls for.
+    // Plan the link as if it were new, with the changes that chained plugins have made to it.
     let adjusted_record = cni_chain::copy_record_with_plugin_changes(record, netns_state);
     let defaults =
         default_routes::list_not_displaced_by_other_attachment(&adjusted_record, records);
     let all_steps =
         steps::plan_addresses_and_routes(&adjusted_record, &defaults, &addresses, netns_state)?;
-    let is_needed = |step: &Step| match step {
-        Step::AddRoute(new) => needs_routes && !netns_state.has_route(ifname, &new.route),
-        Step::DelRoute(displaced) => needs_routes && displaced.dev != *ifname,
-        // Leave sysctls alone, because a chained CNI plugin may have set them. The exception is
-        // `disable_ipv6`: no IPv6 address can be added while IPv6 is off.
-        Step::SetSysctl { setting, .. } if cni_chain::allows_chained_plugins(record) => {
-            setting.key.ends_with("/disable_ipv6") && !addresses.is_empty()
-        }
-        // Set a requested sysctl only if it is reported as drift: another attachment of the target
-        // may want a different value.
-        Step::SetSysctl { setting, .. } if record.sysctls.contains(setting) => drift
-            .iter()
-            .any(|item| matches!(item, Drift::Sysctl(expected, _) if expected == setting)),
-        _ => true,
-    };
 
     // Add the connected subnet routes first, because gateways are reached through them.
-    let on_link = |route| RouteWithIfName {
-        dev: ifname.clone(),
-        route,
-    };
-    let subnets = find_missing_connected_routes(record, netns_state).into_iter();
-    let mut steps: Vec<_> = subnets.map(on_link).map(Step::AddRoute).collect();
-    for step in all_steps.into_iter().filter(is_needed) {
+    let mut steps = Vec::new();
+    for route in find_missing_connected_routes(record, netns_state) {
+        steps.push(Step::AddRoute(RouteWithIfName {
+            dev: ifname.clone(),
+            route,
+        }));
+    }
+    for step in all_steps {
+        if !is_step_needed(&step, record, drift, netns_state) {
+            continue;
+        }
         if let Step::AddRoute(new) = &step {
             steps.extend(plan_deleting_changed_routes(ifname, new, netns_state));
         }
         steps.push(step);
     }
     Ok(steps)
+}
+
+/// Returns whether the drift calls for a step that was planned as if the link were new.
+fn is_step_needed(
+    step: &Step,
+    record: &AttachmentRecord,
+    drift: &[Drift],
+    netns_state: &NetnsSnapshot,
+) -> bool {
+    let ifname = &record.owner.ifname;
+    // A link loses its routes when it goes down.
+    let needs_routes = drift.iter().any(|item| match item {
+        Drift::Down(name) => name == ifname,
+        item => matches!(item, Drift::NoRoute(..) | Drift::DefaultRouteOverridden(_)),
+    });
+
+    match step {
+        Step::AddRoute(new) => needs_routes && !netns_state.has_route(ifname, &new.route),
+        Step::DelRoute(displaced) => needs_routes && displaced.dev != *ifname,
+        Step::SetSysctl { setting, .. } => is_sysctl_needed(setting, record, drift),
+        _ => true,
+    }
+}
+
+fn is_sysctl_needed(setting: &Sysctl, record: &AttachmentRecord, drift: &[Drift]) -> bool {
+    // Leave sysctls alone if a chained CNI plugin may have set them. The exception is
+    // `disable_ipv6`: no IPv6 address can be added while IPv6 is off.
+    if cni_chain::allows_chained_plugins(record) {
+        let lacks_address = drift.iter().any(|item| matches!(item, Drift::NoAddress(_)));
+        return setting.key.ends_with("/disable_ipv6") && lacks_address;
+    }
+
+    // Set a requested sysctl only if it is reported as drift: another attachment of the target may
+    // want a different value.
+    if record.sysctls.contains(setting) {
+        return drift
+            .iter()
+            .any(|item| matches!(item, Drift::Sysctl(expected, _) if expected == setting));
+    }
+    true
 }
 
 /// Returns the steps that delete the routes on `ifname` with the destination and metric of `new`.

@@ -1,9 +1,12 @@
-//! Repairs an attachment: restores the recorded state that the kernel has lost.
+//! Repairs an attachment: restores the recorded state that the kernel has lost. Start at
+//! `repair_attachment`, which either repairs the link in place or calls `recreate_link`.
 //!
 //! *Drift* is a difference between the record and the kernel. A *self-managed* container has
 //! `NET_ADMIN` and may change its own network configuration, as a VPN client does. *Displaced*
 //! routes and sysctls are those that the link replaced in the target; the record saves them, and a
-//! detach restores them.
+//! detach restores them. To *converge* is to bring the host's routers and firewall rules in line
+//! with the records. An *owner mark* is the text by which netpipe recognises its own kernel
+//! objects.
 
 mod in_place;
 mod name_clash;
@@ -37,19 +40,10 @@ use netpipe_plan::step::policy_routing_step;
 use netpipe_plan::update::find_freed_addresses;
 use netpipe_plan::{Step, default_routes, lease, port_security, teardown};
 use netpipe_registry::record::{AttachmentRecord, RecordState};
-use netpipe_spec::LinkKind;
+use netpipe_spec::{IfName, LinkKind};
 use netpipe_sys::firewall::BridgeAcceptRule;
+use netpipe_sys::lock::FileLock;
 use netpipe_tenants::ConvergeScope;
-
-/// Warns about other firewall rules that drop a bridge's packets, if the repair is about to restore
-/// a missing accept rule for that bridge.
-fn warn_if_firewall_blocks(ctx: &Context, drift: &[Drift]) {
-    if let Some(Drift::NoRule(rule)) = drift.iter().find(|item| matches!(item, Drift::NoRule(_))) {
-        firewall_check::warn_of_blocking_rules(ctx, |survey| {
-            survey.check_bridge(rule.bridge.as_str(), &[])
-        });
-    }
-}
 
 /// How much a repair changes in a container with `NET_ADMIN`. In other targets, a repair always
 /// restores everything.
@@ -66,8 +60,9 @@ pub enum NetAdminRepairMode {
 }
 
 impl NetAdminRepairMode {
-    /// Returns the drift that a repair in this mode should fix. Also updates `is_self_managed` in
-    /// the target's snapshot.
+    /// Returns the drift that a repair in this mode should fix. Also sets `is_self_managed` in the
+    /// target's snapshot, which tells the planning functions to leave the container's configuration
+    /// alone.
     fn find_drift(
         self,
         ctx: &Context,
@@ -91,7 +86,7 @@ impl NetAdminRepairMode {
 
         let processes = open_target.resolved_target.container_processes();
         let netns_state = &mut open_target.netns_state;
-        let drift = self_managed::find_drift_unless_self_managed(
+        let limited_drift = self_managed::find_drift_unless_self_managed(
             ctx,
             processes.as_ref(),
             record,
@@ -99,33 +94,43 @@ impl NetAdminRepairMode {
             host_side,
             netns_state,
         )?;
-        if self == Self::Skip || !netns_state.is_self_managed {
-            return Ok(drift);
+        let adds_to_self_managed = self == Self::AddMissing && netns_state.is_self_managed;
+        if !adds_to_self_managed {
+            return Ok(limited_drift);
         }
 
-        // The container manages its own network, and the mode is not `Skip`. Clear the flag, to
-        // find all drift as for an ordinary container.
+        // Clear the flag, to find all drift as for an ordinary container.
         netns_state.is_self_managed = false;
-        let mut missing = find_all_drift(netns_state)?;
+        let mut all_drift = find_all_drift(netns_state)?;
         let dev = &record.owner.ifname;
-        let is_unusable = |item: &Drift| match item {
-            Drift::Down(name) | Drift::NoLink(name) => name == dev,
-            item => matches!(item, Drift::NoAddress(_)),
-        };
-        if missing.iter().any(is_unusable) {
-            // The container has taken the link over: it is down, missing or lacks an address.
-            // Routes cannot be added then, so treat it as self-managed again.
+        if all_drift.iter().any(|item| makes_link_unusable(item, dev)) {
+            // The container has taken the link over. Routes cannot be added then, so treat it as
+            // self-managed again.
             netns_state.is_self_managed = true;
-            return Ok(drift);
+            return Ok(limited_drift);
         }
 
-        // Do not repair the link's MTU or MAC, or a default route that the container has
-        // overridden.
-        missing.retain(|item| match item {
-            Drift::Mtu(name, ..) | Drift::Mac(name) => name != dev,
-            item => !matches!(item, Drift::DefaultRouteOverridden(_)),
-        });
-        Ok(missing)
+        all_drift.retain(|item| !is_left_to_container(item, dev));
+        Ok(all_drift)
+    }
+}
+
+/// Returns whether the drift says that the link `dev` is down, is missing or lacks an address.
+fn makes_link_unusable(drift: &Drift, dev: &IfName) -> bool {
+    match drift {
+        Drift::Down(name) | Drift::NoLink(name) => name == dev,
+        Drift::NoAddress(_) => true,
+        _ => false,
+    }
+}
+
+/// Returns whether the drift is a choice that a self-managed container may make: the MTU or MAC of
+/// the link `dev`, or its own default route.
+fn is_left_to_container(drift: &Drift, dev: &IfName) -> bool {
+    match drift {
+        Drift::Mtu(name, ..) | Drift::Mac(name) => name == dev,
+        Drift::DefaultRouteOverridden(_) => true,
+        _ => false,
     }
 }
 
@@ -143,54 +148,77 @@ pub fn repair_attachment(
     records: &[AttachmentRecord],
     net_admin_mode: NetAdminRepairMode,
 ) -> Result<Option<AttachmentRecord>> {
-    // First update the record: take the access lists from a recreated container's labels, and
-    // restore a backend's missing services.
-    let relabelled =
-        labels::save_lists_of_recreated_container(ctx, open_target.resolved_target, record)?;
-    let record = relabelled.as_ref().unwrap_or(record);
-    let with_services = match record.backend {
-        Some(_) => Some(backend::restore_lost_service_records(ctx, &record.owner)?),
-        None => None,
-    };
-    let record = with_services.as_ref().unwrap_or(record);
-
-    // Repair the shared objects on the host, and the block on Docker's DNS.
+    let record = &refresh_lists_and_services(ctx, open_target, record)?;
     netpipe_tenants::converge(ctx, ConvergeScope::ForRecord(record))?;
-    let is_in_current_netns = !record.awaits_engine_move()
-        && record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie);
-    if is_in_current_netns {
-        let netns = &open_target.resolved_target.netns;
-        let has_changed = bypass_guard::sync_docker_dns_block(ctx, record, netns)?;
-        if has_changed {
-            bypass_guard::hide_or_show_resolv_conf_servers(ctx, record);
-        }
-    }
+    repair_docker_dns_block(ctx, open_target, record)?;
 
-    // Repair the link itself.
-    let repaired = loop {
-        let outcome = try_repair_once(ctx, open_target, record, records, net_admin_mode);
-        // Reset `is_self_managed` for the caller: its next steps are a user's request, which
-        // applies even in a container that manages its own network configuration.
-        open_target.netns_state.is_self_managed = false;
-        let error = match outcome {
-            Ok(repaired) => break repaired,
-            Err(error) => error,
-        };
-
-        // The attempt may have failed only because it needs the results of address probes. Send the
-        // queued probes, and retry if there were any.
-        let probes_were_sent = neighbour_probe::send_queued_address_probes(ctx)?;
-        if !probes_were_sent {
-            return Err(error);
-        }
-    };
-
+    let repaired = repair_link_with_probes(ctx, open_target, record, records, net_admin_mode)?;
     if repaired.is_some() {
         netpipe_tenants::converge(ctx, ConvergeScope::Linked(&[record]))?;
         // Check for a conflicting route last, because the attachment is usable without that route.
         policy_routing_step::reject_route_held_by_other_link(record, &open_target.netns_state)?;
     }
     Ok(repaired)
+}
+
+/// Stores the access lists from a recreated container's labels, and restores the missing services of
+/// which the attachment is a backend. Returns the resulting record.
+fn refresh_lists_and_services(
+    ctx: &Context,
+    open_target: &OpenTarget<'_>,
+    record: &AttachmentRecord,
+) -> Result<AttachmentRecord> {
+    let relabelled =
+        labels::save_lists_of_recreated_container(ctx, open_target.resolved_target, record)?;
+    let record = relabelled.unwrap_or_else(|| record.clone());
+    if record.backend.is_some() {
+        return backend::restore_lost_service_records(ctx, &record.owner);
+    }
+    Ok(record)
+}
+
+/// Adds or removes the block on Docker's DNS, if the link is in the target's current namespace.
+fn repair_docker_dns_block(
+    ctx: &Context,
+    open_target: &OpenTarget<'_>,
+    record: &AttachmentRecord,
+) -> Result<()> {
+    if record.awaits_engine_move()
+        || !record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie)
+    {
+        return Ok(());
+    }
+
+    let netns = &open_target.resolved_target.netns;
+    let has_changed = bypass_guard::sync_docker_dns_block(ctx, record, netns)?;
+    if has_changed {
+        bypass_guard::hide_or_show_resolv_conf_servers(ctx, record);
+    }
+    Ok(())
+}
+
+/// Repairs the link, and tries again after sending the address probes that an attempt has queued.
+fn repair_link_with_probes(
+    ctx: &Context,
+    open_target: &mut OpenTarget<'_>,
+    record: &AttachmentRecord,
+    records: &[AttachmentRecord],
+    net_admin_mode: NetAdminRepairMode,
+) -> Result<Option<AttachmentRecord>> {
+    loop {
+        let outcome = try_repair_once(ctx, open_target, record, records, net_admin_mode);
+        // Reset `is_self_managed` for the caller: its next steps are a user's request, which
+        // applies even in a container that manages its own network configuration.
+        open_target.netns_state.is_self_managed = false;
+        if outcome.is_ok() {
+            return outcome;
+        }
+
+        let probes_were_sent = neighbour_probe::send_queued_address_probes(ctx)?;
+        if !probes_were_sent {
+            return outcome;
+        }
+    }
 }
 
 /// Makes one repair attempt. Fails if address probes are queued, because the caller must send them
@@ -249,6 +277,16 @@ fn try_repair_once(
     let repaired = apply_repair_steps(ctx, open_target, record, &steps)?;
     drop(lock);
     reacquire_leases(ctx, open_target, repaired, &drift).map(Some)
+}
+
+/// Warns about other firewall rules that drop a bridge's packets, if the repair is about to restore
+/// a missing accept rule for that bridge.
+fn warn_if_firewall_blocks(ctx: &Context, drift: &[Drift]) {
+    if let Some(Drift::NoRule(rule)) = drift.iter().find(|item| matches!(item, Drift::NoRule(_))) {
+        firewall_check::warn_of_blocking_rules(ctx, |survey| {
+            survey.check_bridge(rule.bridge.as_str(), &[])
+        });
+    }
 }
 
 /// Fails if the repair would turn the bridge's VLAN filtering on again, and that is not allowed.
@@ -424,7 +462,7 @@ fn resolve_and_check_attach_point(
 }
 
 /// Returns the missing firewall rules, and adds them to the pending record.
-fn add_missing_accept_rules_to_draft(
+fn add_missing_accept_rules_to_pending(
     record: &AttachmentRecord,
     attach_point: &AttachPoint,
     pending: &mut AttachmentRecord,
@@ -444,7 +482,7 @@ fn add_missing_accept_rules_to_draft(
 
 /// Returns the steps that remove the remains of the link. A moved NIC is instead returned to the
 /// host immediately.
-fn plan_teardown_and_return_nic(
+fn start_teardown(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
@@ -470,47 +508,78 @@ fn recreate_link(
     let mut pending = build_record_for_current_netns(ctx, open_target, record)?;
     // The network may have changed while the container was stopped.
     inherited_settings::merge_network_for_link_rebuild(ctx, &mut pending)?;
-    let mut steps = plan_teardown_and_return_nic(ctx, open_target, record, &mut pending)?;
+    let mut steps = start_teardown(ctx, open_target, record, &mut pending)?;
     let attach_point = resolve_and_check_attach_point(ctx, open_target, record, &mut pending)?;
 
     let same_netns = record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie);
+    let mut old_link_ips = Vec::new();
+    if same_netns {
+        old_link_ips = remove_link_from_snapshot(open_target, record)?;
+    }
     check_addresses_of_new_link(
         ctx,
         open_target,
         record,
         &pending,
         &attach_point,
-        same_netns,
+        &old_link_ips,
     )?;
 
-    // Plan the new link.
-    let rules = add_missing_accept_rules_to_draft(record, &attach_point, &mut pending)?;
+    let rules = add_missing_accept_rules_to_pending(record, &attach_point, &mut pending)?;
     // Remove the remains of the veth peer first: one end of a broken pair is useless.
-    steps.extend(plan_peer_cleanup(open_target, record)?);
-    let defaults = default_routes::list_not_displaced_by_other_attachment(&pending, records);
-    let netns_state = &open_target.netns_state;
-    let peer_target = open_target
-        .peer
-        .as_ref()
-        .map(OpenVethPeerTarget::as_peer_end);
-    let attach_steps = steps::plan_attachment(
+    steps.extend(start_peer_teardown(open_target, record)?);
+    steps.extend(plan_new_link(
+        open_target,
         &pending,
-        &defaults,
+        records,
         &attach_point,
         &rules,
-        netns_state,
-        peer_target,
-    )?;
-    steps.extend(attach_steps);
+    )?);
     dhcp::lease_fallback::allow_fallback_in_steps(ctx, record, &mut steps);
     add_displaced_config_to_record(&mut pending, record, same_netns, &steps);
 
-    // Reserve the record, and run the steps.
+    commit_new_link(ctx, open_target, record, &pending, &steps, lock, same_netns)
+}
+
+/// Plans the steps that create the link of `pending`. `records` are all attachments of the target.
+fn plan_new_link(
+    open_target: &OpenTarget<'_>,
+    pending: &AttachmentRecord,
+    records: &[AttachmentRecord],
+    attach_point: &AttachPoint,
+    rules: &[BridgeAcceptRule],
+) -> Result<Vec<Step>> {
+    let defaults = default_routes::list_not_displaced_by_other_attachment(pending, records);
+    let peer_end = open_target
+        .peer
+        .as_ref()
+        .map(OpenVethPeerTarget::as_peer_end);
+    steps::plan_attachment(
+        pending,
+        &defaults,
+        attach_point,
+        rules,
+        &open_target.netns_state,
+        peer_end,
+    )
+}
+
+/// Stores `pending` in place of `record`, runs the steps, and returns the active record. `same_netns`
+/// says whether both records are for the same namespace.
+fn commit_new_link(
+    ctx: &Context,
+    open_target: &mut OpenTarget<'_>,
+    record: &AttachmentRecord,
+    pending: &AttachmentRecord,
+    steps: &[Step],
+    lock: FileLock,
+    same_netns: bool,
+) -> Result<AttachmentRecord> {
     let reservation = PendingRecordAndNewIps {
-        pending: &pending,
+        pending,
         previous: Some(record),
         // Reserve lost addresses again. This fails if another attachment has taken them meanwhile.
-        new_ips: ctx.registry()?.find_lost_addresses(&pending)?,
+        new_ips: ctx.registry()?.find_lost_addresses(pending)?,
     };
     if !same_netns {
         // Delete the link in the old namespace, which would otherwise answer for the same MAC and
@@ -520,37 +589,34 @@ fn recreate_link(
     let active = transaction::reserve_apply_and_commit_one(
         ctx,
         open_target,
-        &steps,
+        steps,
         reservation,
         Some(lock),
     )?
     .into_result()?;
 
     // Free the addresses that a change of the network has dropped.
-    let freed = find_freed_addresses(record, &pending);
+    let freed = find_freed_addresses(record, pending);
     if !freed.is_empty() {
         ctx.registry()?.free_addresses(&active, &freed)?;
     }
     Ok(active)
 }
 
-/// Fails if a neighbour or another link of the target has an address of `pending`. In the same
-/// namespace, first removes the old link from the target's snapshot.
+/// Fails if a neighbour or another link of the target has an address of `pending`. `old_link_ips`
+/// are the addresses that the old link still has.
 fn check_addresses_of_new_link(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     pending: &AttachmentRecord,
     attach_point: &AttachPoint,
-    same_netns: bool,
+    old_link_ips: &[IpAddr],
 ) -> Result<()> {
+    // Do not probe the old link's addresses: it would answer the probe itself, possibly with
+    // another MAC.
     let mut ips_to_probe = Vec::from_iter(pending.addresses.iter().map(|ip| ip.ip()));
-    if same_netns {
-        // Do not probe the addresses that the old link still has: it would answer the probe itself,
-        // possibly with another MAC.
-        let current_ips = remove_link_from_snapshot(open_target, record)?;
-        ips_to_probe.retain(|ip| !current_ips.contains(ip));
-    }
+    ips_to_probe.retain(|ip| !old_link_ips.contains(ip));
     neighbour_probe::reject_ips_taken_before_restore(
         ctx,
         &mut open_target.host_netlink,
@@ -568,7 +634,7 @@ fn check_addresses_of_new_link(
 
 /// Removes a veth pair's peer end from the peer's snapshot, and checks that its addresses are free.
 /// Returns the steps that delete the remains of that end.
-fn plan_peer_cleanup(
+fn start_peer_teardown(
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<Vec<Step>> {
@@ -622,24 +688,43 @@ fn build_record_for_current_netns(
     open_target: &OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<AttachmentRecord> {
-    let mut pending = record.clone();
-    // The host end's derived name and MAC depend on the namespace's cookie.
     let cookie = open_target.netns_state.cookie;
-    if record.kind.has_host_end() {
-        let derived_name = names::derive_host_ifname(&record.owner, record.netns_cookie)?;
-        if record.host_ifname == Some(derived_name) {
-            pending.host_ifname = Some(names::derive_host_ifname(&record.owner, cookie)?);
-        }
-        pending.host_mac = Some(names::derive_host_end_mac(&record.owner, cookie));
-    }
+    let mut pending = record.clone();
+    derive_host_end_for_cookie(&mut pending, cookie)?;
 
     pending.state = RecordState::Pending;
     pending.restoring = true;
     pending.detaching = false;
     pending.boot_id = ctx.boot_id()?.to_owned();
+    pending.netns_cookie = cookie;
+    pending.host_cookie = ctx.host_cookie;
+    copy_container_identities(&mut pending, open_target);
 
-    // A target resolved through the engine's socket has no `described_in` directory, so keep the
-    // recorded directory for the same container.
+    if !record.is_in_netns(ctx.boot_id()?, cookie) {
+        reset_state_of_previous_run(ctx, open_target, &mut pending)?;
+    }
+    Ok(pending)
+}
+
+/// Derives the MAC of the host end, and its name unless the user chose one, from the new namespace's
+/// `cookie`. `record` must still have the old cookie.
+fn derive_host_end_for_cookie(record: &mut AttachmentRecord, cookie: u64) -> Result<()> {
+    if !record.kind.has_host_end() {
+        return Ok(());
+    }
+
+    let old_derived_name = names::derive_host_ifname(&record.owner, record.netns_cookie)?;
+    if record.host_ifname == Some(old_derived_name) {
+        record.host_ifname = Some(names::derive_host_ifname(&record.owner, cookie)?);
+    }
+    record.host_mac = Some(names::derive_host_end_mac(&record.owner, cookie));
+    Ok(())
+}
+
+/// Records which containers the target and its veth peer currently are.
+fn copy_container_identities(pending: &mut AttachmentRecord, open_target: &OpenTarget<'_>) {
+    // `described_in` is where the engine stores the container's metadata. A target resolved through
+    // the engine's socket has none, so keep the recorded path for the same container.
     let target = open_target.resolved_target;
     if pending.container != target.container || target.described_in.is_some() {
         pending.described_in.clone_from(&target.described_in);
@@ -650,9 +735,7 @@ fn build_record_for_current_netns(
     if target.container.is_some() {
         pending.compose.clone_from(&target.compose);
     }
-    pending.netns_cookie = cookie;
 
-    // For a veth pair, also record the peer target's current namespace and container.
     if let (Some(peer), Some(open_peer)) = (&mut pending.peer, &open_target.peer) {
         let peer_target = &open_peer.resolved_target;
         peer.netns_cookie = open_peer.netns_state.cookie;
@@ -662,19 +745,23 @@ fn build_record_for_current_netns(
         peer.container.clone_from(&peer_target.container);
         peer.engine.clone_from(&peer_target.engine);
     }
+}
 
-    pending.host_cookie = ctx.host_cookie;
-    if !record.is_in_netns(ctx.boot_id()?, cookie) {
-        // Change the store id only in a new namespace: in the same namespace, the link may still
-        // exist with its old owner mark.
-        pending.store = Some(ctx.store_id()?);
-        // Drop the DNS settings that refer to a process of the old namespace, because it has
-        // exited. They are recorded again for the container's next process.
-        pending.dns.take_if(|dns| dns.process.is_some());
-        // Clear the container details that the discovery API shows: they describe an earlier run or
-        // another container. The agent writes new ones.
-        pending.listing = None;
-        health::set_initial_status(ctx, open_target.resolved_target, &mut pending);
-    }
-    Ok(pending)
+/// Resets the parts of the record that held only for the target's previous namespace.
+fn reset_state_of_previous_run(
+    ctx: &Context,
+    open_target: &OpenTarget<'_>,
+    pending: &mut AttachmentRecord,
+) -> Result<()> {
+    // Change the store id only in a new namespace: in the same namespace, the link may still exist
+    // with its old owner mark, which contains that id.
+    pending.store = Some(ctx.store_id()?);
+    // Drop the DNS settings that refer to a process of the old namespace, because it has exited.
+    // They are recorded again for the container's next process.
+    pending.dns.take_if(|dns| dns.process.is_some());
+    // Clear the container details that the discovery API shows: they describe an earlier run or
+    // another container. The agent writes new ones.
+    pending.listing = None;
+    health::set_initial_status(ctx, open_target.resolved_target, pending);
+    Ok(())
 }

@@ -33,30 +33,19 @@ pub fn rename_if_ifname_taken(
         return Ok(None);
     }
 
-    // Choose a name that no link or record of the target has.
     let registry = ctx.registry()?;
-    let veths = registry
-        .attachments_with_peer_in(&record.owner.target)?
-        .into_iter();
-    let peer_names = veths.filter_map(|veth| Some(veth.peer?.ifname));
-    let own_names = records.iter().map(|other| other.owner.ifname.clone());
-    let taken_names: Vec<IfName> = own_names.chain(peer_names).collect();
+    let incoming_veths = registry.attachments_with_peer_in(&record.owner.target)?;
     let mut renamed = record.clone();
-    renamed.owner.ifname = open_target
-        .netns_state
-        .first_free_ifname(open_target.resolved_target, &taken_names);
+    renamed.owner.ifname = choose_free_ifname(open_target, records, incoming_veths);
 
-    // Delete the old link. A derived host end name follows the new interface name.
-    if record.host_end().is_ok() {
+    let has_host_end = record.host_end().is_ok();
+    if has_host_end {
+        // If netpipe derived the host end's name from the interface name, derive it again.
         let cookie = record.netns_cookie;
         if record.host_ifname == Some(names::derive_host_ifname(&record.owner, cookie)?) {
             renamed.host_ifname = Some(names::derive_host_ifname(&renamed.owner, cookie)?);
         }
-        let detach_steps = teardown::detach_link_steps(record)?;
-        let mut host = ctx.open_host_netlink()?;
-        first_failed_step_error(
-            Executor::new(&mut host, None, &ctx.interrupt).run_steps_best_effort(&detach_steps),
-        )?;
+        delete_link_from_host(ctx, record)?;
     } else {
         old_netns::delete_stale_link(ctx, record)?;
     }
@@ -70,6 +59,31 @@ pub fn rename_if_ifname_taken(
     Ok(Some(renamed))
 }
 
+/// Returns a name that no link or record of the target has. `incoming_veths` are the pairs whose peer
+/// end is in the target.
+fn choose_free_ifname(
+    open_target: &OpenTarget<'_>,
+    records: &[AttachmentRecord],
+    incoming_veths: Vec<AttachmentRecord>,
+) -> IfName {
+    let own_names = records.iter().map(|other| other.owner.ifname.clone());
+    let peer_names = incoming_veths
+        .into_iter()
+        .filter_map(|veth| Some(veth.peer?.ifname));
+    let taken_names: Vec<IfName> = own_names.chain(peer_names).collect();
+    open_target
+        .netns_state
+        .first_free_ifname(open_target.resolved_target, &taken_names)
+}
+
+/// Deletes a veth pair through its end on the host.
+fn delete_link_from_host(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    let steps = teardown::detach_link_steps(record)?;
+    let mut host = ctx.open_host_netlink()?;
+    let failed = Executor::new(&mut host, None, &ctx.interrupt).run_steps_best_effort(&steps);
+    first_failed_step_error(failed)
+}
+
 /// Returns whether the interface can be renamed, because netpipe chose its `ethN` name and nothing
 /// but the record depends on that name.
 fn can_rename_interface(record: &AttachmentRecord) -> bool {
@@ -81,9 +95,11 @@ fn can_rename_interface(record: &AttachmentRecord) -> bool {
         .iter()
         .any(|setting| setting.belongs_to_interface(ifname));
     let renamable_kinds = [LinkKind::Bridge, LinkKind::Macvlan, LinkKind::Ipvlan];
+    // `named` is `None` in records of earlier releases, whose name the user may have chosen.
+    let is_chosen_by_netpipe = record.named == Some(false);
 
     is_numbered
-        && record.named == Some(false)
+        && is_chosen_by_netpipe
         && !is_used_in_sysctls
         && record.leasing.requested_kinds.is_empty()
         && renamable_kinds.contains(&record.kind)
