@@ -1,5 +1,13 @@
 //! Prints all of netpipe's output: tables and lines for people, and JSON for programs. No other
 //! module writes to stdout.
+//!
+//! `ConsolePrinter` has these groups of methods:
+//!
+//! - One format only: `print_line` and `print_field` for text, and `print_json` and `print_json_line`.
+//! - Whichever format is selected: `print_json_or_line`, `print_event`, `print_change` and others.
+//! - Tables: `print_table` is the usual one. `print_table_to_fit` may drop columns,
+//!   `print_truncated_table` also limits the width in a pipe, and `print_boxed_table` has borders.
+//! - For stderr: `print_notice`, `print_warning` and `print_error`.
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
@@ -26,6 +34,9 @@ const DEFAULT_TERMINAL_WIDTH: usize = 80;
 
 /// A column is truncated only if it is wider than this many characters.
 const MIN_TRUNCATED_WIDTH: usize = 15;
+
+/// The number of spaces to the right of each column of a borderless table.
+const COLUMN_GAP: usize = 2;
 
 /// The printer of one command. With `--json`, the methods for text and tables print nothing;
 /// without it, the methods for JSON print nothing.
@@ -58,124 +69,6 @@ impl StatusColour {
         }
         .on_default()
     }
-}
-
-/// Escapes control characters, so that untrusted text, such as link names or an engine's messages,
-/// cannot control a terminal. Line breaks are kept. With `keep_colours`, whole words coloured by
-/// [`ConsolePrinter::colourize`] are kept too.
-fn escape_control_chars(text: &str, keep_colours: bool) -> Cow<'_, str> {
-    let needs_escape = |c: char| c.is_control() && c != '\n';
-    if !text.contains(needs_escape) {
-        return Cow::Borrowed(text);
-    }
-
-    let mut out = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some(index) = rest.find(needs_escape) {
-        let (plain, remainder) = rest.split_at(index);
-        out.push_str(plain);
-        let length = if keep_colours && let Some(length) = leading_coloured_word_len(remainder) {
-            out.push_str(remainder.get(..length).unwrap_or_default());
-            length
-        } else {
-            let c = remainder.chars().next().unwrap_or_default();
-            out.extend(c.escape_debug());
-            c.len_utf8()
-        };
-        rest = remainder.get(length..).unwrap_or_default();
-    }
-    out.push_str(rest);
-    Cow::Owned(out)
-}
-
-/// Prefixes each line with the syslog priority of `level`, if `stream` goes to the systemd journal
-/// (sd-daemon(3)). The stream's device and inode are compared, because a child process inherits
-/// `JOURNAL_STREAM` even if its output goes elsewhere.
-pub(crate) fn prefix_journal_priority(stream: impl AsFd, level: &str, text: String) -> String {
-    let is_this_stream =
-        |id| fstat(stream).is_ok_and(|stat| format!("{}:{}", stat.st_dev, stat.st_ino) == id);
-    if !std::env::var("JOURNAL_STREAM").is_ok_and(is_this_stream) {
-        return text;
-    }
-
-    // The syslog priorities are 3 for an error, 4 for a warning and 6 for information.
-    let prefix = |line: &str| match level {
-        "error" | "failed" => "<3>",
-        "warn" | "warning" | "contested" | "host-unreachable" => "<4>",
-        // Untrusted text must not be able to choose its own priority.
-        _ if line.trim_start().starts_with('<') => "<6>",
-        _ => "",
-    };
-    let text = escape_control_chars(&text, false);
-    String::from_iter(
-        text.split_inclusive('\n')
-            .flat_map(|line| [prefix(line), line]),
-    )
-}
-
-/// Returns the length in bytes of the coloured word at the start of `text`, including its escape
-/// sequences.
-fn leading_coloured_word_len(text: &str) -> Option<usize> {
-    StatusColour::ALL.into_iter().find_map(|colour| {
-        let start_code = colour.ansi_style().to_string();
-        let reset_code = format!("{:#}", colour.ansi_style());
-        let word = text.strip_prefix(&start_code)?;
-        let end = word.find(char::is_control)?;
-        let is_closed = word.get(end..)?.starts_with(&reset_code);
-        is_closed.then_some(start_code.len() + end + reset_code.len())
-    })
-}
-
-/// Chooses the column to truncate: the widest one, but never the first column or a narrow column.
-struct WidestColumnPicker;
-
-impl Peaker for WidestColumnPicker {
-    fn peak(&mut self, _: &[usize], widths: &[usize]) -> Option<usize> {
-        let candidates = (1..widths.len()).filter(|column| widths[*column] > MIN_TRUNCATED_WIDTH);
-        candidates.max_by_key(|column| widths[*column])
-    }
-}
-
-/// Returns the width that tables must fit: `COLUMNS`, or else the terminal's width. Returns `None`
-/// if `COLUMNS` has no valid width and stdout is not a terminal.
-fn terminal_width() -> Option<usize> {
-    if let Ok(text) = std::env::var("COLUMNS")
-        && let Ok(width) = text.parse::<usize>()
-        && width > 0
-    {
-        return Some(width);
-    }
-    if !ConsolePrinter::is_terminal() {
-        return None;
-    }
-
-    match window_size() {
-        Ok(size) if size.columns > 0 => Some(size.columns.into()),
-        _ => Some(DEFAULT_TERMINAL_WIDTH),
-    }
-}
-
-/// Splits a space-separated list of column names.
-pub fn split_column_names(header: &str) -> Vec<&str> {
-    header.split(' ').collect()
-}
-
-/// Builds a table with control characters escaped. Escaping happens before the columns are
-/// measured, so that they stay aligned.
-fn build_escaped_table(
-    header: &[&str],
-    rows: impl IntoIterator<Item = Vec<String>>,
-    keep_colours: bool,
-) -> Table {
-    let mut builder = Builder::default();
-    builder.push_record(header.iter().copied());
-    for row in rows {
-        builder.push_record(
-            row.iter()
-                .map(|cell| escape_control_chars(cell, keep_colours).into_owned()),
-        );
-    }
-    builder.build()
 }
 
 impl ConsolePrinter {
@@ -230,7 +123,8 @@ impl ConsolePrinter {
 
     pub fn print_line(&self, text: &str) {
         if !self.json {
-            self.print_event("info", &(), text);
+            let line = escape_control_chars(text, self.colour).into_owned();
+            self.write_line("info", line);
         }
     }
 
@@ -242,6 +136,11 @@ impl ConsolePrinter {
         } else {
             escape_control_chars(text, self.colour).into_owned()
         };
+        self.write_line(level, line);
+    }
+
+    /// Writes an already escaped line to stdout, with the priority of `level` in the journal.
+    fn write_line(&self, level: &str, line: String) {
         self.write_raw(prefix_journal_priority(io::stdout(), level, line + "\n").as_bytes());
     }
 
@@ -395,7 +294,9 @@ impl ConsolePrinter {
         rows: impl IntoIterator<Item = Vec<String>>,
     ) -> Table {
         let mut table = build_escaped_table(header, rows, self.colour);
-        table.with(Style::empty()).with(Padding::new(0, 2, 0, 0));
+        table
+            .with(Style::empty())
+            .with(Padding::new(0, COLUMN_GAP, 0, 0));
         table
     }
 
@@ -416,14 +317,14 @@ impl ConsolePrinter {
 
         let mut layout = HeaderAndRowCells::new(&header, rows);
         layout.drop_columns_to_fit(&optional_columns, DEFAULT_TERMINAL_WIDTH);
+        // The layout's first row has the names of the remaining columns.
         let mut rows = layout.into_rows();
-        let header = rows.remove(0);
-        let mut table =
-            self.build_borderless_table(&Vec::from_iter(header.iter().map(String::as_str)), rows);
+        let remaining_header = rows.remove(0);
+        let remaining_header = Vec::from_iter(remaining_header.iter().map(String::as_str));
+        let mut table = self.build_borderless_table(&remaining_header, rows);
 
-        // Allow two extra characters, because the last column's padding counts towards the width
-        // but is not printed.
-        let cut = Width::truncate(DEFAULT_TERMINAL_WIDTH + 2).suffix("…");
+        // The last column's padding counts towards the width, but is not printed.
+        let cut = Width::truncate(DEFAULT_TERMINAL_WIDTH + COLUMN_GAP).suffix("…");
         self.print_built_table(table.with(cut.priority(WidestColumnPicker)));
     }
 
@@ -444,7 +345,8 @@ impl ConsolePrinter {
         if self.json {
             return;
         }
-        let mut table = build_escaped_table(header, rows, false);
+        let keep_colours = false;
+        let mut table = build_escaped_table(header, rows, keep_colours);
         table
             .with(Style::sharp())
             .modify(Rows::new(1..), Alignment::right())
@@ -456,7 +358,7 @@ impl ConsolePrinter {
     /// a terminal.
     pub fn print_bytes(&self, bytes: &[u8]) {
         if Self::is_terminal() {
-            self.write_raw(escape_control_chars(&String::from_utf8_lossy(bytes), false).as_bytes());
+            self.write_raw(escape_as_plain_text(&String::from_utf8_lossy(bytes)).as_bytes());
         } else {
             self.write_raw(bytes);
         }
@@ -490,7 +392,7 @@ impl ConsolePrinter {
         let text = prefix_journal_priority(
             io::stderr(),
             level,
-            format!("{}\n", escape_control_chars(text, false)),
+            format!("{}\n", escape_as_plain_text(text)),
         );
         // Ignore errors: if stderr is closed, there is nowhere to report that.
         let _ = io::stderr().write_all(text.as_bytes());
@@ -541,6 +443,133 @@ impl ConsolePrinter {
             _ => Ok(()),
         }
     }
+}
+
+/// Escapes control characters, so that untrusted text, such as link names or an engine's messages,
+/// cannot control a terminal. Line breaks are kept. With `keep_colours`, whole words coloured by
+/// [`ConsolePrinter::colourize`] are kept too.
+fn escape_control_chars(text: &str, keep_colours: bool) -> Cow<'_, str> {
+    let needs_escape = |c: char| c.is_control() && c != '\n';
+    if !text.contains(needs_escape) {
+        return Cow::Borrowed(text);
+    }
+
+    let mut out = String::with_capacity(text.len());
+    let mut rest = text;
+    while let Some(index) = rest.find(needs_escape) {
+        let (plain, from_control_char) = rest.split_at(index);
+        out.push_str(plain);
+
+        if keep_colours && let Some(length) = leading_coloured_word_len(from_control_char) {
+            let (word, after_word) = from_control_char.split_at(length);
+            out.push_str(word);
+            rest = after_word;
+            continue;
+        }
+
+        let mut chars = from_control_char.chars();
+        out.extend(chars.next().unwrap_or_default().escape_debug());
+        rest = chars.as_str();
+    }
+    out.push_str(rest);
+    Cow::Owned(out)
+}
+
+/// Escapes all control characters except line breaks, including those of colours.
+fn escape_as_plain_text(text: &str) -> Cow<'_, str> {
+    let keep_colours = false;
+    escape_control_chars(text, keep_colours)
+}
+
+/// Prefixes each line with the syslog priority of `level`, if `stream` goes to the systemd journal
+/// (sd-daemon(3)). The stream's device and inode are compared, because a child process inherits
+/// `JOURNAL_STREAM` even if its output goes elsewhere.
+pub(crate) fn prefix_journal_priority(stream: impl AsFd, level: &str, text: String) -> String {
+    let is_this_stream =
+        |id| fstat(stream).is_ok_and(|stat| format!("{}:{}", stat.st_dev, stat.st_ino) == id);
+    if !std::env::var("JOURNAL_STREAM").is_ok_and(is_this_stream) {
+        return text;
+    }
+
+    // The syslog priorities are 3 for an error, 4 for a warning and 6 for information. `level` is
+    // either a log level or the name of an event.
+    let prefix = |line: &str| match level {
+        "error" | "failed" => "<3>",
+        "warn" | "warning" | "contested" | "host-unreachable" => "<4>",
+        // Untrusted text must not be able to choose its own priority.
+        _ if line.trim_start().starts_with('<') => "<6>",
+        _ => "",
+    };
+    let text = escape_as_plain_text(&text);
+    String::from_iter(
+        text.split_inclusive('\n')
+            .flat_map(|line| [prefix(line), line]),
+    )
+}
+
+/// Returns the length in bytes of the coloured word at the start of `text`, including its escape
+/// sequences.
+fn leading_coloured_word_len(text: &str) -> Option<usize> {
+    StatusColour::ALL.into_iter().find_map(|colour| {
+        let start_code = colour.ansi_style().to_string();
+        let reset_code = format!("{:#}", colour.ansi_style());
+        let word = text.strip_prefix(&start_code)?;
+        let end = word.find(char::is_control)?;
+        let is_closed = word.get(end..)?.starts_with(&reset_code);
+        is_closed.then_some(start_code.len() + end + reset_code.len())
+    })
+}
+
+/// Chooses the column to truncate: the widest one, but never the first column or a narrow column.
+struct WidestColumnPicker;
+
+impl Peaker for WidestColumnPicker {
+    fn peak(&mut self, _: &[usize], widths: &[usize]) -> Option<usize> {
+        let candidates = (1..widths.len()).filter(|column| widths[*column] > MIN_TRUNCATED_WIDTH);
+        candidates.max_by_key(|column| widths[*column])
+    }
+}
+
+/// Returns the width that tables must fit: `COLUMNS`, or else the terminal's width. Returns `None`
+/// if `COLUMNS` has no valid width and stdout is not a terminal.
+fn terminal_width() -> Option<usize> {
+    if let Ok(text) = std::env::var("COLUMNS")
+        && let Ok(width) = text.parse::<usize>()
+        && width > 0
+    {
+        return Some(width);
+    }
+    if !ConsolePrinter::is_terminal() {
+        return None;
+    }
+
+    match window_size() {
+        Ok(size) if size.columns > 0 => Some(size.columns.into()),
+        _ => Some(DEFAULT_TERMINAL_WIDTH),
+    }
+}
+
+/// Splits a space-separated list of column names.
+pub fn split_column_names(header: &str) -> Vec<&str> {
+    header.split(' ').collect()
+}
+
+/// Builds a table with control characters escaped. Escaping happens before the columns are
+/// measured, so that they stay aligned.
+fn build_escaped_table(
+    header: &[&str],
+    rows: impl IntoIterator<Item = Vec<String>>,
+    keep_colours: bool,
+) -> Table {
+    let mut builder = Builder::default();
+    builder.push_record(header.iter().copied());
+    for row in rows {
+        builder.push_record(
+            row.iter()
+                .map(|cell| escape_control_chars(cell, keep_colours).into_owned()),
+        );
+    }
+    builder.build()
 }
 
 #[cfg(test)]
