@@ -1,4 +1,12 @@
-//! Updates the nftables table that holds a router's access lists.
+//! Updates the nftables table that holds the access lists of a *router*, the network namespace that
+//! connects a tenant's networks.
+//!
+//! When containers come and go, the state that belongs to their addresses must be deleted:
+//!
+//! - The conntrack entries of *vacated* addresses, which containers have stopped using.
+//! - The logged refusals of *taken* addresses, which have a new owner. The *pair sets* log denied and
+//!   watched traffic as pairs of addresses.
+//! - The DNS results of *ended* addresses, which containers on this host have stopped using.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,8 +26,8 @@ pub(super) fn patch_nft_table_and_purge_old_ips(
     stale: &VacatedAndTakenAddresses,
 ) -> Result<()> {
     // Delete conntrack entries first, or an address's next owner would receive replies meant for
-    // the previous owner. Once the patch is applied, nothing would show that this cleanup is still
-    // due.
+    // the previous owner. If this process died after the patch instead, the table would look up to
+    // date, and no later run would delete them.
     delete_conntrack_flows_of_ips(&stale.vacated)?;
     // Delete the logged refusals of reassigned addresses, so that they are not attributed to the
     // new owner. Ignore a failure: the log is only informational, and must not keep the access
@@ -73,7 +81,8 @@ pub fn delete_conntrack_flows_of_ips(vacated: &BTreeSet<IpAddr>) -> Result<()> {
 }
 
 /// Deletes the elements of the timeout sets `sets` whose key contains one of `addresses`. Does
-/// nothing if the table is missing.
+/// nothing if the table is missing. `timeout` is only passed on: it applies to renewed elements,
+/// and there are none.
 fn delete_set_elements_for_ips(
     table: &'static str,
     sets: &[NftSet],
@@ -93,13 +102,14 @@ fn delete_set_elements_for_ips(
     for set in sets {
         let mut elements = table.read_element_counters(set)?;
         elements.retain(|element| element.key.iter().any(is_listed_address));
-        to_delete.extend(
-            elements
-                .iter()
-                .map(|element| SetElement::new(&set.name, &element.key, &[])),
-        );
+        let no_value = &[];
+        for element in &elements {
+            to_delete.push(SetElement::new(&set.name, &element.key, no_value));
+        }
     }
-    table.renew_and_delete_elements(&[], &to_delete, timeout)
+
+    let nothing_to_renew = &[];
+    table.renew_and_delete_elements(nothing_to_renew, &to_delete, timeout)
 }
 
 /// Adds or renews the elements `to_add` of timeout sets, and deletes the elements `to_delete`.

@@ -1,4 +1,6 @@
 //! Announces a link's addresses to its neighbours, after waiting until the link can send.
+//!
+//! The methods that run a step return whether that step changed something.
 
 use std::time::{Duration, Instant};
 
@@ -41,12 +43,12 @@ impl Executor<'_> {
         loop {
             self.interrupt.fail_if_interrupted()?;
             let current_link = link::find(self.host, port.as_str()).or_fail_with(error_message)?;
-            let must_wait = current_link.is_some_and(|link| {
-                link.port_state
-                    .is_some_and(|state| state != link::BR_STATE_FORWARDING)
-            });
-            if !must_wait || Instant::now() >= deadline {
-                return Ok(!must_wait);
+            let port_state = current_link.and_then(|link| link.port_state);
+            if port_state.is_none_or(|state| state == link::BR_STATE_FORWARDING) {
+                return Ok(true);
+            }
+            if Instant::now() >= deadline {
+                return Ok(false);
             }
 
             events
@@ -58,42 +60,44 @@ impl Executor<'_> {
     /// Waits for link events until a link that has a carrier is ready to send, and its bridge, if
     /// any, accepts its frames. A timeout is not an error.
     ///
-    /// The kernel builds the link's netlink message under the lock that linkwatch holds while it
-    /// processes all changed links. So once one end of a veth pair is ready, the other end is too.
+    /// For a veth pair, waiting for one end is enough. The kernel's linkwatch updates all changed
+    /// links under one lock, and the query for the link needs that lock too.
     pub fn wait_for_link_running(&mut self, side: NetnsSide, name: &IfName) -> Result<()> {
-        let error_message = || format!("cannot wait for `{name}`");
+        let error_message = || cannot_wait_message(name);
         let deadline = Instant::now() + LINK_RUNNING_TIMEOUT;
-        let interrupt = self.interrupt;
-        let mut events = None;
-
-        loop {
-            interrupt.fail_if_interrupted()?;
-            let current_link = link::find(self.netlink_for_side(side)?, name.as_str())
-                .or_fail_with(error_message)?;
-            let must_wait = |link: Link| {
-                let is_disabled = link.port_state == Some(link::BR_STATE_DISABLED);
-                link.carrier && (!link.running || is_disabled)
-            };
-            if !current_link.is_some_and(must_wait) || Instant::now() >= deadline {
-                return Ok(());
-            }
-
-            if let Some(events) = &events {
-                LinkMonitor::wait_for_change(events, interrupt, Some(deadline))
-                    .or_fail_with(error_message)?;
-                continue;
-            }
-
-            // The link may change before the subscription begins, so subscribe and then check the
-            // link once more before waiting.
-            let monitor = match (side, &self.target) {
-                (NetnsSide::Target, Some((netns, _))) => {
-                    netns.run_inside(LinkMonitor::subscribe)?
-                }
-                _ => LinkMonitor::subscribe(),
-            };
-            events = Some(monitor.or_fail_with(error_message)?);
+        if self.is_link_wait_over(side, name, deadline)? {
+            return Ok(());
         }
+
+        // The link may change before the subscription begins, so check it again before waiting.
+        let subscription = match (side, &self.target) {
+            (NetnsSide::Target, Some((netns, _))) => netns.run_inside(LinkMonitor::subscribe)?,
+            _ => LinkMonitor::subscribe(),
+        };
+        let events = subscription.or_fail_with(error_message)?;
+        while !self.is_link_wait_over(side, name, deadline)? {
+            events
+                .wait_for_change(self.interrupt, Some(deadline))
+                .or_fail_with(error_message)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the link is ready, has no carrier or is missing, or `deadline` has passed.
+    fn is_link_wait_over(
+        &mut self,
+        side: NetnsSide,
+        name: &IfName,
+        deadline: Instant,
+    ) -> Result<bool> {
+        self.interrupt.fail_if_interrupted()?;
+        let current_link = link::find(self.netlink_for_side(side)?, name.as_str())
+            .or_fail_with(|| cannot_wait_message(name))?;
+        let is_coming_up = |link: Link| {
+            let is_disabled = link.port_state == Some(link::BR_STATE_DISABLED);
+            link.carrier && (!link.running || is_disabled)
+        };
+        Ok(!current_link.is_some_and(is_coming_up) || Instant::now() >= deadline)
     }
 
     /// Sends a gratuitous ARP or an unsolicited neighbour advertisement for each address from
@@ -122,4 +126,8 @@ impl Executor<'_> {
         self.used_sockets.push(socket);
         Ok(true)
     }
+}
+
+fn cannot_wait_message(name: &IfName) -> String {
+    format!("cannot wait for `{name}`")
 }

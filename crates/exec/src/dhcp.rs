@@ -1,4 +1,6 @@
-//! Runs the DHCP and SLAAC steps, whose results come from servers and routers.
+//! Runs the DHCP and SLAAC steps, whose results come from servers and routers. Start at
+//! `apply_dhcp_step`. The methods below it request leases, release them, and turn router
+//! advertisements on and off. The free functions convert recorded leases for the DHCP clients.
 //!
 //! A method that runs a step returns `false` if the step changed nothing, so that a rollback does
 //! not undo it.
@@ -43,6 +45,43 @@ pub enum KeptLeaseOrNoReplyError {
     Kept(Box<AddressLease>),
     /// The request ended without an address.
     NoAddress(Error),
+}
+
+/// How a request for a lease ended, unless it failed.
+enum Reply {
+    Answered(DhcpOrSlaacResult),
+    /// No server answered, and the recorded lease may be reused.
+    Silence,
+}
+
+impl Reply {
+    fn from_answer(answer: Option<DhcpOrSlaacResult>) -> Self {
+        answer.map_or(Self::Silence, Self::Answered)
+    }
+}
+
+/// A recorded lease to use if no server answers.
+struct Fallback {
+    lease: AddressLease,
+    /// The lease in the form of a server's answer.
+    answer: DhcpOrSlaacResult,
+}
+
+impl Fallback {
+    /// Returns the request's previous lease, if that may be reused and lasts long enough.
+    fn for_request(request: &DhcpOrSlaacRequest) -> Option<Self> {
+        let lease = request.previous_lease.as_ref()?;
+        let has_time_left =
+            u64::from(lease.remaining_secs(unix_now_secs())) > MIN_LEASE_TIME_LEFT.as_secs();
+        if !request.keep_previous_on_timeout || !has_time_left {
+            return None;
+        }
+        let answer = lease_to_server_reply(lease)?;
+        Some(Self {
+            lease: lease.clone(),
+            answer,
+        })
+    }
 }
 
 impl Executor<'_> {
@@ -99,46 +138,48 @@ impl Executor<'_> {
         let deadline = self.wait_for_port_and_get_deadline(request)?;
         self.dhcp_deadline = Some(deadline);
 
-        // Find a recorded lease to use if no server answers.
-        let has_time_left = |lease: &AddressLease| {
-            u64::from(lease.remaining_secs(unix_now_secs())) > MIN_LEASE_TIME_LEFT.as_secs()
-        };
-        let fallback = match &request.previous_lease {
-            Some(lease) if request.keep_previous_on_timeout && has_time_left(lease) => {
-                lease_to_server_reply(lease).map(|reply| (lease.clone(), reply))
-            }
-            _ => None,
-        };
-
-        let response = match request.kind {
-            LeaseKind::Dhcp => self.request_dhcp4_lease(request, deadline, fallback.is_some()),
-            LeaseKind::Dhcp6 => self.request_dhcp6_lease(request, deadline, fallback.is_some()),
-            LeaseKind::Slaac => self
-                .solicit_slaac_addresses(request, deadline)
-                .map(DhcpOrSlaacResult::Slaac)
-                .map(Some),
-        };
-
-        // Without a reply, reuse the recorded lease, or go on without an address if the request is
-        // optional.
-        match (response, fallback) {
-            (Ok(None), Some((lease, response))) => {
-                self.acquired_leases.push(response);
-                self.unanswered
-                    .push(KeptLeaseOrNoReplyError::Kept(Box::new(lease)));
-            }
-            (Err(error), _)
+        let fallback = Fallback::for_request(request);
+        let reply = match self.send_request(request, deadline, fallback.is_some()) {
+            Ok(reply) => reply,
+            // An optional request goes on without an address.
+            Err(error)
                 if request.optional && !matches!(error.kind(), ErrorKind::Interrupted(_)) =>
             {
                 self.unanswered
                     .push(KeptLeaseOrNoReplyError::NoAddress(error));
+                return Ok(false);
             }
-            (response, _) => {
-                self.acquired_leases.extend(response?);
-                return Ok(true);
-            }
+            Err(error) => return Err(error),
+        };
+
+        if let Reply::Answered(answer) = reply {
+            self.acquired_leases.push(answer);
+        } else if let Some(Fallback { lease, answer }) = fallback {
+            self.acquired_leases.push(answer);
+            self.unanswered
+                .push(KeptLeaseOrNoReplyError::Kept(Box::new(lease)));
+            return Ok(false);
         }
-        Ok(false)
+        Ok(true)
+    }
+
+    /// Sends the request in the protocol of its kind. Silence is an error, unless `has_fallback` says
+    /// that the caller can reuse the previous lease.
+    fn send_request(
+        &mut self,
+        request: &DhcpOrSlaacRequest,
+        deadline: Instant,
+        has_fallback: bool,
+    ) -> Result<Reply> {
+        let answer = match request.kind {
+            LeaseKind::Dhcp => self.request_dhcp4_lease(request, deadline, has_fallback)?,
+            LeaseKind::Dhcp6 => self.request_dhcp6_lease(request, deadline, has_fallback)?,
+            LeaseKind::Slaac => {
+                let addresses = self.solicit_slaac_addresses(request, deadline)?;
+                Some(DhcpOrSlaacResult::Slaac(addresses))
+            }
+        };
+        Ok(Reply::from_answer(answer))
     }
 
     /// Waits until the bridge port forwards, so that requests reach the server. Returns the
@@ -150,27 +191,32 @@ impl Executor<'_> {
             return Ok(start + timeout);
         };
 
-        let forwarding_timeout = if request.is_user_timeout {
-            timeout
-        } else {
-            STP_FORWARDING_TIMEOUT
-        };
-        if !self.wait_for_forwarding_until(port, start + forwarding_timeout)? {
-            let seconds = forwarding_timeout.as_secs();
-            let message = format!("the bridge port `{port}` is not forwarding after {seconds} s");
-            return Err(Error::failed(message)
-                .with_hint("see `bridge -d link`: the spanning tree takes twice the forward delay")
-                .with_hint("pass a longer --dhcp-timeout, or none"));
-        }
-
         // A timeout that the user chose includes the wait for the bridge port to forward. The
         // default timeout starts after that wait.
-        let timeout_start = if request.is_user_timeout {
-            start
-        } else {
-            Instant::now()
-        };
-        Ok(timeout_start + timeout)
+        if request.is_user_timeout {
+            self.require_port_forwarding(port, start, timeout)?;
+            return Ok(start + timeout);
+        }
+        self.require_port_forwarding(port, start, STP_FORWARDING_TIMEOUT)?;
+        Ok(Instant::now() + timeout)
+    }
+
+    /// Waits until the bridge port forwards. Fails if it does not within `timeout` after `start`.
+    fn require_port_forwarding(
+        &mut self,
+        port: &IfName,
+        start: Instant,
+        timeout: Duration,
+    ) -> Result<()> {
+        if self.wait_for_forwarding_until(port, start + timeout)? {
+            return Ok(());
+        }
+
+        let seconds = timeout.as_secs();
+        let message = format!("the bridge port `{port}` is not forwarding after {seconds} s");
+        Err(Error::failed(message)
+            .with_hint("see `bridge -d link`: the spanning tree takes twice the forward delay")
+            .with_hint("pass a longer --dhcp-timeout, or none"))
     }
 
     /// Renews the previous lease if the link still has its address, and otherwise requests a lease.
@@ -189,9 +235,11 @@ impl Executor<'_> {
             .as_ref()
             .and_then(lease_to_dhcp4_binding);
         let mut previous_address = previous_binding.map(|binding| binding.address);
+        let mut may_fall_back = has_fallback && previous_address.is_some();
 
+        let sends_from_own_link = client.by_nic.is_none();
         if let Some(binding) = previous_binding
-            && client.by_nic.is_none()
+            && sends_from_own_link
             && self.client_link_has_ip(client, binding.address.into())?
         {
             // A client that still has the address renews it, while a client that has lost it
@@ -202,18 +250,19 @@ impl Executor<'_> {
             if let Some(lease) = self.run_in_client_netns(client, renew)? {
                 return Ok(Some(DhcpOrSlaacResult::V4(lease)));
             }
+
+            // The server may have refused to renew the lease, so neither ask for its address again
+            // nor fall back on it.
             previous_address = None;
+            may_fall_back = false;
         }
 
-        // Do not fall back on the recorded lease after a failed renewal, because the server may
-        // have refused to renew it.
-        let has_fallback = has_fallback && previous_address.is_some();
         let lease = self.run_in_client_netns(client, |client_config| {
             dhcp::request_lease(
                 client_config,
                 previous_address,
                 duration_until(deadline),
-                has_fallback,
+                may_fall_back,
                 interrupt,
             )
         })?;
@@ -297,7 +346,8 @@ impl Executor<'_> {
             .get_or_insert_with(|| Instant::now() + timeout);
         self.interrupt
             .sleep_for(pause.min(duration_until(deadline)))?;
-        let response = self.request_dhcp4_lease(request, deadline, false)?;
+        let has_fallback = false;
+        let response = self.request_dhcp4_lease(request, deadline, has_fallback)?;
         self.acquired_leases.extend(response);
         Ok(())
     }
@@ -419,13 +469,15 @@ impl Executor<'_> {
         let matching_routes = routes
             .iter()
             .filter(|route| route.link == link_index && route.destination.contains(server.into()));
-        let best =
-            matching_routes.max_by_key(|route| (route.destination.prefix(), Reverse(route.metric)));
-        Ok(match best.map(|route| route.gateway) {
-            Some(Some(IpAddr::V4(gateway))) => gateway,
-            Some(_) => server,
-            None => router.unwrap_or(server),
-        })
+        let Some(best) =
+            matching_routes.max_by_key(|route| (route.destination.prefix(), Reverse(route.metric)))
+        else {
+            return Ok(router.unwrap_or(server));
+        };
+        match best.gateway {
+            Some(IpAddr::V4(gateway)) => Ok(gateway),
+            _ => Ok(server),
+        }
     }
 
     fn enable_accept_ra(&mut self, ra_config: &AcceptRaConfig) -> Result<bool> {
@@ -444,13 +496,16 @@ impl Executor<'_> {
     /// routes that it learned from them.
     fn disable_ra_and_flush_slaac(&mut self, dev: &IfName) -> Result<bool> {
         let key = format!("net/ipv6/conf/{dev}/accept_ra");
-        let outcome = self
-            .target_netns()?
-            .run_inside(|| sysctl::get(&key).is_some().then(|| sysctl::set(&key, "0")))?;
-        let Some(result) = outcome else {
+        let has_ipv6_settings = self.target_netns()?.run_inside(|| -> Result<bool> {
+            if sysctl::get(&key).is_none() {
+                return Ok(false);
+            }
+            sysctl::set(&key, "0").or_fail_with(|| format!("cannot set `{key}`"))?;
+            Ok(true)
+        })??;
+        if !has_ipv6_settings {
             return Ok(false);
-        };
-        result.or_fail_with(|| format!("cannot set `{key}`"))?;
+        }
 
         let Ok(index) = self.cached_ifindex(NetnsSide::Target, dev)? else {
             return Ok(false);

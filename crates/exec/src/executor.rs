@@ -3,6 +3,9 @@
 //! A *step* is one planned change to the kernel. The *target* is the network namespace that an
 //! attachment is for. When `run_steps` runs a step that changes something, it pushes the step's
 //! inverse, if there is one, onto an undo stack.
+//!
+//! The table that exempts VLAN ports from connection tracking has no steps of its own, so every
+//! method that runs or undoes steps updates it afterwards.
 
 use std::os::fd::OwnedFd;
 use std::time::Instant;
@@ -171,26 +174,34 @@ impl<'a> Executor<'a> {
     }
 
     fn apply_port_security(&mut self, port: &SecuredPort) -> Result<()> {
-        // Add an ingress qdisc, to make CNI's `bandwidth` plugin fail on this port. The plugin
-        // would redirect frames through an ifb device, where they bypass the port security table
-        // (`skb_skip_tc_classify`).
-        //
-        // A link that is up drops frames while its qdiscs change (`dev_deactivate` in
-        // `qdisc_graft`, net/sched/sch_api.c), so only a new port gets the qdisc, and it is never
-        // removed.
         let name = &port.name;
-        if port.is_chained
-            && !matches!(link::find(self.host, name.as_str()), Ok(Some(link)) if link.up)
-        {
-            // Ignore errors: the qdisc already exists, or the kernel has no ingress qdisc.
-            let _ =
-                self.with_netlink_and_ifindex(NetnsSide::Host, name, qdisc::ensure_ingress_qdisc)?;
+        let may_have_later_cni_plugins = port.is_chained;
+        if may_have_later_cni_plugins {
+            self.block_bandwidth_plugin(name)?;
         }
 
         PortIngressTable(name)
             .create_or_replace(&port.build_nft_chains())
             .or_fail_with(|| format!("cannot enforce port security on `{name}`"))
             .map_err(|error| error.with_hint("it needs a kernel with CONFIG_NF_TABLES_NETDEV"))
+    }
+
+    /// Adds an ingress qdisc, to make CNI's `bandwidth` plugin fail on this port. The plugin would
+    /// redirect frames through an ifb device, where they bypass the port security table
+    /// (`skb_skip_tc_classify`).
+    fn block_bandwidth_plugin(&mut self, port: &IfName) -> Result<()> {
+        // A link that is up drops frames while its qdiscs change (`dev_deactivate` in `qdisc_graft`,
+        // net/sched/sch_api.c), so only a new port gets the qdisc, and it is never removed.
+        if let Ok(Some(link)) = link::find(self.host, port.as_str())
+            && link.up
+        {
+            return Ok(());
+        }
+
+        // Ignore the kernel's error: the qdisc already exists, or the kernel has no ingress qdisc.
+        let _ =
+            self.with_netlink_and_ifindex(NetnsSide::Host, port, qdisc::ensure_ingress_qdisc)?;
+        Ok(())
     }
 
     /// Runs one step. Returns `false` if it is known to have changed nothing, so that a rollback
@@ -243,6 +254,7 @@ impl<'a> Executor<'a> {
                 mac,
                 addresses,
             } => self.announce_addresses(dev, port.as_ref(), *mac, addresses),
+            // Each of these groups of steps has its own module.
             Step::Router(router, step) => self.apply_router_step(router, step),
             Step::Lan(step) => self.apply_host_ip_config_step(step),
             Step::Ovs(step) => self.apply_ovs_step(step),

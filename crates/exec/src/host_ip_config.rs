@@ -72,6 +72,7 @@ impl Executor<'_> {
                 limited,
                 before,
             } => self.set_bridge_mtu_if(bridge, |current_mtu| current_mtu == *limited, *before),
+            // The remaining steps build their own error messages.
             HostIpConfigStep::Confirm {
                 dev,
                 mac,
@@ -114,9 +115,11 @@ impl Executor<'_> {
         Ok(())
     }
 
-    /// Sets a bridge's MTU if `needs_change` accepts its current MTU. The condition is needed
-    /// because the kernel adapts a bridge's MTU to its ports unless it was set explicitly
-    /// (`br_mtu_auto_adjust` in net/bridge/br_if.c), and does not report which case applies.
+    /// Sets a bridge's MTU if `needs_change` accepts its current MTU.
+    ///
+    /// The kernel may already have adapted the MTU to the bridge's ports. It does that unless the
+    /// MTU was set explicitly (`br_mtu_auto_adjust` in net/bridge/br_if.c), and does not report
+    /// which case applies.
     fn set_bridge_mtu_if(
         &mut self,
         bridge: &IfName,
@@ -209,7 +212,11 @@ fn set_ipv6_prefix_length(
     };
 
     // On failure, restore the old address here: the executor undoes only the steps that succeeded.
-    replace_address(before, ip).or_else(|error| replace_address(ip, before).and(Err(error)))
+    if let Err(error) = replace_address(before, ip) {
+        replace_address(ip, before)?;
+        return Err(error);
+    }
+    Ok(())
 }
 
 fn host_ip_config_step_error(step: &HostIpConfigStep, error: KernelError) -> Error {

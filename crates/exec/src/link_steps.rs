@@ -1,5 +1,8 @@
 //! Runs the basic link, address and route steps in the kernel. A method that runs a step returns
 //! `false` if the step changed nothing, so that a rollback does not undo it.
+//!
+//! The *target* is the network namespace of a container. An *owner mark* is the text in a link's
+//! alias by which netpipe recognises the link.
 
 use std::os::fd::AsFd;
 
@@ -90,13 +93,12 @@ impl Executor<'_> {
 
     /// Creates a veth pair from the host into the target, with its host end in the planned bridge.
     pub(super) fn create_host_veth_pair(&mut self, pair: &HostToTargetVeth) -> Result<bool> {
-        let mut result = match (pair.master, &pair.bridge) {
-            (None, Some(_)) => {
-                let bridge = self.require_bridge_ifindex(pair)?;
-                self.create_veth_with_master(pair, Some(bridge))?
-            }
-            (planned, _) => self.create_veth_with_master(pair, planned)?,
-        };
+        // `pair.bridge` is the bridge's name, and `pair.master` its index if the plan knew that.
+        let mut master = pair.master;
+        if master.is_none() && pair.bridge.is_some() {
+            master = Some(self.require_bridge_ifindex(pair)?);
+        }
+        let mut result = self.create_veth_with_master(pair, master)?;
 
         // The kernel returns EINVAL for a master index that no longer exists (`do_set_master` in
         // net/core/rtnetlink.c). The bridge was deleted after planning and may have been recreated,
@@ -166,7 +168,10 @@ impl Executor<'_> {
         let netlink = self.netlink_for_side(side)?;
         let named_link = link::find(netlink, name.as_str()).or_fail_with(error_message)?;
         let mut owned_link = named_link.filter(|link| link.matches_mac_or_owner_mark(mac, mark));
-        if let (None, NetnsSide::Target, Some(mark)) = (&owned_link, side, mark) {
+        if owned_link.is_none()
+            && side == NetnsSide::Target
+            && let Some(mark) = mark
+        {
             // The link may have been renamed inside the target, so search by owner mark.
             let mut links = link::list(netlink).or_fail_with(error_message)?.into_iter();
             owned_link = links.find(|link| link.alias.as_deref() == Some(mark));
@@ -365,7 +370,7 @@ mod tests {
     use netpipe_sys::netlink::KernelError;
 
     #[test]
-    fn a_link_that_vanished_is_told_from_one_that_is_refused() {
+    fn only_the_error_for_a_vanished_link_gets_that_hint() {
         let name = "eth1".parse().unwrap();
         let step = Step::SetUp {
             side: NetnsSide::Target,

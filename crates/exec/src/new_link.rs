@@ -1,4 +1,5 @@
-//! Creates links directly in the target: dummies, macvlans, ipvlans and IPoIB children.
+//! Creates links directly in the target, a container's network namespace: dummies, macvlans,
+//! ipvlans and IPoIB children. A method that runs a step returns whether the step changed anything.
 
 use std::os::fd::AsFd;
 use std::time::Duration;
@@ -17,34 +18,16 @@ use netpipe_sys::signal::Interrupt;
 /// How long `retry_on_errno` retries. The kernel may take this long to delete the links of a
 /// destroyed namespace.
 const ERRNO_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Retries `work` while it fails with `errno`, up to a timeout. For example, a macvlan in a
-/// destroyed namespace keeps its parent and its MAC until the kernel deletes it, and no event
-/// reports that deletion.
-pub(super) fn retry_on_errno(
-    interrupt: &Interrupt,
-    errno: i32,
-    mut work: impl FnMut() -> KernelResult<()>,
-) -> KernelResult<()> {
-    let deadline = interrupt.retry_timer(ERRNO_RETRY_TIMEOUT, ERRNO_RETRY_TIMEOUT / 500);
-    loop {
-        let result = work();
-        let should_retry = result.as_ref().is_err_and(|error| error.errno == errno);
-        if !should_retry || !deadline.sleep_before_retry().unwrap_or(false) {
-            return result;
-        }
-    }
-}
+const ERRNO_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Executor<'_> {
     pub(super) fn create_link_in_target(&mut self, spec: &NewTargetLink) -> Result<bool> {
         // A dummy has no parent, so its index is never used.
         let parent_index = match &spec.spec {
             DummyOrSubinterfaceSpec::Dummy => Ok(0),
-            DummyOrSubinterfaceSpec::OnNic {
-                parent: parent_index,
-                ..
-            } => self.cached_ifindex(NetnsSide::Host, parent_index)?,
+            DummyOrSubinterfaceSpec::OnNic { parent, .. } => {
+                self.cached_ifindex(NetnsSide::Host, parent)?
+            }
         };
         let link = NewLinkParams {
             netns: Some(self.target_netns()?.as_fd()),
@@ -118,6 +101,29 @@ impl Executor<'_> {
     }
 }
 
+/// Retries `work` while it fails with `errno`, up to a timeout. For example, a macvlan in a
+/// destroyed namespace keeps its parent and its MAC until the kernel deletes it, and no event
+/// reports that deletion.
+pub(super) fn retry_on_errno(
+    interrupt: &Interrupt,
+    errno: i32,
+    mut work: impl FnMut() -> KernelResult<()>,
+) -> KernelResult<()> {
+    let deadline = interrupt.retry_timer(ERRNO_RETRY_TIMEOUT, ERRNO_RETRY_INTERVAL);
+    loop {
+        let result = work();
+        let should_retry = result.as_ref().is_err_and(|error| error.errno == errno);
+        if !should_retry {
+            return result;
+        }
+        // A signal ends the retries, like the timeout.
+        let has_time_left = deadline.sleep_before_retry().unwrap_or(false);
+        if !has_time_left {
+            return result;
+        }
+    }
+}
+
 fn link_creation_error(spec: &NewTargetLink, error: KernelError) -> Error {
     let NewTargetLink {
         ifname, spec: kind, ..
@@ -131,6 +137,7 @@ fn link_creation_error(spec: &NewTargetLink, error: KernelError) -> Error {
         }
     };
 
+    // A hint that starts with "or" adds a cause to those that the error already gives.
     match (errno, parent) {
         (libc::EEXIST, _) => wrapped.with_hint(format!(
             "`{ifname}` already exists in the target; specify another name with --ifname"

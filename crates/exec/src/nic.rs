@@ -1,6 +1,6 @@
 //! Runs the steps for links on a host NIC: VLAN links, the host shim, and routes through the shim.
 //! The *host shim* is the host's own macvlan or ipvlan, through which it reaches the containers on
-//! that NIC.
+//! that NIC. A *mark* is the text in a link's alias by which netpipe recognises the link.
 
 use crate::Executor;
 use crate::kernel_error::wrap_kernel_error;
@@ -14,6 +14,7 @@ use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::route::{self, Route};
 
 impl Executor<'_> {
+    /// Runs one step, and returns `false` if it is known to have changed nothing.
     pub(super) fn apply_nic_subinterface_step(
         &mut self,
         step: &NicSubinterfaceStep,
@@ -55,16 +56,15 @@ impl Executor<'_> {
             }
             NicSubinterfaceStep::AddHostRoute(route) => {
                 self.with_netlink_and_ifindex(NetnsSide::Host, &route.dev, |host, index| {
-                    add_host_route_for_container(host, index, route)
+                    add_host_route(host, index, route)
                 })?
             }
             NicSubinterfaceStep::DelHostRoute(route) => {
                 let deleted = match self.cached_ifindex(NetnsSide::Host, &route.dev)? {
+                    Ok(index) => delete_host_route(self.host, index, route),
                     // The route and its neighbour entry were deleted together with the link.
                     Err(error) if error.is_not_found() => Ok(false),
-                    index => {
-                        index.and_then(|index| delete_route_to_container(self.host, index, route))
-                    }
+                    Err(error) => Err(error),
                 };
                 return deleted.map_err(|error| vlan_or_shim_step_error(step, error));
             }
@@ -97,7 +97,7 @@ fn build_host_link_params<'a>(
 
 /// Adds the host route and, if `host_route` has a MAC, a permanent neighbour entry. If adding the
 /// route fails, removes the neighbour entry again.
-fn add_host_route_for_container(
+fn add_host_route(
     host: &mut NetlinkSocket,
     index: u32,
     host_route: &HostRouteToContainer,
@@ -105,26 +105,28 @@ fn add_host_route_for_container(
     if let Some(mac) = host_route.mac {
         neigh::set_permanent(host, index, host_route.ip, mac)?;
     }
-    let added = route::add(host, &build_host_route_to_container(host_route, index));
+    let added = route::add(host, &build_host_route(host_route, index));
     if added.is_err() && host_route.mac.is_some() {
         let _ = neigh::delete(host, index, host_route.ip);
     }
     added
 }
 
-fn delete_route_to_container(
+/// Deletes the host route, and its neighbour entry even if deleting the route fails. Returns whether
+/// the route existed.
+fn delete_host_route(
     host: &mut NetlinkSocket,
     index: u32,
     host_route: &HostRouteToContainer,
 ) -> KernelResult<bool> {
-    let deleted = route::delete(host, &build_host_route_to_container(host_route, index));
+    let deleted = route::delete(host, &build_host_route(host_route, index));
     if host_route.mac.is_some() {
         neigh::delete(host, index, host_route.ip)?;
     }
     deleted
 }
 
-fn build_host_route_to_container(host_route: &HostRouteToContainer, link: u32) -> Route {
+fn build_host_route(host_route: &HostRouteToContainer, link: u32) -> Route {
     Route {
         source: host_route.source,
         ..Route::new(host_route.ip.into(), None, link, None)

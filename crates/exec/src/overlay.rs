@@ -28,14 +28,16 @@ pub(super) fn create_tunnel_from_host_or_hub(
     desired: &DesiredOverlayLink,
     netns: &Netns,
 ) -> Result<()> {
-    let open = |name: &String| {
-        RouterNetnsHandle::open(name)?
-            .ok_or_else(|| Error::failed(format!("the hub `{name}` no longer exists")))
+    let result = match &desired.underlay_netns {
+        Some(name) => {
+            let Some(mut hub) = RouterNetnsHandle::open(name)? else {
+                return Err(Error::failed(format!("the hub `{name}` no longer exists")));
+            };
+            create_tunnel_or_wireguard_link(&mut hub.netlink, desired, netns)
+        }
+        None => create_tunnel_or_wireguard_link(host, desired, netns),
     };
-    let mut hub = desired.underlay_netns.as_ref().map(open).transpose()?;
-    let underlay = hub.as_mut().map_or(host, |hub| &mut hub.netlink);
-    create_tunnel_or_wireguard_link(underlay, desired, netns)
-        .map_err(|error| tunnel_creation_error(desired, error))
+    result.map_err(|error| tunnel_creation_error(desired, error))
 }
 
 /// Creates the link in `netns`, through a socket in the underlay. A link without `encap` is a
@@ -50,10 +52,7 @@ fn create_tunnel_or_wireguard_link(
         return wireguard::add_link_in_other_netns(underlay, name, *mtu, netns.as_fd());
     };
 
-    // Before Linux 6.15, GRE sends from the namespace in which it was created, so create it in the
-    // underlay and then move it.
-    let must_move = encap.kind.is_gre();
-    let params = tunnel::NewTunnelParams {
+    let mut params = tunnel::NewTunnelParams {
         fragments: false,
         name,
         encap,
@@ -61,14 +60,17 @@ fn create_tunnel_or_wireguard_link(
         mac: *mac,
         mtu: *mtu,
         group: 0,
-        netns: (!must_move).then(|| netns.as_fd()),
+        netns: None,
     };
-
-    if !must_move {
+    if !encap.kind.is_gre() {
+        params.netns = Some(netns.as_fd());
         return tunnel::add(underlay, &params);
     }
 
-    // Delete a link that an earlier attempt created in the underlay but did not move.
+    // Before Linux 6.15, GRE sends from the namespace in which it was created, so create it in the
+    // underlay and then move it.
+
+    // First delete a link that an earlier attempt created in the underlay but did not move.
     let leftover = tunnel::find(underlay, name.as_str())?;
     if leftover.is_some_and(|leftover| leftover.encap.id == encap.id) {
         link::delete(underlay, name)?;
@@ -137,12 +139,22 @@ pub fn try_tunnel_in_scratch_netns(
         create_tunnel_or_wireguard_link(&mut NetlinkSocket::open()?, desired, &overlay)
     })?;
     result.map_err(|error| tunnel_creation_error(desired, error))?;
-    if desired.encap.is_some() {
+    let is_wireguard = desired.encap.is_none();
+    if !is_wireguard {
         return Ok(None);
     }
 
     let device = overlay.run_inside(|| {
-        wireguard::configure_device(&desired.name, private_key, 0, &[], &[])?;
+        let any_port = 0;
+        let no_removed_peers = &[];
+        let no_added_peers = &[];
+        wireguard::configure_device(
+            &desired.name,
+            private_key,
+            any_port,
+            no_removed_peers,
+            no_added_peers,
+        )?;
         wireguard::get_device(&desired.name)
     })?;
     Ok(device
@@ -153,8 +165,8 @@ pub fn try_tunnel_in_scratch_netns(
 /// Sets the route to `ip`, an address on another host, in the router namespace `netns`. Deletes
 /// that route if `route` is `None`. Does nothing if the router or its VXLAN link is missing.
 ///
-/// Reads only one interface index from the kernel, and uses a netlink port id whose events the
-/// agent ignores.
+/// Reads only one interface index from the kernel. Uses a netlink port id whose events netpipe's
+/// daemon ignores, so that the daemon does not react to this change.
 pub fn set_or_delete_remote_container_route(
     netns: &str,
     ip: IpAddr,

@@ -1,4 +1,5 @@
-//! Runs the steps for Open vSwitch.
+//! Runs the steps for Open vSwitch. A `mark` is the text by which netpipe recognises its own
+//! bridges and ports.
 
 use crate::Executor;
 use netpipe_base::{Result, ResultExt};
@@ -9,15 +10,16 @@ use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{addr, ethtool, link};
 
 impl Executor<'_> {
+    /// Runs one step, and returns `false` if it is known to have changed nothing.
     pub(super) fn apply_ovs_step(&mut self, step: &OvsStep) -> Result<bool> {
         // Only adding a bridge or a port can be interrupted: the other steps may be part of a
         // rollback.
-        let interruptible = self.interrupt;
-        let uninterrupted = Interrupt::default();
+        let user_interrupt = self.interrupt;
+        let no_interrupt = Interrupt::default();
         match step {
             OvsStep::AddBridge { db, bridge } => {
                 self.ifindex_cache.clear();
-                self.with_ovsdb_client(interruptible, db, |client| {
+                self.with_ovsdb_client(user_interrupt, db, |client| {
                     ovsdb::add_bridge(client, bridge)
                 })
                 .map(|()| true)
@@ -28,21 +30,21 @@ impl Executor<'_> {
                 mark,
                 only_unused,
             } => {
-                if *only_unused && self.host_link_has_address(name)? {
-                    return Ok(false);
-                }
-                self.ifindex_cache.clear();
                 let deletion = if *only_unused {
+                    if self.host_link_has_address(name)? {
+                        return Ok(false);
+                    }
                     OvsBridgeDeletion::OnlyIfUnused
                 } else {
                     OvsBridgeDeletion::WithPorts
                 };
-                self.with_ovsdb_client(&uninterrupted, db, |client| {
+                self.ifindex_cache.clear();
+                self.with_ovsdb_client(&no_interrupt, db, |client| {
                     ovsdb::delete_bridge_if_owned(client, name, mark, deletion)
                 })
             }
             OvsStep::MarkBridge { db, name, mark, .. } => self
-                .with_ovsdb_client(&uninterrupted, db, |client| {
+                .with_ovsdb_client(&no_interrupt, db, |client| {
                     ovsdb::set_bridge_owner_mark(client, name, mark)
                 })
                 .map(|()| true),
@@ -52,20 +54,20 @@ impl Executor<'_> {
                 setting,
                 before,
             } => self
-                .with_ovsdb_client(&uninterrupted, db, |client| {
+                .with_ovsdb_client(&no_interrupt, db, |client| {
                     ovsdb::apply_bridge_setting(client, name, *setting, *before)
                 })
                 .map(|()| true),
             OvsStep::AddPort { db, port } => self
-                .with_ovsdb_client(interruptible, db, |client| ovsdb::add_port(client, port))
+                .with_ovsdb_client(user_interrupt, db, |client| ovsdb::add_port(client, port))
                 .map(|()| true),
             OvsStep::SetPort { db, port, before } => self
-                .with_ovsdb_client(&uninterrupted, db, |client| {
+                .with_ovsdb_client(&no_interrupt, db, |client| {
                     ovsdb::update_port(client, port, before)
                 })
                 .map(|()| true),
             OvsStep::DelPort { db, name, mark } => {
-                self.with_ovsdb_client(&uninterrupted, db, |client| {
+                self.with_ovsdb_client(&no_interrupt, db, |client| {
                     ovsdb::delete_port_if_owned(client, name, mark)
                 })
             }

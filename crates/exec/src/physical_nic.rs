@@ -1,5 +1,9 @@
 //! Moves host NICs into a target and back. In any namespace, a NIC is found by its *owner mark*,
 //! the text that netpipe has put in its alias, because its name can change.
+//!
+//! A NIC's `name` is its name on the host, and its `ifname` is its name in the target. A wireless
+//! NIC belongs to a *radio*, which the kernel calls a wiphy. A method that runs a step returns
+//! whether the step changed anything.
 
 use std::os::fd::AsFd;
 
@@ -22,8 +26,9 @@ impl Executor<'_> {
         }
     }
 
-    /// Finds the NIC by its owner mark and its kind. A container could give the same mark to a link
-    /// of its own, but cannot create a link without a kind, which only hardware has.
+    /// Finds the NIC by its owner mark and its kind. The kind guards against a container that
+    /// copies the mark to a link of its own: only hardware has no kind, and a container cannot
+    /// create that.
     fn find_nic_by_owner_mark(
         &mut self,
         side: NetnsSide,
@@ -57,7 +62,8 @@ impl Executor<'_> {
                 .with_hint("specify another name with --ifname"));
         }
 
-        // Move the NIC. A wireless NIC can only move together with its radio.
+        // Move the NIC. A wireless NIC can only move together with its radio. Copy the namespace's
+        // descriptor, because `netns` borrows the executor.
         let netns = netns
             .as_fd()
             .try_clone_to_owned()
@@ -148,6 +154,7 @@ impl Executor<'_> {
             .or_fail_with(error_message)?
             .is_some()
         {
+            // Report the taken name in the same way as if the kernel had refused it.
             let error = KernelError {
                 errno: libc::EEXIST,
                 text: None,

@@ -1,5 +1,7 @@
 //! Adds and deletes the temporary copy of an address that keeps it usable while the address is
-//! being changed.
+//! being changed. The copy is the same IP address with the prefix length /32 or /128.
+//!
+//! A method that runs a step returns whether the step changed anything.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -27,8 +29,14 @@ impl Executor<'_> {
     }
 
     pub(super) fn delete_placeholder_address(&mut self, dev: &IfName, ip: IpAddr) -> Result<bool> {
+        // The real address must be able to receive packets before its copy goes.
         self.wait_for_ipv6_address_ready(ip)?;
-        self.apply_link_step(&Step::new_delete_address(NetnsSide::Target, dev, ip.into()))
+        let host_prefix = ip.into();
+        self.apply_link_step(&Step::new_delete_address(
+            NetnsSide::Target,
+            dev,
+            host_prefix,
+        ))
     }
 
     /// Waits until a new IPv6 address can receive packets, which is when `addrconf_dad_work` in
@@ -45,6 +53,7 @@ impl Executor<'_> {
             let is_ready =
                 ipv6_address_has_local_routes(self.netlink_for_side(NetnsSide::Target)?, ip)
                     .or_fail_with(|| format!("cannot wait for the address {ip}"))?;
+            // A signal ends the wait, like the timeout.
             if is_ready || !deadline.sleep_before_retry().unwrap_or(false) {
                 return Ok(());
             }

@@ -1,4 +1,5 @@
-//! Runs the steps of [`PolicyRoutingStep`] in the target.
+//! Runs the steps of [`PolicyRoutingStep`] in the target, a container's network namespace. They add
+//! and delete routes outside the main table, and the rules that select those tables.
 
 use crate::Executor;
 use crate::kernel_error::{ignore_already_exists, ignore_not_found, wrap_kernel_error};
@@ -13,40 +14,40 @@ impl Executor<'_> {
     pub(super) fn apply_policy_routing_step(&mut self, step: &PolicyRoutingStep) -> Result<bool> {
         let outcome = match step {
             PolicyRoutingStep::AddRoute { dev, route } => {
-                self.with_netlink_and_ifindex(NetnsSide::Target, dev, |netlink, link| {
-                    ignore_already_exists(policy_routing::add_non_main_table_route(
-                        netlink,
-                        &route_with_ifindex(route, link),
-                    ))
-                })?
+                let added =
+                    self.with_netlink_and_ifindex(NetnsSide::Target, dev, |netlink, link| {
+                        let route = route_with_ifindex(route, link);
+                        let result = policy_routing::add_non_main_table_route(netlink, &route);
+                        ignore_already_exists(result)
+                    });
+                added?
             }
-            PolicyRoutingStep::DelRoute { dev, route } => ignore_not_found(
-                self.with_netlink_and_ifindex(NetnsSide::Target, dev, |netlink, link| {
-                    policy_routing::delete_non_main_table_route(
-                        netlink,
-                        &route_with_ifindex(route, link),
-                    )
-                })?,
-            ),
-            PolicyRoutingStep::AddRule(rule) => policy_routing::add_source_rule_if_absent(
-                self.netlink_for_side(NetnsSide::Target)?,
-                *rule,
-            ),
+            PolicyRoutingStep::DelRoute { dev, route } => {
+                let deleted =
+                    self.with_netlink_and_ifindex(NetnsSide::Target, dev, |netlink, link| {
+                        let route = route_with_ifindex(route, link);
+                        policy_routing::delete_non_main_table_route(netlink, &route)
+                    })?;
+                // A missing link has no routes either.
+                ignore_not_found(deleted)
+            }
+            PolicyRoutingStep::AddRule(rule) => {
+                let netlink = self.netlink_for_side(NetnsSide::Target)?;
+                policy_routing::add_source_rule_if_absent(netlink, *rule)
+            }
             PolicyRoutingStep::DelRule(rule) => {
-                ignore_not_found(policy_routing::delete_source_rule(
-                    self.netlink_for_side(NetnsSide::Target)?,
-                    *rule,
-                ))
+                let netlink = self.netlink_for_side(NetnsSide::Target)?;
+                ignore_not_found(policy_routing::delete_source_rule(netlink, *rule))
             }
         };
         outcome.map_err(|error| policy_routing_step_error(step, error))
     }
 }
 
-fn route_with_ifindex(route: &NonMainTableRoute, link: u32) -> NonMainTableRoute {
-    let mut route = route.clone();
-    route.route.link = link;
-    route
+fn route_with_ifindex(table_route: &NonMainTableRoute, link: u32) -> NonMainTableRoute {
+    let mut table_route = table_route.clone();
+    table_route.route.link = link;
+    table_route
 }
 
 fn policy_routing_step_error(step: &PolicyRoutingStep, error: KernelError) -> Error {

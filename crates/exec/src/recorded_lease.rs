@@ -9,7 +9,8 @@ use netpipe_sys::dhcp::{Dhcp4Lease, DhcpOrSlaacResult};
 use netpipe_sys::dhcp6::Dhcp6Lease;
 
 /// Rebuilds the reply that granted a lease, or returns `None` for a SLAAC address. Its renew and
-/// rebind times are zero, so that the DHCP renewer at once starts asking any server.
+/// rebind times are zero, so that the process that renews the lease at once starts asking any
+/// server.
 pub(super) fn lease_to_server_reply(lease: &AddressLease) -> Option<DhcpOrSlaacResult> {
     lease_to_dhcp4_reply(lease)
         .map(DhcpOrSlaacResult::V4)
@@ -32,18 +33,6 @@ fn lease_to_dhcp4_reply(lease: &AddressLease) -> Option<Dhcp4Lease> {
         .filter_map(ip_to_ipv4)
         .collect();
 
-    let unspecified = Ipv4Addr::UNSPECIFIED;
-    let routes = lease.routes.iter().filter_map(|route| {
-        let via = route.via.and_then(ip_to_ipv4).unwrap_or(unspecified);
-        Some((
-            ip_to_ipv4(route.destination.ip())?,
-            route.destination.prefix(),
-            via,
-        ))
-    });
-    // Classless routes override the router option, so they must include the default route.
-    let routes = routes.chain(routers.first().map(|router| (unspecified, 0, *router)));
-
     Some(Dhcp4Lease {
         address: binding.address,
         mask: ip_to_ipv4(lease.address.mask())?,
@@ -51,13 +40,42 @@ fn lease_to_dhcp4_reply(lease: &AddressLease) -> Option<Dhcp4Lease> {
         seconds: lease.seconds,
         renew: 0,
         rebind: 0,
-        routes: (!lease.routes.is_empty()).then(|| routes.collect()),
+        routes: rebuild_classless_routes(lease, routers.first().copied()),
         routers,
         mtu: lease.mtu.and_then(|mtu| mtu.try_into().ok()),
         dns: lease.dns.iter().copied().filter_map(ip_to_ipv4).collect(),
         search: lease.search.clone(),
         domain: lease.domain.clone(),
     })
+}
+
+/// A classless static route (RFC 3442): destination, prefix length and router.
+type ClasslessRoute = (Ipv4Addr, u8, Ipv4Addr);
+
+/// Returns the lease's routes as a server would send them, or `None` if it has none. They override the
+/// router option, so they include the default route through `default_router`.
+fn rebuild_classless_routes(
+    lease: &AddressLease,
+    default_router: Option<Ipv4Addr>,
+) -> Option<Vec<ClasslessRoute>> {
+    if lease.routes.is_empty() {
+        return None;
+    }
+
+    let mut routes = Vec::new();
+    for route in &lease.routes {
+        if let IpAddr::V4(destination) = route.destination.ip() {
+            let router = route
+                .via
+                .and_then(ip_to_ipv4)
+                .unwrap_or(Ipv4Addr::UNSPECIFIED);
+            routes.push((destination, route.destination.prefix(), router));
+        }
+    }
+    if let Some(router) = default_router {
+        routes.push((Ipv4Addr::UNSPECIFIED, 0, router));
+    }
+    Some(routes)
 }
 
 fn lease_to_dhcp6_reply(lease: &AddressLease) -> Option<Dhcp6Lease> {

@@ -32,7 +32,7 @@ impl Executor<'_> {
     ) -> Result<bool> {
         // A new port is a veth pair, whose other end goes into the target or stays on the host.
         let host_netns;
-        let peer = match step {
+        let peer_netns = match step {
             RouterStep::AddPort {
                 side: NetnsSide::Target,
                 ..
@@ -43,21 +43,35 @@ impl Executor<'_> {
             }
             _ => None,
         };
-
         if matches!(step, RouterStep::AddPort { .. } | RouterStep::DelPort(_)) {
             self.ifindex_cache.clear();
         }
-        let HostOrRouterNetns::Router(name) = location else {
-            return run_step_and_delete_stale_flows(self.host, location, step, peer);
-        };
 
+        match location {
+            HostOrRouterNetns::Host => {
+                run_step_and_delete_stale_flows(self.host, location, step, peer_netns)
+            }
+            HostOrRouterNetns::Router(name) => {
+                self.apply_step_in_router(name, location, step, peer_netns)
+            }
+        }
+    }
+
+    /// Runs a step in the router `name`, which `location` refers to.
+    fn apply_step_in_router(
+        &mut self,
+        name: &str,
+        location: &HostOrRouterNetns,
+        step: &RouterStep,
+        peer_netns: Option<&Netns>,
+    ) -> Result<bool> {
         // Reuse the handle that the previous step opened, if it is for this router.
         let is_open = self
             .router
             .as_ref()
             .is_some_and(|(open_name, _)| open_name == name);
         if !is_open {
-            self.router = RouterNetnsHandle::open(name)?.map(|router| (name.clone(), router));
+            self.router = RouterNetnsHandle::open(name)?.map(|router| (name.to_owned(), router));
         }
         let Some((_, RouterNetnsHandle { netns, netlink })) = &mut self.router else {
             return Err(
@@ -70,8 +84,9 @@ impl Executor<'_> {
             RouterStep::AddTunnel(tunnel) => {
                 overlay::create_tunnel_from_host_or_hub(self.host, tunnel, netns).map(|()| true)
             }
-            _ => netns
-                .run_inside(|| run_step_and_delete_stale_flows(netlink, location, step, peer))?,
+            _ => netns.run_inside(|| {
+                run_step_and_delete_stale_flows(netlink, location, step, peer_netns)
+            })?,
         };
         result.map_err(|error| error.with_prefix(&format!("in router `{name}`")))
     }
@@ -86,6 +101,8 @@ fn run_step_and_delete_stale_flows(
     peer: Option<&Netns>,
 ) -> Result<bool> {
     let changed = apply_step_in_current_netns(netlink, step, peer)?;
+    // The steps for a tenant's exit, where its outbound traffic leaves, delete their stale flows
+    // themselves.
     let is_cleanup_itself = matches!(step, RouterStep::Exit(_));
     if changed
         && !is_cleanup_itself
@@ -97,7 +114,7 @@ fn run_step_and_delete_stale_flows(
 }
 
 /// Runs a step in this thread's network namespace, which `netlink` must belong to. `peer` is the
-/// namespace for the other end of a new port.
+/// namespace for the other end of a new port. The arms that do not return always count as a change.
 fn apply_step_in_current_netns(
     netlink: &mut NetlinkSocket,
     step: &RouterStep,
@@ -107,8 +124,8 @@ fn apply_step_in_current_netns(
         RouterStep::AddPort {
             port,
             port_mac,
-            name,
-            mac,
+            name: peer_name,
+            mac: peer_mac,
             mtu,
             ..
         } => {
@@ -121,8 +138,8 @@ fn apply_step_in_current_netns(
                 mac: *port_mac,
                 mtu: *mtu,
                 peer_mtu: *mtu,
-                peer_name: name,
-                peer_mac: *mac,
+                peer_name,
+                peer_mac: *peer_mac,
                 peer_netns: peer.as_fd(),
             };
             create_or_replace_veth_port(netlink, &veth)?;
@@ -131,13 +148,15 @@ fn apply_step_in_current_netns(
             return link::delete(netlink, port)
                 .or_fail_with(|| format!("cannot delete link `{port}`"));
         }
+        // `apply_step_in_router` handles this step, so it gets here only if it was planned for the
+        // host.
         RouterStep::AddTunnel(_) => return Err(Error::failed("the tunnel has no namespace")),
         RouterStep::SetWireguard {
             key_file,
-            port,
+            port: udp_port,
             removed_peers,
             new_peers: added_peers,
-        } => overlay::set_wireguard_key_and_peers(key_file, *port, removed_peers, added_peers)?,
+        } => overlay::set_wireguard_key_and_peers(key_file, *udp_port, removed_peers, added_peers)?,
         RouterStep::Add(item) => {
             return apply_link_route_or_sysctl_setting(netlink, item)
                 .map_err(|error| wrap_kernel_error(format!("cannot set {item}"), error));
@@ -224,7 +243,9 @@ fn nft_table_error(name: &str, error: KernelError) -> Error {
 /// 31 bits. If both ends have the same index, the kernel takes up to a second to notice the
 /// carrier, and drops all packets meanwhile (`linkwatch_urgent_event` in net/core/link_watch.c).
 fn derive_ifindex_from_name(port: &IfName) -> u32 {
-    link_creation_group_for_owner_mark(port.as_str()) >> 1
+    // This function serves only as a 32-bit hash here.
+    let hash = link_creation_group_for_owner_mark(port.as_str());
+    hash >> 1
 }
 
 /// Applies one link, address, route or sysctl setting. Returns `false` if the kernel reports that
@@ -233,16 +254,17 @@ fn apply_link_route_or_sysctl_setting(
     netlink: &mut NetlinkSocket,
     item: &NetnsConfigObject,
 ) -> KernelResult<bool> {
-    ignore_already_exists(match item {
-        NetnsConfigObject::Setting { key, value, .. } => match sysctl::set(key, value) {
-            Err(error)
-                if error.kind() == ErrorKind::NotFound
-                    && NetnsConfigObject::is_optional_sysctl(key) =>
-            {
+    let result = match item {
+        NetnsConfigObject::Setting { key, value, .. } => {
+            let result = sysctl::set(key, value);
+            let is_missing = result
+                .as_ref()
+                .is_err_and(|error| error.kind() == ErrorKind::NotFound);
+            if is_missing && NetnsConfigObject::is_optional_sysctl(key) {
                 return Ok(false);
             }
-            result => result.map_err(KernelError::from),
-        },
+            result.map_err(KernelError::from)
+        }
         NetnsConfigObject::Bridge(name) => {
             let bridge = link::NewBridgeParams {
                 name,
@@ -278,7 +300,8 @@ fn apply_link_route_or_sysctl_setting(
             let route = resolve_route_link(netlink, route)?;
             fwmark_route::replace_route_and_add_rule(netlink, *mark, &route)
         }
-    })
+    };
+    ignore_already_exists(result)
 }
 
 /// Returns the route with its link's name replaced by the link's index.
@@ -299,13 +322,16 @@ fn delete_address_route_or_l2_entry(
     netlink: &mut NetlinkSocket,
     item: &NetnsConfigObject,
 ) -> KernelResult<bool> {
-    let link = item
-        .link_name()
-        .map(|name| link::require_index_by_name(netlink, name.as_str()));
-    match (item, link.transpose()?) {
+    let link_index = match item.link_name() {
+        Some(name) => Some(link::require_index_by_name(netlink, name.as_str())?),
+        None => None,
+    };
+
+    match (item, link_index) {
         (NetnsConfigObject::Address(_, ip), Some(index)) => addr::delete(netlink, index, *ip),
         (NetnsConfigObject::Master(name, _), _) => {
-            link::set_master(netlink, name, 0).map(|()| true)
+            let no_master = 0;
+            link::set_master(netlink, name, no_master).map(|()| true)
         }
         (NetnsConfigObject::Fdb(_, mac, remote), Some(index)) => {
             fdb::delete_vxlan_remote_for_mac(netlink, index, *mac, *remote)

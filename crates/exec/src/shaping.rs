@@ -9,8 +9,8 @@ use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::qdisc::{self, NETEM_HANDLE, RootQdiscOwnership, ShapingQdiscs, TBF_HANDLE};
 
 impl Executor<'_> {
-    /// Sets a link's qdiscs. A root qdisc that another program installed is left alone: clearing
-    /// succeeds without a change, and setting fails.
+    /// Sets a link's qdiscs, and returns whether they changed. A root qdisc that another program
+    /// installed is left alone: clearing succeeds without a change, and setting fails.
     pub(super) fn apply_shaping_step(&mut self, step: &ShapingStep) -> Result<bool> {
         let ShapingStep { dev, desired, .. } = step;
         let error_message = || format!("cannot shape `{dev}`");
@@ -55,7 +55,8 @@ pub fn foreign_qdisc_error(dev: &IfName, root: &RootQdiscOwnership) -> Error {
     ))
 }
 
-/// The error holds the kind of qdisc that the kernel rejected, such as `netem`.
+/// The error holds the kind of qdisc that the kernel rejected, such as `netem`, or just `qdisc` if
+/// the request was for no particular kind.
 type QdiscResult = std::result::Result<(), (&'static str, KernelError)>;
 
 /// Changes a link's qdiscs from `current` to `desired`. A qdisc that is kept is modified in place,
@@ -66,14 +67,8 @@ fn update_qdiscs(
     desired: &ShapingQdiscs,
     current: &ShapingQdiscs,
 ) -> QdiscResult {
-    // netem is the root qdisc if there is one, with tbf as its child. Otherwise tbf is the root.
-    let keeps_root = match (&desired.netem, &current.netem) {
-        (Some(_), Some(current)) => !current.has_foreign_options,
-        (None, None) => desired.tbf.is_some() && current.tbf.is_some(),
-        _ => false,
-    };
     let tag_error = |kind: &'static str| move |error| (kind, error);
-    let existing = if keeps_root {
+    let remaining = if can_keep_root(desired, current) {
         *current
     } else {
         delete_root_qdisc(netlink, link_index, current).map_err(tag_error("qdisc"))?;
@@ -82,18 +77,30 @@ fn update_qdiscs(
 
     // Set or delete the qdiscs that differ.
     if let Some(netem) = desired.netem
-        && desired.netem != existing.netem
+        && desired.netem != remaining.netem
     {
         qdisc::set_netem(netlink, link_index, &netem).map_err(tag_error("netem"))?;
     }
     match &desired.tbf {
-        Some(tbf) => qdisc::set_tbf(netlink, link_index, desired.netem.is_some(), tbf)
-            .map_err(tag_error("tbf")),
-        None if existing.netem.is_some() && existing.tbf.is_some() => {
+        Some(tbf) => {
+            let is_child_of_netem = desired.netem.is_some();
+            qdisc::set_tbf(netlink, link_index, is_child_of_netem, tbf).map_err(tag_error("tbf"))
+        }
+        None if remaining.netem.is_some() && remaining.tbf.is_some() => {
             let deleted = qdisc::delete_child_tbf(netlink, link_index);
             deleted.map(drop).map_err(tag_error("tbf"))
         }
         None => Ok(()),
+    }
+}
+
+/// Returns whether the current root qdisc can be modified into the desired one. netem is the root if
+/// there is one, with tbf as its child. Otherwise tbf is the root.
+fn can_keep_root(desired: &ShapingQdiscs, current: &ShapingQdiscs) -> bool {
+    match (&desired.netem, &current.netem) {
+        (Some(_), Some(current_netem)) => !current_netem.has_foreign_options,
+        (None, None) => desired.tbf.is_some() && current.tbf.is_some(),
+        _ => false,
     }
 }
 

@@ -4,6 +4,9 @@
 //! would keep using a backend or an exit that was removed. Only the step that makes the change
 //! knows which flows are affected. [`ConntrackCleanup`] stores that information, so that another
 //! process can finish the cleanup if this process is killed.
+//!
+//! A *tenant* is an isolated group of networks with its own router namespace. A *backend* is a
+//! container behind a service, and an *exit* is the place where a tenant's outbound traffic leaves.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -86,11 +89,19 @@ impl StaleFlowFilter {
             )
             .map(Self::Ports),
             RouterStep::DelTable(_, before) => {
-                PublishedPortChange::from_element_changes(before, [], &[]).map(Self::Ports)
+                let nothing_added = [];
+                let no_new_subnets = &[];
+                PublishedPortChange::from_element_changes(before, nothing_added, no_new_subnets)
+                    .map(Self::Ports)
             }
             RouterStep::EditTable { edit, .. } => {
-                PublishedPortChange::from_element_changes(&edit.removed, &edit.added, &[])
-                    .map(Self::Ports)
+                let no_new_subnets = &[];
+                PublishedPortChange::from_element_changes(
+                    &edit.removed,
+                    &edit.added,
+                    no_new_subnets,
+                )
+                .map(Self::Ports)
             }
             RouterStep::PatchTable(_, StaleFlowsAndSetElements::Flows(stale))
                 if *stale != StaleServiceFlows::default() =>
@@ -102,8 +113,9 @@ impl StaleFlowFilter {
             {
                 // Skip host routes and default routes: searching the flows takes milliseconds, too
                 // much for each container's route.
-                let is_subnet = route.to.prefix() > 0 && route.to != route.to.ip().into();
-                is_subnet.then_some(Self::Rerouted(route.to))
+                let is_default_route = route.to.prefix() == 0;
+                let is_host_route = route.to == IpNetwork::from(route.to.ip());
+                (!is_default_route && !is_host_route).then_some(Self::Rerouted(route.to))
             }
             RouterStep::Exit(TenantExitRoutingStep::DeleteConnections(sources)) => {
                 Some(Self::Outbound(sources.clone().into_iter().collect()))
@@ -178,30 +190,17 @@ impl PublishedPortChange {
         added: impl IntoIterator<Item = &'e SetElement>,
         translated: &[IpNetwork],
     ) -> Option<Self> {
-        let mut added = Vec::from_iter(added.into_iter().filter_map(PortForward::from_element));
-        // Keep the connections of a port that is only being redirected from the tenant's link-local
-        // address to its new private address.
-        let still_forwarded = BTreeSet::from_iter(
-            added
-                .iter()
-                .filter_map(|port| port.with_link_local_target()),
-        );
-        let mut removed_ports = BTreeSet::new();
-        for port in removed.into_iter().filter_map(PortForward::from_element) {
-            if still_forwarded.contains(&port) {
-                continue;
-            }
-            if let Some(link_local) = port.with_link_local_target() {
-                removed_ports.insert((link_local.transport, link_local.port, link_local.to));
-            }
-            removed_ports.insert((port.transport, port.port, port.to));
-        }
-        added.retain(|port| port.transport == L4Protocol::Udp);
+        let added_ports = Vec::from_iter(added.into_iter().filter_map(PortForward::from_element));
+        let removed_ports = list_ended_forwards(removed, &added_ports);
+        let mut new_udp = added_ports;
+        new_udp.retain(|port| port.transport == L4Protocol::Udp);
 
-        let is_empty = removed_ports.is_empty() && added.is_empty() && translated.is_empty();
-        (!is_empty).then(|| Self {
+        if removed_ports.is_empty() && new_udp.is_empty() && translated.is_empty() {
+            return None;
+        }
+        Some(Self {
             removed_ports,
-            new_udp: added,
+            new_udp,
             translated: translated.to_vec(),
         })
     }
@@ -209,40 +208,82 @@ impl PublishedPortChange {
     /// Returns whether a flow uses a removed port, or is a UDP flow that a new port or a newly
     /// masqueraded subnet should have translated. `local_ips` are the namespace's own addresses.
     fn is_flow_stale(&self, flow: &ConntrackFlow, local_ips: &BTreeSet<IpAddr>) -> bool {
-        let destination = flow.destination;
-        if self
-            .removed_ports
-            .contains(&(flow.transport, destination.port(), flow.reply_source))
-        {
+        if self.uses_removed_port(flow) {
             return true;
         }
-
         if flow.transport != L4Protocol::Udp {
             return false;
         }
 
-        // A flow to a new UDP port is stale if it was not forwarded to that port's destination.
-        let is_to_local = destination.ip().is_loopback() || local_ips.contains(&destination.ip());
-        let should_be_forwarded = |forward: &PortForward| {
-            let matches_port =
-                forward.port == destination.port() && forward.to.is_ipv6() == destination.is_ipv6();
-            let matches_address = forward
-                .address
-                .map_or(is_to_local, |address| address == destination.ip());
-            let link_local = forward.with_link_local_target();
-            let is_forwarded = flow.reply_source == forward.to
-                || link_local.is_some_and(|link_local| link_local.to == flow.reply_source);
-            matches_port && matches_address && !is_forwarded
-        };
-        if self.new_udp.iter().any(should_be_forwarded) {
+        let destination_ip = flow.destination.ip();
+        let is_to_local = destination_ip.is_loopback() || local_ips.contains(&destination_ip);
+        if self
+            .new_udp
+            .iter()
+            .any(|forward| has_missed_forward(flow, forward, is_to_local))
+        {
             return true;
         }
-
-        // A flow that leaves a newly masqueraded subnet is stale if its source was not translated.
-        let is_masqueraded = |ip: IpAddr| self.translated.iter().any(|subnet| subnet.contains(ip));
-        let is_outbound = is_masqueraded(flow.source.ip())
-            && !is_masqueraded(flow.reply_source.ip())
-            && !is_to_local;
-        is_outbound && !flow.is_source_translated
+        !is_to_local && self.has_missed_masquerading(flow)
     }
+
+    fn uses_removed_port(&self, flow: &ConntrackFlow) -> bool {
+        let host_port = flow.destination.port();
+        let forwarded_to = flow.reply_source;
+        self.removed_ports
+            .contains(&(flow.transport, host_port, forwarded_to))
+    }
+
+    /// Returns whether the flow leaves a newly masqueraded subnet with its original source.
+    fn has_missed_masquerading(&self, flow: &ConntrackFlow) -> bool {
+        let is_masqueraded = |ip: IpAddr| self.translated.iter().any(|subnet| subnet.contains(ip));
+        let leaves_subnets =
+            is_masqueraded(flow.source.ip()) && !is_masqueraded(flow.reply_source.ip());
+        leaves_subnets && !flow.is_source_translated
+    }
+}
+
+/// Returns the protocol, host port and destination of each forward that ends with the `removed`
+/// elements.
+///
+/// A port may have been forwarded to the tenant's link-local address before the tenant got a private
+/// one. That redirection keeps the port's connections, so they end only when the port is removed.
+fn list_ended_forwards<'e>(
+    removed: impl IntoIterator<Item = &'e SetElement>,
+    added: &[PortForward],
+) -> BTreeSet<(L4Protocol, u16, SocketAddr)> {
+    let only_redirected = BTreeSet::from_iter(
+        added
+            .iter()
+            .filter_map(|port| port.with_link_local_target()),
+    );
+
+    let mut ended = BTreeSet::new();
+    for port in removed.into_iter().filter_map(PortForward::from_element) {
+        if only_redirected.contains(&port) {
+            continue;
+        }
+        if let Some(link_local) = port.with_link_local_target() {
+            ended.insert((link_local.transport, link_local.port, link_local.to));
+        }
+        ended.insert((port.transport, port.port, port.to));
+    }
+    ended
+}
+
+/// Returns whether a UDP flow goes to the new port `forward`, but was not forwarded to that port's
+/// destination. `is_to_local` says that the flow goes to one of the namespace's own addresses.
+fn has_missed_forward(flow: &ConntrackFlow, forward: &PortForward, is_to_local: bool) -> bool {
+    let destination = flow.destination;
+    let matches_port =
+        forward.port == destination.port() && forward.to.is_ipv6() == destination.is_ipv6();
+    let matches_address = match forward.address {
+        Some(address) => address == destination.ip(),
+        None => is_to_local,
+    };
+
+    let link_local = forward.with_link_local_target();
+    let is_forwarded = flow.reply_source == forward.to
+        || link_local.is_some_and(|link_local| link_local.to == flow.reply_source);
+    matches_port && matches_address && !is_forwarded
 }

@@ -1,5 +1,7 @@
 //! Runs the tunnel steps in the kernel. A VXLAN link's *flood entry* is the FDB entry that sends
-//! broadcasts and frames for unknown MACs to one peer.
+//! broadcasts and frames for unknown MACs to one peer. A *duplicate flood entry* is a second,
+//! temporary one for the same peer. An *owner mark* is the text in a link's alias by which netpipe
+//! recognises it.
 
 use std::net::IpAddr;
 
@@ -18,11 +20,8 @@ use netpipe_sys::route::route_get;
 use netpipe_sys::tunnel::KernelTunnel;
 use netpipe_sys::{fdb, link, route, tunnel};
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Change {
-    Add,
-    Delete,
-}
+/// The link group of a link that was not put into one.
+const DEFAULT_LINK_GROUP: u32 = 0;
 
 impl Executor<'_> {
     pub(super) fn apply_tunnel_step(&mut self, step: &TunnelStep) -> Result<bool> {
@@ -63,17 +62,13 @@ impl Executor<'_> {
             TunnelStep::AddRoute {
                 name,
                 to: destination,
-            } => self.add_or_delete_tunnel_route(name, *destination, Change::Add),
+            } => self.add_tunnel_route(name, *destination),
             TunnelStep::DelRoute {
                 name,
                 to: destination,
-            } => self.add_or_delete_tunnel_route(name, *destination, Change::Delete),
-            TunnelStep::AddPeer { name, host } => {
-                self.add_or_delete_vxlan_peer(name, *host, Change::Add)
-            }
-            TunnelStep::DelPeer { name, host } => {
-                self.add_or_delete_vxlan_peer(name, *host, Change::Delete)
-            }
+            } => self.delete_tunnel_route(name, *destination),
+            TunnelStep::AddPeer { name, host: peer } => self.add_vxlan_peer(name, *peer),
+            TunnelStep::DelPeer { name, host: peer } => self.delete_vxlan_peer(name, *peer),
         }
     }
 
@@ -117,7 +112,7 @@ impl Executor<'_> {
         // it was created in.
         let is_owned = match tunnel_link.alias.as_deref() {
             Some(alias) => Some(alias) == mark,
-            None => group != 0 && tunnel_link.group == group,
+            None => group != DEFAULT_LINK_GROUP && tunnel_link.group == group,
         };
         if !is_owned {
             tracing::info!(%name, "another link has the name now, so it was not deleted");
@@ -165,7 +160,7 @@ impl Executor<'_> {
         renamed.or_fail_with(|| format!("cannot rename `{before}` to `{name}`"))
     }
 
-    /// Changes the MTU of one of netpipe's bridges from `before` to `mtu`, for the sake of its port
+    /// Changes the MTU of netpipe's bridge `name` from `before` to `mtu`, for the sake of its port
     /// `tunnel`. Does nothing if its MTU is no longer `before`. When raising the MTU, stops at the
     /// lowest MTU of the other ports. Returns whether the MTU changed.
     fn adjust_bridge_mtu(
@@ -186,72 +181,85 @@ impl Executor<'_> {
         let ports = link::list_bridge_ports(self.host, bridge.index).or_fail_with(error_message)?;
         let others = ports.iter().filter(|port| port.name != tunnel.as_str());
         let lowest = others.map(|port| port.mtu).min();
-        let mtu = match lowest {
+        let new_mtu = match lowest {
             Some(lowest) if mtu > before => mtu.min(lowest),
             _ => mtu,
         };
 
-        if mtu == bridge.mtu {
+        if new_mtu == bridge.mtu {
             return Ok(false);
         }
-        link::set_mtu(self.host, name, mtu)
+        link::set_mtu(self.host, name, new_mtu)
             .or_fail_with(error_message)
             .map(|()| true)
     }
 
-    fn add_or_delete_tunnel_route(
-        &mut self,
-        name: &IfName,
-        destination: IpNetwork,
-        change: Change,
-    ) -> Result<bool> {
-        let result = self.with_netlink_and_ifindex(NetnsSide::Host, name, |host, index| {
-            let route = route::Route::new(destination, None, index, None);
-            if change == Change::Add {
-                route::add(host, &route).map(|()| true)
-            } else {
-                route::delete(host, &route)
-            }
-        })?;
-
-        match result {
-            Err(error) if change == Change::Delete && error.is_not_found() => Ok(false),
-            Err(error) if error.is_already_exists() => Err(Error::conflict(format!(
-                "the host already has a route to {destination}"
-            ))
-            .with_hint(format!("see `ip route show {destination}`"))),
-            result => result
-                .or_fail_with(|| format!("cannot change the route to {destination} dev `{name}`")),
-        }
-    }
-
-    fn add_or_delete_vxlan_peer(
-        &mut self,
-        name: &IfName,
-        host: IpAddr,
-        change: Change,
-    ) -> Result<bool> {
+    fn add_tunnel_route(&mut self, name: &IfName, destination: IpNetwork) -> Result<bool> {
         let result = self.with_netlink_and_ifindex(NetnsSide::Host, name, |netlink, index| {
-            let is_changed = if change == Change::Add {
-                fdb::add_flood_entry(netlink, index, host)?;
-                true
-            } else {
-                fdb::delete_learned_from_remote(netlink, index, host)?;
-                fdb::delete_flood_entry(netlink, index, host)?
-            };
-            // Delete any duplicate flood entry that an interrupted `set_vxlan_remote` left behind.
-            fdb::delete_duplicate_flood_entry(netlink, index, host).map(|_| is_changed)
+            route::add(netlink, &build_direct_route(destination, index))
         })?;
+        explain_route_error(result.map(|()| true), name, destination)
+    }
 
-        let verb = match change {
-            Change::Add => "add",
-            Change::Delete => "delete",
-        };
+    /// Returns `false` if the route or the tunnel no longer exists.
+    fn delete_tunnel_route(&mut self, name: &IfName, destination: IpNetwork) -> Result<bool> {
+        let result = self.with_netlink_and_ifindex(NetnsSide::Host, name, |netlink, index| {
+            route::delete(netlink, &build_direct_route(destination, index))
+        })?;
         match result {
-            Err(error) if change == Change::Delete && error.is_not_found() => Ok(false),
-            result => result.or_fail_with(|| format!("cannot {verb} the peer {host} of `{name}`")),
+            Err(error) if error.is_not_found() => Ok(false),
+            result => explain_route_error(result, name, destination),
         }
     }
+
+    fn add_vxlan_peer(&mut self, name: &IfName, peer: IpAddr) -> Result<bool> {
+        let result = self.with_netlink_and_ifindex(NetnsSide::Host, name, |netlink, index| {
+            fdb::add_flood_entry(netlink, index, peer)?;
+            // An interrupted `set_vxlan_remote` may have left a duplicate flood entry behind.
+            fdb::delete_duplicate_flood_entry(netlink, index, peer).map(|_| true)
+        })?;
+        result.or_fail_with(|| peer_error_message("add", name, peer))
+    }
+
+    /// Returns `false` if the peer or the tunnel no longer exists.
+    fn delete_vxlan_peer(&mut self, name: &IfName, peer: IpAddr) -> Result<bool> {
+        let result = self.with_netlink_and_ifindex(NetnsSide::Host, name, |netlink, index| {
+            fdb::delete_learned_from_remote(netlink, index, peer)?;
+            let was_deleted = fdb::delete_flood_entry(netlink, index, peer)?;
+            // An interrupted `set_vxlan_remote` may have left a duplicate flood entry behind.
+            fdb::delete_duplicate_flood_entry(netlink, index, peer).map(|_| was_deleted)
+        })?;
+        match result {
+            Err(error) if error.is_not_found() => Ok(false),
+            result => result.or_fail_with(|| peer_error_message("delete", name, peer)),
+        }
+    }
+}
+
+/// Builds a route without a gateway or a metric.
+fn build_direct_route(destination: IpNetwork, link_index: u32) -> route::Route {
+    route::Route::new(destination, None, link_index, None)
+}
+
+/// Turns the kernel's error from changing a route on the tunnel `name` into one for the user.
+fn explain_route_error(
+    result: KernelResult<bool>,
+    name: &IfName,
+    destination: IpNetwork,
+) -> Result<bool> {
+    match result {
+        Err(error) if error.is_already_exists() => Err(Error::conflict(format!(
+            "the host already has a route to {destination}"
+        ))
+        .with_hint(format!("see `ip route show {destination}`"))),
+        result => {
+            result.or_fail_with(|| format!("cannot change the route to {destination} dev `{name}`"))
+        }
+    }
+}
+
+fn peer_error_message(verb: &str, name: &IfName, host: IpAddr) -> String {
+    format!("cannot {verb} the peer {host} of `{name}`")
 }
 
 /// Changes a VXLAN link's default remote, and keeps the old remote `before` as an additional peer.
@@ -270,8 +278,8 @@ fn set_vxlan_remote(
     fdb::delete_duplicate_flood_entry(netlink, index, before)?;
     outcome?;
 
-    // The new remote may have been an additional peer so far, so delete that flood entry. The
-    // kernel's new entry names the underlay device, so the old one would remain as a duplicate.
+    // The new remote may already have had a flood entry as an additional peer. If the link has an
+    // underlay device, the kernel adds a second entry that names the device, so delete the old one.
     if vxlan.dev.is_some() {
         fdb::delete_flood_entry(netlink, index, remote)?;
     }
@@ -291,8 +299,9 @@ fn move_peer_between_gre_links(
     mut previous: KernelTunnel,
     remote: IpAddr,
 ) -> KernelResult<()> {
-    // Point `receiver` at the peer through another underlay device, so that it does not collide
-    // with `previous`.
+    // Phase 1: point `receiver` at the peer with another underlay setting than `previous` has, so
+    // that they do not collide. It drops its device if it has one, and otherwise takes the device
+    // of the route to the peer. `set_remote_ip` writes all settings of the copy that it is given.
     let mut interim = receiver.clone();
     interim.dev = match receiver.dev {
         Some(_) => None,
@@ -307,11 +316,13 @@ fn move_peer_between_gre_links(
         fdb::flush_macs_learned_on_port(netlink, previous.link.index)?;
     }
 
-    // Clear the device and local address of `previous`, so that it no longer collides with
-    // `receiver`. Then give `receiver` its final settings.
+    // Phase 2: clear the device and local address of `previous`, so that it will not collide with
+    // `receiver`.
     previous.dev = None;
     previous.encap.local = None;
     tunnel::set_remote_ip(netlink, &previous, remote)?;
+
+    // Phase 3: give `receiver` its final settings.
     tunnel::set_remote_ip(netlink, receiver, remote)?;
     // Flush the MACs that the bridge learned on the old link: a link that is being deleted stops
     // sending before its bridge forgets those MACs.

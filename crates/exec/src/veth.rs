@@ -54,9 +54,9 @@ impl Executor<'_> {
         }
 
         std::mem::swap(&mut self.target, &mut self.peer);
-        let indices = std::mem::take(&mut self.ifindex_cache);
+        let target_ifindexes = std::mem::take(&mut self.ifindex_cache);
         let result = work(self);
-        self.ifindex_cache = indices;
+        self.ifindex_cache = target_ifindexes;
         std::mem::swap(&mut self.target, &mut self.peer);
         result
     }

@@ -24,40 +24,68 @@ use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 /// process has changed ports or the table meanwhile.
 const MAX_UPDATE_ATTEMPTS: usize = 16;
 
-/// Returns whether the nftables table that exempts VLAN ports from connection tracking needs an
-/// update. Entries for ports that were deleted with their container are harmless and ignored.
-pub fn is_nft_table_outdated(snapshot: &VlanBridgeNotrackSnapshot) -> bool {
-    let has_link = |name: &String| snapshot.links.iter().any(|link| link.name == *name);
-    let exists =
-        |port: &SetElement| matches!(&port.key[..], [NftValue::Link(name)] if has_link(name));
-    match (&snapshot.table, build_notrack_table(&snapshot.bridges)) {
-        (None, desired) => desired.is_some() && is_bridge_notrack_supported(),
-        (Some(current), None) => current.elements.iter().any(exists),
-        (Some(current), Some(desired)) => match current.diff_against_desired(&desired) {
-            Some(NftTableDiff::Elements(edit)) => {
-                !edit.added.is_empty() || edit.removed.iter().any(exists)
-            }
-            difference => difference.is_some(),
-        },
+/// Updates the notrack table if `steps` may have made it outdated. A failure is only logged,
+/// because VLANs work without the table.
+pub(crate) fn sync_nft_table_after_vlan_steps(host: &mut NetlinkSocket, steps: &[Step]) {
+    let may_be_outdated = steps
+        .iter()
+        .any(|step| step_may_change_vlan_ports(host, step));
+    if may_be_outdated && let Err(error) = sync_nft_table_with_bridges(host) {
+        tracing::warn!("{error}; run `netpipe check --repair`");
     }
 }
 
-/// Writes the changes that the notrack table needs. Returns `None` if the table is already up to
-/// date.
-fn write_nft_table_changes(snapshot: &VlanBridgeNotrackSnapshot) -> Option<KernelResult<()>> {
-    let desired = build_notrack_table(&snapshot.bridges);
-    let result = match (&snapshot.table, desired) {
-        (None, None) => return None,
-        (None, Some(desired)) => desired.create_or_replace(),
-        (Some(_), None) => NftTable::delete_in_family(NftFamily::Bridge, NOTRACK_TABLE).map(drop),
-        (Some(current), Some(desired)) => match current.diff_against_desired(&desired)? {
-            NftTableDiff::Definition => desired.create_or_replace(),
-            NftTableDiff::Elements(edit) => {
-                edit.apply_in_family(NftFamily::Bridge, NOTRACK_TABLE, AgentRecheck::Skip)
+/// Returns whether the nftables table that exempts VLAN ports from connection tracking needs an
+/// update. Entries for ports that were deleted with their container are harmless and ignored.
+pub fn is_nft_table_outdated(snapshot: &VlanBridgeNotrackSnapshot) -> bool {
+    let Some(current) = &snapshot.table else {
+        return build_notrack_table(&snapshot.bridges).is_some() && is_bridge_notrack_supported();
+    };
+    let is_live = |element: &SetElement| names_existing_link(element, snapshot);
+    let Some(desired) = build_notrack_table(&snapshot.bridges) else {
+        return current.elements.iter().any(is_live);
+    };
+
+    match current.diff_against_desired(&desired) {
+        None => false,
+        Some(NftTableDiff::Definition) => true,
+        Some(NftTableDiff::Elements(edit)) => {
+            !edit.added.is_empty() || edit.removed.iter().any(is_live)
+        }
+    }
+}
+
+/// Returns whether a set element is the name of a link that the host still has.
+fn names_existing_link(element: &SetElement, snapshot: &VlanBridgeNotrackSnapshot) -> bool {
+    let [NftValue::Link(name)] = &element.key[..] else {
+        return false;
+    };
+    snapshot.links.iter().any(|link| link.name == *name)
+}
+
+/// What an attempt to update the notrack table did.
+enum TableUpdate {
+    AlreadyUpToDate,
+    Written,
+}
+
+/// Writes the changes that the notrack table needs.
+fn write_nft_table_changes(snapshot: &VlanBridgeNotrackSnapshot) -> KernelResult<TableUpdate> {
+    match (&snapshot.table, build_notrack_table(&snapshot.bridges)) {
+        (None, None) => return Ok(TableUpdate::AlreadyUpToDate),
+        (None, Some(desired)) => desired.create_or_replace()?,
+        (Some(_), None) => {
+            NftTable::delete_in_family(NftFamily::Bridge, NOTRACK_TABLE)?;
+        }
+        (Some(current), Some(desired)) => match current.diff_against_desired(&desired) {
+            None => return Ok(TableUpdate::AlreadyUpToDate),
+            Some(NftTableDiff::Definition) => desired.create_or_replace()?,
+            Some(NftTableDiff::Elements(edit)) => {
+                edit.apply_in_family(NftFamily::Bridge, NOTRACK_TABLE, AgentRecheck::Skip)?
             }
         },
-    };
-    Some(result)
+    }
+    Ok(TableUpdate::Written)
 }
 
 /// Creates, changes or deletes the notrack table to match the bridges. Each process checks the
@@ -71,9 +99,11 @@ pub fn sync_nft_table_with_bridges(host: &mut NetlinkSocket) -> Result<()> {
     let mut last_result = Ok(());
     for _ in 0..MAX_UPDATE_ATTEMPTS {
         match write_nft_table_changes(&VlanBridgeNotrackSnapshot::read(host)?) {
-            None => return Ok(()),
-            Some(Err(_)) if !is_bridge_notrack_supported() => return Ok(()),
-            Some(outcome) => last_result = outcome,
+            Ok(TableUpdate::AlreadyUpToDate) => return Ok(()),
+            // The next attempt checks whether the table is still correct.
+            Ok(TableUpdate::Written) => last_result = Ok(()),
+            Err(_) if !is_bridge_notrack_supported() => return Ok(()),
+            Err(error) => last_result = Err(error),
         }
     }
 
@@ -83,17 +113,7 @@ pub fn sync_nft_table_with_bridges(host: &mut NetlinkSocket) -> Result<()> {
     )))
 }
 
-/// Updates the notrack table if `steps` may have made it outdated. A failure is only logged,
-/// because VLANs work without the table.
-pub(crate) fn sync_nft_table_after_vlan_steps(host: &mut NetlinkSocket, steps: &[Step]) {
-    let may_be_outdated = steps
-        .iter()
-        .any(|step| step_may_change_vlan_ports(host, step));
-    if may_be_outdated && let Err(error) = sync_nft_table_with_bridges(host) {
-        tracing::warn!("{error}; run `netpipe check --repair`");
-    }
-}
-
+/// Returns whether the step may have outdated the table. May query the kernel to find out.
 fn step_may_change_vlan_ports(host: &mut NetlinkSocket, step: &Step) -> bool {
     let mut has_vlans = |bridge: &IfName| {
         let bridge_link = link::find(host, bridge.as_str());

@@ -1,10 +1,13 @@
 //! Diverts a container's queries for Docker's DNS server to netpipe's sockets in that container's
 //! namespace.
 //!
-//! Where the kernel allows rewriting ports, the packets bypass connection tracking, so Docker's
-//! DNAT skips them. Otherwise a DNAT rule runs before Docker's. As in
-//! [`crate::dns::port_redirect`], the container cannot flush the table, and with rewritten ports
-//! its own firewall sees only port 53.
+//! There are two ways to get past Docker's own DNAT rule:
+//!
+//! - Where the kernel allows it, the table rewrites the ports directly. The packets bypass connection
+//!   tracking, so Docker's DNAT skips them, and the container's own firewall sees only port 53.
+//! - Otherwise a DNAT rule runs before Docker's.
+//!
+//! The table belongs to a socket of netpipe's, so the container cannot flush it.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -23,8 +26,8 @@ use netpipe_sys::firewall::{
 pub const DOCKER_DNS_IP: IpAddr = IpAddr::V4(DOCKER_DNS_IPV4);
 pub(super) const DOCKER_DNS_IPV4: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
-/// The address at which the agent serves Docker's API in a container with the label
-/// `netpipe.discovery`.
+/// The address at which the agent, netpipe's daemon, serves Docker's API in a container with the
+/// label `netpipe.discovery`. It shares the IP address of Docker's DNS server.
 pub const DISCOVERY_API_ADDR: SocketAddr = SocketAddr::new(DOCKER_DNS_IP, 2375);
 
 /// The source address from which netpipe itself queries Docker's DNS server.
@@ -33,15 +36,19 @@ pub const FORWARDER_SOURCE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 53, 11)
 /// Creates the nftables table that diverts queries for Docker's DNS server to netpipe, in this
 /// thread's network namespace. The kernel deletes the table when the returned socket is closed.
 pub fn create_dns_divert_table() -> Result<OwnedFd> {
-    let create = |chains: &[NftChain]| SocketOwnedTable::create("resolver", &[], chains);
-    let result = create(&build_port_rewrite_chains()).or_else(|_| {
-        // Fall back on NAT, because recent kernels do not allow rewriting a port in a user
-        // namespace.
-        let dnat = NftExpr::Dnat(DOCKER_DNS_IPV4, NETPIPE_DNS_PORT);
-        let chain = build_query_nat_chain(PRIORITY_BEFORE_ENGINE_NAT - 1, &dnat);
-        create(&[chain]).inspect(|_| delete_dns_conntrack_flows())
-    });
-    result.or_fail_with(|| "cannot create the nftables table `netpipe-resolver`".into())
+    let no_sets = &[];
+    let create = |chains: &[NftChain]| SocketOwnedTable::create("resolver", no_sets, chains);
+    if let Ok(socket) = create(&build_port_rewrite_chains()) {
+        return Ok(socket);
+    }
+
+    // Fall back on NAT, because recent kernels do not allow rewriting a port in a user namespace.
+    let dnat = NftExpr::Dnat(DOCKER_DNS_IPV4, NETPIPE_DNS_PORT);
+    let chain = build_query_nat_chain(PRIORITY_BEFORE_ENGINE_NAT - 1, &dnat);
+    let socket = create(&[chain])
+        .or_fail_with(|| "cannot create the nftables table `netpipe-resolver`".into())?;
+    delete_dns_conntrack_flows();
+    Ok(socket)
 }
 
 /// Deletes the conntrack entries for Docker's DNS server, so that a client that keeps its socket
@@ -86,31 +93,8 @@ fn build_port_rewrite_chains() -> [NftChain; 4] {
     let mut sent = vec![build_forwarder_accept_rule()];
     let mut received = vec![build_forwarder_accept_rule()];
     for transport in [L4Protocol::Udp, L4Protocol::Tcp] {
-        let matches = |side, port| {
-            let address = NftExpr::Within(side, DOCKER_DNS_IP.into());
-            vec![address, NftExpr::Port(transport, side, port)]
-        };
-        let untracked = |side, port| [matches(side, port), vec![NftExpr::NoTrack]].concat();
-
-        // On output, stop tracking queries and answers, and give netpipe's answers the source port
-        // 53.
-        sent.push(untracked(PacketSide::Destination, DNS_PORT));
-        let answer = untracked(PacketSide::Source, NETPIPE_DNS_PORT);
-        sent.extend(build_port_rewrite_nft_rules(
-            &answer,
-            transport,
-            PacketSide::Source,
-            DNS_PORT,
-        ));
-
-        // On input, send the queries to netpipe's port.
-        let query = matches(PacketSide::Destination, DNS_PORT);
-        received.extend(build_port_rewrite_nft_rules(
-            &query,
-            transport,
-            PacketSide::Destination,
-            NETPIPE_DNS_PORT,
-        ));
+        sent.extend(build_output_rules(transport));
+        received.extend(build_input_rules(transport));
     }
 
     // Every packet of the container passes the base chains, so they jump to the rules only for
@@ -128,5 +112,37 @@ fn build_port_rewrite_chains() -> [NftChain; 4] {
         NftChain::new_regular("received", received),
         NftChain::new_base("output", NfHook::Output, PRIORITY_FIRST, output.into()),
         NftChain::new_base("input", NfHook::Input, PRIORITY_LAST, input),
+    ]
+}
+
+/// Builds the rules that stop tracking queries and answers, and give netpipe's answers the source
+/// port 53.
+fn build_output_rules(transport: L4Protocol) -> Vec<Vec<NftExpr>> {
+    let mut untracked_query = match_docker_dns_ip(transport, PacketSide::Destination, DNS_PORT);
+    untracked_query.push(NftExpr::NoTrack);
+    let mut untracked_answer = match_docker_dns_ip(transport, PacketSide::Source, NETPIPE_DNS_PORT);
+    untracked_answer.push(NftExpr::NoTrack);
+
+    let mut rules = vec![untracked_query];
+    rules.extend(build_port_rewrite_nft_rules(
+        &untracked_answer,
+        transport,
+        PacketSide::Source,
+        DNS_PORT,
+    ));
+    rules
+}
+
+/// Builds the rules that send the queries to netpipe's port.
+fn build_input_rules(transport: L4Protocol) -> Vec<Vec<NftExpr>> {
+    let query = match_docker_dns_ip(transport, PacketSide::Destination, DNS_PORT);
+    build_port_rewrite_nft_rules(&query, transport, PacketSide::Destination, NETPIPE_DNS_PORT)
+}
+
+/// Builds the match for packets that have the address of Docker's DNS server and `port` on `side`.
+fn match_docker_dns_ip(transport: L4Protocol, side: PacketSide, port: u16) -> Vec<NftExpr> {
+    vec![
+        NftExpr::Within(side, DOCKER_DNS_IP.into()),
+        NftExpr::Port(transport, side, port),
     ]
 }

@@ -1,10 +1,15 @@
 //! Blocks and unblocks Docker's embedded DNS server in this thread's network namespace. That server
 //! would send queries for netpipe's names to public servers.
 //!
-//! Two things are changed here. netpipe's own table, `netpipe-no-fallback`, does the blocking, and
-//! stays in place even when netpipe's server stops. Docker's NAT rules translate port 53 to the
-//! random ports of its server; netpipe removes them for speed, and restores them when they are
-//! needed.
+//! There are three ways to block it:
+//!
+//! - `silently_drop_embedded_dns_queries`, until netpipe's server is ready.
+//! - `make_embedded_dns_fail_fast`, for the queries that are not diverted to netpipe's server.
+//! - `remove_docker_nat_rules`, for speed. Docker's NAT rules translate port 53 to the random ports
+//!   of its server, and are restored when they are needed.
+//!
+//! The first two write netpipe's own table, `netpipe-no-fallback`, which stays in place even when
+//! netpipe's server stops. `unblock_embedded_dns` undoes all three.
 
 use crate::dns::divert::{self, DISCOVERY_API_ADDR, DOCKER_DNS_IP, DOCKER_DNS_IPV4};
 use crate::dns::port_redirect::{DNS_PORT, NETPIPE_DNS_PORT, PRIORITY_BEFORE_ENGINE_NAT};
@@ -16,8 +21,9 @@ use netpipe_sys::listeners;
 const NO_FALLBACK_TABLE: &str = "netpipe-no-fallback";
 
 /// Blocks Docker's DNS server for the queries that [`divert`]'s table does not redirect to netpipe.
-/// The drop rule is in a NAT chain for two reasons: redirected packets are untracked and so skip
-/// that chain, and a drop there makes a query fail immediately.
+///
+/// The drop rule is in a NAT chain. Redirected packets skip that chain, because they are untracked.
+/// And a drop there makes a query fail immediately.
 pub fn make_embedded_dns_fail_fast() -> Result<()> {
     write_dns_blocking_nft_table(divert::build_query_nat_chain(
         PRIORITY_BEFORE_ENGINE_NAT,
@@ -29,11 +35,18 @@ pub fn make_embedded_dns_fail_fast() -> Result<()> {
 /// error, so that clients retry them.
 pub fn silently_drop_embedded_dns_queries() -> Result<()> {
     let to_server = NftExpr::Within(PacketSide::Destination, DOCKER_DNS_IP.into());
+    let was_translated_by_docker = NftExpr::Translated;
     let rules = vec![
         divert::build_forwarder_accept_rule(),
-        vec![to_server, NftExpr::Translated, NftExpr::Drop],
+        vec![to_server, was_translated_by_docker, NftExpr::Drop],
     ];
-    write_dns_blocking_nft_table(NftChain::new_base("queries", NfHook::Input, 0, rules))
+    let filter_priority = 0;
+    write_dns_blocking_nft_table(NftChain::new_base(
+        "queries",
+        NfHook::Input,
+        filter_priority,
+        rules,
+    ))
 }
 
 fn write_dns_blocking_nft_table(chain: NftChain) -> Result<()> {
@@ -52,33 +65,42 @@ pub fn unblock_embedded_dns() -> Result<()> {
         .and(restored)
 }
 
-/// Returns the UDP and TCP ports at which netpipe must query Docker's DNS server. First restores
-/// Docker's NAT rules if they were removed but are needed. `None` means that netpipe must use port
-/// 53, which Docker's or the container's own rules translate.
+/// Returns the UDP and TCP ports, in that order, at which netpipe must query Docker's DNS server.
+/// First restores Docker's NAT rules if they were removed but are needed.
+///
+/// `None` means that netpipe must use port 53, which Docker's or the container's own rules
+/// translate. That is also the answer if the state of the rules or the ports cannot be read.
 pub fn restore_nat_or_find_dns_ports() -> Option<[u16; 2]> {
-    match docker_dns::read_nat_removal_state().ok()? {
-        DockerDnsNatRemovalState::Unknown => return None,
-        DockerDnsNatRemovalState::RemovedButNeeded => {
-            // Block the server first, because the restored rules would let queries reach it.
-            let restored = make_embedded_dns_fail_fast().and_then(|()| restore_docker_nat_rules());
-            if restored.is_ok() {
-                return None;
-            }
-        }
-        _ => {}
+    let uses_port_53 = match docker_dns::read_nat_removal_state().ok()? {
+        DockerDnsNatRemovalState::Unknown => true,
+        DockerDnsNatRemovalState::RemovedButNeeded => block_and_restore_nat_rules().is_ok(),
+        _ => false,
+    };
+    if uses_port_53 {
+        return None;
     }
     find_embedded_dns_ports()
 }
 
+fn block_and_restore_nat_rules() -> Result<()> {
+    // Block the server first, because the restored rules would let queries reach it.
+    make_embedded_dns_fail_fast()?;
+    restore_docker_nat_rules()
+}
+
 /// Returns the random UDP and TCP ports on which Docker's DNS server listens.
 fn find_embedded_dns_ports() -> Option<[u16; 2]> {
+    let udp_port = find_embedded_dns_port(L4Protocol::Udp);
+    let tcp_port = find_embedded_dns_port(L4Protocol::Tcp);
+    Some([udp_port?, tcp_port?])
+}
+
+/// Returns a port that is bound on the address of Docker's DNS server and is not one of netpipe's.
+fn find_embedded_dns_port(transport: L4Protocol) -> Option<u16> {
     let netpipe_ports = [DNS_PORT, NETPIPE_DNS_PORT, DISCOVERY_API_ADDR.port()];
-    let [udp, tcp] = [L4Protocol::Udp, L4Protocol::Tcp].map(|transport| {
-        let mut ports = listeners::list_ports_bound_to_address(transport, DOCKER_DNS_IP);
-        ports.retain(|port| !netpipe_ports.contains(port));
-        ports.last().copied()
-    });
-    Some([udp?, tcp?])
+    let mut ports = listeners::list_ports_bound_to_address(transport, DOCKER_DNS_IP);
+    ports.retain(|port| !netpipe_ports.contains(port));
+    ports.last().copied()
 }
 
 /// Removes Docker's NAT rules for DNS, provided that they can be restored later. This also blocks

@@ -1,13 +1,15 @@
-//! Blocks Docker's DNS server in a container whose outbound access list restricts names, or whose
-//! tenant has an *exit*, a chosen path for its outbound traffic. That server queries a resolver on
-//! the host's loopback from the host's namespace, which would bypass both the list and the exit.
+//! Blocks Docker's DNS server in a container, with a *guard table* that rejects packets to it.
+//!
+//! Docker's server forwards queries from the host's namespace. That would bypass the container's
+//! *outbound access list*, which may restrict the names that it can reach. It would also bypass an
+//! *exit*, the path that was chosen for the outbound traffic of the container's group of networks.
 //!
 //! Docker's server listens on 127.0.0.11, on a random UDP port and a random TCP port, to which
-//! Docker translates port 53. So a packet that still has port 53 at the input hook is one that
-//! [`crate::dns::divert`] sends to netpipe. netpipe's own server gets no exemption, because a
-//! container can send with any source address or mark that netpipe could use.
+//! Docker translates port 53. The table accepts port 53: a packet that still has it at the input hook
+//! was not translated, and [`crate::dns::divert`] sends it to netpipe. Even netpipe's own queries to
+//! Docker's server are rejected, because a container could imitate their source address or mark.
 //!
-//! The table stays in place when netpipe's server stops. Several targets may share a namespace, so
+//! The table stays in place when netpipe's server stops. Several containers may share a namespace, so
 //! a set lists the links that need the table.
 
 use std::collections::BTreeSet;
@@ -29,8 +31,12 @@ const DNS_GUARD_TABLE: &str = "netpipe-dns-guard";
 /// on a bridge.
 const GUARDED_LINKS_SET: &str = "links";
 
-fn link_to_set_element(port: &IfName) -> SetElement {
-    SetElement::new(GUARDED_LINKS_SET, &[NftValue::Link(port.to_string())], &[])
+fn link_to_set_element(port_name: &IfName) -> SetElement {
+    SetElement::new(
+        GUARDED_LINKS_SET,
+        &[NftValue::Link(port_name.to_string())],
+        &[],
+    )
 }
 
 /// Builds a rule for packets of `transport` to the address of Docker's DNS server, followed by
@@ -71,6 +77,8 @@ fn build_docker_dns_reject_table(elements: BTreeSet<SetElement>) -> NftTable {
                 &to_port(DISCOVERY_API_ADDR.port()),
             ));
         }
+        // The second rule is for user namespaces, where a DNAT has already changed the port. The
+        // last rule takes effect if the kernel cannot send a rejection.
         rules.extend([
             rule("queries for the agent", &to_port(DNS_PORT)),
             rule("the same in a user namespace", &to_port(NETPIPE_DNS_PORT)),
@@ -124,9 +132,23 @@ impl DockerDnsRejectTableState {
 
     /// Returns whether the table is in the state that the link with `port` needs: intact and
     /// listing the link if `is_needed`, and otherwise not listing it.
-    pub fn is_correct_for_link(&self, port: &IfName, is_needed: bool) -> bool {
-        self.links.contains(&link_to_set_element(port)) == is_needed
-            && (!is_needed || self.is_intact == Some(true))
+    pub fn is_correct_for_link(&self, port_name: &IfName, is_needed: bool) -> bool {
+        let is_listed = self.links.contains(&link_to_set_element(port_name));
+        if is_needed {
+            is_listed && self.is_intact == Some(true)
+        } else {
+            !is_listed
+        }
+    }
+
+    /// Returns whether the kernel already has what `links` need: an intact table that lists them, or
+    /// no table if there are none.
+    fn already_matches(&self, links: &BTreeSet<SetElement>) -> bool {
+        if links.is_empty() {
+            let table_exists = self.is_intact.is_some();
+            return !table_exists;
+        }
+        self.is_intact == Some(true) && self.links == *links
     }
 }
 
@@ -145,18 +167,14 @@ pub fn update_docker_dns_reject_table(
 
     let before = DockerDnsRejectTableState::read(netns)?;
     let mut links = before.links.clone();
-    for port in removed {
-        links.remove(&link_to_set_element(port));
+    for port_name in removed {
+        links.remove(&link_to_set_element(port_name));
     }
-    if let Some(port) = added {
-        links.insert(link_to_set_element(port));
+    if let Some(port_name) = added {
+        links.insert(link_to_set_element(port_name));
     }
 
-    let is_table_right = match before.is_intact {
-        Some(is_intact) => is_intact && !links.is_empty(),
-        None => links.is_empty(),
-    };
-    if (links == before.links && is_table_right) || dry_run::is_enabled() {
+    if before.already_matches(&links) || dry_run::is_enabled() {
         return Ok(false);
     }
 

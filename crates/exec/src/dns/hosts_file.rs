@@ -11,7 +11,8 @@ use crate::dry_run;
 /// Replaces the first address of each pair with the second address, keeping the names. Only lines
 /// with a tab after the address, as engines write them, are changed.
 pub fn rewrite_addresses(path: &Path, pairs: &[(IpAddr, IpAddr)]) -> io::Result<()> {
-    let (file, before) = resolv_conf::open_and_read(path, true)?;
+    let writable = true;
+    let (file, before) = resolv_conf::open_and_read(path, writable)?;
     let after = replace_addresses_in_text(&before, pairs);
     if after == before || dry_run::is_enabled() {
         return Ok(());
@@ -31,7 +32,7 @@ fn replace_addresses_in_text(text: &str, pairs: &[(IpAddr, IpAddr)]) -> String {
     };
     let lines = text.split_inclusive('\n');
     lines
-        .map(|old| rewrite_line(old).unwrap_or_else(|| old.into()))
+        .map(|line| rewrite_line(line).unwrap_or_else(|| line.into()))
         .collect()
 }
 

@@ -5,10 +5,10 @@
 //! connection tracking see only port 53, and no state outlives the table, which is deleted when the
 //! server stops.
 //!
-//! | Query to an address of netpipe | Goes to |
-//! |---|---|
-//! | from a container on that bridge; the probe | netpipe |
-//! | all others | another server at port 53 if there is one, otherwise netpipe |
+//! A query to one of netpipe's addresses always goes to netpipe if it comes from a *client*, one of
+//! the containers that netpipe serves at that address. So does the *probe*, the query by which
+//! commands detect the server. Any other query goes to another server at port 53 if there is one, and
+//! otherwise to netpipe.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -31,6 +31,14 @@ pub(super) const PRIORITY_BEFORE_ENGINE_NAT: i32 = -110;
 pub(super) const PRIORITY_FIRST: i32 = -450;
 pub(super) const PRIORITY_LAST: i32 = 1 << 30;
 
+/// The name of the table's socket in the file descriptor store, which keeps a descriptor open from
+/// one server process to the next.
+const STORED_SOCKET_NAME: &str = "h";
+
+/// The expressions of one nftables rule.
+type RuleExprs = Vec<NftExpr>;
+
+// Each set exists once per IP family, and its name gets that family as a suffix.
 const SERVERS_SET: &str = "servers";
 const CLIENTS_SET: &str = "askers";
 
@@ -62,9 +70,8 @@ impl DnsRedirectTable {
                 &build_redirect_nft_chains(probe),
             )
         };
-        // "h" is the socket's name in the file descriptor store.
         let (socket, stored_fd) =
-            fd_store::claim_or_create_fd("h", create).or_fail_with(error_message)?;
+            fd_store::claim_or_create_fd(STORED_SOCKET_NAME, create).or_fail_with(error_message)?;
         Ok(Self {
             _kept: stored_fd,
             table: SocketOwnedTable::from_socket("dns", socket).or_fail_with(error_message)?,
@@ -78,10 +85,10 @@ impl DnsRedirectTable {
             return Ok(());
         }
 
-        let element = |stem, addresses: &[IpAddr]| {
+        let element = |set_name, addresses: &[IpAddr]| {
             let key = Vec::from_iter(addresses.iter().copied().map(NftValue::Address));
             SetElement::new(
-                NftSet::name_with_family_suffix(stem, IpFamily::from_ip(addresses[0])),
+                NftSet::name_with_family_suffix(set_name, IpFamily::from_ip(addresses[0])),
                 &key,
                 &[],
             )
@@ -107,8 +114,8 @@ impl DnsRedirectTable {
 
 fn build_server_and_client_nft_sets() -> Vec<NftSet> {
     let sets_of_family = |family| {
-        let set = |stem, key: &[NftDataType]| {
-            NftSet::new(NftSet::name_with_family_suffix(stem, family), key, &[])
+        let set = |set_name, key: &[NftDataType]| {
+            NftSet::new(NftSet::name_with_family_suffix(set_name, family), key, &[])
         };
         let address = NftDataType::Address(family);
         [
@@ -119,9 +126,12 @@ fn build_server_and_client_nft_sets() -> Vec<NftSet> {
     IpFamily::ALL.into_iter().flat_map(sets_of_family).collect()
 }
 
-fn build_set_match(stem: &str, family: IpFamily, sides: &[PacketSide]) -> NftExpr {
+fn build_set_match(set_name: &str, family: IpFamily, sides: &[PacketSide]) -> NftExpr {
     let key = sides.iter().map(|side| SetKeyField::Address(family, *side));
-    NftExpr::In(NftSet::name_with_family_suffix(stem, family), key.collect())
+    NftExpr::In(
+        NftSet::name_with_family_suffix(set_name, family),
+        key.collect(),
+    )
 }
 
 /// The rules of the redirect table, by purpose.
@@ -129,39 +139,33 @@ fn build_set_match(stem: &str, family: IpFamily, sides: &[PacketSide]) -> NftExp
 struct RedirectRules {
     /// Keep the queries for netpipe from being translated. The DNAT rule of `docker run -p 53:53`
     /// would otherwise capture them.
-    keep: Vec<Vec<NftExpr>>,
+    nat_exemptions: Vec<RuleExprs>,
     /// Send the queries of netpipe's containers, and the probe, to netpipe's port.
-    queries: Vec<Vec<NftExpr>>,
+    queries: Vec<RuleExprs>,
     /// Send all other queries to netpipe's port, unless another server listens on port 53.
-    fallback: Vec<Vec<NftExpr>>,
+    fallback: Vec<RuleExprs>,
     /// Give netpipe's answers the source port 53.
-    answers: Vec<Vec<NftExpr>>,
+    answers: Vec<RuleExprs>,
 }
 
 impl RedirectRules {
     fn add_for_family(&mut self, transport: L4Protocol, family: IpFamily, probe: &[u8]) {
         use PacketSide::{Destination, Source};
-        let is_query = NftExpr::Port(transport, Destination, DNS_PORT);
-        let is_client = build_set_match(CLIENTS_SET, family, &[Source, Destination]);
-        let to_server = vec![
-            is_query.clone(),
-            build_set_match(SERVERS_SET, family, &[Destination]),
-        ];
-        let to_netpipe_port = |matches: &[NftExpr]| {
-            build_port_rewrite_nft_rules(matches, transport, Destination, NETPIPE_DNS_PORT)
-        };
+        let to_dns_port = NftExpr::Port(transport, Destination, DNS_PORT);
+        let to_server = build_set_match(SERVERS_SET, family, &[Destination]);
+        let from_client = build_set_match(CLIENTS_SET, family, &[Source, Destination]);
 
-        let mut netpipe_matches = vec![vec![is_query, is_client]];
+        self.claim_queries(transport, family, &[to_dns_port.clone(), from_client]);
         if transport == L4Protocol::Udp {
-            let is_probe = NftExpr::Datagram(probe.to_vec());
-            netpipe_matches.push(concat_matches_and_final_expr(&to_server, is_probe));
+            let has_probe_payload = NftExpr::Datagram(probe.to_vec());
+            self.claim_queries(
+                transport,
+                family,
+                &[to_dns_port.clone(), to_server.clone(), has_probe_payload],
+            );
         }
-        for matches in &netpipe_matches {
-            let keep = NftExpr::KeepDestination(family);
-            self.keep.push(concat_matches_and_final_expr(matches, keep));
-            self.queries.extend(to_netpipe_port(matches));
-        }
-        self.fallback.extend(to_netpipe_port(&to_server));
+        self.fallback
+            .extend(redirect_to_netpipe(transport, &[to_dns_port, to_server]));
 
         let answer = [
             NftExpr::Port(transport, Source, NETPIPE_DNS_PORT),
@@ -171,13 +175,30 @@ impl RedirectRules {
             &answer, transport, Source, DNS_PORT,
         ));
     }
+
+    /// Sends the queries that `matches` selects to netpipe, whatever else uses port 53.
+    fn claim_queries(&mut self, transport: L4Protocol, family: IpFamily, matches: &[NftExpr]) {
+        let keep_destination = NftExpr::KeepDestination(family);
+        self.nat_exemptions
+            .push(concat_matches_and_final_expr(matches, keep_destination));
+        self.queries.extend(redirect_to_netpipe(transport, matches));
+    }
+}
+
+fn redirect_to_netpipe(transport: L4Protocol, matches: &[NftExpr]) -> Vec<RuleExprs> {
+    build_port_rewrite_nft_rules(
+        matches,
+        transport,
+        PacketSide::Destination,
+        NETPIPE_DNS_PORT,
+    )
 }
 
 fn build_redirect_nft_chains(probe: &[u8]) -> [NftChain; 4] {
     let mut rules = RedirectRules::default();
     for transport in [L4Protocol::Udp, L4Protocol::Tcp] {
-        let is_query = NftExpr::Port(transport, PacketSide::Destination, DNS_PORT);
-        let to_other_server = vec![is_query, NftExpr::HasSocket, NftExpr::Accept];
+        let to_dns_port = NftExpr::Port(transport, PacketSide::Destination, DNS_PORT);
+        let to_other_server = vec![to_dns_port, NftExpr::HasSocket, NftExpr::Accept];
         rules.fallback.push(to_other_server);
         for family in IpFamily::ALL {
             rules.add_for_family(transport, family, probe);
@@ -185,30 +206,24 @@ fn build_redirect_nft_chains(probe: &[u8]) -> [NftChain; 4] {
     }
 
     let query_rules = [rules.queries, rules.fallback].concat();
-    let chain = |name, hook, priority, rules| NftChain {
-        is_nat: priority == PRIORITY_BEFORE_ENGINE_NAT,
-        ..NftChain::new_base(name, hook, priority, rules)
+    let nat_chain = |name, hook, rules| NftChain {
+        is_nat: true,
+        ..NftChain::new_base(name, hook, PRIORITY_BEFORE_ENGINE_NAT, rules)
     };
     [
-        chain(
-            "keep",
-            NfHook::Prerouting,
-            PRIORITY_BEFORE_ENGINE_NAT,
-            rules.keep.clone(),
-        ),
-        chain(
-            "keep_own",
-            NfHook::Output,
-            PRIORITY_BEFORE_ENGINE_NAT,
-            rules.keep,
-        ),
-        chain("questions", NfHook::Input, PRIORITY_LAST, query_rules),
-        chain("answers", NfHook::Output, PRIORITY_FIRST, rules.answers),
+        nat_chain("keep", NfHook::Prerouting, rules.nat_exemptions.clone()),
+        // This chain does the same for the host's own queries.
+        nat_chain("keep_own", NfHook::Output, rules.nat_exemptions),
+        NftChain::new_base("questions", NfHook::Input, PRIORITY_LAST, query_rules),
+        NftChain::new_base("answers", NfHook::Output, PRIORITY_FIRST, rules.answers),
     ]
 }
 
-/// Builds the rules that rewrite a port. UDP gets an extra first rule, for packets without a
-/// checksum. `matches` must test that same port, so that only one of the rules applies to a packet.
+/// Builds the rules that set the port on `side` to `port`, in the packets that `matches` selects.
+///
+/// UDP needs two rules: one for packets without a checksum, and then one for the others. `matches`
+/// must test the old port on that side, so that a packet which the first rule has changed skips the
+/// second.
 pub(super) fn build_port_rewrite_nft_rules(
     matches: &[NftExpr],
     transport: L4Protocol,

@@ -1,7 +1,14 @@
 //! Edits netpipe's lines in the resolv.conf(5) file that an engine has created for a container.
 //!
 //! Each of netpipe's lines follows a marker comment, and the engine's lines are kept, at most
-//! commented out. So netpipe's lines can always be found, replaced and removed.
+//! commented out. So netpipe's lines can always be found, replaced and removed. For example:
+//!
+//! ```text
+//! # netpipe's agent, for the names of other hosts' containers; process 4711
+//! nameserver 10.0.0.1
+//! # hidden by netpipe, so that its names stay private: nameserver 192.0.2.1
+//! options rotate
+//! ```
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -39,11 +46,11 @@ pub struct NetpipeNameserver {
 pub struct ResolvConf {
     /// netpipe's entry, or `None` if netpipe is not listed.
     pub netpipe_server: Option<NetpipeNameserver>,
-    /// Whether the engine's servers are commented out while netpipe is listed, because of an
-    /// outbound access list.
+    /// Whether the engine's servers are commented out because the container's outbound access list
+    /// must not be bypassed.
     pub is_only_server: bool,
-    /// Whether the engine's servers are commented out for as long as netpipe's DNS server is in
-    /// use. This is needed because musl queries all servers at once.
+    /// Whether the engine's servers are commented out so that netpipe's names stay private. This is
+    /// needed because musl queries all servers at once.
     pub hides_fallback: bool,
     /// The file's text without netpipe's lines.
     pub engine_lines: String,
@@ -51,7 +58,8 @@ pub struct ResolvConf {
 
 impl ResolvConf {
     pub fn read(path: &Path) -> io::Result<Self> {
-        let (_, text) = open_and_read(path, false)?;
+        let writable = false;
+        let (_, text) = open_and_read(path, writable)?;
         Ok(Self::parse(&text))
     }
 
@@ -63,7 +71,8 @@ impl ResolvConf {
 
     /// Writes the file if `edit` changes it.
     pub fn edit_file(path: &Path, edit: impl FnOnce(&mut Self)) -> io::Result<()> {
-        let (file, text) = open_and_read(path, true)?;
+        let writable = true;
+        let (file, text) = open_and_read(path, writable)?;
         let before = Self::parse(&text);
         let mut after = before.clone();
         edit(&mut after);
@@ -95,17 +104,10 @@ impl ResolvConf {
 
             // The line after netpipe's marker comment is its own `nameserver` or `search` line. If
             // several name servers are marked, keep only the first.
-            let process = marker_suffix.strip_prefix(PID_COMMENT_PREFIX);
-            let process = process.and_then(|number| number.trim().parse().ok());
-            let is_netpipe_line =
-                |line: &&str| !parse_nameservers(line).is_empty() || line.contains(INTERNAL_DOMAIN);
-            let server = lines
-                .next_if(is_netpipe_line)
-                .and_then(|line| parse_nameservers(line).pop());
-            if netpipe_server.is_none()
-                && let Some(server) = server
+            if let Some(marked_line) = lines.next_if(|line| may_be_netpipe_line(line))
+                && netpipe_server.is_none()
             {
-                netpipe_server = Some(NetpipeNameserver { server, process });
+                netpipe_server = parse_marked_nameserver(marker_suffix, marked_line);
             }
         }
 
@@ -152,6 +154,18 @@ impl ResolvConf {
     }
 }
 
+fn may_be_netpipe_line(line: &str) -> bool {
+    !parse_nameservers(line).is_empty() || line.contains(INTERNAL_DOMAIN)
+}
+
+/// Parses netpipe's `nameserver` line. `marker_suffix` is the rest of the marker comment above it.
+fn parse_marked_nameserver(marker_suffix: &str, line: &str) -> Option<NetpipeNameserver> {
+    let server = parse_nameservers(line).pop()?;
+    let pid_text = marker_suffix.strip_prefix(PID_COMMENT_PREFIX);
+    let process = pid_text.and_then(|pid| pid.trim().parse().ok());
+    Some(NetpipeNameserver { server, process })
+}
+
 fn strip_trailing_newline(text: &str) -> &str {
     text.strip_suffix('\n').unwrap_or(text)
 }
@@ -181,13 +195,20 @@ pub(super) fn open_and_read(path: &Path, writable: bool) -> io::Result<(File, St
 
 /// Returns the arguments of each line that starts with one of `keywords`.
 fn parse_directive_args<'t>(text: &'t str, keywords: &[&str]) -> Vec<Vec<&'t str>> {
-    text.lines()
-        .map(str::split_whitespace)
-        .filter_map(|mut words| keywords.contains(&words.next()?).then_some(words))
-        .map(Iterator::collect)
-        .collect()
+    let mut directives = Vec::new();
+    for line in text.lines() {
+        let mut words = line.split_whitespace();
+        if words
+            .next()
+            .is_some_and(|keyword| keywords.contains(&keyword))
+        {
+            directives.push(words.collect());
+        }
+    }
+    directives
 }
 
+/// Returns the addresses of the `nameserver` lines, without any IPv6 zone such as `%eth0`.
 pub fn parse_nameservers(text: &str) -> Vec<IpAddr> {
     parse_directive_args(text, &["nameserver"])
         .into_iter()
@@ -203,9 +224,11 @@ pub fn parse_search_domains(text: &str) -> Vec<&str> {
 }
 
 /// Returns the file's search list with [`INTERNAL_DOMAIN`] first, so that a wildcard in another
-/// domain cannot hide a container. Returns an empty list if the file has no search domains or has
-/// `ndots:0`, because short names are then queried unchanged first. netpipe does not set `ndots:0`
-/// itself, because that makes musl ignore the search list.
+/// domain cannot hide a container.
+///
+/// An empty list means that the file's own list may stay. That is the case if it has no search
+/// domains or has `ndots:0`, because short names are then queried unchanged first. netpipe does not
+/// set `ndots:0` itself, because that makes musl ignore the search list.
 pub fn search_list_with_netpipe_domain_first(text: &str) -> Vec<&str> {
     let mut options = parse_directive_args(text, &["options"])
         .into_iter()
@@ -231,7 +254,7 @@ mod tests {
     };
 
     #[test]
-    fn netpipes_lines_come_and_go_without_a_trace() {
+    fn parsing_a_rendered_file_restores_the_engines_lines() {
         let server = "10.0.0.1".parse().unwrap();
         for engine_lines in [
             "",
@@ -239,6 +262,8 @@ mod tests {
             "# Generated\n\nnameserver 192.0.2.1\nsearch a.test b.test\noptions rotate\n\n",
         ] {
             for process in [None, Some(7)] {
+                // Vary the two flags with the inputs. They can be parsed back only if the engine
+                // has listed a server.
                 let file = ResolvConf {
                     hides_fallback: engine_lines.starts_with('#'),
                     netpipe_server: Some(NetpipeNameserver { server, process }),
@@ -261,8 +286,10 @@ mod tests {
                 assert_eq!(added.engine_lines, format!("{engine_lines}options edns0\n"));
             }
         }
+    }
 
-        // A marker without netpipe's line after it is dropped, and takes no other line with it.
+    #[test]
+    fn a_marker_without_a_netpipe_line_is_dropped_alone() {
         let bare = ResolvConf::parse(&format!(
             "{NETPIPE_MARKER_COMMENT}\noptions edns0\n{NETPIPE_MARKER_COMMENT}"
         ));
