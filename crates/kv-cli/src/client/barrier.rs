@@ -1,4 +1,11 @@
 //! `netpipe kv barrier`: synchronises programs on several hosts through keys in the store.
+//!
+//! There are two kinds of barrier:
+//!
+//! - A *gate* (`close`, `open`, `wait`) is one key, and is closed while that key exists.
+//! - A *rendezvous* (`meet`) releases its waiters in groups of a fixed size.
+//!
+//! In `call_rpc!`, `kv` stands for the client of etcd's KV service.
 
 use std::ffi::OsString;
 
@@ -63,39 +70,9 @@ Example:
 impl BarrierSubcommand {
     pub fn run(self, store: LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
         match self {
-            Self::Close { name } => {
-                let key = os_string_into_bytes(name);
-                let kv = ExactlyOnceWriteStore::from_store(store, &key)?.kv;
-                let close = Txn::when([Compare::key_missing(key.clone())]).then([Op::put(key, "")]);
-                if kv.txn(&close)?.succeeded {
-                    print_barrier_state("closed", printer)
-                } else {
-                    Err(Error::conflict("the barrier is already closed"))
-                }
-            }
-            Self::Open { name } => {
-                let key = os_string_into_bytes(name);
-                let kv = ExactlyOnceWriteStore::from_store(store, &key)?.kv;
-                let was_closed = kv.delete(&key)?;
-                if was_closed {
-                    print_barrier_state("open", printer)
-                } else {
-                    Err(Error::not_found("the barrier is not closed"))
-                }
-            }
-            Self::Wait { name } => {
-                let key = os_string_into_bytes(name);
-                let store = ExactlyOnceWriteStore::from_store(store, &key)?;
-                loop {
-                    let response = store.kv.range(&RangeRequest::for_key(key.clone()))?;
-                    if response.kvs.is_empty() {
-                        return print_barrier_state("open", printer);
-                    }
-                    // An empty range end selects the key alone.
-                    let range = (key.clone(), Vec::new());
-                    store.wait_for_change("barrier wait", range, response.revision)?;
-                }
-            }
+            Self::Close { name } => close_gate(store, os_string_into_bytes(name), printer),
+            Self::Open { name } => open_gate(store, &os_string_into_bytes(name), printer),
+            Self::Wait { name } => wait_for_gate(store, &os_string_into_bytes(name), printer),
             Self::Meet { name, count, ttl } => {
                 let server = store.into_server("barrier meet")?;
                 server.connect_and_run(|remote| {
@@ -104,6 +81,41 @@ impl BarrierSubcommand {
                 print_barrier_state("met", printer)
             }
         }
+    }
+}
+
+fn close_gate(store: LocalOrRemoteStore, key: Vec<u8>, printer: ResponsePrinter<'_>) -> Result<()> {
+    let kv = ExactlyOnceWriteStore::from_store(store, &key)?.kv;
+    let close = Txn::when([Compare::key_missing(key.clone())]).then([Op::put(key, "")]);
+    if !kv.txn(&close)?.succeeded {
+        return Err(Error::conflict("the barrier is already closed"));
+    }
+    print_barrier_state("closed", printer)
+}
+
+fn open_gate(store: LocalOrRemoteStore, key: &[u8], printer: ResponsePrinter<'_>) -> Result<()> {
+    let kv = ExactlyOnceWriteStore::from_store(store, key)?.kv;
+    let was_closed = kv.delete(key)?;
+    if !was_closed {
+        return Err(Error::not_found("the barrier is not closed"));
+    }
+    print_barrier_state("open", printer)
+}
+
+fn wait_for_gate(
+    store: LocalOrRemoteStore,
+    key: &[u8],
+    printer: ResponsePrinter<'_>,
+) -> Result<()> {
+    let store = ExactlyOnceWriteStore::from_store(store, key)?;
+    loop {
+        let response = store.kv.range(&RangeRequest::for_key(key.to_vec()))?;
+        if response.kvs.is_empty() {
+            return print_barrier_state("open", printer);
+        }
+        // An empty range end selects the key alone.
+        let range = (key.to_vec(), Vec::new());
+        store.wait_for_change("barrier wait", range, response.revision)?;
     }
 }
 
@@ -141,23 +153,8 @@ async fn join_rendezvous_and_wait(
 
     let wait = async {
         call_rpc!(remote.call_with_failover(kv.put(request)))?;
-        // One range covers the release key and all waiters, because `gone` sorts before `here`.
-        let range = (
-            barrier.released_key.clone(),
-            prefix_range_end(&barrier.waiters_prefix),
-        );
-        let mut changes = KeyRangeWatcher::new(&remote, range);
-        loop {
-            let snapshot = changes.next_snapshot().await?;
-            if barrier.is_waiter_released(&own_key, &snapshot.kvs)? {
-                return Ok(());
-            }
-            if let Some(release_txn) = barrier.build_group_release_txn(&snapshot.kvs) {
-                release_group(&remote, &release_txn).await?;
-            }
-        }
+        barrier.wait_until_released(&remote, &own_key).await
     };
-
     let result = session.run_with_keep_alive(wait).await;
     // Ignore errors: the lease expires by itself if it cannot be revoked now.
     let _ = session.revoke_lease().await;
@@ -179,37 +176,69 @@ async fn release_group(remote: &KvServerConnection, release_txn: &pb::TxnRequest
 
 /// The keys of a `barrier meet`.
 struct RendezvousBarrier {
+    /// `NAME/here/`, below which each waiter has a key.
     waiters_prefix: Vec<u8>,
-    /// The key that holds the creation revision of the last waiter that was released.
+    /// `NAME/gone`, which holds the creation revision of the last waiter that was released.
     released_key: Vec<u8>,
     count: usize,
 }
 
 type KeyValueSlice = [netpipe_store::proto::mvccpb::KeyValue];
 
+/// What the release key says. Both revisions are 0 if no group has been released.
+#[derive(Default)]
+struct LastRelease {
+    /// The waiters that were created up to this revision have been released.
+    released_up_to: i64,
+    /// The revision at which the release key was written.
+    written_at: i64,
+}
+
 impl RendezvousBarrier {
-    /// Returns the revision up to which waiters have been released, and the revision at which that
-    /// value was written. Both are 0 if no group has been released.
-    fn last_release_revisions(&self, kvs: &KeyValueSlice) -> (i64, i64) {
-        let released = kvs.iter().find(|kv| kv.key == self.released_key);
-        let revision = |value: &[u8]| std::str::from_utf8(value).ok()?.parse().ok();
-        released.map_or((0, 0), |kv| {
-            (revision(&kv.value).unwrap_or(0), kv.mod_revision)
-        })
+    /// Watches the barrier until the waiter `own_key` is released, and releases each complete group.
+    async fn wait_until_released(&self, remote: &KvServerConnection, own_key: &[u8]) -> Result<()> {
+        // One range covers the release key and all waiters, because `gone` sorts before `here`.
+        let range = (
+            self.released_key.clone(),
+            prefix_range_end(&self.waiters_prefix),
+        );
+        let mut changes = KeyRangeWatcher::new(remote, range);
+        loop {
+            let snapshot = changes.next_snapshot().await?;
+            if self.is_waiter_released(own_key, &snapshot.kvs)? {
+                return Ok(());
+            }
+            if let Some(release_txn) = self.build_group_release_txn(&snapshot.kvs) {
+                release_group(remote, &release_txn).await?;
+            }
+        }
+    }
+
+    fn find_last_release(&self, kvs: &KeyValueSlice) -> LastRelease {
+        let Some(released) = kvs.iter().find(|kv| kv.key == self.released_key) else {
+            return LastRelease::default();
+        };
+        let text = std::str::from_utf8(&released.value).unwrap_or_default();
+        LastRelease {
+            released_up_to: text.parse().unwrap_or(0),
+            written_at: released.mod_revision,
+        }
     }
 
     fn is_waiter_released(&self, own_key: &[u8], kvs: &KeyValueSlice) -> Result<bool> {
         let waiter = kvs.iter().find(|kv| kv.key == own_key);
         let waiter =
             waiter.ok_or_else(|| Error::failed("this program lost its place at the barrier"))?;
-        let (released_up_to, _) = self.last_release_revisions(kvs);
-        Ok(waiter.create_revision <= released_up_to)
+        Ok(waiter.create_revision <= self.find_last_release(kvs).released_up_to)
     }
 
     /// Builds the transaction that releases the next group, or returns `None` if the group is not
     /// complete.
     fn build_group_release_txn(&self, kvs: &KeyValueSlice) -> Option<pb::TxnRequest> {
-        let (released_up_to, written_at) = self.last_release_revisions(kvs);
+        let LastRelease {
+            released_up_to,
+            written_at,
+        } = self.find_last_release(kvs);
         let mut waiting: Vec<i64> = kvs
             .iter()
             .filter(|kv| kv.key.starts_with(&self.waiters_prefix))

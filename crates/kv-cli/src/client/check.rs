@@ -1,4 +1,6 @@
 //! `netpipe kv check`: measures whether the cluster keeps up with a fixed rate of writes.
+//!
+//! In `call_rpc!`, `kv` stands for the client of etcd's KV service.
 
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
@@ -92,18 +94,36 @@ impl KvCheckSubcommand {
 impl CheckPerfArgs {
     async fn run(self, remote: &KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
         self.require_empty_prefix(remote).await?;
-        let (count, rate) = self.load.clients_and_rate();
-        let clients = try_join_all((0..count).map(|_| remote.open_new_connection())).await?;
+        let (client_count, rate) = self.load.clients_and_rate();
+        let clients = try_join_all((0..client_count).map(|_| remote.open_new_connection())).await?;
         let results = PutResults::default();
         let limiter = RateLimiter::new(rate, self.duration);
 
-        // Run the clients and the progress bar until the time is up or the user interrupts.
-        let seconds = usize::try_from(self.duration.as_secs()).unwrap_or(usize::MAX);
+        let interrupted = self.run_load(&clients, &limiter, &results, printer).await;
+
+        let cleanup = self.clean_up_test_keys(remote, printer).await;
+        if interrupted {
+            return Err(Error::interrupted(nix::libc::SIGINT));
+        }
+        cleanup?;
+        results.print_report(rate, limiter.start.elapsed(), printer)
+    }
+
+    /// Runs the clients and the progress bar until the time is up. Returns `true` if the user
+    /// interrupted that.
+    async fn run_load(
+        &self,
+        clients: &[KvServerConnection],
+        limiter: &RateLimiter,
+        results: &PutResults,
+        printer: ResponsePrinter<'_>,
+    ) -> bool {
+        let duration = self.duration;
+        let seconds = usize::try_from(duration.as_secs()).unwrap_or(usize::MAX);
         let bar = printer.out.progress_bar(seconds, "seconds");
         let puts = clients
             .iter()
-            .map(|client| self.send_rate_limited_puts(client, &limiter, &results));
-        let duration = self.duration;
+            .map(|client| self.send_rate_limited_puts(client, limiter, results));
         let ticks = async {
             let start = Instant::now();
             while start.elapsed() < duration {
@@ -117,13 +137,16 @@ impl CheckPerfArgs {
             _ = tokio::signal::ctrl_c() => true,
         };
         bar.finish_and_clear();
+        interrupted
+    }
 
-        let cleanup = self.clean_up_test_keys(remote, printer).await;
-        if interrupted {
-            return Err(Error::interrupted(nix::libc::SIGINT));
-        }
-        cleanup?;
-        results.print_report(rate, limiter.start.elapsed(), printer)
+    /// Returns the key of the put with this number. The keys are scattered over the prefix.
+    fn build_test_key(&self, number: u64) -> String {
+        const HEX_DIGITS: usize = 16;
+        let scattered = number.wrapping_mul(GOLDEN_RATIO_STEP);
+        // The filler is this length itself, padded with zeros to that length.
+        let filler_len = KEY_BYTES - HEX_DIGITS;
+        format!("{}{scattered:016x}{:0>1$}", self.prefix, filler_len)
     }
 
     async fn require_empty_prefix(&self, remote: &KvServerConnection) -> Result<()> {
@@ -151,12 +174,8 @@ impl CheckPerfArgs {
     ) {
         let value = vec![0; VALUE_BYTES];
         while let Some(number) = limiter.wait_for_next_slot().await {
-            // Scatter the keys over the prefix: each starts with 16 hex digits, and is padded to
-            // `KEY_BYTES`.
-            let scattered = number.wrapping_mul(GOLDEN_RATIO_STEP);
-            let key = format!("{}{scattered:016x}{:0>1$}", self.prefix, KEY_BYTES - 16);
             let request = pb::PutRequest {
-                key: key.into(),
+                key: self.build_test_key(number).into(),
                 value: value.clone(),
                 ..pb::PutRequest::default()
             };
@@ -166,6 +185,7 @@ impl CheckPerfArgs {
         }
     }
 
+    /// Deletes the test keys, and then compacts and defragments if the options ask for that.
     async fn clean_up_test_keys(
         &self,
         remote: &KvServerConnection,
@@ -275,40 +295,66 @@ impl PutResults {
             }
         }
 
-        let is_rate_ok = actual_rate / f64::from(rate) > MIN_RATE_FRACTION;
-        print(if is_rate_ok {
-            format!("PASS: Throughput is {actual_rate:.0} writes/s")
-        } else {
-            format!("FAIL: Throughput too low: {actual_rate:.0} writes/s")
-        });
-
-        let is_latency_ok = slowest <= MAX_PUT_LATENCY_SECS;
-        print(if is_latency_ok {
-            format!("PASS: Slowest request took {slowest:.6}s")
-        } else {
-            format!("Slowest request took too long: {slowest:.6}s")
-        });
-
-        let is_stddev_ok = deviation <= MAX_STDDEV_SECS;
-        print(if is_stddev_ok {
-            format!("PASS: Stddev is {deviation:.6}s")
-        } else {
-            format!("Stddev too high: {deviation:.6}s")
-        });
+        let is_rate_ok = print_throughput_verdict(actual_rate, rate, printer);
+        let is_latency_ok = print_latency_verdict(slowest, printer);
+        let is_stddev_ok = print_stddev_verdict(deviation, printer);
 
         let passed = errors.is_empty() && is_rate_ok && is_latency_ok && is_stddev_ok;
         print(if passed { "PASS" } else { "FAIL" }.into());
         let number = |value: f64| OrderedJson::Text(format!("{value:.6}"));
         printer.out.print_json(&json_object! {
-            "passed": passed, "puts": latencies.len() as u64, "errors": errors.values().sum::<u64>(),
-            "puts_per_second": number(actual_rate), "slowest_seconds": number(slowest),
-            "stddev_seconds": number(deviation),
+                        "passed": passed,
+                        "puts": latencies.len() as u64,
+                        "errors": errors.values().sum::<u64>(),
+                        "puts_per_second": number(actual_rate),
+                        "slowest_seconds": number(slowest),
+                        "stddev_seconds": number(deviation),
         });
         if !passed {
             printer.out.set_exit_status(1);
         }
         Ok(())
     }
+}
+
+/// Prints whether the puts per second come close enough to the requested rate, and returns that.
+fn print_throughput_verdict(
+    actual_rate: f64,
+    requested_rate: u32,
+    printer: ResponsePrinter<'_>,
+) -> bool {
+    let is_ok = actual_rate / f64::from(requested_rate) > MIN_RATE_FRACTION;
+    let line = if is_ok {
+        format!("PASS: Throughput is {actual_rate:.0} writes/s")
+    } else {
+        format!("FAIL: Throughput too low: {actual_rate:.0} writes/s")
+    };
+    printer.out.print_line(&line);
+    is_ok
+}
+
+/// Prints whether the slowest put, in seconds, was fast enough, and returns that.
+fn print_latency_verdict(slowest: f64, printer: ResponsePrinter<'_>) -> bool {
+    let is_ok = slowest <= MAX_PUT_LATENCY_SECS;
+    let line = if is_ok {
+        format!("PASS: Slowest request took {slowest:.6}s")
+    } else {
+        format!("Slowest request took too long: {slowest:.6}s")
+    };
+    printer.out.print_line(&line);
+    is_ok
+}
+
+/// Prints whether the latencies' standard deviation, in seconds, is low enough, and returns that.
+fn print_stddev_verdict(deviation: f64, printer: ResponsePrinter<'_>) -> bool {
+    let is_ok = deviation <= MAX_STDDEV_SECS;
+    let line = if is_ok {
+        format!("PASS: Stddev is {deviation:.6}s")
+    } else {
+        format!("Stddev too high: {deviation:.6}s")
+    };
+    printer.out.print_line(&line);
+    is_ok
 }
 
 fn standard_deviation(values: &[f64]) -> f64 {

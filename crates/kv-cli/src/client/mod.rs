@@ -1,6 +1,9 @@
 //! The client subcommands, compatible with etcdctl. They work with any etcd v3 server, and those
 //! that only read and write keys also work with this host's *embedded store*, a database file that
 //! needs no server.
+//!
+//! A *member* is one `netpipe kv serve` process of a cluster. A member has *taken over* the
+//! embedded store if it now serves this host's records instead of that file.
 
 mod alarm;
 mod auth;
@@ -38,6 +41,7 @@ pub(super) mod value_format;
 mod watch;
 
 use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 
@@ -137,6 +141,20 @@ impl KvClientCommand {
         )
     }
 
+    /// Returns whether the subcommand maintains a server, as opposed to working with its keys.
+    fn is_maintenance_command(&self) -> bool {
+        matches!(
+            self,
+            Self::Status(_)
+                | Self::Member(_)
+                | Self::Endpoint(_)
+                | Self::MoveLeader(_)
+                | Self::Snapshot(_)
+                | Self::Defrag(_)
+                | Self::Alarm(_)
+        )
+    }
+
     pub fn run(
         self,
         connect: &KvConnectionArgs,
@@ -151,7 +169,8 @@ impl KvClientCommand {
             value_only: false,
         };
 
-        let has_explicit_server = !connect.endpoints.is_empty() || connect.discovery_srv.is_some();
+        // Note whether the user named a server before the local member's endpoint is filled in.
+        let has_explicit_server = names_server(connect);
         let connect =
             &args_with_local_member_endpoint(connect, global, self.is_maintenance_command())?;
         if self.has_key_arguments() && connect.endpoints.is_empty() {
@@ -214,20 +233,8 @@ impl KvClientCommand {
     }
 }
 
-impl KvClientCommand {
-    /// Returns whether the subcommand maintains a server, as opposed to working with its keys.
-    fn is_maintenance_command(&self) -> bool {
-        matches!(
-            self,
-            Self::Status(_)
-                | Self::Member(_)
-                | Self::Endpoint(_)
-                | Self::MoveLeader(_)
-                | Self::Snapshot(_)
-                | Self::Defrag(_)
-                | Self::Alarm(_)
-        )
-    }
+fn names_server(connect: &KvConnectionArgs) -> bool {
+    !connect.endpoints.is_empty() || connect.discovery_srv.is_some()
 }
 
 /// Fills in the endpoint if neither the options nor the host's settings name a server. Uses the
@@ -240,47 +247,69 @@ fn args_with_local_member_endpoint(
     is_maintenance: bool,
 ) -> Result<KvConnectionArgs> {
     let mut connect = connect.clone();
-    if !connect.endpoints.is_empty() || connect.discovery_srv.is_some() {
-        return Ok(connect);
-    }
-    let settings = global.load_settings()?;
-    if settings.remote.is_some() {
+    if names_server(&connect) {
         return Ok(connect);
     }
 
-    // Find the local server's socket and its client settings.
-    let is_taken_over = is_taken_over_by_member(&settings.state_dir);
-    let socket = if is_taken_over {
-        local_member::host_store_socket_path(&settings.state_dir)
-    } else if is_maintenance {
-        local_member::custom_data_dir_member_socket_path(&settings.state_dir)
-    } else {
-        return Ok(connect);
-    };
-    let is_running = UnixStream::connect(&socket).is_ok();
-    let Some(mut client_config) = local_member::client_config_for_member_socket(&socket) else {
-        return Ok(connect);
-    };
-    if !is_running && !is_taken_over {
-        return Ok(connect);
+    let settings = global.load_settings()?;
+    if settings.remote.is_none()
+        && let Some(member) = find_local_member(&settings.state_dir, is_maintenance)
+    {
+        use_local_member(&mut connect, &member);
     }
+    Ok(connect)
+}
+
+/// A member on this host that a command may talk to.
+struct LocalMember {
+    socket: PathBuf,
+    is_running: bool,
+}
+
+/// Returns the member that has taken over the embedded store, even if it is down. Otherwise, for a
+/// maintenance command, returns a running member that has its own data directory.
+fn find_local_member(state_dir: &Path, is_maintenance: bool) -> Option<LocalMember> {
+    let probe = |socket: PathBuf| LocalMember {
+        is_running: UnixStream::connect(&socket).is_ok(),
+        socket,
+    };
+
+    if is_taken_over_by_member(state_dir) {
+        return Some(probe(local_member::host_store_socket_path(state_dir)));
+    }
+    if !is_maintenance {
+        return None;
+    }
+    let member = probe(local_member::custom_data_dir_member_socket_path(state_dir));
+    member.is_running.then_some(member)
+}
+
+/// Fills in the endpoints and TLS files from the member's client settings, if it has any.
+fn use_local_member(connect: &mut KvConnectionArgs, member: &LocalMember) {
+    let Some(mut client_config) = local_member::client_config_for_member_socket(&member.socket)
+    else {
+        return;
+    };
 
     // The first endpoint is the local server. If it is up or has no peers, keep only that endpoint.
     // Otherwise drop it, because some subcommands act on every endpoint.
-    if is_running || client_config.endpoints.len() == 1 {
+    if member.is_running || client_config.endpoints.len() == 1 {
         client_config.endpoints.truncate(1);
     } else {
         client_config.endpoints.remove(0);
     }
-
     connect.endpoints = client_config
         .endpoints
         .iter()
         .map(ToString::to_string)
         .collect();
-    connect.cacert = connect.cacert.or(client_config.tls.ca);
-    if connect.cert.is_none() && connect.key.is_none() {
-        (connect.cert, connect.key) = (client_config.tls.cert, client_config.tls.key);
+
+    let tls = client_config.tls;
+    if connect.cacert.is_none() {
+        connect.cacert = tls.ca;
     }
-    Ok(connect)
+    if connect.cert.is_none() && connect.key.is_none() {
+        connect.cert = tls.cert;
+        connect.key = tls.key;
+    }
 }

@@ -2,6 +2,9 @@
 //!
 //! These are two separate things. A *tenant's service* is a load-balanced address for containers.
 //! An *announced address* is a key with a lease, which any program can write under a name.
+//!
+//! Start at `ServiceSubcommand::run`. In `call_rpc!`, `kv` and `lease` before the dot stand for the
+//! clients of etcd's services of those names.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -25,6 +28,7 @@ use netpipe_registry::service_announcement::{
     SERVICES_KEY_PREFIX, etcd_naming_endpoint_json, etcd_naming_endpoint_key,
 };
 use netpipe_spec::TenantName;
+use netpipe_store::proto::mvccpb::KeyValue;
 use netpipe_store::types::prefix_range_end;
 use netpipe_store::{Compare, Op, Txn};
 use netpipe_sys::signal::Interrupt;
@@ -152,60 +156,6 @@ const USAGE_KEY_PREFIX: &str = "service-uses/";
 /// The time after which a dead command no longer counts as using an address, in seconds.
 const USAGE_LEASE_TTL_SECS: i64 = 30;
 
-fn validate_service_name_chars(text: &str) -> Result<String, String> {
-    if netpipe_spec::AnnouncedPort::is_valid_name(text) {
-        Ok(text.to_owned())
-    } else {
-        Err("a service name may contain only letters, digits, '.', '-' and '_'".into())
-    }
-}
-
-fn validate_address_chars(text: &str) -> Result<String, String> {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-:[]%".contains(c);
-    if (1..=253).contains(&text.len()) && text.chars().all(is_allowed) {
-        Ok(text.to_owned())
-    } else {
-        Err("write an address as HOST:PORT, such as 10.0.0.5:8080".into())
-    }
-}
-
-/// Validates an address to announce, which must be `HOST:PORT`. Addresses that other programs
-/// announce need not have a port.
-fn validate_host_and_port(text: &str) -> Result<String, String> {
-    let parts = text.rsplit_once(':');
-    let has_port = parts.is_some_and(|(host, port)| {
-        !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0)
-    });
-    // If the port is missing, pass an empty string, so that `validate_address_chars` fails with its
-    // usual message.
-    validate_address_chars(if has_port { text } else { "" })
-}
-
-/// Returns the announced addresses in the watcher's next snapshot. Skips keys with an invalid name
-/// or address.
-async fn next_announced_address_set(
-    changes: &mut KeyRangeWatcher<'_>,
-) -> Result<BTreeSet<AnnouncedAddress>> {
-    let kvs = changes.next_snapshot().await?.kvs.into_iter();
-    let parse_key = |key: &[u8]| {
-        let text = std::str::from_utf8(key)
-            .ok()?
-            .strip_prefix(SERVICES_KEY_PREFIX)?;
-        let (service, address) = text.split_once('/')?;
-        let address = address.split('/').next()?;
-        Some(AnnouncedAddress {
-            service: validate_service_name_chars(service).ok()?,
-            address: self::validate_address_chars(address).ok()?,
-        })
-    };
-    Ok(kvs.filter_map(|kv| parse_key(&kv.key)).collect())
-}
-
-fn prefix_to_key_range(prefix: String) -> (Vec<u8>, Vec<u8>) {
-    let end = prefix_range_end(prefix.as_bytes());
-    (prefix.into(), end)
-}
-
 /// Lists the services of tenants. The main program implements this, so that the store's commands
 /// need not know tenants.
 pub trait TenantServiceLister {
@@ -243,6 +193,8 @@ impl ServiceSubcommand {
     ) -> Result<()> {
         let server = || KvServerConnector::from_options(connect, global, "service");
         match self {
+            // The named servers may not hold this host's records, so list only what is announced
+            // there.
             Self::List(list) if has_explicit_server && list.tenant.is_none() => {
                 printer.print(&list.fetch_announced_addresses(connect, global)?)
             }
@@ -267,6 +219,68 @@ impl ServiceSubcommand {
             }),
         }
     }
+}
+
+fn validate_service_name_chars(text: &str) -> Result<String, String> {
+    if netpipe_spec::AnnouncedPort::is_valid_name(text) {
+        Ok(text.to_owned())
+    } else {
+        Err("a service name may contain only letters, digits, '.', '-' and '_'".into())
+    }
+}
+
+fn validate_address_chars(text: &str) -> Result<String, String> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-:[]%".contains(c);
+    if (1..=253).contains(&text.len()) && text.chars().all(is_allowed) {
+        Ok(text.to_owned())
+    } else {
+        Err(invalid_address_message())
+    }
+}
+
+fn invalid_address_message() -> String {
+    "write an address as HOST:PORT, such as 10.0.0.5:8080".into()
+}
+
+/// Validates an address to announce, which must be `HOST:PORT`. Addresses that other programs
+/// announce need not have a port.
+fn validate_host_and_port(text: &str) -> Result<String, String> {
+    let parts = text.rsplit_once(':');
+    let has_port = parts.is_some_and(|(host, port)| {
+        !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0)
+    });
+    if !has_port {
+        return Err(invalid_address_message());
+    }
+    validate_address_chars(text)
+}
+
+/// Returns the announced addresses in the watcher's next snapshot. Skips keys with an invalid name
+/// or address.
+async fn next_announced_address_set(
+    changes: &mut KeyRangeWatcher<'_>,
+) -> Result<BTreeSet<AnnouncedAddress>> {
+    let kvs = changes.next_snapshot().await?.kvs;
+    Ok(kvs
+        .iter()
+        .filter_map(|kv| parse_announcement_key(&kv.key))
+        .collect())
+}
+
+/// Parses a key of the form `services/NAME/ADDRESS`, which may have more parts after the address.
+fn parse_announcement_key(key: &[u8]) -> Option<AnnouncedAddress> {
+    let text = std::str::from_utf8(key).ok()?;
+    let (service, rest) = text.strip_prefix(SERVICES_KEY_PREFIX)?.split_once('/')?;
+    let address = rest.split('/').next()?;
+    Some(AnnouncedAddress {
+        service: validate_service_name_chars(service).ok()?,
+        address: validate_address_chars(address).ok()?,
+    })
+}
+
+fn prefix_to_key_range(prefix: String) -> (Vec<u8>, Vec<u8>) {
+    let end = prefix_range_end(prefix.as_bytes());
+    (prefix.into(), end)
 }
 
 impl ServiceListArgs {
@@ -325,14 +339,17 @@ impl ServiceListArgs {
         };
 
         // Announced addresses belong to no tenant, and cannot be read while the store is
-        // unreachable.
-        let skips_announced = tenant.is_some() || (is_offline && !services.json.is_empty());
+        // unreachable. If there is nothing else to show, try anyway, so that the user sees that
+        // error.
+        let has_services = !services.json.is_empty();
+        let skips_announced = tenant.is_some() || (is_offline && has_services);
         let announced_addresses = if skips_announced {
             Vec::new()
         } else {
             self.fetch_announced_addresses(connect, global)?
         };
-        if services.json.is_empty() {
+
+        if !has_services {
             return printer.print(&announced_addresses);
         }
         print_combined_list(&announced_addresses, services, printer)
@@ -385,22 +402,29 @@ fn print_combined_list(
     Ok(())
 }
 
+/// The state that a running announcement shares with the loop that supervises it.
+#[derive(Default)]
+struct Announcement {
+    /// The current lease, or `None` before the first announcement.
+    lease_id: Cell<Option<i64>>,
+    /// Notified once, after the first announcement.
+    first_success: Notify,
+}
+
 impl ServiceRegisterArgs {
     /// Keeps the address announced until the command exits or, without a command, until a signal
     /// arrives. The command starts after the first announcement.
     async fn run(self, remote: &KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
-        // `lease` is 0 until the first announcement.
-        let lease = Cell::new(0);
-        let announced = Notify::new();
+        let announcement = Announcement::default();
         let mut signals = TerminationSignals::install_handlers()?;
         let mut program = None;
-        let announce = self.keep_address_announced(remote, &lease, &announced);
+        let announce = self.keep_address_announced(remote, &announcement);
         tokio::pin!(announce);
 
         let outcome = loop {
             tokio::select! {
                 result = &mut announce => break result.map(|()| 0),
-                () = announced.notified() => match self.start_command_or_print(printer) {
+                () = announcement.first_success.notified() => match self.start_command_or_print(printer) {
                     Ok(started) => program = started,
                     Err(error) => break Err(error),
                 },
@@ -413,19 +437,28 @@ impl ServiceRegisterArgs {
             }
         };
 
-        // Withdraw the address.
-        if lease.get() != 0 {
-            let request = pb::LeaseRevokeRequest { id: lease.get() };
-            if let Err(error) = call_rpc!(remote.call_at_most_once(lease.lease_revoke(request))) {
-                let text = format!(
-                    "the address stays registered for up to {} seconds: {error}",
-                    self.ttl
-                );
-                printer.out.print_warning(&text);
-            }
+        if let Some(lease_id) = announcement.lease_id.get() {
+            self.withdraw_or_warn(remote, lease_id, printer).await;
         }
         printer.out.set_exit_status(outcome?);
         Ok(())
+    }
+
+    /// Withdraws the address by revoking its lease.
+    async fn withdraw_or_warn(
+        &self,
+        remote: &KvServerConnection,
+        lease_id: i64,
+        printer: ResponsePrinter<'_>,
+    ) {
+        let request = pb::LeaseRevokeRequest { id: lease_id };
+        if let Err(error) = call_rpc!(remote.call_at_most_once(lease.lease_revoke(request))) {
+            let text = format!(
+                "the address stays registered for up to {} seconds: {error}",
+                self.ttl
+            );
+            printer.out.print_warning(&text);
+        }
     }
 
     /// Starts the command, or else prints the announced address and returns `None`.
@@ -446,25 +479,24 @@ impl ServiceRegisterArgs {
     }
 
     /// Announces the address under a lease, and announces it again under a new lease whenever the
-    /// lease is lost. Stores the current lease's id in `lease`, and notifies `announced` after the
-    /// first announcement. Returns only if the first announcement fails.
+    /// lease is lost. Returns only if the first announcement fails.
     async fn keep_address_announced(
         &self,
         remote: &KvServerConnection,
-        lease: &Cell<i64>,
-        announced: &Notify,
+        announcement: &Announcement,
     ) -> Result<()> {
         loop {
+            let is_first_attempt = announcement.lease_id.get().is_none();
             match self.grant_lease_and_announce(remote).await {
-                Ok(granted) => {
-                    let is_reannouncement = lease.replace(granted) != 0;
-                    if !is_reannouncement {
-                        announced.notify_one();
+                Ok(lease_id) => {
+                    announcement.lease_id.set(Some(lease_id));
+                    if is_first_attempt {
+                        announcement.first_success.notify_one();
                     }
-                    let result = run_keep_alive_loop(remote, granted, |_| Ok(())).await;
+                    let result = run_keep_alive_loop(remote, lease_id, |_| Ok(())).await;
                     tracing::info!("the address is announced again: {result:?}");
                 }
-                Err(error) if lease.get() == 0 => return Err(error),
+                Err(error) if is_first_attempt => return Err(error),
                 Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         }
@@ -475,9 +507,9 @@ impl ServiceRegisterArgs {
             ttl: self.ttl,
             id: 0,
         };
-        let lease = call_rpc!(remote.call_with_failover(lease.lease_grant(request)))?.id;
-        put_service_address_with_lease(remote, &self.name, &self.address, lease).await?;
-        Ok(lease)
+        let lease_id = call_rpc!(remote.call_with_failover(lease.lease_grant(request)))?.id;
+        put_service_address_with_lease(remote, &self.name, &self.address, lease_id).await?;
+        Ok(lease_id)
     }
 }
 
@@ -548,8 +580,8 @@ async fn pick_address_and_print_or_run(
     let random_index = RandomState::new().hash_one(name) % addresses.len() as u64;
     addresses.rotate_left(usize::try_from(random_index).unwrap_or(0));
     let Some(command) = command.split_first() else {
-        addresses.truncate(1);
-        return printer.print(&ResolvedAddressOutput(addresses.remove(0)));
+        let chosen = addresses.swap_remove(0);
+        return printer.print(&ResolvedAddressOutput(chosen));
     };
 
     let mut session = LeaseSession::start(remote, USAGE_LEASE_TTL_SECS).await?;
@@ -584,8 +616,10 @@ async fn run_with_least_used_address(
 }
 
 /// Picks the address with the fewest users, records this use under `lease`, and returns the
-/// address. Every client also writes one shared key in the transaction, so that concurrent choices
-/// conflict and retry.
+/// address.
+///
+/// Each use is a key `service-uses/NAME/ADDRESS/LEASE`. Every client also writes the shared key
+/// `service-uses/NAME` in its transaction, so that concurrent choices conflict and retry.
 async fn claim_least_used_address(
     remote: &KvServerConnection,
     name: &str,
@@ -594,23 +628,8 @@ async fn claim_least_used_address(
 ) -> Result<String> {
     let shared_key = format!("{USAGE_KEY_PREFIX}{name}");
     loop {
-        // Read the key that all clients write, and the keys that record each use of an address, in
-        // one request.
-        let key = shared_key.clone().into_bytes();
-        let (_, range_end) = prefix_to_key_range(format!("{shared_key}/"));
-        let request = pb::RangeRequest::from(RangeRequest::for_range(key, range_end));
-        let uses = call_rpc!(remote.call_with_failover(kv.range(request)))?.kvs;
-
-        let use_count = |announced: &&AnnouncedAddress| {
-            let prefix = format!("{shared_key}/{}/", announced.address);
-            uses.iter()
-                .filter(|kv| kv.key.starts_with(prefix.as_bytes()))
-                .count()
-        };
-        let least_used = addresses.iter().min_by_key(use_count);
-        let address = least_used
-            .map(|announced| announced.address.clone())
-            .unwrap_or_default();
+        let uses = read_shared_and_usage_keys(remote, &shared_key).await?;
+        let address = pick_least_used_address(&shared_key, addresses, &uses);
 
         // Record that this client uses the address, unless another client has claimed an address
         // since the read.
@@ -629,6 +648,35 @@ async fn claim_least_used_address(
             return Ok(address);
         }
     }
+}
+
+/// Reads the shared key and the usage keys below it, in one range that starts at the shared key.
+async fn read_shared_and_usage_keys(
+    remote: &KvServerConnection,
+    shared_key: &str,
+) -> Result<Vec<KeyValue>> {
+    let range_start = shared_key.as_bytes().to_vec();
+    let (_, range_end) = prefix_to_key_range(format!("{shared_key}/"));
+    let request = pb::RangeRequest::from(RangeRequest::for_range(range_start, range_end));
+    Ok(call_rpc!(remote.call_with_failover(kv.range(request)))?.kvs)
+}
+
+/// Returns the first of the addresses that have the fewest keys among `uses`.
+fn pick_least_used_address(
+    shared_key: &str,
+    addresses: &[AnnouncedAddress],
+    uses: &[KeyValue],
+) -> String {
+    let use_count = |announced: &&AnnouncedAddress| {
+        let prefix = format!("{shared_key}/{}/", announced.address);
+        uses.iter()
+            .filter(|kv| kv.key.starts_with(prefix.as_bytes()))
+            .count()
+    };
+    let least_used = addresses.iter().min_by_key(use_count);
+    least_used
+        .map(|announced| announced.address.clone())
+        .unwrap_or_default()
 }
 
 impl PrintableResponse for Vec<AnnouncedAddress> {

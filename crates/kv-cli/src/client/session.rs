@@ -1,5 +1,7 @@
 //! A *session*: a lease that is kept alive while something is held with it, such as a lock or an
 //! election's leadership.
+//!
+//! In `call_rpc!`, `lease` before the dot stands for the client of etcd's lease service.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -11,38 +13,11 @@ use super::lease::{RETRY_INTERVAL, run_keep_alive_loop};
 use super::prelude::*;
 use netpipe_base::ErrorKind;
 
-/// The signals that stop a subcommand: SIGINT, SIGTERM and SIGHUP.
-pub struct TerminationSignals {
-    interrupted: SignalStream,
-    terminated: SignalStream,
-    hung_up: SignalStream,
-}
-
-impl TerminationSignals {
-    /// Installs handlers for the signals, so that they no longer kill the process.
-    pub fn install_handlers() -> Result<Self> {
-        let handle = |kind| signal(kind).or_fail_with(|| "cannot handle signals".into());
-        Ok(Self {
-            interrupted: handle(SignalKind::interrupt())?,
-            terminated: handle(SignalKind::terminate())?,
-            hung_up: handle(SignalKind::hangup())?,
-        })
-    }
-
-    pub async fn wait_for_signal(&mut self) -> Signal {
-        tokio::select! {
-            _ = self.interrupted.recv() => Signal::SIGINT,
-            _ = self.terminated.recv() => Signal::SIGTERM,
-            _ = self.hung_up.recv() => Signal::SIGHUP,
-        }
-    }
-}
-
 /// A lease, and the signals that end the session. The lease is renewed only while a method such as
 /// `keep_alive_until_stopped` is being awaited.
 pub struct LeaseSession<'a> {
     remote: &'a KvServerConnection,
-    lease: i64,
+    lease_id: i64,
     keep_alive: Pin<Box<dyn Future<Output = Result<()>> + 'a>>,
     is_lost: bool,
     signals: TerminationSignals,
@@ -62,11 +37,11 @@ impl<'a> LeaseSession<'a> {
         let signals = TerminationSignals::install_handlers()?;
         let request = pb::LeaseGrantRequest { ttl, id: 0 };
         // Retrying is safe: a lease whose grant got no reply expires by itself.
-        let lease = call_rpc!(remote.call_with_failover(lease.lease_grant(request)))?.id;
+        let lease_id = call_rpc!(remote.call_with_failover(lease.lease_grant(request)))?.id;
         Ok(Self {
             remote,
-            lease,
-            keep_alive: Box::pin(run_keep_alive_loop(remote, lease, |_| Ok(()))),
+            lease_id,
+            keep_alive: Box::pin(run_keep_alive_loop(remote, lease_id, |_| Ok(()))),
             is_lost: false,
             signals,
         })
@@ -86,12 +61,15 @@ impl<'a> LeaseSession<'a> {
     }
 
     pub fn lease_id(&self) -> i64 {
-        self.lease
+        self.lease_id
     }
 
-    /// Starts a session, and waits until `acquire` gets a lock or leadership with its lease. If the
-    /// member becomes unreachable, tries again with a new lease, because the unreachable member may
-    /// still delete the old lease's key.
+    /// Starts a session, and waits until `acquire` gets a lock or leadership with its lease.
+    /// Waiting means having a key in a queue.
+    ///
+    /// If the cluster member becomes unreachable, joins the queue again with a new lease. The old
+    /// lease would be unsafe, because that member may still delete the key that was written with
+    /// it.
     pub async fn start_and_acquire<T, F>(
         remote: &'a KvServerConnection,
         ttl: i64,
@@ -100,38 +78,43 @@ impl<'a> LeaseSession<'a> {
     where
         F: Future<Output = Result<T>>,
     {
+        // These handlers cover the time between two sessions.
         let mut signals = TerminationSignals::install_handlers()?;
         let mut session = Self::start(remote, ttl).await?;
         loop {
-            let acquisition = acquire(session.lease);
-            let mut error = match session.run_with_keep_alive(acquisition).await {
+            let acquisition = acquire(session.lease_id);
+            let error = match session.run_with_keep_alive(acquisition).await {
                 Ok(acquired) => return Ok((session, acquired)),
                 Err(error) => error,
             };
-
-            // Before a retry, pause while still reacting to signals.
-            let should_retry = error.kind() == ErrorKind::Unreachable;
-            if should_retry {
-                let pause = session.run_with_keep_alive(async {
-                    tokio::time::sleep(RETRY_INTERVAL).await;
-                    Ok(())
-                });
-                if let Err(signal) = pause.await {
-                    error = signal;
-                }
-            }
-
-            let _ = session.revoke_lease().await;
-            if !should_retry || matches!(error.kind(), ErrorKind::Interrupted(_)) {
+            if error.kind() != ErrorKind::Unreachable {
+                let _ = session.revoke_lease().await;
                 return Err(error);
             }
 
+            // A signal during the pause ends the retries, but losing the lease does not.
+            let last_error = session.pause_before_retry().await.err().unwrap_or(error);
+            let _ = session.revoke_lease().await;
+            if matches!(last_error.kind(), ErrorKind::Interrupted(_)) {
+                return Err(last_error);
+            }
+
+            let error = last_error;
             tracing::info!("rejoining the queue: {error}");
             session = tokio::select! {
                 result = Self::start_with_retries(remote, ttl) => result?,
                 signal = signals.wait_for_signal() => return Err(Error::interrupted(signal as i32)),
             };
         }
+    }
+
+    /// Waits for the retry interval. Fails early if a signal arrives or the lease is lost.
+    async fn pause_before_retry(&mut self) -> Result<()> {
+        let pause = async {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            Ok(())
+        };
+        self.run_with_keep_alive(pause).await
     }
 
     /// Keeps the lease alive until a signal arrives or the lease is lost. Once the lease is lost,
@@ -165,11 +148,40 @@ impl<'a> LeaseSession<'a> {
 
     /// Revokes the lease, which immediately releases everything that is held with it.
     pub async fn revoke_lease(self) -> Result<()> {
-        let Self { remote, lease, .. } = self;
-        let request = pb::LeaseRevokeRequest { id: lease };
+        let Self {
+            remote, lease_id, ..
+        } = self;
+        let request = pb::LeaseRevokeRequest { id: lease_id };
         match call_rpc!(remote.call_at_most_once(lease.lease_revoke(request))) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(()),
+        }
+    }
+}
+
+/// The signals that stop a subcommand: SIGINT, SIGTERM and SIGHUP.
+pub struct TerminationSignals {
+    interrupted: SignalStream,
+    terminated: SignalStream,
+    hung_up: SignalStream,
+}
+
+impl TerminationSignals {
+    /// Installs handlers for the signals, so that they no longer kill the process.
+    pub fn install_handlers() -> Result<Self> {
+        let handle = |kind| signal(kind).or_fail_with(|| "cannot handle signals".into());
+        Ok(Self {
+            interrupted: handle(SignalKind::interrupt())?,
+            terminated: handle(SignalKind::terminate())?,
+            hung_up: handle(SignalKind::hangup())?,
+        })
+    }
+
+    pub async fn wait_for_signal(&mut self) -> Signal {
+        tokio::select! {
+            _ = self.interrupted.recv() => Signal::SIGINT,
+            _ = self.terminated.recv() => Signal::SIGTERM,
+            _ = self.hung_up.recv() => Signal::SIGHUP,
         }
     }
 }

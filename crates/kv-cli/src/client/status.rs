@@ -1,6 +1,6 @@
 //! `netpipe kv status`: reports the health of the store's members, and suggests fixes.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use clap::Args;
 
@@ -76,15 +76,7 @@ impl KvStatusArgs {
             alarms,
         } = server.clone().connect_and_run(fetch_cluster_overview)?;
 
-        let urls = members
-            .iter()
-            .flat_map(|member| member.client_ur_ls.clone());
-        let mut statuses = server.run_with_endpoint_urls(urls.collect(), |endpoints| async {
-            let results =
-                futures_util::future::join_all(endpoints.into_iter().map(fetch_endpoint_status))
-                    .await;
-            Ok(results.into_iter().collect::<HashMap<_, _>>())
-        })?;
+        let mut statuses = fetch_statuses_by_url(server, &members)?;
 
         let mut rows = Vec::new();
         for member in members {
@@ -99,6 +91,21 @@ impl KvStatusArgs {
             _ => Err(Error::failed("the store needs attention")),
         }
     }
+}
+
+/// Queries all client URLs of the members concurrently.
+fn fetch_statuses_by_url(
+    server: KvServerConnector,
+    members: &[pb::Member],
+) -> Result<HashMap<String, Result<pb::StatusResponse, StatusQueryError>>> {
+    let urls = members
+        .iter()
+        .flat_map(|member| member.client_ur_ls.clone());
+    server.run_with_endpoint_urls(urls.collect(), |endpoints| async {
+        let queries = endpoints.into_iter().map(fetch_endpoint_status);
+        let answers = futures_util::future::join_all(queries).await;
+        Ok(answers.into_iter().collect::<HashMap<_, _>>())
+    })
 }
 
 /// Returns a cluster member's most informative answer: a status, or else a refusal, or else the
@@ -123,6 +130,7 @@ fn take_best_status(
         answers.push(Ok(status.clone()));
     }
 
+    // A lower rank is more informative.
     let best = answers.into_iter().min_by_key(|answer| match answer {
         Ok(_) => 0,
         Err(StatusQueryError::Refused(_)) => 1,
@@ -149,20 +157,26 @@ struct ClusterOverview {
 
 async fn fetch_cluster_overview(remote: KvServerConnection) -> Result<ClusterOverview> {
     // A linearizable request succeeds only if a majority of the members is up.
-    let list_members = async |linearizable| {
-        let request = pb::MemberListRequest { linearizable };
-        let response = call_rpc!(remote.call_with_failover(cluster.member_list(request)))?;
-        Ok::<_, Error>(response.members)
-    };
-    let (members, has_majority) = match list_members(true).await {
-        Ok(members) => (members, true),
-        Err(_) => (list_members(false).await?, false),
+    let linearizable_list =
+        list_members(&remote, pb::MemberListRequest { linearizable: true }).await;
+    let majority_answered = linearizable_list.is_ok();
+    let members = match linearizable_list {
+        Ok(members) => members,
+        Err(_) => {
+            list_members(
+                &remote,
+                pb::MemberListRequest {
+                    linearizable: false,
+                },
+            )
+            .await?
+        }
     };
 
     let status = call_rpc!(remote.call_with_failover(maintenance.status(pb::StatusRequest {})))
         .map_err(StatusQueryError::from);
     // Check for a leader separately: etcd 3.4 lists its members without contacting the other
-    // members.
+    // members. A refusal says nothing about the leader, so assume that there is one.
     let has_leader = match &status {
         Ok(status) => status.leader != 0,
         Err(reason) => matches!(reason, StatusQueryError::Refused(_)),
@@ -170,7 +184,7 @@ async fn fetch_cluster_overview(remote: KvServerConnection) -> Result<ClusterOve
 
     // If the status was refused, fetch the alarms with a separate request.
     let alarms = match status {
-        Err(StatusQueryError::Refused(_)) if has_majority => {
+        Err(StatusQueryError::Refused(_)) if majority_answered => {
             call_rpc!(remote.call_with_failover(maintenance.alarm(pb::AlarmRequest::default())))
                 .ok()
         }
@@ -179,12 +193,21 @@ async fn fetch_cluster_overview(remote: KvServerConnection) -> Result<ClusterOve
 
     Ok(ClusterOverview {
         members,
-        has_majority: has_majority && has_leader,
+        has_majority: majority_answered && has_leader,
         first_member_status: status.ok(),
         alarms: alarms.unwrap_or_default(),
     })
 }
 
+async fn list_members(
+    remote: &KvServerConnection,
+    request: pb::MemberListRequest,
+) -> Result<Vec<pb::Member>> {
+    let response = call_rpc!(remote.call_with_failover(cluster.member_list(request)))?;
+    Ok(response.members)
+}
+
+/// Returns the endpoint's name and its status.
 async fn fetch_endpoint_status(
     endpoint: EndpointConnectResult,
 ) -> (String, Result<pb::StatusResponse, StatusQueryError>) {
@@ -242,6 +265,23 @@ impl MemberStatusRow {
     }
 }
 
+/// Returns the number of voters that make a majority.
+fn quorum_size(voters: usize) -> usize {
+    voters / 2 + 1
+}
+
+/// Suggests defragmenting the member `name` if much of its database is unused.
+fn defrag_advice(name: &str, status: &pb::StatusResponse) -> Option<String> {
+    let unused = status.db_size - status.db_size_in_use;
+    if unused <= DEFRAG_ADVICE_THRESHOLD_BYTES || unused <= status.db_size_in_use {
+        return None;
+    }
+    Some(format!(
+        "{name} can free {}: `netpipe kv defrag --cluster`",
+        format_byte_size(unused)
+    ))
+}
+
 impl ClusterHealthReport {
     fn from_statuses(
         rows: Vec<MemberStatusRow>,
@@ -257,7 +297,7 @@ impl ClusterHealthReport {
         // If the cluster has a quorum but this client cannot reach a majority of its voters, point
         // to the URLs and certificates instead of reporting the members as down.
         let (reachable, voters) = report.reachable_and_total_voters();
-        if has_majority && reachable <= voters / 2 {
+        if has_majority && reachable < quorum_size(voters) {
             report.advice.push(
                 "the store works, but not all members respond to this client: see the URLs that \
                  they advertise, and --cacert, --cert and --key"
@@ -272,8 +312,7 @@ impl ClusterHealthReport {
     }
 
     fn max_applied_index(&self) -> u64 {
-        let statuses = self.rows.iter().filter_map(|row| row.status.as_ref().ok());
-        statuses
+        self.statuses()
             .map(|status| status.raft_applied_index)
             .max()
             .unwrap_or(0)
@@ -288,7 +327,7 @@ impl ClusterHealthReport {
 
     fn add_quorum_findings(&mut self, has_majority: bool) {
         let (reachable, voters) = self.reachable_and_total_voters();
-        let needed = voters / 2 + 1;
+        let needed = quorum_size(voters);
         let knows_leader =
             |row: &MemberStatusRow| row.status.as_ref().is_ok_and(|status| status.leader != 0);
 
@@ -328,47 +367,43 @@ impl ClusterHealthReport {
                         .push(format!("{name} does not respond: {remedy} ({reason})"));
                 }
                 Ok(status) => {
-                    if let Some(behind) = row
-                        .entries_behind(max_index)
-                        .filter(|behind| *behind > LAG_ADVICE_THRESHOLD_ENTRIES)
-                    {
+                    let behind = row.entries_behind(max_index).unwrap_or(0);
+                    if behind > LAG_ADVICE_THRESHOLD_ENTRIES {
                         self.advice
                             .push(format!("{name} is {behind} entries behind"));
                     }
-                    let unused = status.db_size - status.db_size_in_use;
-                    if unused > DEFRAG_ADVICE_THRESHOLD_BYTES && unused > status.db_size_in_use {
-                        self.advice.push(format!(
-                            "{name} can free {}: `netpipe kv defrag --cluster`",
-                            format_byte_size(unused)
-                        ));
-                    }
+                    self.advice.extend(defrag_advice(&name, status));
                 }
             }
         }
     }
 
-    fn add_alarm_findings(&mut self, alarm_response: &pb::AlarmResponse) {
-        let statuses = self.rows.iter().filter_map(|row| row.status.as_ref().ok());
-        let headers = statuses
-            .clone()
-            .flat_map(|status| &status.header)
-            .chain(&alarm_response.header);
-        let revision = headers.map(|header| header.revision).max().unwrap_or(0);
+    fn statuses(&self) -> impl Iterator<Item = &pb::StatusResponse> {
+        self.rows.iter().filter_map(|row| row.status.as_ref().ok())
+    }
 
-        let mut errors: Vec<_> = statuses
-            .flat_map(|status| &status.errors)
-            .map(String::as_str)
+    /// Returns the highest revision that any response has reported.
+    fn latest_revision(&self, alarm_response: &pb::AlarmResponse) -> i64 {
+        let status_headers = self.statuses().flat_map(|status| &status.header);
+        let headers = status_headers.chain(&alarm_response.header);
+        headers.map(|header| header.revision).max().unwrap_or(0)
+    }
+
+    /// Returns the members' error texts and the names of the raised alarms, sorted and each once.
+    fn list_errors_and_alarms(&self, alarm_response: &pb::AlarmResponse) -> BTreeSet<String> {
+        let mut errors: BTreeSet<String> = self
+            .statuses()
+            .flat_map(|status| status.errors.clone())
             .collect();
-        errors.extend(
-            alarm_response
-                .alarms
-                .iter()
-                .map(|alarm| alarm.alarm().as_str_name()),
-        );
-        errors.sort_unstable();
-        errors.dedup();
+        for alarm in &alarm_response.alarms {
+            errors.insert(alarm.alarm().as_str_name().to_owned());
+        }
+        errors
+    }
 
-        for error in errors {
+    fn add_alarm_findings(&mut self, alarm_response: &pb::AlarmResponse) {
+        let revision = self.latest_revision(alarm_response);
+        for error in self.list_errors_and_alarms(alarm_response) {
             if error.contains("NOSPACE") {
                 self.problems.push(format!(
                     "the store is full: {}",
@@ -380,6 +415,7 @@ impl ClusterHealthReport {
                 self.problems.push(text.into());
             }
         }
+        // Several members may report the same alarm in different words.
         self.problems.dedup();
     }
 
@@ -405,6 +441,7 @@ impl ClusterHealthReport {
 }
 
 impl PrintableResponse for ClusterHealthReport {
+    // This is empty because `ClusterHealthReport::print` prints the simple format itself.
     fn write_simple_format(&self, _output: &mut OutputBuffer) {}
 
     fn to_table(&self) -> Option<ResponseTable> {
@@ -439,7 +476,7 @@ mod tests {
     use super::{Error, StatusQueryError};
 
     #[test]
-    fn only_a_members_own_words_are_a_refusal() {
+    fn only_an_error_from_the_member_itself_counts_as_a_refusal() {
         let is_refusal = |error: Error| matches!(error.into(), StatusQueryError::Refused(_));
 
         assert!(is_refusal(Error::failed("etcdserver: permission denied")));

@@ -1,4 +1,5 @@
-//! The store that a subcommand works on: a server's store, or this host's embedded store.
+//! The store that a subcommand works on: a server's store, or this host's *embedded store*, a
+//! database file that needs no server.
 
 use super::connect::KvConnectionArgs;
 use super::prelude::*;
@@ -22,12 +23,19 @@ pub enum StoreReadOrWriteMode {
 }
 
 /// Sends a request to a server, or runs it on the embedded store. Both return the server's response
-/// type. `$how` is the retry method for a server. For the embedded store, `$local` is evaluated
-/// with the store bound to `$kv`.
+/// type.
+///
+/// - After `remote:` come the retry method, and the gRPC service and method to call.
+/// - After `local:` come a name for the embedded store, and the expression that uses it. That
+///   expression converts between the gRPC messages and the store's own types.
 macro_rules! call_local_or_remote {
-    ($self:ident, $how:ident $service:ident.$method:ident($request:expr), $kv:ident => $local:expr) => {
+    (
+        $self:ident,
+        remote: $how:ident($service:ident.$method:ident($request:expr)),
+        local: |$store:ident| $local:expr
+    ) => {
         match $self {
-            Self::Local($kv) => $local,
+            Self::Local($store) => $local,
             Self::Remote(server) => server
                 .as_ref()
                 .clone()
@@ -53,20 +61,14 @@ impl LocalOrRemoteStore {
         }
 
         let state_dir = global.with_settings_file_defaults()?.state_dir_or_default();
-        Ok(Self::Local(Box::new(match mode {
+        let store = match mode {
             StoreReadOrWriteMode::Read => LocalKv::open_read_only(&state_dir),
             StoreReadOrWriteMode::Write => {
-                // Recover the host's records before writing: a write would hide that the store was
-                // restored from a backup.
-                if let Ok(ctx) = global.build_context(
-                    StoreAccessMode::Claim,
-                    netpipe_sys::signal::Interrupt::default(),
-                ) {
-                    ctx.records.recover_embedded_store()?;
-                }
+                recover_host_records(global)?;
                 LocalKv::open(&state_dir)?
             }
-        })))
+        };
+        Ok(Self::Local(Box::new(store)))
     }
 
     /// Returns the server, for a `command` that cannot work on the embedded store.
@@ -78,74 +80,93 @@ impl LocalOrRemoteStore {
     }
 
     pub fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse> {
-        call_local_or_remote!(self, call_with_failover kv.range(request), kv => {
-            Ok(kv.range(&request.try_into()?)?.into())
-        })
+        call_local_or_remote!(
+            self,
+            remote: call_with_failover(kv.range(request)),
+            local: |store| Ok(store.range(&request.try_into()?)?.into())
+        )
     }
 
     pub fn put(&self, request: pb::PutRequest) -> Result<pb::PutResponse> {
-        call_local_or_remote!(self, call_at_most_once kv.put(request), kv => {
-            let txn_response = kv.txn(&Txn::unconditional([Op::Put(request.into())]))?;
-            match txn_response.responses.into_iter().next() {
+        call_local_or_remote!(
+            self,
+            remote: call_at_most_once(kv.put(request)),
+            local: |store| match run_single_op(store, Op::Put(request.into()))? {
                 Some(OpResponse::Put(response)) => Ok(response.into()),
                 _ => Err(missing_result_error()),
             }
-        })
+        )
     }
 
     pub fn delete(&self, request: pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse> {
-        call_local_or_remote!(self, call_at_most_once kv.delete_range(request), kv => {
-            let delete = Op::DeleteRange(request.into());
-            match kv.txn(&Txn::unconditional([delete]))?.responses.into_iter().next() {
+        call_local_or_remote!(
+            self,
+            remote: call_at_most_once(kv.delete_range(request)),
+            local: |store| match run_single_op(store, Op::DeleteRange(request.into()))? {
                 Some(OpResponse::Delete(response)) => Ok(response.into()),
                 _ => Err(missing_result_error()),
             }
-        })
+        )
     }
 
     pub fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse> {
-        call_local_or_remote!(self, call_at_most_once kv.txn(request), kv => {
-            Ok(kv.txn(&request.try_into()?)?.into())
-        })
+        call_local_or_remote!(
+            self,
+            remote: call_at_most_once(kv.txn(request)),
+            local: |store| Ok(store.txn(&request.try_into()?)?.into())
+        )
     }
 
     pub fn compact(&self, request: pb::CompactionRequest) -> Result<pb::CompactionResponse> {
-        call_local_or_remote!(self, call_at_most_once kv.compact(request), kv => {
-            let header = Some(revision_to_header(kv.compact(request.revision)?));
-            Ok(pb::CompactionResponse { header })
-        })
+        call_local_or_remote!(
+            self,
+            remote: call_at_most_once(kv.compact(request)),
+            local: |store| {
+                let header = Some(revision_to_header(store.compact(request.revision)?));
+                Ok(pb::CompactionResponse { header })
+            }
+        )
     }
 
     pub fn lease_grant(&self, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse> {
-        call_local_or_remote!(self, call_at_most_once lease.lease_grant(request), kv => {
-            Ok(kv.lease_grant(request.ttl, request.id)?.into())
-        })
+        call_local_or_remote!(
+            self,
+            remote: call_at_most_once(lease.lease_grant(request)),
+            local: |store| Ok(store.lease_grant(request.ttl, request.id)?.into())
+        )
     }
 
     pub fn lease_revoke(&self, request: pb::LeaseRevokeRequest) -> Result<pb::LeaseRevokeResponse> {
-        call_local_or_remote!(self, call_at_most_once lease.lease_revoke(request), kv => {
-            let header = Some(revision_to_header(kv.lease_revoke(request.id)?));
-            Ok(pb::LeaseRevokeResponse { header })
-        })
+        call_local_or_remote!(
+            self,
+            remote: call_at_most_once(lease.lease_revoke(request)),
+            local: |store| {
+                let header = Some(revision_to_header(store.lease_revoke(request.id)?));
+                Ok(pb::LeaseRevokeResponse { header })
+            }
+        )
     }
 
     pub fn lease_time_to_live(
         &self,
         request: pb::LeaseTimeToLiveRequest,
     ) -> Result<pb::LeaseTimeToLiveResponse> {
-        call_local_or_remote!(self, call_with_failover lease.lease_time_to_live(request), kv => {
-            Ok(kv.lease_time_to_live(request.id, request.keys)?.into())
-        })
+        call_local_or_remote!(
+            self,
+            remote: call_with_failover(lease.lease_time_to_live(request)),
+            local: |store| Ok(store.lease_time_to_live(request.id, request.keys)?.into())
+        )
     }
 
     pub fn list_leases(&self) -> Result<pb::LeaseLeasesResponse> {
-        call_local_or_remote!(self, call_with_failover lease.lease_leases(pb::LeaseLeasesRequest {}), kv => {
-            let leases = kv.list_leases()?.into_iter().map(|id| pb::LeaseStatus { id });
-            Ok(pb::LeaseLeasesResponse {
-                header: None,
-                leases: leases.collect(),
-            })
-        })
+        call_local_or_remote!(
+            self,
+            remote: call_with_failover(lease.lease_leases(pb::LeaseLeasesRequest {})),
+            local: |store| {
+                let leases = store.list_leases()?.into_iter().map(|id| pb::LeaseStatus { id });
+                Ok(pb::LeaseLeasesResponse { header: None, leases: leases.collect() })
+            }
+        )
     }
 
     /// Renews a lease. The response's TTL is 0 if the lease does not exist.
@@ -166,6 +187,22 @@ impl LocalOrRemoteStore {
                 }),
         }
     }
+}
+
+/// Recovers the host's records before a write, which would hide that the store was restored from a
+/// backup. Does nothing if the host's context cannot be built.
+fn recover_host_records(global: &GlobalOptions) -> Result<()> {
+    let interrupt = netpipe_sys::signal::Interrupt::default();
+    if let Ok(ctx) = global.build_context(StoreAccessMode::Claim, interrupt) {
+        ctx.records.recover_embedded_store()?;
+    }
+    Ok(())
+}
+
+/// Runs one operation on the embedded store, and returns its response.
+fn run_single_op(store: &LocalKv, op: Op) -> Result<Option<OpResponse>> {
+    let txn_response = store.txn(&Txn::unconditional([op]))?;
+    Ok(txn_response.responses.into_iter().next())
 }
 
 fn missing_result_error() -> Error {

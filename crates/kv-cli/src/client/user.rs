@@ -1,4 +1,6 @@
 //! `netpipe kv user`: manages users, their passwords and their roles.
+//!
+//! In `call_rpc!`, `auth` stands for the client of etcd's Auth service.
 
 use clap::{ArgAction, Args, Subcommand};
 
@@ -97,6 +99,7 @@ impl PasswordSourceArgs {
 
 impl UserSubcommand {
     pub async fn run(self, remote: KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
+        let remote = &remote;
         match self {
             Self::Add {
                 name,
@@ -104,86 +107,102 @@ impl UserSubcommand {
                 no_password,
                 password_source,
             } => {
-                let (name, password) = match (no_password, new_user_password) {
-                    (true, _) => (name, String::new()),
-                    (false, Some(password)) => (name, password),
-                    (false, None) => split_or_prompt_password(name, &password_source)?,
+                let (name, password) = if no_password {
+                    (name, String::new())
+                } else if let Some(password) = new_user_password {
+                    (name, password)
+                } else {
+                    split_or_prompt_password(name, &password_source)?
                 };
-                let request = pb::AuthUserAddRequest {
-                    name: name.clone(),
-                    password,
-                    options: Some(UserAddOptions { no_password }),
-                    hashed_password: String::new(),
-                };
-                let header = call_rpc!(remote.call_at_most_once(auth.user_add(request)))?.header;
-                let text = format!("User {name} created");
-                printer.print(&SuccessMessage::new(header, text, user_name_to_json(&name)))
+                printer.print(&add_user(remote, &name, password, no_password).await?)
             }
             Self::Passwd {
                 name,
                 password_source,
             } => {
-                let request = pb::AuthUserChangePasswordRequest {
-                    password: password_source.read_password(&name)?,
-                    name: name.clone(),
-                    hashed_password: String::new(),
-                };
-                let header =
-                    call_rpc!(remote.call_at_most_once(auth.user_change_password(request)))?.header;
-                printer.print(&SuccessMessage::new(
-                    header,
-                    "Password updated",
-                    user_name_to_json(&name),
-                ))
+                let password = password_source.read_password(&name)?;
+                printer.print(&change_password(remote, &name, password).await?)
             }
-            Self::Get { name, detail } => {
-                fetch_and_print_user(&remote, name, detail, printer).await
+            Self::Get { name, detail } => fetch_and_print_user(remote, name, detail, printer).await,
+            Self::Delete { name } => printer.print(&delete_user(remote, name).await?),
+            Self::GrantRole { name, role } => printer.print(&grant_role(remote, name, role).await?),
+            Self::RevokeRole { name, role } => {
+                printer.print(&revoke_role(remote, name, role).await?)
             }
-            other => other.run_without_password_input(&remote, printer).await,
+            Self::List => {
+                let request = pb::AuthUserListRequest {};
+                let users = call_rpc!(remote.call_at_most_once(auth.user_list(request)))?;
+                printer.print(&users)
+            }
         }
     }
+}
 
-    /// Runs the `delete`, `grant-role`, `revoke-role` and `list` subcommands, which read no
-    /// password.
-    async fn run_without_password_input(
-        self,
-        remote: &KvServerConnection,
-        printer: ResponsePrinter<'_>,
-    ) -> Result<()> {
-        let (header, text, json) = match self {
-            Self::Delete { name } => {
-                let text = format!("User {name} deleted");
-                let json = user_name_to_json(&name);
-                let request = pb::AuthUserDeleteRequest { name };
-                let header = call_rpc!(remote.call_at_most_once(auth.user_delete(request)))?.header;
-                (header, text, json)
-            }
-            Self::GrantRole { name, role } => {
-                let text = format!("Role {role} is granted to user {name}");
-                let json = user_name_to_json(&name).with_fields(json_object! { "role": &role });
-                let request = pb::AuthUserGrantRoleRequest { user: name, role };
-                let header =
-                    call_rpc!(remote.call_at_most_once(auth.user_grant_role(request)))?.header;
-                (header, text, json)
-            }
-            Self::RevokeRole { name, role } => {
-                let text = format!("Role {role} is revoked from user {name}");
-                let json = user_name_to_json(&name).with_fields(json_object! { "role": &role });
-                let request = pb::AuthUserRevokeRoleRequest { name, role };
-                let header =
-                    call_rpc!(remote.call_at_most_once(auth.user_revoke_role(request)))?.header;
-                (header, text, json)
-            }
-            // Only `List` is left: `run` handles the other subcommands.
-            _ => {
-                let request = pb::AuthUserListRequest {};
-                return printer.print(&call_rpc!(
-                    remote.call_at_most_once(auth.user_list(request))
-                )?);
-            }
-        };
-        printer.print(&SuccessMessage::new(header, text, json))
-    }
+async fn add_user(
+    remote: &KvServerConnection,
+    name: &str,
+    password: String,
+    no_password: bool,
+) -> Result<SuccessMessage> {
+    let request = pb::AuthUserAddRequest {
+        name: name.to_owned(),
+        password,
+        options: Some(UserAddOptions { no_password }),
+        hashed_password: String::new(),
+    };
+    let header = call_rpc!(remote.call_at_most_once(auth.user_add(request)))?.header;
+    let text = format!("User {name} created");
+    Ok(SuccessMessage::new(header, text, user_name_to_json(name)))
+}
+
+async fn change_password(
+    remote: &KvServerConnection,
+    name: &str,
+    password: String,
+) -> Result<SuccessMessage> {
+    let request = pb::AuthUserChangePasswordRequest {
+        password,
+        name: name.to_owned(),
+        hashed_password: String::new(),
+    };
+    let header = call_rpc!(remote.call_at_most_once(auth.user_change_password(request)))?.header;
+    Ok(SuccessMessage::new(
+        header,
+        "Password updated",
+        user_name_to_json(name),
+    ))
+}
+
+async fn delete_user(remote: &KvServerConnection, name: String) -> Result<SuccessMessage> {
+    let text = format!("User {name} deleted");
+    let json = user_name_to_json(&name);
+    let request = pb::AuthUserDeleteRequest { name };
+    let header = call_rpc!(remote.call_at_most_once(auth.user_delete(request)))?.header;
+    Ok(SuccessMessage::new(header, text, json))
+}
+
+async fn grant_role(
+    remote: &KvServerConnection,
+    name: String,
+    role: String,
+) -> Result<SuccessMessage> {
+    let text = format!("Role {role} is granted to user {name}");
+    let json = user_name_to_json(&name).with_fields(json_object! { "role": &role });
+    let request = pb::AuthUserGrantRoleRequest { user: name, role };
+    let header = call_rpc!(remote.call_at_most_once(auth.user_grant_role(request)))?.header;
+    Ok(SuccessMessage::new(header, text, json))
+}
+
+async fn revoke_role(
+    remote: &KvServerConnection,
+    name: String,
+    role: String,
+) -> Result<SuccessMessage> {
+    let text = format!("Role {role} is revoked from user {name}");
+    let json = user_name_to_json(&name).with_fields(json_object! { "role": &role });
+    let request = pb::AuthUserRevokeRoleRequest { name, role };
+    let header = call_rpc!(remote.call_at_most_once(auth.user_revoke_role(request)))?.header;
+    Ok(SuccessMessage::new(header, text, json))
 }
 
 fn user_name_to_json(user: &str) -> OrderedJson {
@@ -215,17 +234,19 @@ async fn fetch_and_print_user(
     let request = pb::AuthUserGetRequest { name: name.clone() };
     let response = call_rpc!(remote.call_at_most_once(auth.user_get(request)))?;
 
-    let mut roles = Vec::new();
+    let mut role_details = None;
     if detail {
+        let mut roles = Vec::new();
         for role in &response.roles {
             roles.push(role::fetch_with_permissions(remote, role.clone()).await?);
         }
+        role_details = Some(roles);
     }
 
     printer.print(&UserWithRoles {
         name,
         response,
-        roles: detail.then_some(roles),
+        role_details,
     })
 }
 
@@ -233,13 +254,13 @@ async fn fetch_and_print_user(
 struct UserWithRoles {
     name: String,
     response: pb::AuthUserGetResponse,
-    roles: Option<Vec<role::RoleWithPermissions>>,
+    role_details: Option<Vec<role::RoleWithPermissions>>,
 }
 
 impl PrintableResponse for UserWithRoles {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
         output.push_line(format!("User: {}", self.name));
-        if let Some(roles) = &self.roles {
+        if let Some(roles) = &self.role_details {
             for role in roles {
                 output.push_line("");
                 role.write_simple_format(output);
@@ -261,7 +282,7 @@ impl PrintableResponse for UserWithRoles {
     }
 
     fn to_json(&self) -> OrderedJson {
-        let roles = match &self.roles {
+        let roles = match &self.role_details {
             Some(roles) => OrderedJson::from_items(roles.iter().map(PrintableResponse::to_json)),
             None => OrderedJson::from_items(&self.response.roles),
         };

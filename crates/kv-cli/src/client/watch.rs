@@ -98,6 +98,7 @@ struct InteractiveWatchLine {
     #[command(flatten)]
     args: WatchRequestArgs,
     /// Never set: it has `key` required here too.
+    // `required_unless_present` of `key` names this option, so it must exist here too.
     #[arg(long, hide = true)]
     interactive: bool,
 }
@@ -143,6 +144,7 @@ impl KvWatchArgs {
                 Ok(())
             }
             (None, false) => {
+                // The sender is dropped at once, because only stdin can ask for progress.
                 let (_, no_progress_requests) = mpsc::channel(1);
                 watch_with_reconnect(&remote, &self.args, no_progress_requests, printer).await
             }
@@ -183,32 +185,20 @@ async fn run_interactive_watches(
         let Some(line) = line else { break };
         let line = line.or_fail_with(|| "cannot read stdin".into())?;
 
-        let line_words = split_quoted_args(line.trim()).unwrap_or_default();
-        match line_words.split_first() {
-            Some((word, [])) if word == "progress" => {
+        match parse_interactive_line(&line) {
+            Ok(InteractiveCommand::Progress) => {
                 // Ask each watch for its progress, and forget the watches that cannot take the
                 // request.
                 progress_senders.retain(|sender: &mpsc::Sender<()>| sender.try_send(()).is_ok());
             }
-            Some((word, rest)) if word == "watch" => {
-                match InteractiveWatchLine::try_parse_from(rest) {
-                    Ok(InteractiveWatchLine { args, .. }) => {
-                        let (sender, progress_requests) = mpsc::channel(1);
-                        progress_senders.push(sender);
-                        watches.push(async move {
-                            watch_with_reconnect(remote, &args, progress_requests, printer).await
-                        });
-                    }
-                    Err(error) => printer.out.print_warning(&format_clap_error(&error)),
-                }
+            Ok(InteractiveCommand::Watch(args)) => {
+                let (sender, progress_requests) = mpsc::channel(1);
+                progress_senders.push(sender);
+                watches.push(async move {
+                    watch_with_reconnect(remote, &args, progress_requests, printer).await
+                });
             }
-            _ => {
-                let text = format!(
-                    "`{}` is neither `watch` nor `progress`",
-                    escape_and_truncate(&line)
-                );
-                printer.out.print_warning(&text);
-            }
+            Err(warning) => printer.out.print_warning(&warning),
         }
     }
 
@@ -216,6 +206,29 @@ async fn run_interactive_watches(
         result?;
     }
     Ok(())
+}
+
+/// A line of stdin in interactive mode.
+enum InteractiveCommand {
+    Progress,
+    Watch(WatchRequestArgs),
+}
+
+/// Parses a line of stdin. The error is a warning for the user.
+fn parse_interactive_line(line: &str) -> Result<InteractiveCommand, String> {
+    let words = split_quoted_args(line.trim()).unwrap_or_default();
+    match words.split_first() {
+        Some((word, [])) if word == "progress" => Ok(InteractiveCommand::Progress),
+        Some((word, rest)) if word == "watch" => {
+            let parsed = InteractiveWatchLine::try_parse_from(rest)
+                .map_err(|error| format_clap_error(&error))?;
+            Ok(InteractiveCommand::Watch(parsed.args))
+        }
+        _ => Err(format!(
+            "`{}` is neither `watch` nor `progress`",
+            escape_and_truncate(line)
+        )),
+    }
 }
 
 /// Runs a watch, and reconnects whenever the connection is lost. Each message on
@@ -226,23 +239,20 @@ async fn watch_with_reconnect(
     mut progress_requests: mpsc::Receiver<()>,
     printer: ResponsePrinter<'_>,
 ) -> Result<()> {
-    let mut request = args.to_request();
+    let mut position = WatchPosition {
+        request: args.to_request(),
+        printed: PrintedEventCount::default(),
+    };
     let mut delay = MIN_RECONNECT_DELAY;
     let mut has_connected = false;
-    let mut printed = PrintedEventCount::default();
     let mut token_refreshes = 0;
 
     loop {
-        let previous_revision = request.start_revision;
-        let end_reason = watch_until_disconnected(
-            remote,
-            args,
-            &mut request,
-            &mut printed,
-            &mut progress_requests,
-            printer,
-        )
-        .await?;
+        let previous_revision = position.request.start_revision;
+        let end_reason =
+            watch_until_disconnected(remote, args, &mut position, &mut progress_requests, printer)
+                .await?;
+
         // Give up if the first connection fails, or if new tokens keep being refused.
         let cause = match end_reason {
             StreamEndReason::ConnectFailed(error) if !has_connected => return Err(error),
@@ -259,7 +269,7 @@ async fn watch_with_reconnect(
         has_connected = true;
         tracing::info!("the watch continues on another endpoint: {cause}");
         // Back off while the watch makes no progress.
-        delay = if request.start_revision == previous_revision {
+        delay = if position.request.start_revision == previous_revision {
             (delay * 2).min(MAX_RECONNECT_DELAY)
         } else {
             MIN_RECONNECT_DELAY
@@ -284,6 +294,27 @@ enum StreamEndReason {
 impl StreamEndReason {
     fn closed_by_server() -> Self {
         Self::Lost(Error::unreachable("the server ended the watch"))
+    }
+}
+
+/// Where a watch must resume after its stream has ended.
+struct WatchPosition {
+    /// The request for the next stream. Its `start_revision` advances with the responses.
+    request: pb::WatchCreateRequest,
+    printed: PrintedEventCount,
+}
+
+impl WatchPosition {
+    /// Advances the start revision past a response.
+    fn advance_past(&mut self, response: &pb::WatchResponse) {
+        let start_revision = &mut self.request.start_revision;
+        if !response.created {
+            *start_revision = (*start_revision).max(first_revision_to_come(response));
+        } else if *start_revision <= 0 {
+            // Pin "now" to a revision, so that no event is missed if the connection breaks after
+            // this response.
+            *start_revision = header_revision(response.header) + 1;
+        }
     }
 }
 
@@ -336,18 +367,18 @@ async fn open_watch_stream(
     Ok((sender, responses.into_inner()))
 }
 
-/// Watches on one stream until it ends. Keeps `request.start_revision` at the revision where the
-/// next stream must resume.
+/// Watches on one stream until it ends, and keeps `position` up to date for the next stream.
 async fn watch_until_disconnected(
     remote: &KvServerConnection,
     args: &WatchRequestArgs,
-    request: &mut pb::WatchCreateRequest,
-    printed: &mut PrintedEventCount,
+    position: &mut WatchPosition,
     progress_requests: &mut mpsc::Receiver<()>,
     printer: ResponsePrinter<'_>,
 ) -> Result<StreamEndReason> {
-    let mut events_to_skip = printed.count_at_revision(request.start_revision);
-    let (sender, mut responses) = match open_watch_stream(remote, request).await {
+    let mut events_to_skip = position
+        .printed
+        .count_at_revision(position.request.start_revision);
+    let (sender, mut responses) = match open_watch_stream(remote, &position.request).await {
         Ok(opened) => opened,
         Err(error) => return Ok(StreamEndReason::ConnectFailed(error)),
     };
@@ -367,25 +398,24 @@ async fn watch_until_disconnected(
             None => return Ok(StreamEndReason::closed_by_server()),
         };
 
-        if response.canceled
-            && remote.has_user()
-            && is_auth_token_error_text(&response.cancel_reason)
-        {
-            return Ok(StreamEndReason::Refused(Error::failed(
-                response.cancel_reason,
-            )));
+        if response.canceled {
+            if remote.has_user() && is_auth_token_error_text(&response.cancel_reason) {
+                return Ok(StreamEndReason::Refused(Error::failed(
+                    response.cancel_reason,
+                )));
+            }
+            return Err(cancellation_error(&response));
         }
-
-        let has_output = advance_resume_revision(&response, request)?;
+        position.advance_past(&response);
 
         // Drop the events that the previous stream has already printed.
         let duplicates = events_to_skip.min(response.events.len());
         response.events.drain(..duplicates);
         events_to_skip -= duplicates;
-        printed.record_events(&response.events);
+        position.printed.record_events(&response.events);
 
         let had_only_duplicates = duplicates > 0 && response.events.is_empty();
-        if has_output && !had_only_duplicates {
+        if !response.created && !had_only_duplicates {
             print_events_and_run_command(args, &response, printer).await?;
         }
     }
@@ -397,40 +427,18 @@ fn union_to_watch_request(union: RequestUnion) -> pb::WatchRequest {
     }
 }
 
-/// Advances `request.start_revision` past a response. Returns whether the response has something to
-/// print. Fails if the server has cancelled the watch.
-fn advance_resume_revision(
-    response: &pb::WatchResponse,
-    request: &mut pb::WatchCreateRequest,
-) -> Result<bool> {
-    let revision = header_revision(response.header);
-    if response.canceled {
-        return Err(cancellation_error(response));
-    }
-
-    if response.created {
-        // Pin the start revision, so that no event is missed if the connection breaks after this
-        // response.
-        if request.start_revision <= 0 {
-            request.start_revision = revision + 1;
-        }
-        return Ok(false);
-    }
-    let newest = response
-        .events
-        .iter()
-        .filter_map(|event| event.kv.as_ref())
-        .map(|kv| kv.mod_revision)
-        .max();
-    // After a fragment, resume at the same revision, because the rest of that revision is still to
-    // come.
-    let next = match (newest, response.fragment) {
-        (Some(newest), true) => newest,
-        (Some(newest), false) => newest + 1,
-        (None, _) => revision + 1,
+/// Returns the lowest revision that may still have events after this response.
+fn first_revision_to_come(response: &pb::WatchResponse) -> i64 {
+    let kvs = response.events.iter().filter_map(|event| event.kv.as_ref());
+    let Some(newest) = kvs.map(|kv| kv.mod_revision).max() else {
+        return header_revision(response.header) + 1;
     };
-    request.start_revision = request.start_revision.max(next);
-    Ok(true)
+    // After a fragment, the rest of that revision is still to come.
+    if response.fragment {
+        newest
+    } else {
+        newest + 1
+    }
 }
 
 /// Returns the error for a watch that the server has cancelled.
@@ -580,29 +588,33 @@ impl RenderToFileArgs {
     ) -> Result<u8> {
         let mut signals = TerminationSignals::install_handlers()?;
         let mut changes = KeyRangeWatcher::new(remote, range);
-        let mut reader = None;
+        let mut child = None;
         loop {
             tokio::select! {
                 snapshot = changes.next_snapshot() => {
                     let result = match snapshot {
-                        Ok(snapshot) => self.write_file_and_notify_command(file, &snapshot.kvs, &mut reader, command).await,
+                        Ok(snapshot) => {
+                            let kvs = &snapshot.kvs;
+                            self.write_file_and_notify_command(file, kvs, &mut child, command).await
+                        }
                         Err(error) => Err(error),
                     };
-                    match result {
-                        // Only warn: the command keeps running with the old file.
-                        Err(error) if reader.is_some() => {
-                            printer.out.print_warning(&format!("{} is not updated: {error}", file.display()));
-                            changes.reset();
-                            tokio::time::sleep(RETRY_INTERVAL).await;
+                    if let Err(error) = result {
+                        if child.is_none() {
+                            return Err(error);
                         }
-                        result => result?,
+                        // Only warn: the command keeps running with the old file.
+                        let warning = format!("{} is not updated: {error}", file.display());
+                        printer.out.print_warning(&warning);
+                        changes.reset();
+                        tokio::time::sleep(RETRY_INTERVAL).await;
                     }
                 }
-                signal = signals.wait_for_signal() => match &reader {
-                    Some(reader) => reader.forward_signal(signal),
+                signal = signals.wait_for_signal() => match &child {
+                    Some(child) => child.forward_signal(signal),
                     None => return Err(Error::interrupted(signal as i32)),
                 },
-                status = SignalableChild::wait_for_exit_if_started(&mut reader) => return status,
+                status = SignalableChild::wait_for_exit_if_started(&mut child) => return status,
             }
         }
     }
@@ -614,7 +626,7 @@ impl RenderToFileArgs {
         &self,
         file: &Path,
         kvs: &[KeyValue],
-        reader: &mut Option<SignalableChild>,
+        child: &mut Option<SignalableChild>,
         command: &[OsString],
     ) -> Result<()> {
         if kvs.is_empty() {
@@ -623,8 +635,8 @@ impl RenderToFileArgs {
 
         let changed = replace_file_if_changed(file, &join_values_as_lines(kvs));
         let changed = changed.or_fail_with(|| format!("cannot write {}", file.display()))?;
-        match (reader.as_ref(), command.split_first()) {
-            (None, Some(command)) => *reader = Some(SignalableChild::start(command, &[])?),
+        match (child.as_ref(), command.split_first()) {
+            (None, Some(command)) => *child = Some(SignalableChild::start(command, &[])?),
             (Some(program), _) if changed => program.send_signal_when_ready(self.signal).await,
             _ => {}
         }
