@@ -1,4 +1,10 @@
-//! Resolves a `TARGET` to its network namespace, and holds that namespace open.
+//! Resolves a `TARGET` to its network namespace, and holds that namespace open. Start at
+//! `ResolvedTarget::resolve`.
+//!
+//! A *target* is a container, a process, a cgroup, a named namespace, the path of a namespace file,
+//! or the host itself. A *sandbox* is a container's namespace as its engine passes it to a plugin:
+//! a file or a PID. A namespace's *cookie* is the number by which the kernel identifies it during
+//! one boot.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
@@ -20,39 +26,6 @@ use netpipe_sys::netns::other_netns;
 use netpipe_sys::netns::{Netns, PinnedProcDir};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::watch;
-
-#[derive(Debug, Clone, Default)]
-pub struct ContainerWaitOptions {
-    /// How long to wait for a container to start, or `None` to not wait.
-    pub timeout: Option<Duration>,
-    pub interrupt: Interrupt,
-}
-
-/// A file descriptor that becomes readable when a target may have ended.
-pub enum TargetExitWatch {
-    /// A pidfd of the target's process.
-    Process(OwnedFd),
-    /// A watch on the directory of the target's namespace file.
-    Name(Inotify),
-}
-
-impl TargetExitWatch {
-    pub fn discard_events(&self) {
-        match self {
-            Self::Process(_) => {}
-            Self::Name(watch) => watch::discard_inotify_events(watch),
-        }
-    }
-}
-
-impl AsFd for TargetExitWatch {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        match self {
-            Self::Process(process) => process.as_fd(),
-            Self::Name(watch) => watch.as_fd(),
-        }
-    }
-}
 
 /// A resolved target. Its namespace is held open, so it cannot be replaced while in use.
 #[derive(Debug)]
@@ -81,36 +54,6 @@ pub struct ResolvedTarget {
     pub health: Option<BackendHealth>,
     /// The process through which the namespace was found, if any.
     process: Option<PinnedProcDir>,
-}
-
-/// Returns the target under the canonical name that records and locks use. For a path such as
-/// `/var/run/netns/blue`, symlinks in the directory are resolved. The file itself is not followed,
-/// because it is what names the namespace.
-pub fn canonicalize_netns_path(target: &Target) -> Target {
-    if let Target::Path(path) = target
-        && let Some(canonical) = parse_canonical_path(path)
-    {
-        return canonical;
-    }
-    target.clone()
-}
-
-/// Resolves the symlinks in the directory of `path`, and parses the result as a target.
-fn parse_canonical_path(path: &Path) -> Option<Target> {
-    let directory = path.parent()?;
-    let name = path.file_name()?;
-    let canonical = directory.canonicalize().ok()?.join(name);
-
-    // Use the canonical path only if it is the same file. A path through `/proc/PID/root` leads
-    // into that process's mounts, but its canonical form refers to netpipe's own mounts.
-    let file_id = |path: &Path| {
-        let metadata = path.metadata().ok()?;
-        Some((metadata.dev(), metadata.ino()))
-    };
-    if file_id(&canonical) != file_id(path) {
-        return None;
-    }
-    canonical.to_str()?.parse().ok()
 }
 
 impl ResolvedTarget {
@@ -180,7 +123,8 @@ impl ResolvedTarget {
         wait: &ContainerWaitOptions,
     ) -> Result<Self> {
         let no_engine = || Err(Error::failed("a sandbox is not a container"));
-        let resolved = Self::resolve(sandbox, &no_engine, wait, &|| ())?;
+        let do_nothing_while_waiting = || ();
+        let resolved = Self::resolve(sandbox, &no_engine, wait, &do_nothing_while_waiting)?;
         Ok(Self {
             target: target.clone(),
             sandbox: Some(resolved.target),
@@ -192,11 +136,7 @@ impl ResolvedTarget {
     /// process.
     pub fn find_by_netns_cookie(target: &Target, cookie: u64) -> Option<Self> {
         let path = other_netns::find_path_by_cookie(cookie, std::time::Instant::now())?;
-        let process = path.strip_prefix("/proc").ok();
-        let sandbox = match process.and_then(|rest| rest.iter().next()) {
-            Some(pid) => Target::Pid(pid.to_str()?.parse().ok()?),
-            None => Target::Path(path),
-        };
+        let sandbox = netns_path_to_target(path)?;
 
         let resolved_target =
             Self::from_sandbox(target, &sandbox, &ContainerWaitOptions::default()).ok()?;
@@ -248,8 +188,9 @@ impl ResolvedTarget {
         let process = pin_container_process(engine, &container, pid, interrupt)?;
         let netns = process.open_netns()?;
         if is_one_off(&container.labels) {
-            // Ignore errors: the only effect is that this one-off container (`docker compose run`)
-            // does not get the permissions of its Compose service.
+            // A one-off container (`docker compose run`) gets the permissions of its Compose
+            // service only once its own labels are told from its image's. Ignore errors: it then
+            // merely lacks those permissions.
             let _ = engine.remove_image_labels(&mut container.labels, interrupt);
         }
 
@@ -360,6 +301,80 @@ impl ResolvedTarget {
     }
 }
 
+#[derive(Debug, Clone, Default)]
+pub struct ContainerWaitOptions {
+    /// How long to wait for a container to start, or `None` to not wait.
+    pub timeout: Option<Duration>,
+    pub interrupt: Interrupt,
+}
+
+/// A file descriptor that becomes readable when a target may have ended.
+pub enum TargetExitWatch {
+    /// A pidfd of the target's process.
+    Process(OwnedFd),
+    /// A watch on the directory of the target's namespace file.
+    Name(Inotify),
+}
+
+impl TargetExitWatch {
+    pub fn discard_events(&self) {
+        match self {
+            Self::Process(_) => {}
+            Self::Name(watch) => watch::discard_inotify_events(watch),
+        }
+    }
+}
+
+impl AsFd for TargetExitWatch {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        match self {
+            Self::Process(process) => process.as_fd(),
+            Self::Name(watch) => watch.as_fd(),
+        }
+    }
+}
+
+/// Returns the target under the canonical name that records and locks use. For a path such as
+/// `/var/run/netns/blue`, symlinks in the directory are resolved. The file itself is not followed,
+/// because it is what names the namespace.
+pub fn canonicalize_netns_path(target: &Target) -> Target {
+    if let Target::Path(path) = target
+        && let Some(canonical) = parse_canonical_path(path)
+    {
+        return canonical;
+    }
+    target.clone()
+}
+
+/// Turns `/proc/PID/ns/net` into that process, and any other path into a namespace file. Returns
+/// `None` for a path in `/proc` that does not start with a PID.
+fn netns_path_to_target(path: PathBuf) -> Option<Target> {
+    if let Ok(below_proc) = path.strip_prefix("/proc")
+        && let Some(pid) = below_proc.iter().next()
+    {
+        return pid.to_str()?.parse().ok().map(Target::Pid);
+    }
+    Some(Target::Path(path))
+}
+
+/// Resolves the symlinks in the directory of `path`, and parses the result as a target.
+fn parse_canonical_path(path: &Path) -> Option<Target> {
+    let directory = path.parent()?;
+    let name = path.file_name()?;
+    let canonical = directory.canonicalize().ok()?.join(name);
+
+    // Use the canonical path only if it is the same file. A path through `/proc/PID/root` leads
+    // into that process's mounts, but its canonical form refers to netpipe's own mounts.
+    let file_id = |path: &Path| {
+        let metadata = path.metadata().ok()?;
+        Some((metadata.dev(), metadata.ino()))
+    };
+    if file_id(&canonical) != file_id(path) {
+        return None;
+    }
+    canonical.to_str()?.parse().ok()
+}
+
 /// The lengths of a container id in hex digits: abbreviated, and in full.
 const SHORT_CONTAINER_ID_LEN: usize = 12;
 const FULL_CONTAINER_ID_LEN: usize = 64;
@@ -390,17 +405,18 @@ fn pin_container_process(
     pid: u32,
     interrupt: &Interrupt,
 ) -> Result<PinnedProcDir> {
-    let process = PinnedProcDir::open(pid);
+    // Report a failure to open the process only after ruling out a VM, which would explain it.
+    let open_result = PinnedProcDir::open(pid);
     let is_in_container_cgroup = |process: &PinnedProcDir| {
         let cgroup = process.read_cgroup_file().unwrap_or_default();
         cgroup.contains(&container.id)
     };
-    if process.as_ref().is_ok_and(is_in_container_cgroup) {
-        return process;
+    if open_result.as_ref().is_ok_and(is_in_container_cgroup) {
+        return open_result;
     }
 
     engine.reject_engine_in_vm(interrupt)?;
-    let process = process?;
+    let process = open_result?;
     reject_reused_pid(&process, container)?;
     Ok(process)
 }

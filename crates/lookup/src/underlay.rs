@@ -10,7 +10,7 @@ use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, PortVlans, TunnelKind, TunnelSpec};
 use netpipe_sys::addr::{self, InterfaceAddress};
 use netpipe_sys::link::{self, Link};
-use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 use netpipe_sys::route::route_get;
 use netpipe_sys::tunnel::KernelTunnel;
 use netpipe_sys::{bridge_vlan, fdb, route, sysctl, tunnel};
@@ -78,16 +78,18 @@ pub fn resolve_for_tunnel_spec(
         (None, None) => None,
     };
 
-    // The underlay link is `--dev`, or else the route's link, or else the link that has `--local`.
-    let local_link = spec
+    let index_with_local_ip = spec
         .local
         .and_then(find_address)
         .map(|address: &InterfaceAddress| address.link);
-    let index = dev_index.or(route.map(|route| route.link)).or(local_link);
-    let link = match (dev, index) {
-        (Some(dev), _) => Some(dev),
-        (None, Some(index)) => link::get_by_index(netlink, index).or_fail_with(error_message)?,
-        (None, None) => None,
+
+    // The underlay link is `--dev`, or else the route's link, or else the link that has `--local`.
+    let link = if dev.is_some() {
+        dev
+    } else if let Some(index) = route.map(|route| route.link).or(index_with_local_ip) {
+        link::get_by_index(netlink, index).or_fail_with(error_message)?
+    } else {
+        None
     };
     let link = link.ok_or_else(|| Error::failed("the tunnel's underlay link no longer exists"))?;
 
@@ -183,6 +185,7 @@ pub fn read_kernel_state_per_tunnel_link(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
 ) -> Result<Vec<TunnelKernelState>> {
+    // Each per-link record describes a tunnel with a single link, which is then its first.
     record
         .per_link_records()
         .iter()
@@ -221,31 +224,38 @@ pub fn read_first_tunnel_link_state(
         return Err(foreign_link_error(&link));
     }
 
-    // Read the tunnel's own settings.
     state.tunnel = tunnel::find(netlink, name.as_str()).or_fail_with(error_message)?;
-    let addresses = addr::list(netlink).or_fail_with(error_message)?;
+    read_link_config(netlink, record, &link, &mut state).or_fail_with(error_message)?;
+    Ok(state)
+}
+
+/// Fills in the addresses, routes, VLANs and peers of the tunnel's `link`. `state.bridge` must be set.
+fn read_link_config(
+    netlink: &mut NetlinkSocket,
+    record: &TunnelRecord,
+    link: &Link,
+    state: &mut TunnelKernelState,
+) -> KernelResult<()> {
+    let addresses = addr::list(netlink)?;
     let link_addresses = addresses
         .iter()
         .filter(|address| address.link == link.index);
     state.addresses = link_addresses.map(|address| address.ip).collect();
+
     if !record.routes.is_empty() {
-        let routes = route::list_main_table(netlink).or_fail_with(error_message)?;
+        let routes = route::list_main_table(netlink)?;
         let link_routes = routes.iter().filter(|route| route.link == link.index);
         state.routes = link_routes.map(|route| route.destination).collect();
     }
-
-    let is_in_bridge = state
-        .bridge
-        .as_ref()
-        .is_some_and(|bridge| link.master == Some(bridge.index));
-    if is_in_bridge {
-        state.vlans =
-            Some(bridge_vlan::get_port_vlans(netlink, link.index).or_fail_with(error_message)?);
+    if let Some(bridge) = &state.bridge
+        && link.master == Some(bridge.index)
+    {
+        state.vlans = Some(bridge_vlan::get_port_vlans(netlink, link.index)?);
     }
     if record.encap.kind == TunnelKind::Vxlan {
-        state.peers = fdb::list_flood_remotes(netlink, link.index).or_fail_with(error_message)?;
+        state.peers = fdb::list_flood_remotes(netlink, link.index)?;
     }
-    Ok(state)
+    Ok(())
 }
 
 fn require_link_is_bridge(bridge: &IfName, link: Link) -> Result<Link> {
@@ -277,6 +287,7 @@ pub enum SourceAddressStatus {
     Lost(IpAddr),
 }
 
+/// Checks whether the host still has the tunnel's source address, and finds a replacement if not.
 pub fn detect_moved_or_lost_source_ip(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
@@ -293,18 +304,7 @@ pub fn detect_moved_or_lost_source_ip(
         .map(|address| address.ip.ip())
         .collect();
 
-    // Find the source address of the host's route to the remote end, unless that route is local or
-    // leads into the tunnel itself.
-    let mut index_of = |name: &IfName| Some(link::find(netlink, name.as_str()).ok()??.index);
-    let dev = record.dev.as_ref().and_then(&mut index_of);
-    let tunnel_index = index_of(&record.name);
-    let route = record
-        .encap
-        .remote
-        .and_then(|remote| route_get::lookup_route_to_ip(netlink, remote, dev).ok());
-    let route = route.filter(|route| !route.is_local && Some(route.link) != tunnel_index);
-    let route_source = route.and_then(|route| route.source);
-
+    let route_source = find_route_source_ip(netlink, record);
     Ok(decide_source_address_change(
         local,
         record.chosen_local,
@@ -313,23 +313,56 @@ pub fn detect_moved_or_lost_source_ip(
     ))
 }
 
-/// Chooses a tunnel's source address: the first of these that the host still has.
+/// Returns the source address of the host's route to the remote end, unless that route is local or
+/// leads into the tunnel itself.
+fn find_route_source_ip(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> Option<IpAddr> {
+    let dev_index = record
+        .dev
+        .as_ref()
+        .and_then(|dev| find_link_index(netlink, dev));
+    let tunnel_index = find_link_index(netlink, &record.name);
+
+    let route = route_get::lookup_route_to_ip(netlink, record.encap.remote?, dev_index).ok()?;
+    if route.is_local || Some(route.link) == tunnel_index {
+        return None;
+    }
+    route.source
+}
+
+/// Returns the link's index, or `None` if the link is missing or the lookup fails.
+fn find_link_index(netlink: &mut NetlinkSocket, name: &IfName) -> Option<u32> {
+    let Ok(Some(link)) = link::find(netlink, name.as_str()) else {
+        return None;
+    };
+    Some(link.index)
+}
+
+/// Chooses a tunnel's source address: the first of these that is among `host_ips`.
 ///
-/// First is `original`, the address that netpipe first chose, because peers send to it. Second is
-/// `local`, the current address. Last is `route_source`, unless the user specified the address, in
-/// which case `original` is `None`.
+/// 1. `first_chosen`, the address that netpipe first chose, because peers send to it. It is `None` if
+///    the user specified the address.
+/// 2. `current`, the address that the tunnel has now.
+/// 3. `route_source`, unless the user specified the address.
 fn decide_source_address_change(
-    local: IpAddr,
-    original: Option<IpAddr>,
+    current: IpAddr,
+    first_chosen: Option<IpAddr>,
     host_ips: &[IpAddr],
     route_source: Option<IpAddr>,
 ) -> SourceAddressStatus {
-    let candidates = [original, Some(local), original.and(route_source)];
-    let mut candidates = candidates.into_iter().flatten();
+    let is_user_specified = first_chosen.is_none();
+    let replacement = if is_user_specified {
+        None
+    } else {
+        route_source
+    };
+
+    let mut candidates = [first_chosen, Some(current), replacement]
+        .into_iter()
+        .flatten();
     match candidates.find(|ip| host_ips.contains(ip)) {
-        Some(to) if to == local => SourceAddressStatus::Recorded,
-        Some(to) => SourceAddressStatus::Moved { from: local, to },
-        None => SourceAddressStatus::Lost(local),
+        Some(to) if to == current => SourceAddressStatus::Recorded,
+        Some(to) => SourceAddressStatus::Moved { from: current, to },
+        None => SourceAddressStatus::Lost(current),
     }
 }
 
@@ -341,6 +374,8 @@ mod tests {
 
     #[test]
     fn a_tunnel_follows_the_host_unless_its_address_was_given() {
+        // The arguments are the current address, the first chosen one, the host's addresses, and
+        // the route's source.
         let [old, new] = [10, 11].map(|last| IpAddr::from([192, 0, 2, last]));
         let moved = |from, to| SourceAddressStatus::Moved { from, to };
 

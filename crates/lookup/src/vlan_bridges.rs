@@ -1,11 +1,14 @@
 //! Finds the bridges that carry netpipe's VLANs, and the ports whose frames need no connection
-//! tracking on the host.
+//! tracking on the host. Start at `VlanBridgeNotrackSnapshot::read`.
+//!
+//! br_netfilter passes untagged frames to the host's connection tracking and NAT, whatever their
+//! VLAN. Fragments are then reassembled, and not fragmented again if they leave with a tag.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::attach_point::is_bridge_owner_mark;
 use netpipe_base::{Result, ResultExt as _};
-use netpipe_spec::{Mac, OWNER_MARK_PREFIX, VlanSet};
+use netpipe_spec::{Mac, OWNER_MARK_PREFIX, VlanId, VlanSet};
 use netpipe_sys::bridge_vlan::{self, BridgePortWithVlans};
 use netpipe_sys::firewall::{
     FirewallSimulator, IpFamily, NftExpr, NftFamily, NftReadScope, NftTableSnapshot,
@@ -16,161 +19,6 @@ use netpipe_sys::sysctl;
 
 /// The nftables table that exempts VLAN ports from connection tracking.
 pub const NOTRACK_TABLE: &str = "netpipe-vlans";
-
-/// Which of a port's untagged frames are exempt from connection tracking.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NotrackAllOrFragments {
-    All,
-    /// Only fragments are exempt. The host is in this VLAN, so a bridged packet may be the reply to
-    /// a packet that the host has translated.
-    Fragments,
-}
-
-/// A VLAN-filtering bridge that belongs to netpipe, or that has a port which belongs to netpipe.
-#[derive(Debug)]
-pub struct VlanFilteringBridge {
-    pub link: Link,
-    /// The ports that are exempt from connection tracking, by name.
-    pub ports: BTreeMap<String, NotrackAllOrFragments>,
-    /// Whether one of netpipe's VLANs is untagged on one port of the bridge and tagged on some
-    /// port.
-    pub has_trunk: bool,
-    /// The IP families that stay tracked, because the host's firewall needs connection tracking for
-    /// them.
-    pub tracked: Vec<IpFamily>,
-    /// The ports that are GRE tunnels over IPv6, on which [`NftExpr::ToOwnMac`] matches every frame
-    /// (`__ip6_tnl_rcv` in net/ipv6/ip6_tunnel.c).
-    pub gre6_ports: BTreeSet<String>,
-    /// The host's MACs on the bridge that [`NftExpr::ToOwnMac`] does not cover.
-    pub host_macs: BTreeSet<Mac>,
-}
-
-/// The VLANs of one bridge, by who uses them.
-#[derive(Default)]
-struct BridgeVlanUsage {
-    /// The VLANs that the bridge itself, and so the host, is in.
-    host: VlanSet,
-    /// The VLANs of netpipe's ports, or of all ports if netpipe owns the bridge.
-    netpipe: VlanSet,
-    /// The VLANs that some port sends with a tag.
-    tagged: VlanSet,
-}
-
-impl BridgeVlanUsage {
-    fn collect(bridge: &Link, links: &[Link], members: &[&BridgePortWithVlans]) -> Self {
-        let is_marked = |link: &&Link| {
-            link.alias
-                .as_ref()
-                .is_some_and(|alias| alias.starts_with(OWNER_MARK_PREFIX))
-        };
-        let marked = BTreeSet::from_iter(links.iter().filter(is_marked).map(|link| link.index));
-        let owns_bridge = bridge.alias.as_deref().is_some_and(is_bridge_owner_mark);
-
-        let mut usage = Self::default();
-        for member in members {
-            if member.is_bridge_itself() {
-                usage.host = member.vlans.all_vlans();
-                continue;
-            }
-            usage.tagged.insert_all(&member.vlans.tagged);
-            if owns_bridge || marked.contains(&member.index) {
-                usage.netpipe.insert_all(&member.vlans.all_vlans());
-            }
-        }
-        usage
-    }
-}
-
-impl VlanFilteringBridge {
-    /// Finds the ports of `bridge` that are exempt from connection tracking. Returns `None` if the
-    /// bridge does not filter VLANs, or carries none of netpipe's VLANs.
-    fn from_vlan_memberships(
-        bridge: &Link,
-        links: &[Link],
-        members: &[BridgePortWithVlans],
-    ) -> Option<Self> {
-        let members = Vec::from_iter(
-            members
-                .iter()
-                .filter(|member| member.bridge == bridge.index),
-        );
-        let usage = BridgeVlanUsage::collect(bridge, links, &members);
-        if !bridge.vlan_filtering || usage.netpipe.is_empty() {
-            return None;
-        }
-
-        // Exempt the ports in netpipe's VLANs from connection tracking, including other programs'
-        // ports: a connection that is tracked in only one direction is invalid.
-        let mut ports = BTreeMap::new();
-        let mut has_trunk = false;
-        for port in members {
-            if port.is_bridge_itself() || !is_nft_safe_name(&port.name) {
-                continue;
-            }
-            let Some(vlan) = port.vlans.pvid.filter(|id| usage.netpipe.contains(*id)) else {
-                continue;
-            };
-
-            let is_tagged = usage.tagged.contains(vlan);
-            if is_tagged {
-                has_trunk = true;
-            }
-            if !usage.host.contains(vlan) {
-                ports.insert(port.name.clone(), NotrackAllOrFragments::All);
-            } else if is_tagged {
-                ports.insert(port.name.clone(), NotrackAllOrFragments::Fragments);
-            }
-        }
-
-        // Collect the host's MACs on this bridge that need an explicit match.
-        let mut host_macs = list_upper_macs(bridge, links);
-        host_macs.retain(|mac| Some(*mac) != bridge.mac);
-        let gre6 = links.iter().filter(|link| {
-            link.kind.as_deref() == Some("ip6gretap") && ports.contains_key(&link.name)
-        });
-        let gre6_ports = BTreeSet::from_iter(gre6.map(|link| link.name.clone()));
-        if !gre6_ports.is_empty()
-            && let Some(mac) = bridge.mac
-        {
-            host_macs.insert(mac);
-        }
-
-        Some(Self {
-            link: bridge.clone(),
-            ports,
-            has_trunk,
-            tracked: Vec::new(),
-            gre6_ports,
-            host_macs,
-        })
-    }
-}
-
-/// Returns whether `nft` can read this interface name back from a saved ruleset.
-fn is_nft_safe_name(name: &str) -> bool {
-    !name.contains(['"', '*', '\\', char::REPLACEMENT_CHARACTER])
-}
-
-/// Returns the MACs of all links that are stacked on `lower`, directly or not.
-fn list_upper_macs(lower: &Link, links: &[Link]) -> BTreeSet<Mac> {
-    let uppers = links
-        .iter()
-        .filter(|link| link.peer == Some(lower.index) && !link.peer_in_other_netns);
-    uppers
-        .flat_map(|upper| list_upper_macs(upper, links).into_iter().chain(upper.mac))
-        .collect()
-}
-
-/// Returns whether br_netfilter also handles tagged frames. If so, the administrator wants VLAN
-/// traffic to pass the host's firewall rules.
-pub fn is_br_netfilter_on_for_vlans() -> bool {
-    sysctl::get("net/bridge/bridge-nf-filter-vlan-tagged").is_some_and(|value| value != "0")
-}
-
-/// Returns whether the kernel supports `notrack` in the bridge family. The check takes about 15 ms.
-pub fn is_bridge_notrack_supported() -> bool {
-    NftFamily::Bridge.supports_exprs(&[NftExpr::NoTrack])
-}
 
 /// A snapshot of the host's VLAN-filtering bridges and of the current notrack table.
 pub struct VlanBridgeNotrackSnapshot {
@@ -227,14 +75,190 @@ fn read_bridges_and_notrack_ports(
     Ok(bridges)
 }
 
+/// Which of a port's untagged frames are exempt from connection tracking.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NotrackAllOrFragments {
+    All,
+    /// Only fragments are exempt. The host is in this VLAN, so a bridged packet may be the reply to
+    /// a packet that the host has translated.
+    Fragments,
+}
+
+/// A VLAN-filtering bridge that belongs to netpipe, or that has a port which belongs to netpipe.
+#[derive(Debug)]
+pub struct VlanFilteringBridge {
+    pub link: Link,
+    /// The ports that are exempt from connection tracking, by name.
+    pub ports: BTreeMap<String, NotrackAllOrFragments>,
+    /// Whether one of netpipe's VLANs is untagged on one port of the bridge and tagged on some
+    /// port.
+    pub has_trunk: bool,
+    /// The IP families that stay tracked, because the host's firewall needs connection tracking for
+    /// them. `read_bridges_and_notrack_ports` fills this in.
+    pub tracked: Vec<IpFamily>,
+    /// The exempt ports that are GRE tunnels over IPv6. The nftables test for frames addressed to
+    /// the host, [`NftExpr::ToOwnMac`], wrongly matches every frame on them (`__ip6_tnl_rcv` in
+    /// net/ipv6/ip6_tunnel.c).
+    pub gre6_ports: BTreeSet<String>,
+    /// The host's MACs on the bridge that need their own test, because [`NftExpr::ToOwnMac`] does
+    /// not cover them.
+    pub host_macs: BTreeSet<Mac>,
+}
+
+/// The VLANs of one bridge, by who uses them.
+#[derive(Default)]
+struct BridgeVlanUsage {
+    /// The VLANs that the bridge itself, and so the host, is in.
+    host: VlanSet,
+    /// The VLANs of netpipe's ports, or of all ports if netpipe owns the bridge.
+    netpipe: VlanSet,
+    /// The VLANs that some port sends with a tag.
+    tagged: VlanSet,
+}
+
+impl BridgeVlanUsage {
+    fn collect(bridge: &Link, links: &[Link], members: &[&BridgePortWithVlans]) -> Self {
+        let is_marked = |link: &&Link| {
+            link.alias
+                .as_ref()
+                .is_some_and(|alias| alias.starts_with(OWNER_MARK_PREFIX))
+        };
+        let marked = BTreeSet::from_iter(links.iter().filter(is_marked).map(|link| link.index));
+        let owns_bridge = bridge.alias.as_deref().is_some_and(is_bridge_owner_mark);
+
+        let mut usage = Self::default();
+        for member in members {
+            if member.is_bridge_itself() {
+                usage.host = member.vlans.all_vlans();
+                continue;
+            }
+            usage.tagged.insert_all(&member.vlans.tagged);
+            if owns_bridge || marked.contains(&member.index) {
+                usage.netpipe.insert_all(&member.vlans.all_vlans());
+            }
+        }
+        usage
+    }
+
+    /// Returns which frames are exempt on a port whose untagged frames belong to `vlan`, if any.
+    fn choose_exemption(&self, vlan: VlanId) -> Option<NotrackAllOrFragments> {
+        if !self.host.contains(vlan) {
+            return Some(NotrackAllOrFragments::All);
+        }
+        self.tagged
+            .contains(vlan)
+            .then_some(NotrackAllOrFragments::Fragments)
+    }
+}
+
+impl VlanFilteringBridge {
+    /// Finds the ports of `bridge` that are exempt from connection tracking. Returns `None` if the
+    /// bridge does not filter VLANs, or carries none of netpipe's VLANs.
+    fn from_vlan_memberships(
+        bridge: &Link,
+        links: &[Link],
+        members: &[BridgePortWithVlans],
+    ) -> Option<Self> {
+        let members = Vec::from_iter(
+            members
+                .iter()
+                .filter(|member| member.bridge == bridge.index),
+        );
+        let usage = BridgeVlanUsage::collect(bridge, links, &members);
+        if !bridge.vlan_filtering || usage.netpipe.is_empty() {
+            return None;
+        }
+
+        // Exempt the ports in netpipe's VLANs from connection tracking, including other programs'
+        // ports: a connection that is tracked in only one direction is invalid.
+        let mut ports = BTreeMap::new();
+        let mut has_trunk = false;
+        for port in members {
+            if port.is_bridge_itself() || !is_nft_safe_name(&port.name) {
+                continue;
+            }
+            let Some(vlan) = port.vlans.pvid.filter(|id| usage.netpipe.contains(*id)) else {
+                continue;
+            };
+
+            has_trunk |= usage.tagged.contains(vlan);
+            if let Some(exemption) = usage.choose_exemption(vlan) {
+                ports.insert(port.name.clone(), exemption);
+            }
+        }
+
+        let gre6 = links.iter().filter(|link| {
+            link.kind.as_deref() == Some("ip6gretap") && ports.contains_key(&link.name)
+        });
+        let gre6_ports = BTreeSet::from_iter(gre6.map(|link| link.name.clone()));
+        let host_macs = list_macs_needing_own_test(bridge, links, &gre6_ports);
+
+        Some(Self {
+            link: bridge.clone(),
+            ports,
+            has_trunk,
+            tracked: Vec::new(),
+            gre6_ports,
+            host_macs,
+        })
+    }
+}
+
+/// Returns the MACs of the links that are stacked on the bridge. The bridge's own MAC is included only
+/// if there are `gre6_ports`, because `NftExpr::ToOwnMac` covers it on other ports.
+fn list_macs_needing_own_test(
+    bridge: &Link,
+    links: &[Link],
+    gre6_ports: &BTreeSet<String>,
+) -> BTreeSet<Mac> {
+    let mut macs = list_upper_macs(bridge, links);
+    if let Some(bridge_mac) = bridge.mac {
+        if gre6_ports.is_empty() {
+            macs.remove(&bridge_mac);
+        } else {
+            macs.insert(bridge_mac);
+        }
+    }
+    macs
+}
+
+/// Returns whether `nft` can read this interface name back from a saved ruleset.
+fn is_nft_safe_name(name: &str) -> bool {
+    !name.contains(['"', '*', '\\', char::REPLACEMENT_CHARACTER])
+}
+
+/// Returns the MACs of all links that are stacked on `lower`, directly or not.
+fn list_upper_macs(lower: &Link, links: &[Link]) -> BTreeSet<Mac> {
+    let uppers = links
+        .iter()
+        .filter(|link| link.peer == Some(lower.index) && !link.peer_in_other_netns);
+    uppers
+        .flat_map(|upper| list_upper_macs(upper, links).into_iter().chain(upper.mac))
+        .collect()
+}
+
+/// Returns whether br_netfilter also handles tagged frames. If so, the administrator wants VLAN
+/// traffic to pass the host's firewall rules.
+pub fn is_br_netfilter_on_for_vlans() -> bool {
+    sysctl::get("net/bridge/bridge-nf-filter-vlan-tagged").is_some_and(|value| value != "0")
+}
+
+/// Returns whether the kernel supports `notrack` in the bridge family. The check takes about 15 ms.
+pub fn is_bridge_notrack_supported() -> bool {
+    NftFamily::Bridge.supports_exprs(&[NftExpr::NoTrack])
+}
+
 #[cfg(test)]
 mod tests {
     use super::NotrackAllOrFragments::{All, Fragments};
     use super::*;
     use netpipe_spec::{PortVlans, VlanId};
 
-    /// Returns the untracked ports of a foreign bridge that has the host in VLAN 1, access ports in
-    /// VLANs 1, 10 and 20, and a netpipe trunk with the VLANs `trunk`.
+    /// Returns the untracked ports of a foreign bridge with these members, named after their indices:
+    ///
+    /// - `p1`: the bridge itself, and so the host, in VLAN 1.
+    /// - `p2`, `p3` and `p4`: foreign access ports in VLANs 1, 10 and 20.
+    /// - `p5`: netpipe's tunnel, a trunk with the VLANs `trunk`.
     fn list_untracked(trunk: &str) -> Vec<(String, NotrackAllOrFragments)> {
         let bridge = Link {
             index: 1,
@@ -271,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_vlans_stay_tracked_and_so_do_the_hosts_but_for_fragments() {
+    fn only_netpipes_vlans_are_exempt_and_in_the_hosts_vlan_only_fragments() {
         assert_eq!(list_untracked("10"), [("p3".into(), All)]);
         assert_eq!(
             list_untracked("1,20"),
