@@ -1,5 +1,6 @@
 //! Sends requests to a container engine through bollard, using the newest API version that both
-//! sides support.
+//! sides support. The file has three parts: `EngineApiClient`, lenient JSON parsing, and
+//! `HttpTransport`.
 //!
 //! bollard's models follow Docker, and have closed enums for states. Podman has additional states,
 //! so a field that a model rejects is dropped, and the rest of the response is used.
@@ -87,6 +88,9 @@ impl From<Error> for EngineApiError {
 
 pub(super) type EngineApiResult<T> = Result<T, EngineApiError>;
 
+/// The filters of a list or event query: each key with the values that it may have.
+type QueryFilters<'a> = &'a [(&'a str, &'a [&'a str])];
+
 /// One entry in an engine's container list.
 pub(super) struct ContainerListEntry {
     pub summary: ContainerSummary,
@@ -120,10 +124,13 @@ struct NegotiatedApi {
     is_podman: bool,
 }
 
+/// An asynchronous client for one engine. It opens a new connection for each request.
 #[derive(Debug)]
 pub(super) struct EngineApiClient {
     socket: PathBuf,
+    /// The cached response of `/version`, which describes the engine's release.
     version: Option<SystemVersion>,
+    /// `None` until the first request that needs it.
     negotiated: Option<NegotiatedApi>,
 }
 
@@ -138,13 +145,18 @@ impl EngineApiClient {
 
     /// Returns the engine's version information, which is requested only once.
     pub(super) async fn version(&mut self) -> EngineApiResult<&SystemVersion> {
-        if self.version.is_none() {
-            let transport = HttpTransport::new(&self.socket, None, MAX_RESPONSE_BYTES);
-            let client = transport.bollard_client()?;
-            let request = request_with_lenient_parsing(client.version());
-            self.version = Some(with_timeout(REQUEST_TIMEOUT, request).await?);
-        }
-        Ok(self.version.get_or_insert_default())
+        let version = match self.version.take() {
+            Some(cached) => cached,
+            None => self.request_version().await?,
+        };
+        Ok(self.version.insert(version))
+    }
+
+    async fn request_version(&self) -> EngineApiResult<SystemVersion> {
+        let transport = HttpTransport::new(&self.socket, None, MAX_RESPONSE_BYTES);
+        let client = transport.bollard_client()?;
+        let request = request_with_lenient_parsing(client.version());
+        with_timeout(REQUEST_TIMEOUT, request).await
     }
 
     pub(super) async fn major_version(&mut self) -> EngineApiResult<Option<u32>> {
@@ -190,9 +202,10 @@ impl EngineApiClient {
     /// Lists the containers that match `filters`, whether running or not.
     pub(super) async fn list_all_containers(
         &mut self,
-        filters: &[(&str, &[&str])],
+        filters: QueryFilters<'_>,
     ) -> EngineApiResult<Vec<ContainerListEntry>> {
-        self.list_containers(true, filters).await
+        let include_stopped = true;
+        self.list_containers(include_stopped, filters).await
     }
 
     /// Lists the containers that match `filters`. Unless `include_stopped` is set, only running
@@ -200,7 +213,7 @@ impl EngineApiClient {
     pub(super) async fn list_containers(
         &mut self,
         include_stopped: bool,
-        filters: &[(&str, &[&str])],
+        filters: QueryFilters<'_>,
     ) -> EngineApiResult<Vec<ContainerListEntry>> {
         let options = ListContainersOptions {
             all: include_stopped,
@@ -263,6 +276,8 @@ impl EngineApiClient {
         let mut events = Box::pin(transport.bollard_client()?.events(Some(options)).peekable());
         let accepted = async {
             tokio::select! {
+                // The transport signals a successful response, even if no event follows. An
+                // error is taken from the stream, whereas a first event stays in it.
                 () = transport.accepted.notified() => Ok(()),
                 refusal = events.as_mut().next_if(Result::is_err) => match refusal {
                     Some(Err(error)) => Err(error.into()),
@@ -285,43 +300,50 @@ impl EngineApiClient {
     }
 
     async fn negotiated_api(&mut self) -> EngineApiResult<NegotiatedApi> {
-        if self.negotiated.is_none() {
-            self.negotiated = Some(self.negotiate_api_version().await?);
+        if let Some(negotiated) = self.negotiated {
+            return Ok(negotiated);
         }
-        Ok(self.negotiated.unwrap_or_default())
+        let negotiated = self.negotiate_api_version().await?;
+        self.negotiated = Some(negotiated);
+        Ok(negotiated)
     }
 
-    /// Determines the API version, and whether the engine is Podman. Reads both from the response
-    /// headers of `/_ping` if possible. `/version` is only the fallback, because Docker runs
-    /// external programs to answer it.
+    /// Determines the API version, and whether the engine is Podman. `/version` is only the
+    /// fallback, because Docker runs external programs to answer it.
     async fn negotiate_api_version(&mut self) -> EngineApiResult<NegotiatedApi> {
+        let from_ping = self.negotiate_by_ping().await?;
+        if from_ping.version.is_some() {
+            return Ok(from_ping);
+        }
+
+        let system_version = match self.version().await {
+            Ok(system_version) => system_version,
+            Err(EngineApiError::NoResponse) => return Err(EngineApiError::NoResponse),
+            Err(_) => return Ok(from_ping),
+        };
+        let mut components = system_version.components.iter().flatten();
+        let has_podman_component = components.any(|component| component.name == "Podman Engine");
+        let api_version = system_version.api_version.as_deref();
+        Ok(NegotiatedApi {
+            version: api_version.and_then(newest_common_api_version),
+            is_podman: from_ping.is_podman || has_podman_component,
+        })
+    }
+
+    /// Reads the response headers of `/_ping`. Fails only if the engine does not respond.
+    async fn negotiate_by_ping(&self) -> EngineApiResult<NegotiatedApi> {
         let transport = HttpTransport::new(&self.socket, None, MAX_RESPONSE_BYTES);
         let ping = async { Ok(transport.bollard_client()?.ping().await?) };
         if let Err(EngineApiError::NoResponse) = with_timeout(REQUEST_TIMEOUT, ping).await {
             return Err(EngineApiError::NoResponse);
         }
 
-        let header = |name| transport.headers.get()?.get(name)?.to_str().ok();
-        let mut negotiated = NegotiatedApi {
-            version: header("api-version").and_then(newest_common_api_version),
-            is_podman: header("libpod-api-version").is_some(),
-        };
-        if negotiated.version.is_none() {
-            match self.version().await {
-                Ok(system_version) => {
-                    let mut components = system_version.components.iter().flatten();
-                    if components.any(|component| component.name == "Podman Engine") {
-                        negotiated.is_podman = true;
-                    }
-                    let api_version = system_version.api_version.as_deref();
-                    negotiated.version = api_version.and_then(newest_common_api_version);
-                }
-                Err(EngineApiError::NoResponse) => return Err(EngineApiError::NoResponse),
-                Err(_) => {}
-            }
-        }
-
-        Ok(negotiated)
+        Ok(NegotiatedApi {
+            version: transport
+                .response_header("api-version")
+                .and_then(newest_common_api_version),
+            is_podman: transport.response_header("libpod-api-version").is_some(),
+        })
     }
 }
 
@@ -341,7 +363,7 @@ fn newest_common_api_version(text: &str) -> Option<ClientVersion> {
 }
 
 pub(super) fn build_query_filter_map(
-    filters: &[(&str, &[&str])],
+    filters: QueryFilters<'_>,
 ) -> Option<HashMap<String, Vec<String>>> {
     let map: HashMap<_, _> = filters
         .iter()
@@ -401,17 +423,19 @@ pub(super) fn parse_skipping_invalid_fields<T: DeserializeOwned>(
     })
 }
 
-/// Removes the innermost fields that `is_valid` rejects.
+/// Removes the innermost fields that make the object `fields` invalid. `is_valid` judges such an
+/// object, and is given one with only a single field at a time.
 fn remove_invalid_fields(fields: &mut Map<String, Value>, is_valid: &dyn Fn(&Value) -> bool) {
     fields.retain(|name, value| {
-        let is_valid = |value: &Value| is_valid(&json!({ name: value }));
-        if is_valid(value) {
+        let is_valid_field = |value: &Value| is_valid(&json!({ name: value }));
+        if is_valid_field(value) {
             return true;
         }
+        // Try to save the field by removing some of its own fields.
         if let Value::Object(inner) = value {
-            remove_invalid_fields(inner, &is_valid);
+            remove_invalid_fields(inner, &is_valid_field);
         }
-        is_valid(value)
+        is_valid_field(value)
     });
 }
 
@@ -437,6 +461,11 @@ impl HttpTransport {
             headers: OnceLock::new(),
             accepted: Notify::new(),
         })
+    }
+
+    /// Returns a header of the response, once it has arrived.
+    fn response_header(&self, name: &str) -> Option<&str> {
+        self.headers.get()?.get(name)?.to_str().ok()
     }
 
     /// Sets how many more bytes of the response may be read.

@@ -1,11 +1,13 @@
-//! Lists the containers of a Compose project, and inspects the sidecar: the netpipe container in
-//! which Compose runs the project's hooks, each as an exec.
+//! Lists the containers of a Compose project, and inspects its *sidecar*, the project's netpipe
+//! container. A *hook* is a command that the Compose file makes Compose run in the sidecar when it
+//! starts. The engine sees each hook as an exec, so `wait_for_compose_hooks` follows the exec
+//! events.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bollard::models::{EventMessage, ExecInspectResponse};
+use bollard::models::{ContainerState, EventMessage, ExecInspectResponse, HealthConfig};
 use bollard::query_parameters::EventsOptions;
 use futures_util::StreamExt;
 use time::OffsetDateTime;
@@ -68,10 +70,10 @@ pub struct OwnSidecarContainer {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SidecarHooksOutcome {
     NoneRan,
-    /// All Compose hooks succeeded. `commands` counts every exec in the sidecar, so it is an upper
-    /// bound on the number of hooks. Health checks are included, because a hook can look like a
-    /// health check.
+    /// All Compose hooks succeeded.
     Succeeded {
+        /// An upper bound on the number of hooks. It counts every exec in the sidecar, even health
+        /// checks, because a hook can look like one.
         commands: usize,
     },
     /// The hook with this command failed.
@@ -136,13 +138,12 @@ impl EngineClient {
             });
         }
 
-        containers.sort_by_key(|container| {
-            (
-                container.is_one_off,
-                container.name.len(),
-                container.name.clone(),
-                !container.is_running,
-            )
+        containers.sort_by(|a, b| {
+            let by_one_off = a.is_one_off.cmp(&b.is_one_off);
+            let by_name = a.name.len().cmp(&b.name.len()).then(a.name.cmp(&b.name));
+            // A container and its replacement have the same name.
+            let running_first = b.is_running.cmp(&a.is_running);
+            by_one_off.then(by_name).then(running_first)
         });
         Ok(containers)
     }
@@ -162,41 +163,30 @@ impl EngineClient {
             self.run_request(&id, interrupt, async |api| api.inspect_container(&id).await)?;
         let config = inspected.config.unwrap_or_default();
         let labels = BTreeMap::from_iter(config.labels.unwrap_or_default());
-        let Some(((project, service), hash)) =
-            compose_project_and_service(&labels).zip(labels.get(COMPOSE_HASH_LABEL))
-        else {
+        let Some((project, service)) = compose_project_and_service(&labels) else {
             return Ok(None);
         };
-
-        let started = inspected.state.and_then(|state| {
-            let time = OffsetDateTime::parse(&state.started_at?, &Rfc3339).ok()?;
-            time.unix_timestamp_nanos().try_into().ok()
-        });
-        let split_label = |name: &str| {
-            labels
-                .get(name)
-                .into_iter()
-                .flat_map(|text| text.split(','))
+        let Some(config_hash) = labels.get(COMPOSE_HASH_LABEL) else {
+            return Ok(None);
         };
-        let dependencies = split_label(DEPENDS_ON_LABEL);
-        let health_check = config
-            .healthcheck
-            .and_then(|check| Some(check.test?.get(1..)?.join(" ")));
+        let started = inspected
+            .state
+            .and_then(parse_start_nanos)
+            .ok_or_else(|| Error::failed("the engine does not report when the sidecar started"))?;
 
         Ok(Some(OwnSidecarContainer {
             id,
             project,
             service,
-            config_hash: hash.clone(),
+            config_hash: config_hash.clone(),
             is_one_off: is_one_off(&labels),
-            started: started.ok_or_else(|| {
-                Error::failed("the engine does not report when the sidecar started")
-            })?,
-            dependencies: dependencies
-                .filter_map(|entry| entry.split(':').next()?.parse().ok())
+            started,
+            dependencies: parse_dependencies(&labels),
+            files: label_entries(&labels, CONFIG_FILES_LABEL)
+                .into_iter()
+                .map(PathBuf::from)
                 .collect(),
-            files: split_label(CONFIG_FILES_LABEL).map(Into::into).collect(),
-            health_check: health_check.filter(|command| !command.is_empty()),
+            health_check: config.healthcheck.and_then(parse_health_check_command),
         }))
     }
 
@@ -216,6 +206,35 @@ impl EngineClient {
     }
 }
 
+/// Returns when the container started, in nanoseconds since the Unix epoch.
+fn parse_start_nanos(state: ContainerState) -> Option<u64> {
+    let time = OffsetDateTime::parse(&state.started_at?, &Rfc3339).ok()?;
+    time.unix_timestamp_nanos().try_into().ok()
+}
+
+/// Returns the comma-separated entries of a label, or none if it is missing.
+fn label_entries<'a>(labels: &'a BTreeMap<String, String>, name: &str) -> Vec<&'a str> {
+    match labels.get(name) {
+        Some(text) => text.split(',').collect(),
+        None => Vec::new(),
+    }
+}
+
+fn parse_dependencies(labels: &BTreeMap<String, String>) -> Vec<ComposeName> {
+    label_entries(labels, DEPENDS_ON_LABEL)
+        .into_iter()
+        .filter_map(|entry| entry.split(':').next()?.parse().ok())
+        .collect()
+}
+
+fn parse_health_check_command(check: HealthConfig) -> Option<String> {
+    // The first word is the kind of check, such as `CMD` or `CMD-SHELL`.
+    let words = check.test?;
+    let (_kind, arguments) = words.split_first()?;
+    let command = arguments.join(" ");
+    (!command.is_empty()).then_some(command)
+}
+
 async fn wait_for_hook_execs(
     api: &mut EngineApiClient,
     sidecar: &OwnSidecarContainer,
@@ -233,12 +252,15 @@ async fn wait_for_hook_execs(
 
     loop {
         let progress = match timeout_at(deadline, messages.next()).await {
-            Ok(message) => {
-                let message = message.ok_or(EngineApiError::NoResponse)??;
-                hooks.handle_event(api, sidecar, message, on_hook).await?
+            Ok(Some(message)) => hooks.handle_event(api, sidecar, message?, on_hook).await?,
+            // The event stream has ended.
+            Ok(None) => return Err(EngineApiError::NoResponse),
+            Err(_quiet_period_over) => {
+                if hooks.running.is_empty() {
+                    return Ok(hooks.final_outcome());
+                }
+                hooks.inspect_running(api).await?
             }
-            Err(_) if hooks.running.is_empty() => return Ok(hooks.final_outcome()),
-            Err(_) => hooks.inspect_running(api).await?,
         };
 
         match progress {
@@ -295,17 +317,23 @@ impl HookTracker {
             return Ok(HookProgress::Active);
         }
 
-        let has_succeeded = attributes.get("exitCode").is_some_and(|code| code == "0");
         Ok(match action.as_str() {
-            "exec_die" => match self.running.remove(&id) {
-                Some(_) if has_succeeded => HookProgress::Active,
-                Some(command) => HookProgress::Failed(command),
-                None => HookProgress::Unrelated,
-            },
+            "exec_die" => {
+                let has_succeeded = attributes.get("exitCode").is_some_and(|code| code == "0");
+                self.handle_exit(&id, has_succeeded)
+            }
             // These Podman events name no command, so they only extend the wait.
             "exec" | "exec_died" => HookProgress::Active,
             _ => HookProgress::Unrelated,
         })
+    }
+
+    fn handle_exit(&mut self, exec_id: &str, has_succeeded: bool) -> HookProgress {
+        match self.running.remove(exec_id) {
+            Some(_) if has_succeeded => HookProgress::Active,
+            Some(command) => HookProgress::Failed(command),
+            None => HookProgress::Unrelated,
+        }
     }
 
     /// Inspects each running hook, because a command that failed to start sends no `exec_die` event.

@@ -1,5 +1,6 @@
 //! Detects `docker compose down` from the engine's recent events. The container list is not enough:
-//! a script may already have run `up` again, and an updater may empty the project for a moment.
+//! a script may already have run `up` again, and a tool that updates containers may empty the
+//! project for a moment. The *sidecar* is the project's netpipe container.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -18,58 +19,6 @@ use netpipe_sys::signal::Interrupt;
 /// The longest that `compose down` may take between removing the sidecar, which it removes first,
 /// and removing the project's last container.
 const MAX_COMPOSE_DOWN_DURATION: Duration = Duration::from_secs(120);
-
-/// A Docker event that helps to detect `compose down`. Either a container of the project was
-/// created or removed, and the variant holds its id, or `docker container prune` has finished.
-enum ProjectEvent {
-    Created(String),
-    Removed(String),
-    Pruned,
-}
-
-impl ProjectEvent {
-    fn parse(message: EventMessage, project: &ComposeName) -> Option<Self> {
-        let actor = message.actor.unwrap_or_default();
-        let attributes = actor.attributes.unwrap_or_default();
-        let is_in_project = attributes
-            .get(COMPOSE_PROJECT_LABEL)
-            .is_some_and(|name| name == project.as_str());
-        match message.action?.as_str() {
-            "prune" => Some(Self::Pruned),
-            "create" if is_in_project => actor.id.map(Self::Created),
-            "destroy" if is_in_project => actor.id.map(Self::Removed),
-            _ => None,
-        }
-    }
-}
-
-/// Returns whether the events show a `compose down`: the sidecar container was removed, and the
-/// project had no containers at some point afterwards. A `docker container prune` after that
-/// removal gives `false`, because the prune may have caused the removals.
-fn events_indicate_compose_down(
-    events: &[ProjectEvent],
-    sidecar: &str,
-    current_ids: &[&str],
-) -> bool {
-    let is_removal =
-        |event: &ProjectEvent| matches!(event, ProjectEvent::Removed(id) if id == sidecar);
-    let Some(start) = events.iter().position(is_removal) else {
-        return false;
-    };
-
-    let mut created = Vec::new();
-    for event in &events[start..] {
-        match event {
-            ProjectEvent::Created(id) => created.push(id.as_str()),
-            ProjectEvent::Removed(id) if created.is_empty() || created.contains(&id.as_str()) => {}
-            // Replacing an old container is an update rather than a `down`: Compose creates a
-            // replacement before it removes the old container.
-            ProjectEvent::Removed(_) | ProjectEvent::Pruned => return false,
-        }
-    }
-    // The project was empty only if all of its current containers were created after the removal.
-    current_ids.iter().all(|id| created.contains(id))
-}
 
 impl EngineClient {
     /// Returns whether Docker's event log shows a recent `compose down` that removed the project's
@@ -113,12 +62,73 @@ impl EngineClient {
     }
 }
 
+/// A Docker event that helps to detect `compose down`.
+enum ProjectEvent {
+    /// The project's container with this id was created.
+    Created(String),
+    /// The project's container with this id was removed.
+    Removed(String),
+    /// `docker container prune` has finished.
+    Pruned,
+}
+
+impl ProjectEvent {
+    fn parse(message: EventMessage, project: &ComposeName) -> Option<Self> {
+        let actor = message.actor.unwrap_or_default();
+        let attributes = actor.attributes.unwrap_or_default();
+        let is_in_project = attributes
+            .get(COMPOSE_PROJECT_LABEL)
+            .is_some_and(|name| name == project.as_str());
+        match message.action?.as_str() {
+            "prune" => Some(Self::Pruned),
+            "create" if is_in_project => actor.id.map(Self::Created),
+            "destroy" if is_in_project => actor.id.map(Self::Removed),
+            _ => None,
+        }
+    }
+}
+
+/// Returns whether the events show a `compose down`: the sidecar container was removed, and the
+/// project had no containers at some point afterwards. A `docker container prune` after that
+/// removal gives `false`, because the prune may have caused the removals.
+fn events_indicate_compose_down(
+    events: &[ProjectEvent],
+    sidecar: &str,
+    current_ids: &[&str],
+) -> bool {
+    let is_removal =
+        |event: &ProjectEvent| matches!(event, ProjectEvent::Removed(id) if id == sidecar);
+    let Some(start) = events.iter().position(is_removal) else {
+        return false;
+    };
+
+    let mut created = Vec::new();
+    for event in &events[start..] {
+        match event {
+            ProjectEvent::Created(id) => created.push(id.as_str()),
+            ProjectEvent::Removed(id) => {
+                // Replacing an old container is an update rather than a `down`: Compose creates a
+                // replacement before it removes the old container.
+                let is_old = !created.contains(&id.as_str());
+                let is_replaced = is_old && !created.is_empty();
+                if is_replaced {
+                    return false;
+                }
+            }
+            ProjectEvent::Pruned => return false,
+        }
+    }
+    // The project was empty only if all of its current containers were created after the removal.
+    current_ids.iter().all(|id| created.contains(id))
+}
+
 #[cfg(test)]
 mod tests {
     use super::{ProjectEvent, events_indicate_compose_down};
 
     #[test]
     fn only_a_project_that_was_empty_after_its_sidecars_removal_is_down() {
+        // In a history, `+ID` is a creation and `-ID` a removal.
         for (history, current_ids, is_down) in [
             ("-sidecar -web", "", true),
             ("-sidecar -web +new", "new", true),

@@ -56,6 +56,7 @@ pub(super) fn mount_path_likely_holds_data(path: &Path) -> bool {
     let non_data_dirs = [
         "/etc", "/run", "/var/run", "/var/log", "/tmp", "/dev", "/proc", "/sys",
     ];
+    // A path with an extension is probably a single file, such as `config.yaml`.
     path.extension().is_none() && !non_data_dirs.iter().any(|dir| path.starts_with(dir))
 }
 
@@ -92,7 +93,8 @@ impl Container {
     }
 
     /// Returns a placeholder for a container that is missing from the engine's files. Its labels
-    /// count as unknown, unless the id has the form of a `podman build` step, which has no labels.
+    /// count as unknown only if `id` is a full container id. Other ids belong to `podman build`
+    /// steps, which have no labels.
     pub fn placeholder_for_unreadable(id: &str) -> Self {
         Self {
             labels_unknown: is_full_container_id(id),

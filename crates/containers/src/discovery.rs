@@ -1,9 +1,9 @@
-//! Queries an engine for service discovery: describes containers, and finds the containers that
-//! have opted in.
+//! Queries an engine for service discovery: describes containers, and finds the *clients*, the
+//! containers that have opted in with a label.
 
 use std::collections::BTreeMap;
 
-use bollard::models::ContainerInspectResponse;
+use bollard::models::{ContainerConfig, ContainerInspectResponse};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -16,34 +16,15 @@ use netpipe_spec::escape_and_truncate;
 use netpipe_spec::labels::{DISCOVERY_LABEL, is_label_shown_in_discovery, parse_bool_label};
 use netpipe_sys::signal::Interrupt;
 
+/// Describes a container, with only the details that discovery may show.
 pub(super) fn inspect_to_discovery_description(
     inspected: &ContainerInspectResponse,
 ) -> ContainerDescription {
     let config = inspected.config.as_ref();
-    let state = inspected.state.as_ref();
-    let to_unix_seconds = |text: Option<&String>| {
-        let time = text.and_then(|text| OffsetDateTime::parse(text, &Rfc3339).ok());
-        time.map_or(0, |time| time.unix_timestamp().max(0))
-    };
-
-    let labels = config
-        .iter()
-        .flat_map(|config| config.labels.iter().flatten())
-        .filter(|(name, _)| is_label_shown_in_discovery(name));
-
-    // Some Podman releases list exposed ports only in the network settings, so read both places.
-    let exposed = config
-        .and_then(|config| config.exposed_ports.as_ref())
-        .into_iter()
-        .flatten();
-    let mapped = inspected
-        .network_settings
-        .iter()
-        .flat_map(|settings| settings.ports.iter().flat_map(|ports| ports.keys()));
-    let parse_port = |text: &String| {
-        let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-        Some((number.parse().ok()?, protocol.to_owned()))
-    };
+    let started_at = inspected
+        .state
+        .as_ref()
+        .and_then(|state| state.started_at.as_deref());
 
     let description = ContainerDescription {
         id: inspected.id.clone().unwrap_or_default(),
@@ -52,16 +33,57 @@ pub(super) fn inspect_to_discovery_description(
             .and_then(|config| config.image.clone())
             .unwrap_or_default(),
         image_id: inspected.image.clone().unwrap_or_default(),
-        created: to_unix_seconds(inspected.created.as_ref()),
-        started: to_unix_seconds(state.and_then(|state| state.started_at.as_ref())),
+        created: parse_unix_seconds(inspected.created.as_deref()),
+        started: parse_unix_seconds(started_at),
         has_check: healthcheck_status(inspected).is_some(),
-        labels: labels
-            .map(|(name, value)| (name.clone(), value.clone()))
+        labels: shown_labels(config).into_iter().collect(),
+        ports: port_texts(inspected)
+            .into_iter()
+            .filter_map(parse_port)
             .collect(),
-        ports: exposed.chain(mapped).filter_map(parse_port).collect(),
         is_too_large: false,
     };
     description.stripped_if_too_large()
+}
+
+/// Parses an RFC 3339 time. Returns 0 if it is missing, invalid or before the epoch.
+fn parse_unix_seconds(text: Option<&str>) -> i64 {
+    let time = text.and_then(|text| OffsetDateTime::parse(text, &Rfc3339).ok());
+    time.map_or(0, |time| time.unix_timestamp().max(0))
+}
+
+fn shown_labels(config: Option<&ContainerConfig>) -> Vec<(String, String)> {
+    let Some(labels) = config.and_then(|config| config.labels.as_ref()) else {
+        return Vec::new();
+    };
+    labels
+        .iter()
+        .filter(|(name, _)| is_label_shown_in_discovery(name))
+        .map(|(name, value)| (name.clone(), value.clone()))
+        .collect()
+}
+
+/// Lists the container's ports in the form `80/tcp`. Some Podman releases list exposed ports only
+/// in the network settings, so both places are read.
+fn port_texts(inspected: &ContainerInspectResponse) -> Vec<&str> {
+    let mut texts = Vec::new();
+    if let Some(config) = &inspected.config
+        && let Some(exposed) = &config.exposed_ports
+    {
+        texts.extend(exposed.iter().map(String::as_str));
+    }
+    if let Some(settings) = &inspected.network_settings
+        && let Some(mapped) = &settings.ports
+    {
+        texts.extend(mapped.keys().map(String::as_str));
+    }
+    texts
+}
+
+/// Splits `80/tcp` into the port number and the protocol.
+fn parse_port(text: &str) -> Option<(u16, String)> {
+    let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    Some((number.parse().ok()?, protocol.to_owned()))
 }
 
 /// Whether a container has set the label `netpipe.discovery` itself, rather than inheriting it from
@@ -70,29 +92,34 @@ pub(super) fn inspect_to_discovery_description(
 type DiscoveryOptInResult = std::result::Result<bool, String>;
 
 impl EngineClient {
-    /// Lists the running containers whose id starts with `id` and that share another container's
-    /// network namespace. An empty `id` matches all containers. Returns pairs of the container's id
-    /// and the other container's id.
+    /// Lists the running containers whose id starts with `id_prefix` and that share another
+    /// container's network namespace. An empty prefix matches all containers. Returns pairs of the
+    /// container's id and the other container's id.
     pub fn list_netns_sharing_containers(
         &mut self,
-        id: &str,
+        id_prefix: &str,
         interrupt: &Interrupt,
     ) -> Result<Vec<(String, String)>> {
-        let ids = [id];
-        let filters: &[(&str, &[&str])] = if id.is_empty() { &[] } else { &[("id", &ids)] };
-        self.run_request("", interrupt, async |api| {
+        let ids = [id_prefix];
+        let filters: &[(&str, &[&str])] = if id_prefix.is_empty() {
+            &[]
+        } else {
+            &[("id", &ids)]
+        };
+        let include_stopped = false;
+        let no_container = "";
+        self.run_request(no_container, interrupt, async |api| {
             let mut sharing = Vec::new();
-            for entry in api.list_containers(false, filters).await? {
+            for entry in api.list_containers(include_stopped, filters).await? {
                 let id = entry.summary.id.unwrap_or_default();
-                let mut mode = entry
-                    .summary
-                    .host_config
-                    .and_then(|host_config| host_config.network_mode);
-                // Podman's container list lacks the real network mode, so inspect the container.
-                if api.is_podman().await? {
+                let mode = if api.is_podman().await? {
+                    // Podman's container list lacks the real network mode, so inspect the container.
                     let inspected = api.inspect_container(&id).await.ok();
-                    mode = inspected.and_then(|container| container.host_config?.network_mode);
-                }
+                    inspected.and_then(|container| container.host_config?.network_mode)
+                } else {
+                    let host_config = entry.summary.host_config;
+                    host_config.and_then(|host_config| host_config.network_mode)
+                };
                 if let Some(other_id) = mode
                     .as_deref()
                     .and_then(|mode| mode.strip_prefix("container:"))
@@ -112,18 +139,22 @@ impl EngineClient {
         let mut clients = BTreeMap::new();
         for container in self.list_containers(&[("label", &[DISCOVERY_LABEL])], interrupt)? {
             let value = container.labels.get(DISCOVERY_LABEL);
-            let image_labels = match container.labels.image_needing_label_check() {
-                Some(image) => self.image_labels(image, interrupt)?,
-                None => Some(BTreeMap::new()),
-            };
+            let mut is_image_missing = false;
+            let mut image_value = None;
+            if let Some(image) = container.labels.image_needing_label_check() {
+                match self.image_labels(image, interrupt)? {
+                    Some(image_labels) => image_value = image_labels.get(DISCOVERY_LABEL).cloned(),
+                    None => is_image_missing = true,
+                }
+            }
 
             // A container opts in only with its own label. If its image has the same value, the
             // label may be inherited, and is ignored.
             let is_enabled = value.and_then(|text| parse_bool_label(text)) == Some(true);
-            let opt_in = match image_labels {
-                _ if !is_enabled => Ok(false),
-                Some(image_labels) => Ok(image_labels.get(DISCOVERY_LABEL) != value),
-                None => Err(escape_and_truncate(&container.name)),
+            let opt_in = if is_enabled && is_image_missing {
+                Err(escape_and_truncate(&container.name))
+            } else {
+                Ok(is_enabled && image_value.as_ref() != value)
             };
             clients.insert(container.id, opt_in);
         }

@@ -1,4 +1,7 @@
 //! A blocking client for the Docker Engine API, which Podman's socket also serves.
+//!
+//! Callers use `EngineClient`. On its first request it creates a `BlockingApiClient`, which pairs
+//! the asynchronous `EngineApiClient` with a runtime, and lets signals interrupt a request.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -23,6 +26,10 @@ use netpipe_sys::{boot, watch};
 /// The timeout for a request whose result is optional for the caller.
 pub(super) const SHORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The container name for `run_request` when a request is not about one container.
+const NO_CONTAINER: &str = "";
+
+/// A client for one container engine. It connects only when a method needs to.
 #[derive(Debug)]
 pub struct EngineClient {
     pub(super) socket: PathBuf,
@@ -30,6 +37,352 @@ pub struct EngineClient {
     /// The container that the engine is currently starting, if any. While this is set,
     /// `find_container` reads the engine's files instead of using its API.
     starting: Option<Rc<StartingContainer>>,
+}
+
+impl EngineClient {
+    pub fn from_url(url: Option<&str>) -> Result<Self> {
+        Ok(Self {
+            socket: engine_socket::find(url)?,
+            client: None,
+            starting: None,
+        })
+    }
+
+    /// Creates a client for the engine at `url`, which is in the middle of starting a container.
+    pub fn for_starting_container(
+        starting: &Rc<StartingContainer>,
+        url: Option<&str>,
+    ) -> Result<Self> {
+        let starting = Some(Rc::clone(starting));
+        Ok(Self {
+            starting,
+            ..Self::from_url(url)?
+        })
+    }
+
+    /// Returns whether any process listens on the engine's socket.
+    pub fn is_listening(&self, interrupt: &Interrupt) -> bool {
+        let connection = connect_with_deadline(
+            &self.socket,
+            Instant::now() + SHORT_REQUEST_TIMEOUT,
+            interrupt,
+        );
+        connection.is_ok_and(|stream| stream.is_ok())
+    }
+
+    /// Returns the directory with the engine's container files. It is known only while the engine
+    /// is starting a container.
+    pub fn containers_dir(&self) -> Option<PathBuf> {
+        let starting = self.starting.as_ref()?;
+        Some(starting.containers_dir().to_owned())
+    }
+
+    /// Returns the path of the engine's socket, with symbolic links resolved.
+    pub fn canonical_socket_path(&self) -> String {
+        let canonical = self.socket.canonicalize();
+        canonical
+            .as_ref()
+            .unwrap_or(&self.socket)
+            .display()
+            .to_string()
+    }
+
+    /// Returns the host's path for the engine's socket, which is how netpipe's stored records refer
+    /// to it.
+    pub fn socket_path_on_host(&self) -> String {
+        engine_socket::socket_path_on_host(&self.socket)
+            .display()
+            .to_string()
+    }
+
+    /// Returns whether `socket` refers to this client's engine.
+    pub fn is_at_socket(&self, socket: &str) -> bool {
+        engine_socket::is_same_socket(&self.socket, socket)
+    }
+
+    fn get_or_init_client(&mut self) -> Result<&mut BlockingApiClient> {
+        let client = match self.client.take() {
+            Some(client) => client,
+            None => BlockingApiClient {
+                runtime: watch::new_current_thread_runtime()?,
+                api: EngineApiClient::new(&self.socket),
+            },
+        };
+        Ok(self.client.insert(client))
+    }
+
+    /// Finds a container by name, id or id prefix.
+    pub fn find_container(&mut self, name: &str, interrupt: &Interrupt) -> Result<Container> {
+        self.find_container_with_side_task(name, interrupt, &|| ())
+    }
+
+    /// Finds a container by name, id or id prefix. May run `side_task` while waiting for the
+    /// engine's response.
+    pub fn find_container_with_side_task(
+        &mut self,
+        name: &str,
+        interrupt: &Interrupt,
+        side_task: &dyn Fn(),
+    ) -> Result<Container> {
+        if let Some(starting) = &self.starting {
+            return starting.find_container(name);
+        }
+
+        // Try a minimal HTTP request first, which needs no async runtime.
+        let fast_result = inspect::try_inspect_via_raw_http(
+            &self.socket,
+            name,
+            REQUEST_TIMEOUT,
+            interrupt,
+            side_task,
+        )?;
+        if let Some(container) = fast_result {
+            return Ok(container);
+        }
+
+        // Otherwise use the full client, which can also explain why the lookup failed.
+        let client = self.get_or_init_client()?;
+        let response =
+            client.block_on_request(interrupt, async |api| api.inspect_container(name).await);
+        let result = match response {
+            Ok(inspected) => Ok(inspected),
+            Err(error) => Err(self.explain_lookup_failure(name, error, interrupt)?),
+        };
+
+        interrupt.fail_if_interrupted()?;
+        result.map(Container::from)
+    }
+
+    /// Builds the error for a failed lookup. May list the containers, to suggest which one was meant.
+    fn explain_lookup_failure(
+        &mut self,
+        name: &str,
+        error: EngineApiError,
+        interrupt: &Interrupt,
+    ) -> Result<Error> {
+        if is_ambiguous_id_error(&error) {
+            let candidates = self
+                .get_or_init_client()?
+                .describe_id_prefix_matches(name, interrupt);
+            return Ok(ambiguous_id_error(name, &candidates));
+        }
+        if !error.is_not_found() {
+            return Ok(self.explain_api_error(name, error));
+        }
+
+        let names = self.list_container_names(interrupt);
+        let not_found = self.explain_api_error(name, error);
+        Ok(
+            match find_similar_name(name, names.iter().map(String::as_str)) {
+                Some(similar_name) => not_found.replace_hints(format!(
+                    "did you mean `{}`?",
+                    escape_and_truncate(similar_name)
+                )),
+                None => not_found,
+            },
+        )
+    }
+
+    /// Lists all containers. Returns `None` if the engine does not respond promptly.
+    pub fn try_list_containers(&mut self, interrupt: &Interrupt) -> Option<Vec<ListedContainer>> {
+        self.get_or_init_client()
+            .ok()?
+            .list_containers(&[], SHORT_REQUEST_TIMEOUT, interrupt)
+    }
+
+    /// Lists the containers whose `key`, either `id` or `name`, matches one of `values`. The engine
+    /// also accepts partial matches. Returns `None` if the request fails, or a value has a
+    /// character that no container name has.
+    pub fn try_list_matching_containers(
+        &mut self,
+        key: &str,
+        values: &[String],
+        interrupt: &Interrupt,
+    ) -> Option<Vec<ListedContainer>> {
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
+        if !values.iter().all(|value| value.chars().all(is_plain)) {
+            return None;
+        }
+
+        let values: Vec<_> = values.iter().map(String::as_str).collect();
+        self.get_or_init_client().ok()?.list_containers(
+            &[(key, &values)],
+            SHORT_REQUEST_TIMEOUT,
+            interrupt,
+        )
+    }
+
+    /// Returns the names of all containers, or an empty list if the request fails.
+    pub fn list_container_names(&mut self, interrupt: &Interrupt) -> Vec<String> {
+        let containers = self
+            .get_or_init_client()
+            .map(|client| client.list_all_containers(interrupt))
+            .unwrap_or_default();
+        containers
+            .into_iter()
+            .map(|container| container.name)
+            .collect()
+    }
+
+    pub fn version(&mut self, interrupt: &Interrupt) -> Result<String> {
+        let version = self.system_version(interrupt)?;
+        self.require_same_kernel(&version)?;
+        let name = version.platform.unwrap_or_default().name;
+        let number = version.version.unwrap_or_default();
+        Ok(format!("{name} {number}").trim().to_owned())
+    }
+
+    /// Queries the engine's `/info`, which includes the features (CDI, OCI runtimes) through which
+    /// containers can request links from netpipe.
+    pub fn query_info(&mut self, interrupt: &Interrupt) -> Result<EngineInfo> {
+        self.run_request(NO_CONTAINER, interrupt, async |api| {
+            let info = api
+                .request_object(async |client| client.info().await)
+                .await?;
+            let is_podman = api.is_podman().await?;
+            Ok(EngineInfo { info, is_podman })
+        })
+    }
+
+    /// Inspects the container with this id. Labels inherited from its image are removed, if the
+    /// engine can report them.
+    pub fn inspect_container(&mut self, id: &str, interrupt: &Interrupt) -> Result<Container> {
+        let mut container = Container::from(
+            self.run_request(id, interrupt, async |api| api.inspect_container(id).await)?,
+        );
+        // Ignore a failure to remove the image's labels. A caller that needs trustworthy labels
+        // calls `remove_image_labels` again, and gets the error then.
+        let _ = self.remove_image_labels(&mut container.labels, interrupt);
+        Ok(container)
+    }
+
+    /// Returns whether the engine creates a container's process before connecting its networks, as
+    /// Docker does since version 28. Returns `true` if the version is unknown.
+    pub fn creates_process_before_networks(&mut self, interrupt: &Interrupt) -> Result<bool> {
+        let major = self.run_request(NO_CONTAINER, interrupt, async |api| {
+            api.major_version().await
+        })?;
+        Ok(major.is_none_or(|major| major >= 28))
+    }
+
+    /// Returns whether the container with this id is running. The engine answers this even while it
+    /// is starting or connecting the container.
+    pub fn is_container_running(&mut self, container: &str, interrupt: &Interrupt) -> Result<bool> {
+        let include_stopped = false;
+        let running = self.run_request(container, interrupt, async |api| {
+            api.list_containers(include_stopped, &[("id", &[container])])
+                .await
+        })?;
+        Ok(!running.is_empty())
+    }
+
+    /// Runs an API request. `container_name` is used in error messages, and may be empty.
+    pub(super) fn run_request<T>(
+        &mut self,
+        container_name: &str,
+        interrupt: &Interrupt,
+        request: impl AsyncFnOnce(&mut EngineApiClient) -> EngineApiResult<T>,
+    ) -> Result<T> {
+        let result = self
+            .get_or_init_client()?
+            .block_on_request(interrupt, request);
+        interrupt.fail_if_interrupted()?;
+        result.map_err(|error| self.explain_api_error(container_name, error))
+    }
+
+    fn system_version(&mut self, interrupt: &Interrupt) -> Result<SystemVersion> {
+        self.run_request(NO_CONTAINER, interrupt, async |api| {
+            api.version().await.cloned()
+        })
+    }
+
+    /// Fails if the engine reports that it runs in a virtual machine. Its containers' PIDs would
+    /// then refer to unrelated processes on this host.
+    pub fn reject_engine_in_vm(&mut self, interrupt: &Interrupt) -> Result<()> {
+        if self.starting.is_some() {
+            return Ok(());
+        }
+        match self.system_version(interrupt) {
+            Ok(version) => self.require_same_kernel(&version),
+            Err(_) => interrupt.fail_if_interrupted(),
+        }
+    }
+
+    fn require_same_kernel(&self, version: &SystemVersion) -> Result<()> {
+        let name = version
+            .platform
+            .as_ref()
+            .map_or("", |platform| &platform.name);
+        let is_same_kernel = match version.kernel_version.as_deref().unwrap_or_default() {
+            "" => !name.contains("Docker Desktop"),
+            // If the engine reports a kernel release, compare that instead of looking for the name
+            // "Docker Desktop". netpipe can work inside Docker Desktop's virtual machine, where the
+            // engine has that name too.
+            kernel => matches_host_kernel_release(kernel),
+        };
+        if is_same_kernel {
+            return Ok(());
+        }
+
+        let socket = self.socket.display();
+        let engine = if name.is_empty() {
+            format!("the engine at {socket}")
+        } else {
+            format!("`{}` at {socket}", escape_and_truncate(name))
+        };
+        Err(Error::usage(format!(
+            "{engine} runs in a virtual machine, where its containers are too"
+        ))
+        .with_hint(
+            "run netpipe in that machine, or pass the socket of an engine on this host to \
+             --engine",
+        ))
+    }
+
+    pub fn wait_until_container_runs(
+        &mut self,
+        name: &str,
+        timeout: Duration,
+        interrupt: &Interrupt,
+    ) -> Result<Container> {
+        let result = self.run_request(name, interrupt, async |api| {
+            let wait_result = tokio::time::timeout(timeout, wait_until_running(api, name)).await;
+            wait_result.ok().transpose()
+        });
+        match result? {
+            Some(container) => Ok(container),
+            None => Err(Error::failed(format!(
+                "container `{name}` did not start within {} seconds",
+                timeout.as_secs()
+            ))
+            .with_hint("start it, or wait longer with --wait=SECONDS")),
+        }
+    }
+
+    fn explain_api_error(&self, name: &str, error: EngineApiError) -> Error {
+        let socket = self.socket.display();
+        match error {
+            error if error.is_not_found() => {
+                Error::not_found(format!("no such container: {}", escape_and_truncate(name)))
+                    .with_hint(format!(
+                        "the engine at {socket} does not know it; see `docker ps -a`"
+                    ))
+            }
+            EngineApiError::Refused { message, .. } => Error::unreachable(format!(
+                "the engine refused `{}`: {}",
+                escape_and_truncate(name),
+                escape_and_truncate(&message)
+            )),
+            EngineApiError::NoResponse => engine_timeout_error(&self.socket),
+            EngineApiError::Broken(cause) => {
+                Error::unreachable(format!("cannot connect to the engine at {socket}"))
+                    .with_cause(cause)
+                    .with_hint(
+                        "is the engine running, and do you have permission to use its socket?",
+                    )
+            }
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -151,334 +504,6 @@ pub(super) fn engine_timeout_error(socket: &Path) -> Error {
     .with_hint("is Docker running? Try `docker version`")
 }
 
-impl EngineClient {
-    pub fn from_url(url: Option<&str>) -> Result<Self> {
-        Ok(Self {
-            socket: engine_socket::find(url)?,
-            client: None,
-            starting: None,
-        })
-    }
-
-    /// Creates a client for the engine at `url`, which is in the middle of starting a container.
-    pub fn for_starting_container(
-        starting: &Rc<StartingContainer>,
-        url: Option<&str>,
-    ) -> Result<Self> {
-        let starting = Some(Rc::clone(starting));
-        Ok(Self {
-            starting,
-            ..Self::from_url(url)?
-        })
-    }
-
-    /// Returns whether any process listens on the engine's socket.
-    pub fn is_listening(&self, interrupt: &Interrupt) -> bool {
-        let connection = connect_with_deadline(
-            &self.socket,
-            Instant::now() + SHORT_REQUEST_TIMEOUT,
-            interrupt,
-        );
-        connection.is_ok_and(|stream| stream.is_ok())
-    }
-
-    /// Returns the directory with the engine's container files. It is known only while the engine
-    /// is starting a container.
-    pub fn containers_dir(&self) -> Option<PathBuf> {
-        let starting = self.starting.as_ref()?;
-        Some(starting.containers_dir().to_owned())
-    }
-
-    /// Returns the path of the engine's socket, with symbolic links resolved.
-    pub fn canonical_socket_path(&self) -> String {
-        let canonical = self.socket.canonicalize();
-        canonical
-            .as_ref()
-            .unwrap_or(&self.socket)
-            .display()
-            .to_string()
-    }
-
-    /// Returns the host's path for the engine's socket, which is how records refer to it.
-    pub fn socket_path_on_host(&self) -> String {
-        engine_socket::socket_path_on_host(&self.socket)
-            .display()
-            .to_string()
-    }
-
-    /// Returns whether `socket` refers to this client's engine.
-    pub fn is_at_socket(&self, socket: &str) -> bool {
-        engine_socket::is_same_socket(&self.socket, socket)
-    }
-
-    fn get_or_init_client(&mut self) -> Result<&mut BlockingApiClient> {
-        match &mut self.client {
-            Some(client) => Ok(client),
-            slot => {
-                let runtime = watch::new_current_thread_runtime()?;
-                let api = EngineApiClient::new(&self.socket);
-                Ok(slot.insert(BlockingApiClient { runtime, api }))
-            }
-        }
-    }
-
-    /// Finds a container by name, id or id prefix.
-    pub fn find_container(&mut self, name: &str, interrupt: &Interrupt) -> Result<Container> {
-        self.find_container_with_side_task(name, interrupt, &|| ())
-    }
-
-    /// Finds a container by name, id or id prefix. May run `side_task` while waiting for the
-    /// engine's response.
-    pub fn find_container_with_side_task(
-        &mut self,
-        name: &str,
-        interrupt: &Interrupt,
-        side_task: &dyn Fn(),
-    ) -> Result<Container> {
-        if let Some(starting) = &self.starting {
-            return starting.find_container(name);
-        }
-
-        // Try a minimal HTTP request first, which needs no async runtime.
-        let fast_result = inspect::try_inspect_via_raw_http(
-            &self.socket,
-            name,
-            REQUEST_TIMEOUT,
-            interrupt,
-            side_task,
-        )?;
-        if let Some(container) = fast_result {
-            return Ok(container);
-        }
-
-        // Otherwise use the full client, which can also explain why the lookup failed.
-        let client = self.get_or_init_client()?;
-        let response =
-            client.block_on_request(interrupt, async |api| api.inspect_container(name).await);
-        let result = match response {
-            Err(error) if is_ambiguous_id_error(&error) => Err(ambiguous_id_error(
-                name,
-                &client.describe_id_prefix_matches(name, interrupt),
-            )),
-            Err(error) if error.is_not_found() => {
-                let containers = client.list_all_containers(interrupt);
-                let similar_name = find_similar_name(
-                    name,
-                    containers.iter().map(|container| container.name.as_str()),
-                );
-                let not_found = self.explain_api_error(name, error);
-                Err(match similar_name {
-                    Some(similar_name) => not_found.replace_hints(format!(
-                        "did you mean `{}`?",
-                        escape_and_truncate(similar_name)
-                    )),
-                    None => not_found,
-                })
-            }
-            result => result.map_err(|error| self.explain_api_error(name, error)),
-        };
-
-        interrupt.fail_if_interrupted()?;
-        result.map(Container::from)
-    }
-
-    /// Lists all containers. Returns `None` if the engine does not respond promptly.
-    pub fn try_list_containers(&mut self, interrupt: &Interrupt) -> Option<Vec<ListedContainer>> {
-        self.get_or_init_client()
-            .ok()?
-            .list_containers(&[], SHORT_REQUEST_TIMEOUT, interrupt)
-    }
-
-    /// Lists the containers whose `key`, either `id` or `name`, matches one of `values`. The engine
-    /// also accepts partial matches. Returns `None` if the request fails, or a value has a
-    /// character that no container name has.
-    pub fn try_list_matching_containers(
-        &mut self,
-        key: &str,
-        values: &[String],
-        interrupt: &Interrupt,
-    ) -> Option<Vec<ListedContainer>> {
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
-        if !values.iter().all(|value| value.chars().all(is_plain)) {
-            return None;
-        }
-
-        let values: Vec<_> = values.iter().map(String::as_str).collect();
-        self.get_or_init_client().ok()?.list_containers(
-            &[(key, &values)],
-            SHORT_REQUEST_TIMEOUT,
-            interrupt,
-        )
-    }
-
-    /// Returns the names of all containers, or an empty list if the request fails.
-    pub fn list_container_names(&mut self, interrupt: &Interrupt) -> Vec<String> {
-        let containers = self
-            .get_or_init_client()
-            .map(|client| client.list_all_containers(interrupt))
-            .unwrap_or_default();
-        containers
-            .into_iter()
-            .map(|container| container.name)
-            .collect()
-    }
-
-    pub fn version(&mut self, interrupt: &Interrupt) -> Result<String> {
-        let version = self.system_version(interrupt)?;
-        self.require_same_kernel(&version)?;
-        let name = version.platform.unwrap_or_default().name;
-        let number = version.version.unwrap_or_default();
-        Ok(format!("{name} {number}").trim().to_owned())
-    }
-
-    /// Queries the engine's `/info`, which includes the features (CDI, OCI runtimes) through which
-    /// containers can request links from netpipe.
-    pub fn query_info(&mut self, interrupt: &Interrupt) -> Result<EngineInfo> {
-        self.run_request("", interrupt, async |api| {
-            let info = api
-                .request_object(async |client| client.info().await)
-                .await?;
-            let is_podman = api.is_podman().await?;
-            Ok(EngineInfo { info, is_podman })
-        })
-    }
-
-    /// Inspects the container with this id. Labels inherited from its image are removed, if the
-    /// engine can report them.
-    pub fn inspect_container(&mut self, id: &str, interrupt: &Interrupt) -> Result<Container> {
-        let mut container = Container::from(
-            self.run_request(id, interrupt, async |api| api.inspect_container(id).await)?,
-        );
-        // Ignore a failure to remove the image's labels. A caller that needs trustworthy labels
-        // calls `remove_image_labels` again, and gets the error then.
-        let _ = self.remove_image_labels(&mut container.labels, interrupt);
-        Ok(container)
-    }
-
-    /// Returns whether the engine creates a container's process before connecting its networks, as
-    /// Docker does since version 28. Returns `true` if the version is unknown.
-    pub fn creates_process_before_networks(&mut self, interrupt: &Interrupt) -> Result<bool> {
-        let major = self.run_request("", interrupt, async |api| api.major_version().await)?;
-        Ok(major.is_none_or(|major| major >= 28))
-    }
-
-    /// Returns whether the container with this id is running. The engine answers this even while it
-    /// is starting or connecting the container.
-    pub fn is_container_running(&mut self, container: &str, interrupt: &Interrupt) -> Result<bool> {
-        let running = self.run_request(container, interrupt, async |api| {
-            api.list_containers(false, &[("id", &[container])]).await
-        })?;
-        Ok(!running.is_empty())
-    }
-
-    /// Runs an API request. `container_name` is used in error messages, and is empty for a request
-    /// that is not about one container.
-    pub(super) fn run_request<T>(
-        &mut self,
-        container_name: &str,
-        interrupt: &Interrupt,
-        request: impl AsyncFnOnce(&mut EngineApiClient) -> EngineApiResult<T>,
-    ) -> Result<T> {
-        let result = self
-            .get_or_init_client()?
-            .block_on_request(interrupt, request);
-        interrupt.fail_if_interrupted()?;
-        result.map_err(|error| self.explain_api_error(container_name, error))
-    }
-
-    fn system_version(&mut self, interrupt: &Interrupt) -> Result<SystemVersion> {
-        self.run_request("", interrupt, async |api| api.version().await.cloned())
-    }
-
-    /// Fails if the engine reports that it runs in a virtual machine. Its containers' PIDs would
-    /// then refer to unrelated processes on this host.
-    pub fn reject_engine_in_vm(&mut self, interrupt: &Interrupt) -> Result<()> {
-        if self.starting.is_some() {
-            return Ok(());
-        }
-        match self.system_version(interrupt) {
-            Ok(version) => self.require_same_kernel(&version),
-            Err(_) => interrupt.fail_if_interrupted(),
-        }
-    }
-
-    fn require_same_kernel(&self, version: &SystemVersion) -> Result<()> {
-        let name = version
-            .platform
-            .as_ref()
-            .map_or("", |platform| &platform.name);
-        let is_same_kernel = match version.kernel_version.as_deref().unwrap_or_default() {
-            "" => !name.contains("Docker Desktop"),
-            // If the engine reports a kernel release, compare that instead of looking for the name
-            // "Docker Desktop". netpipe can work inside Docker Desktop's virtual machine, where the
-            // engine has that name too.
-            kernel => matches_host_kernel_release(kernel),
-        };
-        if is_same_kernel {
-            return Ok(());
-        }
-
-        let socket = self.socket.display();
-        let engine = if name.is_empty() {
-            format!("the engine at {socket}")
-        } else {
-            format!("`{}` at {socket}", escape_and_truncate(name))
-        };
-        Err(Error::usage(format!(
-            "{engine} runs in a virtual machine, where its containers are too"
-        ))
-        .with_hint(
-            "run netpipe in that machine, or pass the socket of an engine on this host to \
-             --engine",
-        ))
-    }
-
-    pub fn wait_until_container_runs(
-        &mut self,
-        name: &str,
-        timeout: Duration,
-        interrupt: &Interrupt,
-    ) -> Result<Container> {
-        let result = self.run_request(name, interrupt, async |api| {
-            let wait_result = tokio::time::timeout(timeout, wait_until_running(api, name)).await;
-            wait_result.ok().transpose()
-        });
-        match result? {
-            Some(container) => Ok(container),
-            None => Err(Error::failed(format!(
-                "container `{name}` did not start within {} seconds",
-                timeout.as_secs()
-            ))
-            .with_hint("start it, or wait longer with --wait=SECONDS")),
-        }
-    }
-
-    fn explain_api_error(&self, name: &str, error: EngineApiError) -> Error {
-        let socket = self.socket.display();
-        match error {
-            error if error.is_not_found() => {
-                Error::not_found(format!("no such container: {}", escape_and_truncate(name)))
-                    .with_hint(format!(
-                        "the engine at {socket} does not know it; see `docker ps -a`"
-                    ))
-            }
-            EngineApiError::Refused { message, .. } => Error::unreachable(format!(
-                "the engine refused `{}`: {}",
-                escape_and_truncate(name),
-                escape_and_truncate(&message)
-            )),
-            EngineApiError::NoResponse => engine_timeout_error(&self.socket),
-            EngineApiError::Broken(cause) => {
-                Error::unreachable(format!("cannot connect to the engine at {socket}"))
-                    .with_cause(cause)
-                    .with_hint(
-                        "is the engine running, and do you have permission to use its socket?",
-                    )
-            }
-        }
-    }
-}
-
 /// Returns whether an engine that reports this kernel release may be running on this host's kernel.
 fn matches_host_kernel_release(release: &str) -> bool {
     let host_release = boot::kernel_release();
@@ -490,16 +515,19 @@ fn matches_host_kernel_release(release: &str) -> bool {
 /// Formats a kernel release as Docker does, which appends `.0` to a release with only two numbers
 /// (pkg/parsers/kernel).
 fn kernel_release_to_docker_format(release: &str) -> String {
-    let is_number = |c: char| c.is_ascii_digit();
-    let minor = release.split_once('.').map_or("", |(_, rest)| rest);
-    let rest = minor.trim_start_matches(is_number);
-    if rest
+    // Split `6.12-rc1` into `6.12` and `-rc1`.
+    let is_digit = |c: char| c.is_ascii_digit();
+    let after_major = release.split_once('.').map_or("", |(_, rest)| rest);
+    let rest = after_major.trim_start_matches(is_digit);
+    let major_and_minor = &release[..release.len() - rest.len()];
+
+    let has_third_number = rest
         .strip_prefix('.')
-        .is_some_and(|third| third.starts_with(is_number))
-    {
+        .is_some_and(|third| third.starts_with(is_digit));
+    if has_third_number {
         release.to_owned()
     } else {
-        format!("{}.0{rest}", &release[..release.len() - rest.len()])
+        format!("{major_and_minor}.0{rest}")
     }
 }
 

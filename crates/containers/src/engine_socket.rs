@@ -1,4 +1,4 @@
-//! Finds the container engine's socket, in the same way as the engine's own tools.
+//! Finds the container engine's socket, in the same way as the engine's own tools. Start at `find`.
 
 use std::env;
 use std::fs;
@@ -33,8 +33,8 @@ pub fn is_default_socket_url(url: &str) -> bool {
     DEFAULT_SOCKETS.contains(&url.trim_start_matches("unix://"))
 }
 
-/// Returns a socket's path on the host, which is the form stored in records. A sidecar may mount
-/// the socket at any path.
+/// Returns a socket's path on the host, which is the form in the records of netpipe's database. A
+/// netpipe that runs in a container may have the socket mounted at any path.
 pub(super) fn socket_path_on_host(socket: &Path) -> PathBuf {
     mounts::path_on_host(socket)
         .or_else(|| socket.canonicalize().ok())
@@ -91,7 +91,11 @@ pub fn find(explicit_url: Option<&str>) -> Result<PathBuf> {
     if let Some(url) = active_docker_context_url()? {
         return url_to_socket_path(&url);
     }
+    first_default_socket()
+}
 
+/// Returns the first default socket that exists, but prefers Podman's to a stale Docker socket.
+fn first_default_socket() -> Result<PathBuf> {
     let is_socket =
         |path: &str| fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket());
     if DEFAULT_SOCKETS.into_iter().all(is_socket)
@@ -117,8 +121,11 @@ pub fn find(explicit_url: Option<&str>) -> Result<PathBuf> {
 /// Extracts the path from `unix:///path`. Remote engines are rejected, because netpipe cannot enter
 /// their containers' namespaces.
 fn url_to_socket_path(url: &str) -> Result<PathBuf> {
+    /// `PATH_MAX` without the trailing NUL.
+    const MAX_PATH_BYTES: usize = 4095;
+
     let path = url.strip_prefix("unix://").unwrap_or(url);
-    if path.starts_with('/') && path.len() <= 4095 && !path.contains('\0') {
+    if path.starts_with('/') && path.len() <= MAX_PATH_BYTES && !path.contains('\0') {
         return Ok(path.into());
     }
     Err(Error::usage(format!(
@@ -133,35 +140,45 @@ fn read_json_file(path: &Path) -> Option<Value> {
     serde_json::from_str(&fs::read_to_string(path).ok()?).ok()
 }
 
-fn active_docker_context_url() -> Result<Option<String>> {
+/// Returns `DOCKER_CONFIG`, or else `~/.docker`.
+fn docker_config_dir() -> Option<PathBuf> {
     // Treat an empty `DOCKER_CONFIG` as unset, as Docker's own tools do (docker/cli, cli/config).
-    let Some(config) = env::var_os("DOCKER_CONFIG")
-        .filter(|directory| !directory.is_empty())
-        .map(PathBuf::from)
-        .or_else(|| Some(Path::new(&env::var_os("HOME")?).join(".docker")))
+    if let Some(directory) = env::var_os("DOCKER_CONFIG").filter(|directory| !directory.is_empty())
+    {
+        return Some(directory.into());
+    }
+    Some(Path::new(&env::var_os("HOME")?).join(".docker"))
+}
+
+/// Returns `DOCKER_CONTEXT`, or else the current context in Docker's configuration.
+fn active_docker_context_name(config_dir: &Path) -> Option<String> {
+    if let Some(name) = env::var("DOCKER_CONTEXT")
+        .ok()
+        .filter(|name| !name.is_empty())
+    {
+        return Some(name);
+    }
+    let config = read_json_file(&config_dir.join("config.json"))?;
+    config["currentContext"].as_str().map(ToOwned::to_owned)
+}
+
+/// Returns the URL of the active Docker context, or `None` if that is the default context.
+fn active_docker_context_url() -> Result<Option<String>> {
+    let Some(config_dir) = docker_config_dir() else {
+        return Ok(None);
+    };
+    let Some(name) = active_docker_context_name(&config_dir).filter(|name| name != "default")
     else {
         return Ok(None);
     };
 
-    let context_name = env::var("DOCKER_CONTEXT")
-        .ok()
-        .filter(|name| !name.is_empty())
-        .or_else(|| {
-            let config = read_json_file(&config.join("config.json"))?;
-            config["currentContext"].as_str().map(ToOwned::to_owned)
-        });
-
-    match context_name.as_deref() {
-        None | Some("default") => Ok(None),
-        Some(name) => read_docker_context_url(&config, name)
-            .map(Some)
-            .ok_or_else(|| {
-                Error::not_found(format!(
-                    "docker context `{}` has no docker endpoint",
-                    escape_and_truncate(name)
-                ))
-                .with_hint("see `docker context ls`, or pass the socket with --engine")
-            }),
+    match read_docker_context_url(&config_dir, &name) {
+        Some(url) => Ok(Some(url)),
+        None => Err(Error::not_found(format!(
+            "docker context `{}` has no docker endpoint",
+            escape_and_truncate(&name)
+        ))
+        .with_hint("see `docker context ls`, or pass the socket with --engine")),
     }
 }
 

@@ -22,11 +22,9 @@ const SYSTEMD_PID: u32 = 1;
 /// Returns whether `socket` is Docker's default socket, on a host that runs systemd.
 fn is_docker_path_on_systemd_host(socket: &Path) -> bool {
     let socket = resolve_socket_symlink(socket);
-    let mut default_paths = ["", "/var"]
-        .map(|prefix| [prefix, DOCKER_SOCKET_SUFFIX].concat())
-        .into_iter();
-    default_paths.any(|path| socket == Path::new(&path))
-        && Path::new("/run/systemd/system").exists()
+    let is_default_path =
+        |prefix: &str| socket == Path::new(&[prefix, DOCKER_SOCKET_SUFFIX].concat());
+    (is_default_path("") || is_default_path("/var")) && Path::new("/run/systemd/system").exists()
 }
 
 /// Returns whether systemd holds Docker's socket, but Docker itself is not listening. This is also
@@ -39,15 +37,16 @@ pub fn is_only_systemd_listening(socket: &Path) -> bool {
 
     let pid = fs::read_to_string("/run/docker.pid").unwrap_or_default();
     match pid.trim().parse() {
-        Ok(pid) => {
-            process::is_pid_listening_on_unix_socket(pid, DOCKER_SOCKET_SUFFIX) == Some(false)
-        }
-        // Docker may keep its PID file elsewhere, so check whether systemd holds the socket.
-        Err(_) => {
-            process::is_pid_listening_on_unix_socket(SYSTEMD_PID, DOCKER_SOCKET_SUFFIX)
-                != Some(false)
-        }
+        Ok(docker_pid) => is_known_not_to_listen(docker_pid),
+        // Docker may keep its PID file elsewhere, so check whether systemd may hold the socket.
+        Err(_) => !is_known_not_to_listen(SYSTEMD_PID),
     }
+}
+
+/// Returns whether Docker's socket is listening, but not in process `pid`. Returns `false` if there
+/// is no such socket, or /proc cannot be read.
+fn is_known_not_to_listen(pid: u32) -> bool {
+    process::is_pid_listening_on_unix_socket(pid, DOCKER_SOCKET_SUFFIX) == Some(false)
 }
 
 /// Completes when a systemd-managed Docker begins to stop, so that the caller can close its event
@@ -55,20 +54,22 @@ pub fn is_only_systemd_listening(socket: &Path) -> bool {
 /// delay a system shutdown. The stop is detected with an idle connection, which Docker closes
 /// immediately.
 pub(super) async fn wait_until_docker_begins_stopping(socket: &Path) {
-    let closed = async {
-        let mut idle_connection = tokio::net::UnixStream::connect(socket).await?;
-        let ping = b"HEAD /_ping HTTP/1.1\r\nHost: docker\r\n\r\n";
-        idle_connection.write_all(ping).await?;
-        tokio::io::copy(&mut idle_connection, &mut tokio::io::sink()).await
-    };
-
-    if is_docker_path_on_systemd_host(socket) {
-        let was_closed = closed.await.is_ok();
-        if was_closed && is_only_systemd_listening(socket) {
-            return;
-        }
+    if is_docker_path_on_systemd_host(socket)
+        && wait_until_idle_connection_closes(socket).await.is_ok()
+        && is_only_systemd_listening(socket)
+    {
+        return;
     }
     std::future::pending::<()>().await;
+}
+
+/// Sends one ping, and then reads until the engine closes the connection.
+async fn wait_until_idle_connection_closes(socket: &Path) -> std::io::Result<()> {
+    let mut idle_connection = tokio::net::UnixStream::connect(socket).await?;
+    let ping = b"HEAD /_ping HTTP/1.1\r\nHost: docker\r\n\r\n";
+    idle_connection.write_all(ping).await?;
+    tokio::io::copy(&mut idle_connection, &mut tokio::io::sink()).await?;
+    Ok(())
 }
 
 pub fn is_engine_running(socket: &Path) -> bool {
@@ -77,9 +78,16 @@ pub fn is_engine_running(socket: &Path) -> bool {
 
 /// Returns whether no process listens on the socket, not even systemd.
 pub(super) fn is_stale_socket(socket: &Path) -> bool {
-    let attempt = || connect_with_deadline(socket, Instant::now(), &Interrupt::default());
-    !is_only_systemd_listening(socket)
-        && matches!(attempt(), Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+    if is_only_systemd_listening(socket) {
+        return false;
+    }
+
+    // A refusal is immediate, so the attempt need not wait.
+    let deadline = Instant::now();
+    let Ok(connection) = connect_with_deadline(socket, deadline, &Interrupt::default()) else {
+        return false;
+    };
+    connection.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
 }
 
 /// Follows a symbolic link to a socket by one level, so that the directory in which the socket is

@@ -20,6 +20,15 @@ const EVENT_SETTLE_TIME: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventBookmark(u64);
 
+impl EventBookmark {
+    /// A time before all events.
+    const BEGINNING: Self = Self(1);
+
+    fn since_epoch(self) -> Duration {
+        Duration::from_nanos(self.0)
+    }
+}
+
 struct PastEvent {
     action: String,
     time: EventBookmark,
@@ -35,24 +44,26 @@ impl PastEvent {
 
 impl EngineClient {
     /// Returns the time of Docker's latest event, as a bookmark for checking later whether data
-    /// listed at `listed_at` is still current. Returns `None` if an event shows a change since
-    /// shortly before `listed_at`, or if Docker's event log does not reach back that far. Always
-    /// `None` for Podman.
+    /// listed at `listed_at` is still current. Returns `None` if the events do not prove that it is
+    /// current now, which they never do for Podman.
     pub fn find_event_bookmark(
         &mut self,
         listed_at: SystemTime,
         interrupt: &Interrupt,
     ) -> Option<EventBookmark> {
         let settled = listed_at.checked_sub(EVENT_SETTLE_TIME)?;
-        let is_old = |event: &PastEvent| UNIX_EPOCH + Duration::from_nanos(event.time.0) < settled;
-        let events = self.query_events_since(EventBookmark(1), interrupt)?;
+        let is_old = |event: &PastEvent| UNIX_EPOCH + event.time.since_epoch() < settled;
+        let events = self.query_events_since(EventBookmark::BEGINNING, interrupt)?;
 
-        let recent = &events[events.iter().rposition(is_old)? + 1..];
-        let last = events.last()?.time;
-        recent
-            .iter()
-            .all(PastEvent::is_exec_or_health_event)
-            .then_some(last)
+        let Some(last_old) = events.iter().rposition(is_old) else {
+            // The log does not reach back far enough, so it may have lost a change.
+            return None;
+        };
+        let recent = &events[last_old + 1..];
+        if !recent.iter().all(PastEvent::is_exec_or_health_event) {
+            return None;
+        }
+        events.last().map(|event| event.time)
     }
 
     /// Returns whether Docker still has the bookmarked event, and has logged only exec and health
@@ -66,18 +77,21 @@ impl EngineClient {
         })
     }
 
+    /// Returns the events from `since` until now, or `None` if the request fails. The list is empty
+    /// for Podman.
     fn query_events_since(
         &mut self,
         since: EventBookmark,
         interrupt: &Interrupt,
     ) -> Option<Vec<PastEvent>> {
         let options = EventsOptions {
-            since: Some(format_unix_timestamp(Duration::from_nanos(since.0))),
+            since: Some(format_unix_timestamp(since.since_epoch())),
             until: Some(format_unix_timestamp(UNIX_EPOCH.elapsed().ok()?)),
             filters: None,
         };
 
-        let result = self.run_request("", interrupt, async |api| {
+        let no_container = "";
+        let result = self.run_request(no_container, interrupt, async |api| {
             // Skip Podman, which would read its whole journal to answer.
             if api.is_podman().await? {
                 return Ok(Vec::new());

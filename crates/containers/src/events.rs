@@ -1,6 +1,8 @@
-//! Watches the events of an engine's containers and networks.
+//! Watches the events of an engine's containers and networks. Start at `watch_events`, which passes
+//! each `EngineEvent` to a callback. The callback returns whether to keep watching.
 
 use std::collections::HashMap;
+use std::ops::ControlFlow;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -124,39 +126,71 @@ pub fn watch_events(socket: &Path, on_event: &mut dyn FnMut(EngineEvent) -> bool
         let directory = nearest_existing_parent_dir(socket);
         let watch = watch::open_directory_watch(&directory).or_file_error("watch", &directory)?;
 
-        let mut attempts_left = MAX_CONNECT_ATTEMPTS;
-        while attempts_left > 0
-            && socket.exists()
-            && !engine_status::is_only_systemd_listening(socket)
-        {
-            attempts_left -= 1;
-            let mut was_connected = false;
-            let mut forward = |event| {
-                attempts_left = MAX_CONNECT_ATTEMPTS;
-                was_connected = true;
-                on_event(event)
-            };
-
-            // Use a new runtime for each attempt, because the connection's task ends only when its
-            // runtime is dropped.
-            let streamed = watch::new_current_thread_runtime()?
-                .block_on(forward_event_stream(socket, &mut forward));
-            match streamed {
-                Ok(()) => return Ok(()),
-                Err(fault) => tracing::debug!(?fault, "no events"),
-            }
-
-            if was_connected && !on_event(EngineEvent::Disconnected) {
-                return Ok(());
-            }
-            // Retry shortly: the engine is about to start listening, or to remove its socket.
-            std::thread::sleep(RECONNECT_INTERVAL);
+        if stream_while_engine_listens(socket, on_event)?.is_break() {
+            return Ok(());
         }
 
+        let no_deadline = None;
         Interrupt::default()
-            .wait_any_readable(&[watch.as_fd()], None)
+            .wait_any_readable(&[watch.as_fd()], no_deadline)
             .or_file_error("watch", &directory)?;
     }
+}
+
+/// Forwards events, and reconnects for as long as the engine may be listening. Returns `Break` if
+/// `on_event` wants no more events.
+fn stream_while_engine_listens(
+    socket: &Path,
+    on_event: &mut dyn FnMut(EngineEvent) -> bool,
+) -> Result<ControlFlow<()>> {
+    let mut attempts_left = MAX_CONNECT_ATTEMPTS;
+    while attempts_left > 0 && socket.exists() && !engine_status::is_only_systemd_listening(socket)
+    {
+        match stream_once(socket, on_event)? {
+            StreamEnd::CallerIsDone => return Ok(ControlFlow::Break(())),
+            StreamEnd::NeverConnected => attempts_left -= 1,
+            StreamEnd::ConnectionLost => {
+                attempts_left = MAX_CONNECT_ATTEMPTS;
+                if !on_event(EngineEvent::Disconnected) {
+                    return Ok(ControlFlow::Break(()));
+                }
+            }
+        }
+        // Retry shortly: the engine is about to start listening, or to remove its socket.
+        std::thread::sleep(RECONNECT_INTERVAL);
+    }
+    Ok(ControlFlow::Continue(()))
+}
+
+/// Why one attempt to stream events has ended.
+enum StreamEnd {
+    CallerIsDone,
+    NeverConnected,
+    ConnectionLost,
+}
+
+fn stream_once(socket: &Path, on_event: &mut dyn FnMut(EngineEvent) -> bool) -> Result<StreamEnd> {
+    // The first event is always `Connected`.
+    let mut was_connected = false;
+    let mut forward = |event| {
+        was_connected = true;
+        on_event(event)
+    };
+
+    // Use a new runtime for each attempt, because the connection's task ends only when its runtime
+    // is dropped.
+    let streamed =
+        watch::new_current_thread_runtime()?.block_on(forward_event_stream(socket, &mut forward));
+    let Err(fault) = streamed else {
+        return Ok(StreamEnd::CallerIsDone);
+    };
+
+    tracing::debug!(?fault, "no events");
+    Ok(if was_connected {
+        StreamEnd::ConnectionLost
+    } else {
+        StreamEnd::NeverConnected
+    })
 }
 
 /// How many times to try a socket that does not respond, with `RECONNECT_INTERVAL` between
@@ -185,6 +219,7 @@ fn event_options_since_now(types: &[&str], actions: &[&str]) -> EventsOptions {
 }
 
 /// Forwards the events of one connection to `on_event`. Returns `Ok` when `on_event` returns false.
+/// Any reason to reconnect is an error, even if Docker is merely stopping or the clock was set.
 async fn forward_event_stream(
     socket: &Path,
     on_event: &mut dyn FnMut(EngineEvent) -> bool,
@@ -232,24 +267,30 @@ pub(super) async fn wait_until_running(
     // Take the timestamp before the first inspection, so that a start between the inspection and
     // the subscription is replayed.
     let options = event_options_since_now(&["container"], &["start", "unpause"]);
-    let mut messages = None;
-    loop {
-        match api.inspect_container(name).await.map(Container::from) {
-            Ok(container) if container.pid.is_some() => return Ok(container),
-            Err(error) if !error.is_not_found() => return Err(error),
-            _ => {}
-        }
+    if let Some(container) = inspect_if_running(api, name).await? {
+        return Ok(container);
+    }
 
-        let messages = match &mut messages {
-            Some(messages) => messages,
-            slot => slot.insert(api.stream_events(options.clone()).await?),
-        };
-        loop {
-            let message = messages.next().await.ok_or(EngineApiError::NoResponse)??;
-            if may_concern_container(message, name) {
-                break;
-            }
+    let mut messages = api.stream_events(options).await?;
+    loop {
+        let message = messages.next().await.ok_or(EngineApiError::NoResponse)??;
+        if may_concern_container(message, name)
+            && let Some(container) = inspect_if_running(api, name).await?
+        {
+            return Ok(container);
         }
+    }
+}
+
+/// Returns the container if it exists and is running.
+async fn inspect_if_running(
+    api: &mut EngineApiClient,
+    name: &str,
+) -> EngineApiResult<Option<Container>> {
+    match api.inspect_container(name).await.map(Container::from) {
+        Ok(container) => Ok(container.pid.is_some().then_some(container)),
+        Err(error) if error.is_not_found() => Ok(None),
+        Err(error) => Err(error),
     }
 }
 
@@ -307,39 +348,51 @@ impl EngineEvent {
             .and_then(|name| name.parse().ok());
 
         let (action, result) = action.split_once(": ").unwrap_or((action, ""));
-        let health_event = match action {
-            "start" | "unpause" => {
-                let was_paused = action == "unpause";
-                return Some(Self::Started {
-                    id,
-                    name,
-                    was_paused,
-                    project,
-                });
+        match action {
+            "start" | "unpause" => Some(Self::Started {
+                id,
+                name,
+                was_paused: action == "unpause",
+                project,
+            }),
+            "create" => Self::from_creation(attributes),
+            "die" | "died" => Some(Self::Stopped { id, project }),
+            "destroy" | "remove" => Some(Self::Removed { id, project }),
+            "rename" => Some(Self::Changed { id }),
+            _ => {
+                let event = ContainerHealthEvent::parse(action, result, &attributes)?;
+                Some(Self::Health { id, event })
             }
-            "create" => {
-                let wants_discovery = attributes.contains_key(DISCOVERY_LABEL);
-                let labels = attributes.into_iter().collect();
-                let compose = compose_dns_alias(&labels).and(compose_project_and_service(&labels));
-                return (wants_discovery || compose.is_some()).then_some(Self::Created {
-                    wants_discovery,
-                    compose,
-                });
-            }
-            "die" | "died" => return Some(Self::Stopped { id, project }),
-            "destroy" | "remove" => return Some(Self::Removed { id, project }),
-            "rename" => return Some(Self::Changed { id }),
-            "pause" => Some(ContainerHealthEvent::Paused),
-            "kill" => (attributes.get("signal"))
-                .and_then(|signal| signal.parse().ok().map(ContainerHealthEvent::Signal)),
-            "health_status" => parse_health_status(result).map(ContainerHealthEvent::Checked),
-            _ => return None,
-        };
+        }
+    }
 
-        let health_event = health_event.unwrap_or(ContainerHealthEvent::Unclear);
-        Some(Self::Health {
-            id,
-            event: health_event,
+    /// Returns `None` if the new container, whose labels are in `attributes`, does not concern
+    /// netpipe.
+    fn from_creation(attributes: HashMap<String, String>) -> Option<Self> {
+        let wants_discovery = attributes.contains_key(DISCOVERY_LABEL);
+        let labels = attributes.into_iter().collect();
+        let gets_dns_alias = compose_dns_alias(&labels).is_some();
+        let compose = compose_project_and_service(&labels).filter(|_| gets_dns_alias);
+        (wants_discovery || compose.is_some()).then_some(Self::Created {
+            wants_discovery,
+            compose,
         })
+    }
+}
+
+impl ContainerHealthEvent {
+    /// Returns `None` if `action` has no bearing on health. `result` is the text after the action.
+    fn parse(action: &str, result: &str, attributes: &HashMap<String, String>) -> Option<Self> {
+        match action {
+            "pause" => Some(Self::Paused),
+            "kill" => {
+                let signal = attributes.get("signal").and_then(|text| text.parse().ok());
+                Some(signal.map_or(Self::Unclear, Self::Signal))
+            }
+            "health_status" => {
+                Some(parse_health_status(result).map_or(Self::Unclear, Self::Checked))
+            }
+            _ => None,
+        }
     }
 }

@@ -1,4 +1,6 @@
-//! Reads a container's health, and the signals sent to stop it, from its engine.
+//! Reads a container's health, and the signals sent to stop it, from its engine. Start at
+//! `EngineClient::query_health_and_signals`. Docker has no state for a container that is stopping,
+//! so callers compare the signals that were *sent* with those that *would stop* it.
 
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
@@ -20,6 +22,220 @@ use netpipe_registry::discovery_listing::ContainerDescription;
 use netpipe_spec::BackendHealth;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::signal::Interrupt;
+
+/// The signals that an engine has sent to a container since the container started.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SentSignals {
+    pub sent: Vec<i32>,
+    /// Whether `sent` is known to cover the whole time since the container started, so that no
+    /// signal is missing. Always set for Podman, whose signals are not queried.
+    pub is_complete: bool,
+}
+
+impl SentSignals {
+    pub fn empty_since_start() -> Self {
+        Self {
+            sent: Vec::new(),
+            is_complete: true,
+        }
+    }
+
+    pub fn add(&mut self, signal: i32) {
+        if !self.sent.contains(&signal) {
+            self.sent.push(signal);
+        }
+    }
+}
+
+/// A container's health and signal history, as reported by its engine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ContainerHealthAndSignals {
+    /// The container's health. Docker has no state between running and stopped, so only `signals`
+    /// shows that Docker is stopping the container.
+    pub health: BackendHealth,
+    /// The signals that stop this container, in addition to [`Self::TERMINATION_SIGNALS`].
+    pub stop_signals: Vec<i32>,
+    /// The signals that the engine has actually sent.
+    pub signals: SentSignals,
+    /// The cookie of the container's network namespace; `None` if it is not running, or the
+    /// namespace cannot be entered.
+    pub cookie: Option<u64>,
+    /// The PID of the container's first process; `None` if it is not running.
+    pub pid: Option<u32>,
+    pub is_podman: bool,
+    pub description: Arc<ContainerDescription>,
+}
+
+impl ContainerHealthAndSignals {
+    /// The signals that count as stopping any container. The signal number has to decide, because
+    /// Docker reports `docker stop --signal` in the same way as `docker kill`.
+    pub const TERMINATION_SIGNALS: [i32; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGKILL];
+
+    fn from_inspect_response(
+        inspected: &ContainerInspectResponse,
+        signals: SentSignals,
+        is_podman: bool,
+    ) -> Self {
+        let state = inspected.state.clone().unwrap_or_default();
+        let health = match state.status {
+            Some(Status::STOPPING) => BackendHealth::Stopping,
+            Some(Status::CREATED) => BackendHealth::Starting,
+            Some(Status::PAUSED) => BackendHealth::Paused,
+            Some(Status::RUNNING) => {
+                healthcheck_status(inspected).unwrap_or(BackendHealth::Healthy)
+            }
+            _ => BackendHealth::Stopped,
+        };
+
+        let netns_cookie_of = |pid: i64| {
+            let netns = Netns::open(format!("/proc/{pid}/ns/net").as_ref());
+            netns.ok()?.cookie().ok()
+        };
+        let pid = state.pid.filter(|pid| *pid > 0);
+
+        Self {
+            health,
+            stop_signals: list_stop_signals(inspected),
+            signals,
+            cookie: pid.and_then(netns_cookie_of),
+            pid: pid.and_then(|pid| pid.try_into().ok()),
+            is_podman,
+            description: Arc::new(discovery::inspect_to_discovery_description(inspected)),
+        }
+    }
+}
+
+/// The engine's responses about one container.
+struct EngineReport {
+    inspected: ContainerInspectResponse,
+    signals: SentSignals,
+    is_podman: bool,
+}
+
+async fn query_engine_report(api: &mut EngineApiClient, id: &str) -> EngineApiResult<EngineReport> {
+    let inspected = api.inspect_container(id).await?;
+    let is_podman = api.is_podman().await?;
+    let signals = if is_podman {
+        SentSignals::empty_since_start()
+    } else {
+        // Ignore failure: a proxy in front of the socket may reject this request.
+        let result = with_timeout(REQUEST_TIMEOUT, query_signals_since_start(api, id)).await;
+        result.unwrap_or_default()
+    };
+    Ok(EngineReport {
+        inspected,
+        signals,
+        is_podman,
+    })
+}
+
+impl EngineClient {
+    /// Queries a container's health and signals. Blocks while the engine has the container locked,
+    /// for example during its start.
+    pub fn query_health_and_signals(
+        &mut self,
+        id: &str,
+        interrupt: &Interrupt,
+    ) -> Result<ContainerHealthAndSignals> {
+        let EngineReport {
+            inspected,
+            signals,
+            is_podman,
+        } = self.run_request(id, interrupt, async |api| {
+            query_engine_report(api, id).await
+        })?;
+        let mut status =
+            ContainerHealthAndSignals::from_inspect_response(&inspected, signals, is_podman);
+
+        // Podman's inspect response may not show that the container is stopping, so check its list
+        // too.
+        let has_namespace = status.cookie.is_some();
+        if is_podman
+            && has_namespace
+            && !self.find_stopping_containers(&[id], interrupt)?.is_empty()
+        {
+            status.health = BackendHealth::Stopping;
+        }
+        Ok(status)
+    }
+
+    /// Returns which of these containers Podman is stopping. `podman stop` sends no event until the
+    /// container has exited (`stop` in libpod/container_internal.go).
+    pub fn find_stopping_containers(
+        &mut self,
+        ids: &[&str],
+        interrupt: &Interrupt,
+    ) -> Result<Vec<String>> {
+        // Filter by id, because the `status` filter does not accept the state `stopping`.
+        let filters = [("id", ids)];
+        let no_container = "";
+        let entries = self.run_request(no_container, interrupt, async |api| {
+            api.list_all_containers(&filters).await
+        })?;
+
+        // Since Podman 5.6, a stopping container has the state `running`, and only its status text
+        // differs.
+        let stopping = entries.into_iter().filter(|entry| {
+            entry.state == "stopping" || entry.summary.status.as_deref() == Some("Stopping")
+        });
+        Ok(stopping.filter_map(|entry| entry.summary.id).collect())
+    }
+}
+
+/// Finds the signals sent to a container among the last 256 events, which is all that Docker keeps
+/// (daemon/events/events.go).
+async fn query_signals_since_start(
+    api: &mut EngineApiClient,
+    id: &str,
+) -> EngineApiResult<SentSignals> {
+    let events = ["start", "kill"];
+    let options = EventsOptions {
+        // One second after the epoch asks for all events that Docker still has.
+        since: Some("1".into()),
+        until: UNIX_EPOCH.elapsed().ok().map(format_unix_timestamp),
+        filters: build_query_filter_map(&[("container", &[id]), ("event", &events)]),
+    };
+    let mut messages = api.stream_events(options).await?;
+
+    let mut signals = SentSignals::default();
+    while let Some(message) = messages.next().await.transpose()? {
+        let actor = message.actor.unwrap_or_default();
+        let signal = || actor.attributes.as_ref()?.get("signal")?.parse().ok();
+        match (message.action.as_deref(), signal()) {
+            (Some("start"), _) => signals = SentSignals::empty_since_start(),
+            (_, Some(signal)) => signals.add(signal),
+            _ => {}
+        }
+    }
+    Ok(signals)
+}
+
+/// Returns the container's configured stop signal, and SIGQUIT unless its environment or command
+/// suggests that it runs Java.
+fn list_stop_signals(inspected: &ContainerInspectResponse) -> Vec<i32> {
+    let config = inspected.config.as_ref();
+    let mut signals = Vec::new();
+    if let Some(name) = config.and_then(|config| config.stop_signal.as_deref())
+        && let Some(signal) = signal_name_to_number(name)
+    {
+        signals.push(signal);
+    }
+
+    // SIGQUIT does not stop Java, which prints a thread dump and continues.
+    if !looks_like_java(inspected) {
+        signals.push(libc::SIGQUIT);
+    }
+    signals
+}
+
+fn looks_like_java(inspected: &ContainerInspectResponse) -> bool {
+    let suggests_java = |text: &String| text.starts_with("JAVA_HOME=") || text.ends_with("java");
+    let config = inspected.config.as_ref();
+    let env_vars = config
+        .and_then(|config| config.env.as_deref())
+        .unwrap_or_default();
+    env_vars.iter().any(suggests_java) || inspected.path.as_ref().is_some_and(suggests_java)
+}
 
 /// A container's health check configuration, as stored in an engine's files.
 #[derive(Debug, Default, Deserialize)]
@@ -86,195 +302,6 @@ fn signal_name_to_number(text: &str) -> Option<i32> {
     signal
         .map(|signal| signal as i32)
         .or_else(|| name.parse().ok())
-}
-
-/// The signals that an engine has sent to a container since the container started.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct SentSignals {
-    pub sent: Vec<i32>,
-    /// Whether `sent` is known to cover the whole time since the container started, so that no
-    /// signal is missing. Always set for Podman, whose signals are not queried.
-    pub is_complete: bool,
-}
-
-impl SentSignals {
-    pub fn empty_since_start() -> Self {
-        Self {
-            sent: Vec::new(),
-            is_complete: true,
-        }
-    }
-
-    pub fn add(&mut self, signal: i32) {
-        if !self.sent.contains(&signal) {
-            self.sent.push(signal);
-        }
-    }
-}
-
-/// A container's health and signal history, as reported by its engine.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ContainerHealthAndSignals {
-    /// The container's health. Docker has no state between running and stopped, so only `signals`
-    /// shows that Docker is stopping the container.
-    pub health: BackendHealth,
-    /// The signals that stop this container, in addition to [`Self::TERMINATION_SIGNALS`].
-    pub stop_signals: Vec<i32>,
-    pub signals: SentSignals,
-    /// The cookie of the container's network namespace; `None` if it is not running, or the
-    /// namespace cannot be entered.
-    pub cookie: Option<u64>,
-    /// The PID of the container's first process; `None` if it is not running.
-    pub pid: Option<u32>,
-    pub is_podman: bool,
-    pub description: Arc<ContainerDescription>,
-}
-
-impl ContainerHealthAndSignals {
-    /// The signals that count as stopping any container. The signal number has to decide, because
-    /// Docker reports `docker stop --signal` in the same way as `docker kill`.
-    pub const TERMINATION_SIGNALS: [i32; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGKILL];
-
-    fn from_inspect_response(
-        inspected: &ContainerInspectResponse,
-        signals: SentSignals,
-        is_podman: bool,
-    ) -> Self {
-        let state = inspected.state.clone().unwrap_or_default();
-        let health = match state.status {
-            Some(Status::STOPPING) => BackendHealth::Stopping,
-            Some(Status::CREATED) => BackendHealth::Starting,
-            Some(Status::PAUSED) => BackendHealth::Paused,
-            Some(Status::RUNNING) => {
-                healthcheck_status(inspected).unwrap_or(BackendHealth::Healthy)
-            }
-            _ => BackendHealth::Stopped,
-        };
-
-        let netns_cookie_of = |pid: i64| {
-            let netns = Netns::open(format!("/proc/{pid}/ns/net").as_ref());
-            netns.ok()?.cookie().ok()
-        };
-        let pid = state.pid.filter(|pid| *pid > 0);
-
-        Self {
-            health,
-            stop_signals: list_stop_signals(inspected),
-            signals,
-            cookie: pid.and_then(netns_cookie_of),
-            pid: pid.and_then(|pid| pid.try_into().ok()),
-            is_podman,
-            description: Arc::new(discovery::inspect_to_discovery_description(inspected)),
-        }
-    }
-}
-
-/// Returns the container's configured stop signal, and SIGQUIT unless its environment or command
-/// suggests that it runs Java.
-fn list_stop_signals(inspected: &ContainerInspectResponse) -> Vec<i32> {
-    let config = inspected.config.as_ref();
-    let mut signals = Vec::new();
-    if let Some(name) = config.and_then(|config| config.stop_signal.as_deref())
-        && let Some(signal) = signal_name_to_number(name)
-    {
-        signals.push(signal);
-    }
-
-    // SIGQUIT does not stop Java, which prints a thread dump and continues.
-    let env_vars = config
-        .and_then(|config| config.env.as_deref())
-        .unwrap_or_default();
-    let is_java = env_vars
-        .iter()
-        .chain(&inspected.path)
-        .any(|value| value.starts_with("JAVA_HOME=") || value.ends_with("java"));
-    if !is_java {
-        signals.push(libc::SIGQUIT);
-    }
-    signals
-}
-
-/// Finds the signals sent to a container among the last 256 events, which is all that Docker keeps
-/// (daemon/events/events.go).
-async fn query_signals_since_start(
-    api: &mut EngineApiClient,
-    id: &str,
-) -> EngineApiResult<SentSignals> {
-    let events = ["start", "kill"];
-    let options = EventsOptions {
-        since: Some("1".into()),
-        until: UNIX_EPOCH.elapsed().ok().map(format_unix_timestamp),
-        filters: build_query_filter_map(&[("container", &[id]), ("event", &events)]),
-    };
-    let mut messages = api.stream_events(options).await?;
-
-    let mut signals = SentSignals::default();
-    while let Some(message) = messages.next().await.transpose()? {
-        let actor = message.actor.unwrap_or_default();
-        let signal = || actor.attributes.as_ref()?.get("signal")?.parse().ok();
-        match (message.action.as_deref(), signal()) {
-            (Some("start"), _) => signals = SentSignals::empty_since_start(),
-            (_, Some(signal)) => signals.add(signal),
-            _ => {}
-        }
-    }
-    Ok(signals)
-}
-
-impl EngineClient {
-    /// Queries a container's health and signals. Blocks while the engine has the container locked,
-    /// for example during its start.
-    pub fn query_health_and_signals(
-        &mut self,
-        id: &str,
-        interrupt: &Interrupt,
-    ) -> Result<ContainerHealthAndSignals> {
-        let (inspected, signals, is_podman) = self.run_request(id, interrupt, async |api| {
-            let inspected = api.inspect_container(id).await?;
-            let is_podman = api.is_podman().await?;
-            let signals = if is_podman {
-                SentSignals::empty_since_start()
-            } else {
-                // Ignore failure: a proxy in front of the socket may reject this request.
-                (with_timeout(REQUEST_TIMEOUT, query_signals_since_start(api, id)).await)
-                    .unwrap_or_default()
-            };
-            Ok((inspected, signals, is_podman))
-        })?;
-
-        let mut status =
-            ContainerHealthAndSignals::from_inspect_response(&inspected, signals, is_podman);
-        // Podman's inspect response may not show that the container is stopping, so check its list
-        // too.
-        if is_podman
-            && status.cookie.is_some()
-            && !self.find_stopping_containers(&[id], interrupt)?.is_empty()
-        {
-            status.health = BackendHealth::Stopping;
-        }
-        Ok(status)
-    }
-
-    /// Returns which of these containers Podman is stopping. `podman stop` sends no event until the
-    /// container has exited (`stop` in libpod/container_internal.go).
-    pub fn find_stopping_containers(
-        &mut self,
-        ids: &[&str],
-        interrupt: &Interrupt,
-    ) -> Result<Vec<String>> {
-        // Filter by id, because the `status` filter does not accept the state `stopping`.
-        let filters = [("id", ids)];
-        let entries = self.run_request("", interrupt, async |api| {
-            api.list_all_containers(&filters).await
-        })?;
-
-        // Since Podman 5.6, a stopping container has the state `running`, and only its status text
-        // differs.
-        let stopping = entries.into_iter().filter(|entry| {
-            entry.state == "stopping" || entry.summary.status.as_deref() == Some("Stopping")
-        });
-        Ok(stopping.filter_map(|entry| entry.summary.id).collect())
-    }
 }
 
 #[cfg(test)]

@@ -62,15 +62,7 @@ fn read_inspect_response(
 ) -> Result<Option<Container>> {
     let mut response = Vec::with_capacity(16 << 10);
     loop {
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        let silent_wait = remaining.min(wait_notice::NOTICE_DELAY);
-        if !interrupt.wait_readable(&stream, silent_wait)? {
-            let engine = escape_and_truncate(&socket.to_string_lossy());
-            wait_notice::print(&format!("waiting for the container engine at {engine}"));
-            if !interrupt.wait_readable(&stream, remaining.saturating_sub(silent_wait))? {
-                return Err(engine::engine_timeout_error(socket));
-            }
-        }
+        wait_for_data(socket, &stream, deadline, interrupt)?;
 
         let read_result = (&mut stream)
             .take(MAX_RESPONSE_BYTES)
@@ -91,6 +83,27 @@ fn read_inspect_response(
             return Ok(None);
         }
     }
+}
+
+/// Waits until the engine sends data, and prints a notice if that takes long. Fails at `deadline`.
+fn wait_for_data(
+    socket: &Path,
+    stream: &UnixStream,
+    deadline: Instant,
+    interrupt: &Interrupt,
+) -> Result<()> {
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    let silent_wait = remaining.min(wait_notice::NOTICE_DELAY);
+    if interrupt.wait_readable(stream, silent_wait)? {
+        return Ok(());
+    }
+
+    let engine = escape_and_truncate(&socket.to_string_lossy());
+    wait_notice::print(&format!("waiting for the container engine at {engine}"));
+    if interrupt.wait_readable(stream, remaining.saturating_sub(silent_wait))? {
+        return Ok(());
+    }
+    Err(engine::engine_timeout_error(socket))
 }
 
 fn send_inspect_request(mut stream: UnixStream, name: &str) -> io::Result<UnixStream> {
@@ -117,14 +130,17 @@ fn is_response_complete(response: &[u8]) -> bool {
     is_complete.unwrap_or(false)
 }
 
-fn parse_inspect_response(response: &[u8]) -> Option<Container> {
+/// Returns the body of a response that has status 200 and no transfer encoding.
+fn plain_success_body(response: &[u8]) -> Option<&[u8]> {
     let (head, body) = split_http_head_and_body(response)?;
     let mut lines = head.split("\r\n");
     let status = lines.next()?.split(' ').nth(1)?;
     let chunked = lines.any(|line| line.to_ascii_lowercase().starts_with("transfer-encoding:"));
-    if status != "200" || chunked {
-        return None;
-    }
+    (status == "200" && !chunked).then_some(body)
+}
+
+fn parse_inspect_response(response: &[u8]) -> Option<Container> {
+    let body = plain_success_body(response)?;
 
     let parse_leniently = || parse_skipping_invalid_fields(serde_json::from_slice(body).ok()?).ok();
     let inspected: ContainerInspectResponse =

@@ -1,4 +1,9 @@
 //! A container's labels and annotations, some of which may be inherited from its image.
+//!
+//! Some of netpipe's labels grant access, so they are *distrusted* if they come from an image. An
+//! *access list* is a label such as `netpipe.out`, which says what traffic the container may have.
+//! A *Compose service* is an entry of a Compose file. A plain *service* is netpipe's load-balanced
+//! name for containers, its *backends*.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Deref;
@@ -21,6 +26,7 @@ use netpipe_spec::{ContainerLabels, ServicesAndPorts};
 /// again.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineLabels {
+    /// The labels and annotations together. `Deref` exposes this map, as in `self.keys()`.
     all: BTreeMap<String, String>,
     /// The names of the entries that are annotations rather than labels.
     annotations: Vec<String>,
@@ -85,12 +91,15 @@ impl EngineLabels {
         }
     }
 
+    /// Applies `strip_image_labels` to the labels that may be inherited from the image: those that
+    /// have the same value in `image_labels`, and are not annotations.
     pub(super) fn separate_image_labels(&mut self, image_labels: &BTreeMap<String, String>) {
         strip_image_labels(&mut self.all, |name, value| {
-            image_labels
+            let is_in_image = image_labels
                 .get(name)
-                .is_some_and(|image_value| image_value == value)
-                && !self.annotations.iter().any(|annotation| annotation == name)
+                .is_some_and(|image_value| image_value == value);
+            let is_annotation = self.annotations.iter().any(|annotation| annotation == name);
+            is_in_image && !is_annotation
         });
         self.image = None;
     }
@@ -105,17 +114,31 @@ impl EngineLabels {
         &self,
         volumes_from: &'a [String],
     ) -> Result<Option<&'a str>> {
-        if compose_project_and_service(self).is_none() || self.contains_key(COMPOSE_HASH_LABEL) {
+        if !self.may_be_hook() {
             return Ok(None);
         }
-        match volumes_from {
-            [id] if is_full_container_id(id) => Ok(Some(id)),
-            _ if self.get(COMPOSE_HOOK_LABEL).is_some_and(|hook| hook == "pre_start") => Err(Error::failed(
-                "cannot find the service of this `pre_start` hook, so its access lists are unknown",
-            )
-            .with_hint("run the hook's command with `docker compose run` instead")),
-            _ => Ok(None),
+        if let [id] = volumes_from
+            && is_full_container_id(id)
+        {
+            return Ok(Some(id));
         }
+
+        let is_labelled_as_hook = self
+            .get(COMPOSE_HOOK_LABEL)
+            .is_some_and(|hook| hook == "pre_start");
+        if is_labelled_as_hook {
+            let message =
+                "cannot find the service of this `pre_start` hook, so its access lists are unknown";
+            return Err(Error::failed(message)
+                .with_hint("run the hook's command with `docker compose run` instead"));
+        }
+        Ok(None)
+    }
+
+    /// A hook's container names a Compose service, but lacks the configuration hash that the
+    /// service's own containers have.
+    fn may_be_hook(&self) -> bool {
+        compose_project_and_service(self).is_some() && !self.contains_key(COMPOSE_HASH_LABEL)
     }
 
     /// Copies the access list and service labels of a Compose service's container to these labels,
@@ -157,10 +180,11 @@ impl EngineLabels {
         !is_one_off(self) && (declares_service_backend(self) || self.contains_key(PUBLISH_LABEL))
     }
 
+    /// Parses netpipe's labels.
     pub fn parse(&self) -> ContainerLabels {
-        // Ignore the service label if it only announces the container, and does not make it a
-        // service's backend. A mistake in such a label must not make the container lose its
-        // published ports; the agent reports it separately.
+        // Leave the service label out unless it makes the container a service's backend. Otherwise
+        // a mistake in that label would make the container lose its published ports. netpipe's
+        // daemon reports such a mistake separately.
         let mut labels = self.all.clone();
         labels.retain(|name, _| name != SERVICE_LABEL || declares_service_backend(self));
 
@@ -185,21 +209,32 @@ mod tests {
         EngineLabels::from_container_labels(labels.collect(), [].into())
     }
 
-    #[test]
-    fn a_hook_gets_the_lists_of_its_own_service_and_none_of_its_ports() {
-        let service = format!(
+    fn sample_service_labels() -> String {
+        format!(
             "{SAMPLE_HOOK_LABELS} com.docker.compose.config-hash=1 netpipe.out=none netpipe.service=api netpipe.publish=80:80"
-        );
-        let mut hook = parse_labels(SAMPLE_HOOK_LABELS);
-        hook.inherit_hook_service_labels(&parse_labels(&service.replace("=app", "=db")));
-        assert_eq!(hook, parse_labels(SAMPLE_HOOK_LABELS));
+        )
+    }
 
+    #[test]
+    fn a_hook_inherits_nothing_from_another_service() {
+        let other_service = sample_service_labels().replace("=app", "=db");
+        let mut hook = parse_labels(SAMPLE_HOOK_LABELS);
+        hook.inherit_hook_service_labels(&parse_labels(&other_service));
+        assert_eq!(hook, parse_labels(SAMPLE_HOOK_LABELS));
+    }
+
+    #[test]
+    fn a_container_with_its_own_access_list_inherits_nothing() {
         let with_own_list = parse_labels(&format!("{SAMPLE_HOOK_LABELS} netpipe.out=53"));
         let mut job = with_own_list.clone();
-        job.inherit_hook_service_labels(&parse_labels(&service));
+        job.inherit_hook_service_labels(&parse_labels(&sample_service_labels()));
         assert_eq!(job, with_own_list);
+    }
 
-        hook.inherit_hook_service_labels(&parse_labels(&service));
+    #[test]
+    fn a_hook_gets_the_lists_of_its_own_service_and_none_of_its_ports() {
+        let mut hook = parse_labels(SAMPLE_HOOK_LABELS);
+        hook.inherit_hook_service_labels(&parse_labels(&sample_service_labels()));
         let parsed = hook.parse();
         assert_eq!(parsed.lists.unwrap().outbound.unwrap().to_string(), "none");
         assert!(parsed.services_and_ports.unwrap().is_empty());

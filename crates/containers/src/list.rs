@@ -1,4 +1,7 @@
-//! Lists an engine's containers and images.
+//! Lists an engine's containers and images, and decides which of a container's labels take effect.
+//!
+//! A container inherits its image's labels, but an image is not trusted to configure netpipe. The
+//! exception is access lists, the labels that restrict a container's traffic.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -84,6 +87,7 @@ impl ListedContainer {
 
         Some(Self {
             id: summary.id?,
+            // Take the first name without a slash, or else the first name.
             name: names.min_by_key(|name| name.contains('/'))?,
             image: summary.image.unwrap_or_default(),
             image_id: summary.image_id.clone().unwrap_or_default(),
@@ -191,6 +195,7 @@ impl EngineClient {
         id: &str,
         interrupt: &Interrupt,
     ) -> Result<Option<BTreeMap<String, String>>> {
+        // The id becomes part of a URL, so accept only the characters of an image id.
         let is_plain = |c: char| c.is_ascii_alphanumeric() || c == ':';
         if !id.chars().all(is_plain) {
             return Ok(None);

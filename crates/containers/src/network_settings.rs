@@ -7,14 +7,14 @@ use bollard::models::{EndpointSettings, IpamConfig};
 use serde::{Deserialize, Serialize};
 
 /// Returns whether the engine creates an interface in the container for the network of this name.
-fn is_network_other_than_host_or_none(network: &str) -> bool {
+fn network_gets_interface(network: &str) -> bool {
     !["none", "host"].contains(&network)
 }
 
 /// Returns whether the named network is user-defined, rather than one of Docker's built-in
 /// networks.
 pub(super) fn is_user_defined_network(network: &str) -> bool {
-    is_network_other_than_host_or_none(network) && !["bridge", "default"].contains(&network)
+    network_gets_interface(network) && !["bridge", "default"].contains(&network)
 }
 
 /// A container's networks, for the code that reads the engine's files without bollard.
@@ -24,10 +24,11 @@ pub(super) struct ContainerNetworkSettings {
     pub networks: Option<BTreeMap<String, ContainerEndpointSettings>>,
 }
 
-/// A container's settings for one network.
+/// A container's settings for one network, as the engine's files store them.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct ContainerEndpointSettings {
+    /// The network's id.
     #[serde(rename = "NetworkID")]
     pub network: Option<String>,
     #[serde(rename = "Aliases")]
@@ -40,12 +41,7 @@ impl ContainerNetworkSettings {
     /// Returns how many of the container's networks get an interface from the engine.
     pub(super) fn interface_count(&self) -> u32 {
         let names = self.networks.iter().flat_map(BTreeMap::keys);
-        u32::try_from(
-            names
-                .filter(|name| is_network_other_than_host_or_none(name))
-                .count(),
-        )
-        .unwrap_or(u32::MAX)
+        u32::try_from(names.filter(|name| network_gets_interface(name)).count()).unwrap_or(u32::MAX)
     }
 
     /// Returns whether the container is in a user-defined network, where it uses Docker's embedded
@@ -68,9 +64,11 @@ pub struct ContainerEndpoint {
     pub priority: Option<i64>,
 }
 
-/// Returns the gateways in a network's IPAM configuration. Docker also lists gateways that it chose
-/// itself: version 28 only if it chose the subnet too, and version 29 always. A gateway at the
-/// start of `--ip-range` is assumed to be Docker's choice in any version, and is omitted.
+/// Returns the gateways in a network's IPAM configuration that the user probably specified.
+///
+/// Docker also lists gateways that it chose itself: version 28 does so if it chose the subnet too,
+/// and version 29 always. A gateway at the start of `--ip-range` is taken for such a choice, and is
+/// omitted.
 pub(super) fn user_specified_gateways(subnets: &[IpamConfig]) -> Vec<IpAddr> {
     let parse_ip = |text: &str| text.split('/').next()?.parse::<IpAddr>().ok();
     let explicit_gateway = |subnet: &IpamConfig| {
@@ -98,7 +96,7 @@ pub(super) fn parse_endpoints_and_addresses(
     let mut addresses = Vec::new();
 
     for (network, endpoint) in BTreeMap::from_iter(networks.unwrap_or_default()) {
-        if is_network_other_than_host_or_none(&network) {
+        if network_gets_interface(&network) {
             endpoints.push(ContainerEndpoint {
                 network,
                 id: endpoint.endpoint_id.unwrap_or_default(),

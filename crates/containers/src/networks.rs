@@ -1,11 +1,15 @@
 //! Lists, creates and removes an engine's networks.
+//!
+//! A Docker network with netpipe's driver is backed by a *registered* network, one that netpipe has
+//! in its own records. It may belong to a *tenant*, an isolated group of networks.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use bollard::models::{
-    Ipam, IpamConfig, Network, NetworkConnectRequest, NetworkCreateRequest,
+    ContainerSummary, Ipam, IpamConfig, Network, NetworkConnectRequest, NetworkCreateRequest,
     NetworkDisconnectRequest,
 };
 use bollard::query_parameters::{ListNetworksOptions, PruneNetworksOptions};
@@ -27,12 +31,20 @@ pub const DRIVER_NAME: &str = "netpipe";
 /// The option, of both the network and the IPAM driver, that names a registered netpipe network.
 const NETWORK_OPTION: &str = "network";
 
-/// The driver option that names a tenant. The Docker network is then connected to that tenant's
-/// network that has the Docker network's name.
+/// The driver option that names a tenant. The Docker network is then backed by the tenant's network
+/// of the same name.
 pub const TENANT_OPTION: &str = "tenant";
 
 /// The timeout for listing networks or containers, if the caller can do without the result.
 const OPTIONAL_LIST_TIMEOUT: Duration = SHORT_REQUEST_TIMEOUT.saturating_mul(3);
+
+/// The subject of a request, for `run_request`'s error messages, if it has none.
+const NO_SUBJECT: &str = "";
+
+/// The first major release of Docker that lists the gateways that it has chosen itself.
+const FIRST_DOCKER_LISTING_AUTO_GATEWAYS: u32 = 29;
+
+const HTTP_CONFLICT: u16 = 409;
 
 /// One entry in an engine's network list.
 #[derive(Debug)]
@@ -80,117 +92,6 @@ impl ListedNetwork {
     }
 }
 
-async fn list_networks(
-    api: &mut EngineApiClient,
-    filters: &[(&str, &[&str])],
-) -> EngineApiResult<Vec<Network>> {
-    let options = ListNetworksOptions {
-        filters: build_query_filter_map(filters),
-    };
-    api.request_object(async |client| client.list_networks(Some(options)).await)
-        .await
-}
-
-/// Moves an engine's rejection, whose message is meant for users, into the inner result.
-/// Communication failures stay in the outer result.
-fn separate_rejection_from_io_error<T>(result: EngineApiResult<T>) -> EngineApiResult<Result<()>> {
-    match result {
-        Err(EngineApiError::Refused { message, .. }) => {
-            let printable = message.chars().filter(|c| !c.is_control());
-            Ok(Err(Error::failed(printable.take(500).collect::<String>())))
-        }
-        result => result.map(|_| Ok(())),
-    }
-}
-
-fn build_create_network_request(
-    name: &NetworkName,
-    spec: &NetworkSpec,
-    labels: &[(&str, &str)],
-) -> NetworkCreateRequest {
-    let to_owned_pair = |&(key, value): &(&str, &str)| (key.to_owned(), value.to_owned());
-    let options = HashMap::from([(NETWORK_OPTION.to_owned(), name.to_string())]);
-    let subnets = spec.subnets.iter().map(|subnet| IpamConfig {
-        subnet: Some(subnet.to_string()),
-        gateway: spec.gateway_for(*subnet).map(|ip| ip.to_string()),
-        ..IpamConfig::default()
-    });
-
-    NetworkCreateRequest {
-        name: name.to_string(),
-        driver: Some(DRIVER_NAME.into()),
-        options: Some(options.clone()),
-        labels: Some(labels.iter().map(to_owned_pair).collect()),
-        internal: Some(spec.internal),
-        enable_ipv4: Some(spec.subnets.iter().any(|subnet| subnet.is_ipv4())),
-        enable_ipv6: Some(spec.subnets.iter().any(|subnet| subnet.is_ipv6())),
-        ipam: Some(Ipam {
-            driver: Some(DRIVER_NAME.into()),
-            config: Some(subnets.collect()),
-            options: Some(options),
-        }),
-        ..NetworkCreateRequest::default()
-    }
-}
-
-/// Reads the MAC that a stopped container requested in a network from its config file, the only
-/// place that has it.
-fn read_requested_mac(file: &std::path::Path, network: &str) -> Option<String> {
-    let config: serde_json::Value = serde_json::from_slice(&std::fs::read(file).ok()?).ok()?;
-    let mac = &config["NetworkSettings"]["Networks"][network]["DesiredMacAddress"];
-    mac.as_str().map(Into::into)
-}
-
-async fn query_has_ipv6_network(
-    api: &mut EngineApiClient,
-    container_id: Option<&str>,
-) -> EngineApiResult<bool> {
-    let mut networks = list_networks(api, &[]).await?;
-    networks.retain(|network| network.enable_ipv6 == Some(true) && network.internal != Some(true));
-    if networks.is_empty() {
-        return Ok(false);
-    }
-    let Some(id) = container_id else {
-        return Ok(true);
-    };
-
-    // If the user referred to a network by id, the container lists it under that id until it is
-    // connected.
-    let is_named = |network: &Network, name: &str| {
-        network.name.as_deref() == Some(name)
-            || network.id.as_ref().is_some_and(|id| id.starts_with(name))
-    };
-    let entries = api.list_all_containers(&[("id", &[id])]).await?;
-    let mut names = entries
-        .into_iter()
-        .filter_map(|entry| entry.summary.network_settings?.networks)
-        .flat_map(HashMap::into_keys);
-    Ok(names.any(|name| networks.iter().any(|network| is_named(network, &name))))
-}
-
-/// Connects a stopped container to the network `name` again, with its old endpoint settings and
-/// `mac`. Does nothing if it is not in that network. The inner error is the engine's rejection.
-async fn reconnect_container(
-    api: &mut EngineApiClient,
-    name: &str,
-    container: String,
-    mac: Option<String>,
-) -> EngineApiResult<Result<()>> {
-    let settings = api.inspect_container(&container).await?.network_settings;
-    let Some(mut endpoint) = settings.and_then(|settings| settings.networks?.remove(name)) else {
-        return Ok(Ok(()));
-    };
-    endpoint.network_id = None;
-    endpoint.mac_address = mac;
-
-    let request = NetworkConnectRequest {
-        container,
-        endpoint_config: Some(endpoint),
-    };
-    let response = api.request_object(async |client| client.connect_network(name, request).await);
-    separate_rejection_from_io_error(response.await)
-}
-
 impl EngineClient {
     /// Lists the names of the networks that use `plugin` as their network driver or IPAM driver.
     /// Returns `None` if the request fails.
@@ -199,7 +100,9 @@ impl EngineClient {
         plugin: &str,
         interrupt: &Interrupt,
     ) -> Option<Vec<String>> {
-        let result = self.run_request("", interrupt, async |api| list_networks(api, &[]).await);
+        let result = self.run_request(NO_SUBJECT, interrupt, async |api| {
+            list_networks(api, &[]).await
+        });
         let mut networks = result.ok()?;
         networks.retain(|network| {
             let ipam = network
@@ -223,7 +126,7 @@ impl EngineClient {
         id: &str,
         interrupt: &Interrupt,
     ) -> Option<DockerNetworkGateways> {
-        let result = self.run_request("", interrupt, async |api| {
+        let result = self.run_request(NO_SUBJECT, interrupt, async |api| {
             let networks = with_timeout(OPTIONAL_LIST_TIMEOUT, list_networks(api, &[])).await?;
             Ok((networks, api.major_version().await?))
         });
@@ -234,7 +137,8 @@ impl EngineClient {
             .find(|network| network.id.as_deref() == Some(id))?;
         Some(DockerNetworkGateways {
             listed: user_specified_gateways(&network.ipam?.config?),
-            may_be_auto_assigned: major.is_none_or(|major| major >= 29),
+            may_be_auto_assigned: major
+                .is_none_or(|major| major >= FIRST_DOCKER_LISTING_AUTO_GATEWAYS),
         })
     }
 
@@ -242,7 +146,7 @@ impl EngineClient {
     /// an `id`, whether any such network exists. Returns `None` if the engine does not respond
     /// promptly. Docker answers both requests even while it is starting the container.
     pub fn has_ipv6_network(&mut self, id: Option<&str>, interrupt: &Interrupt) -> Option<bool> {
-        let result = self.run_request("", interrupt, async |api| {
+        let result = self.run_request(NO_SUBJECT, interrupt, async |api| {
             with_timeout(OPTIONAL_LIST_TIMEOUT, query_has_ipv6_network(api, id)).await
         });
         result.ok()
@@ -255,7 +159,7 @@ impl EngineClient {
         name: &NetworkName,
         interrupt: &Interrupt,
     ) -> Option<Vec<IpAddr>> {
-        let result = self.run_request("", interrupt, async |api| {
+        let result = self.run_request(NO_SUBJECT, interrupt, async |api| {
             with_timeout(OPTIONAL_LIST_TIMEOUT, api.list_all_containers(&[])).await
         });
 
@@ -300,10 +204,21 @@ impl EngineClient {
         interrupt: &Interrupt,
     ) -> Result<()> {
         let request = build_create_network_request(name, spec, labels);
-        self.run_request("", interrupt, async |api| {
+        self.run_change(interrupt, async |api| {
             let response = api.request_object(async |client| client.create_network(request).await);
-            separate_rejection_from_io_error(response.await)
-        })?
+            ChangeOutcome::from_response(response.await)
+        })
+    }
+
+    /// Runs a request that changes something. A rejection becomes an error with the engine's own
+    /// message.
+    fn run_change(
+        &mut self,
+        interrupt: &Interrupt,
+        request: impl AsyncFnOnce(&mut EngineApiClient) -> EngineApiResult<ChangeOutcome>,
+    ) -> Result<()> {
+        self.run_request(NO_SUBJECT, interrupt, request)?
+            .into_result()
     }
 
     /// Lists the names of the containers in a network, including stopped containers.
@@ -316,16 +231,10 @@ impl EngineClient {
             api.list_all_containers(&[]).await
         })?;
 
-        let names = entries.into_iter().filter_map(|entry| {
-            entry.summary.network_settings?.networks?.get(network)?;
-            // Skip the extra names that legacy links add, which contain a second slash.
-            let names = entry.summary.names?;
-            let mut bare_names = names.iter().filter_map(|name| name.strip_prefix('/'));
-            bare_names
-                .find(|name| !name.contains('/'))
-                .map(str::to_owned)
-        });
-        Ok(names.collect())
+        Ok(entries
+            .into_iter()
+            .filter_map(|entry| name_if_in_network(entry.summary, network))
+            .collect())
     }
 
     pub fn disconnect_container(
@@ -338,11 +247,11 @@ impl EngineClient {
             container: container.into(),
             force: Some(true),
         };
-        self.run_request("", interrupt, async |api| {
+        self.run_change(interrupt, async |api| {
             let response = api
                 .request_object(async |client| client.disconnect_network(network, request).await);
-            separate_rejection_from_io_error(response.await)
-        })?
+            ChangeOutcome::from_response(response.await)
+        })
     }
 
     /// Returns whether Docker is currently pruning, by requesting a prune with invalid filters that
@@ -352,13 +261,16 @@ impl EngineClient {
         let filters =
             build_query_filter_map(&[("until", &["never"]), ("label", &["no such label"])]);
         let options = Some(PruneNetworksOptions { filters });
-        self.run_request("", interrupt, async |api| {
+        self.run_request(NO_SUBJECT, interrupt, async |api| {
             let result = api
                 .request_object(async |client| client.prune_networks(options).await)
                 .await;
             Ok(matches!(
                 result,
-                Err(EngineApiError::Refused { status: 409, .. })
+                Err(EngineApiError::Refused {
+                    status: HTTP_CONFLICT,
+                    ..
+                })
             ))
         })
     }
@@ -374,45 +286,202 @@ impl EngineClient {
         interrupt: &Interrupt,
     ) -> Result<()> {
         let filters = [("network", &[id][..])];
-        let entries = self.run_request("", interrupt, async |api| {
+        let entries = self.run_request(NO_SUBJECT, interrupt, async |api| {
             api.list_all_containers(&filters).await
         })?;
 
         // Try every container even if reconnecting one fails, and return the first error.
         let mut outcome = Ok(());
         for container in entries.into_iter().filter_map(|entry| entry.summary.id) {
-            let root = self.query_info(interrupt)?.data_root().unwrap_or_default();
-            let file = root.join(format!("containers/{container}/config.v2.json"));
-            let mac = read_requested_mac(&file, name);
-            let mac_lost_message =
-                format!("Docker drops the MAC of {container:.12}, so recreate it");
-
-            let reconnect_result = self.run_request("", interrupt, async |api| {
-                reconnect_container(api, name, container, mac.clone()).await
-            });
-
-            // Check that the MAC survived: Docker 25 to 29.2 ignore the MAC when connecting a
-            // stopped container.
-            let mac_result = if read_requested_mac(&file, name) == mac {
-                Ok(())
-            } else {
-                Err(Error::failed(mac_lost_message))
-            };
-            outcome = outcome.and(reconnect_result.flatten()).and(mac_result);
+            let data_root = self.query_info(interrupt)?.data_root().unwrap_or_default();
+            let result = self.reconnect_keeping_mac(name, &container, &data_root, interrupt);
+            outcome = outcome.and(result);
         }
         outcome
     }
 
+    /// Reconnects one stopped container to `network`, and fails if it loses its requested MAC.
+    fn reconnect_keeping_mac(
+        &mut self,
+        network: &str,
+        container: &str,
+        data_root: &Path,
+        interrupt: &Interrupt,
+    ) -> Result<()> {
+        let file = data_root.join(format!("containers/{container}/config.v2.json"));
+        let mac = read_requested_mac(&file, network);
+        self.run_change(interrupt, async |api| {
+            reconnect_container(api, network, container.to_owned(), mac.clone()).await
+        })?;
+
+        // Docker 25 to 29.2 ignore the MAC when connecting a stopped container.
+        if read_requested_mac(&file, network) != mac {
+            return Err(Error::failed(format!(
+                "Docker drops the MAC of {container:.12}, so recreate it"
+            )));
+        }
+        Ok(())
+    }
+
     /// Removes a Docker network. Succeeds if no network has this id.
     pub fn remove_network(&mut self, id: &str, interrupt: &Interrupt) -> Result<()> {
-        self.run_request("", interrupt, async |api| {
-            match api
-                .request_object(async |client| client.remove_network(id).await)
-                .await
-            {
-                Err(error) if error.is_not_found() => Ok(Ok(())),
-                result => separate_rejection_from_io_error(result),
+        self.run_change(interrupt, async |api| {
+            let response = api.request_object(async |client| client.remove_network(id).await);
+            match response.await {
+                Err(error) if error.is_not_found() => Ok(ChangeOutcome::Done),
+                result => ChangeOutcome::from_response(result),
             }
-        })?
+        })
     }
+}
+
+async fn list_networks(
+    api: &mut EngineApiClient,
+    filters: &[(&str, &[&str])],
+) -> EngineApiResult<Vec<Network>> {
+    let options = ListNetworksOptions {
+        filters: build_query_filter_map(filters),
+    };
+    api.request_object(async |client| client.list_networks(Some(options)).await)
+        .await
+}
+
+/// The engine's answer to a requested change.
+enum ChangeOutcome {
+    Done,
+    /// The engine refused, with this message for the user.
+    Rejected(String),
+}
+
+impl ChangeOutcome {
+    /// Treats the engine's rejection as an outcome. Communication failures stay errors.
+    fn from_response<T>(response: EngineApiResult<T>) -> EngineApiResult<Self> {
+        match response {
+            Ok(_) => Ok(Self::Done),
+            Err(EngineApiError::Refused { message, .. }) => Ok(Self::Rejected(message)),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn into_result(self) -> Result<()> {
+        const MAX_MESSAGE_CHARS: usize = 500;
+
+        let Self::Rejected(message) = self else {
+            return Ok(());
+        };
+        let printable = message.chars().filter(|c| !c.is_control());
+        Err(Error::failed(
+            printable.take(MAX_MESSAGE_CHARS).collect::<String>(),
+        ))
+    }
+}
+
+/// Returns the container's name if it is in `network`.
+fn name_if_in_network(container: ContainerSummary, network: &str) -> Option<String> {
+    if !container.network_settings?.networks?.contains_key(network) {
+        return None;
+    }
+
+    // Skip the extra names that legacy links add, which contain a second slash.
+    let names = container.names?;
+    let mut bare_names = names.iter().filter_map(|name| name.strip_prefix('/'));
+    bare_names
+        .find(|name| !name.contains('/'))
+        .map(str::to_owned)
+}
+
+fn build_create_network_request(
+    name: &NetworkName,
+    spec: &NetworkSpec,
+    labels: &[(&str, &str)],
+) -> NetworkCreateRequest {
+    let to_owned_pair = |&(key, value): &(&str, &str)| (key.to_owned(), value.to_owned());
+    let options = HashMap::from([(NETWORK_OPTION.to_owned(), name.to_string())]);
+    let subnets = spec.subnets.iter().map(|subnet| IpamConfig {
+        subnet: Some(subnet.to_string()),
+        gateway: spec.gateway_for(*subnet).map(|ip| ip.to_string()),
+        ..IpamConfig::default()
+    });
+
+    NetworkCreateRequest {
+        name: name.to_string(),
+        driver: Some(DRIVER_NAME.into()),
+        options: Some(options.clone()),
+        labels: Some(labels.iter().map(to_owned_pair).collect()),
+        internal: Some(spec.internal),
+        enable_ipv4: Some(spec.subnets.iter().any(|subnet| subnet.is_ipv4())),
+        enable_ipv6: Some(spec.subnets.iter().any(|subnet| subnet.is_ipv6())),
+        ipam: Some(Ipam {
+            driver: Some(DRIVER_NAME.into()),
+            config: Some(subnets.collect()),
+            options: Some(options),
+        }),
+        ..NetworkCreateRequest::default()
+    }
+}
+
+/// Reads the MAC that a stopped container requested in a network from its config file, the only
+/// place that has it.
+fn read_requested_mac(file: &Path, network: &str) -> Option<String> {
+    let config: serde_json::Value = serde_json::from_slice(&std::fs::read(file).ok()?).ok()?;
+    let mac = &config["NetworkSettings"]["Networks"][network]["DesiredMacAddress"];
+    mac.as_str().map(Into::into)
+}
+
+/// Implements `EngineClient::has_ipv6_network`.
+async fn query_has_ipv6_network(
+    api: &mut EngineApiClient,
+    container_id: Option<&str>,
+) -> EngineApiResult<bool> {
+    let mut networks = list_networks(api, &[]).await?;
+    networks.retain(|network| network.enable_ipv6 == Some(true) && network.internal != Some(true));
+    if networks.is_empty() {
+        return Ok(false);
+    }
+    match container_id {
+        Some(id) => is_container_in_any_network(api, id, &networks).await,
+        None => Ok(true),
+    }
+}
+
+async fn is_container_in_any_network(
+    api: &mut EngineApiClient,
+    id: &str,
+    networks: &[Network],
+) -> EngineApiResult<bool> {
+    // If the user referred to a network by id, the container lists it under that id until it is
+    // connected.
+    let is_named = |network: &Network, name: &str| {
+        network.name.as_deref() == Some(name)
+            || network.id.as_ref().is_some_and(|id| id.starts_with(name))
+    };
+    let entries = api.list_all_containers(&[("id", &[id])]).await?;
+    let mut names = entries
+        .into_iter()
+        .filter_map(|entry| entry.summary.network_settings?.networks)
+        .flat_map(HashMap::into_keys);
+    Ok(names.any(|name| networks.iter().any(|network| is_named(network, &name))))
+}
+
+/// Connects a stopped container to the network `name` again, with its old endpoint settings and
+/// `mac`. Does nothing if it is not in that network.
+async fn reconnect_container(
+    api: &mut EngineApiClient,
+    name: &str,
+    container: String,
+    mac: Option<String>,
+) -> EngineApiResult<ChangeOutcome> {
+    let settings = api.inspect_container(&container).await?.network_settings;
+    let Some(mut endpoint) = settings.and_then(|settings| settings.networks?.remove(name)) else {
+        return Ok(ChangeOutcome::Done);
+    };
+    endpoint.network_id = None;
+    endpoint.mac_address = mac;
+
+    let request = NetworkConnectRequest {
+        container,
+        endpoint_config: Some(endpoint),
+    };
+    let response = api.request_object(async |client| client.connect_network(name, request).await);
+    ChangeOutcome::from_response(response.await)
 }

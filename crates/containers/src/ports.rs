@@ -1,6 +1,6 @@
 //! The ports that a Docker container publishes (`docker run -p`, `-P`).
 
-use bollard::models::{ContainerInspectResponse, PortBinding};
+use bollard::models::{ContainerInspectResponse, HostConfig, PortBinding};
 use serde::Deserialize;
 
 /// One published port of a container, as Docker passes it to a driver (`PortBinding` in moby's
@@ -20,6 +20,9 @@ pub struct DockerPortBinding {
     pub host_port_end: u16,
 }
 
+const IPPROTO_TCP: u8 = 6;
+const IPPROTO_UDP: u8 = 17;
+
 impl DockerPortBinding {
     /// Converts a binding from the API, where the container's port is a string such as `80/tcp`.
     fn parse(container_port: &str, binding: &PortBinding) -> Option<Self> {
@@ -35,8 +38,8 @@ impl DockerPortBinding {
 
         Some(Self {
             proto: match protocol {
-                "tcp" => 6,
-                "udp" => 17,
+                "tcp" => IPPROTO_TCP,
+                "udp" => IPPROTO_UDP,
                 _ => return None,
             },
             port: port.parse().ok()?,
@@ -53,33 +56,36 @@ pub(super) fn list_port_bindings(container: &ContainerInspectResponse) -> Vec<Do
         return Vec::new();
     };
 
-    let explicit_bindings = |container_port: &str| {
-        host_config
-            .port_bindings
-            .as_ref()?
-            .get(container_port)?
-            .as_ref()
-    };
+    // `-p` publishes ports explicitly.
     let mut bindings = Vec::new();
     for (container_port, host_bindings) in host_config.port_bindings.iter().flatten() {
-        bindings.extend(
-            host_bindings
-                .iter()
-                .flatten()
-                .filter_map(|binding| DockerPortBinding::parse(container_port, binding)),
-        );
+        for binding in host_bindings.iter().flatten() {
+            bindings.extend(DockerPortBinding::parse(container_port, binding));
+        }
     }
 
-    if host_config.publish_all_ports == Some(true) {
-        let unbound_ports = container
-            .config
-            .iter()
-            .flat_map(|config| config.exposed_ports.iter().flatten())
-            .filter(|port| explicit_bindings(port).is_none_or(Vec::is_empty));
-        bindings.extend(
-            unbound_ports
-                .filter_map(|port| DockerPortBinding::parse(port, &PortBinding::default())),
-        );
+    // `-P` publishes the other exposed ports, each on any free port.
+    if host_config.publish_all_ports == Some(true)
+        && let Some(config) = &container.config
+    {
+        let any_host_port = PortBinding::default();
+        for port in config.exposed_ports.iter().flatten() {
+            if explicit_bindings(host_config, port).is_none_or(<[PortBinding]>::is_empty) {
+                bindings.extend(DockerPortBinding::parse(port, &any_host_port));
+            }
+        }
     }
     bindings
+}
+
+/// Returns the bindings that `-p` gives to one of the container's ports.
+fn explicit_bindings<'a>(
+    host_config: &'a HostConfig,
+    container_port: &str,
+) -> Option<&'a [PortBinding]> {
+    host_config
+        .port_bindings
+        .as_ref()?
+        .get(container_port)?
+        .as_deref()
 }

@@ -27,6 +27,7 @@ const SIGNAL_EXIT_CODE_BASE: i64 = 128;
 /// The exit codes that stopping a container can cause: a clean exit, SIGKILL and SIGTERM.
 const STOP_EXIT_CODES: [i64; 3] = [0, SIGNAL_EXIT_CODE_BASE + 9, SIGNAL_EXIT_CODE_BASE + 15];
 
+/// Whether a container runs as intended, and if not, why.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ContainerRunState {
     /// The container is a short-lived job or is still starting, so it counts as neither running nor
@@ -57,22 +58,24 @@ impl EngineClient {
     ) -> Result<ContainerRunState> {
         let inspected =
             self.run_request(id, interrupt, async |api| api.inspect_container(id).await)?;
-        // Only Docker's config file records whether a user stopped the container.
-        let read_manually_stopped = || {
-            let containers_dir = Path::new(inspected.hostname_path.as_ref()?)
-                .parent()?
-                .parent()?;
-            let file = std::fs::read(containers_dir.join(id).join("config.v2.json")).ok()?;
-            let config: serde_json::Value = serde_json::from_slice(&file).ok()?;
-            config["HasBeenManuallyStopped"].as_bool()
-        };
-
+        let manually_stopped = read_manually_stopped(&inspected, id);
         Ok(classify_run_state(
             &inspected,
-            read_manually_stopped(),
+            manually_stopped,
             OffsetDateTime::now_utc(),
         ))
     }
+}
+
+/// Reads whether a user stopped the container, which only Docker's config file records.
+fn read_manually_stopped(inspected: &ContainerInspectResponse, id: &str) -> Option<bool> {
+    // The hostname file is `CONTAINERS_DIR/ID/hostname`.
+    let containers_dir = Path::new(inspected.hostname_path.as_ref()?)
+        .parent()?
+        .parent()?;
+    let file = std::fs::read(containers_dir.join(id).join("config.v2.json")).ok()?;
+    let config: serde_json::Value = serde_json::from_slice(&file).ok()?;
+    config["HasBeenManuallyStopped"].as_bool()
 }
 
 /// Classifies an inspected container. `manually_stopped` is Docker's record of whether a user
@@ -109,30 +112,68 @@ fn classify_run_state(
         return ContainerRunState::Paused;
     }
     if container.pid.is_some() {
+        // The start is in the future if the clock has been set back since.
         let uptime_secs = started.map_or(0, |time| (now - time).whole_seconds().abs());
         let failed_checks = state.health.and_then(|health| health.failing_streak);
         return classify_running(container.health, failed_checks, restarts, uptime_secs);
     }
 
-    // The container is not running, so decide whether it has failed. A server is expected to keep
-    // running. Any other container may be a short-lived job, whose failure the user who started it
-    // already sees.
     let host_config = inspected.host_config.as_ref();
     let policy = host_config.and_then(|config| config.restart_policy.as_ref()?.name);
-    let is_server =
-        has_ports_or_services || matches!(policy, Some(Policy::ALWAYS | Policy::UNLESS_STOPPED));
-    let has_failed = is_server
-        || exit_code > SIGNAL_EXIT_CODE_BASE
-        || exit_code != 0 && (container.health.is_some() || restarts > 0);
+    let always_restarts = matches!(policy, Some(Policy::ALWAYS | Policy::UNLESS_STOPPED));
     let looks_stopped = STOP_EXIT_CODES.contains(&exit_code) && state.oom_killed != Some(true);
+    let stopped = StoppedContainer {
+        exit_code,
+        start_error: state.error.filter(|error| !error.is_empty()),
+        has_ever_started: started.is_some(),
+        was_stopped_by_user: manually_stopped.unwrap_or(looks_stopped),
+        is_server: has_ports_or_services || always_restarts,
+        has_health_check_or_restarts: container.health.is_some() || restarts > 0,
+    };
+    stopped.classify()
+}
 
-    match state.error {
-        Some(error) if has_failed && !error.is_empty() => ContainerRunState::CannotStart(error),
-        _ if started.is_none() => ContainerRunState::Transient,
-        _ if manually_stopped.unwrap_or(looks_stopped) => ContainerRunState::Stopped,
-        _ if has_failed => ContainerRunState::Exited(exit_code),
-        _ if exit_code == 0 => ContainerRunState::Transient,
-        _ => ContainerRunState::Stopped,
+/// The facts that decide the state of a container that is not running.
+struct StoppedContainer {
+    exit_code: i64,
+    start_error: Option<String>,
+    has_ever_started: bool,
+    was_stopped_by_user: bool,
+    /// Whether the container is expected to keep running.
+    is_server: bool,
+    has_health_check_or_restarts: bool,
+}
+
+impl StoppedContainer {
+    /// Returns whether the container's end deserves a report. A server's always does. Any other
+    /// container may be a short-lived job, whose failure the user who started it already sees.
+    fn is_worth_reporting(&self) -> bool {
+        let was_killed_by_signal = self.exit_code > SIGNAL_EXIT_CODE_BASE;
+        let failed_despite_supervision = self.exit_code != 0 && self.has_health_check_or_restarts;
+        self.is_server || was_killed_by_signal || failed_despite_supervision
+    }
+
+    fn classify(self) -> ContainerRunState {
+        let is_worth_reporting = self.is_worth_reporting();
+        if is_worth_reporting && let Some(error) = self.start_error {
+            return ContainerRunState::CannotStart(error);
+        }
+        if !self.has_ever_started {
+            return ContainerRunState::Transient;
+        }
+        if self.was_stopped_by_user {
+            return ContainerRunState::Stopped;
+        }
+        if is_worth_reporting {
+            return ContainerRunState::Exited(self.exit_code);
+        }
+
+        // This is a job that has finished, or has failed in front of its user.
+        if self.exit_code == 0 {
+            ContainerRunState::Transient
+        } else {
+            ContainerRunState::Stopped
+        }
     }
 }
 
@@ -168,12 +209,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_should_run_and_does_not_has_failed() {
+    fn containers_are_classified_by_state_policy_and_restarts() {
         let running = || json!({"Running": true, "Pid": 7});
         let exited = |exit_code: u8| json!({"ExitCode": exit_code});
         let unhealthy = |streak: u8| json!({"Running": true, "Pid": 7, "Health": {"Status": "unhealthy", "FailingStreak": streak}});
         let start_failed = || json!({"ExitCode": 128, "Error": "port"});
 
+        // The columns are the restart policy, the restart count, the uptime in seconds, the state,
+        // whether a user stopped the container, and the expected result.
         #[rustfmt::skip]
         let table = [
             ("always", 0, 60, running(), None, Running( None)),

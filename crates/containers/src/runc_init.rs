@@ -15,56 +15,85 @@ const RUNC_INIT_PROCESS_NAME: &[u8] = b"runc:[2:INIT]";
 
 /// The length of a container's short id, as `docker ps` shows it.
 pub const SHORT_ID_LEN: usize = 12;
+const FULL_ID_LEN: usize = 64;
 
 /// Returns whether `text` has the form of a full container id.
 pub(super) fn is_full_container_id(text: &str) -> bool {
-    text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+    text.len() == FULL_ID_LEN && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// The processes whose name does not start with `runc`, which later scans can skip. None of them
-/// can become a runc init process, because that is named `runc:[1:CHILD]` from the start. Each
-/// entry is a PID and its /proc inode; the inode changes when a PID is reused.
-static NON_RUNC_PROCESS_CACHE: Mutex<BTreeSet<(u32, u64)>> = Mutex::new(BTreeSet::new());
+/// Identifies a process. The inode of its /proc directory changes when the PID is reused.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ProcessId {
+    pid: u32,
+    inode: u64,
+}
+
+/// A runc init process, which waits to start its container's entrypoint.
+struct WaitingInit {
+    pid: u32,
+    container_id: String,
+}
+
+/// The processes whose name does not start with `runc`. Later scans skip them, because the process
+/// that becomes a runc init has such a name from its start (`runc:[1:CHILD]`).
+static NON_RUNC_PROCESS_CACHE: Mutex<BTreeSet<ProcessId>> = Mutex::new(BTreeSet::new());
 
 /// Returns the short ids of the containers that runc has created but not yet started, ordered by
 /// when Docker appears to have begun connecting them.
 pub fn list_starting_container_ids() -> Vec<String> {
     let mut non_runc_cache = lock_ignoring_poison(&NON_RUNC_PROCESS_CACHE);
-    let processes: BTreeSet<(u32, u64)> = fs::read_dir("/proc")
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.ino())))
-        .collect();
+    let mut waiting = find_waiting_inits(&mut non_runc_cache);
 
+    // Keep one entry for consecutive processes of the same container.
+    waiting.dedup_by(|a, b| a.container_id == b.container_id);
+    // Sort by the time at which connecting began, with containers that have not begun last.
+    waiting.sort_by_cached_key(|WaitingInit { pid, .. }| {
+        let since = connect_timestamp_from_hosts_mtime(Path::new(&format!("/proc/{pid}/root")));
+        (since.is_none(), since)
+    });
+    waiting.into_iter().map(|init| init.container_id).collect()
+}
+
+/// Returns the runc init processes in PID order. Replaces `non_runc_cache` with the current
+/// processes that are not runc's.
+fn find_waiting_inits(non_runc_cache: &mut BTreeSet<ProcessId>) -> Vec<WaitingInit> {
     let mut waiting = Vec::new();
     let mut non_runc = BTreeSet::new();
-    for (pid, inode) in processes {
-        if non_runc_cache.contains(&(pid, inode)) {
-            non_runc.insert((pid, inode));
+    for process in list_processes() {
+        if non_runc_cache.contains(&process) {
+            non_runc.insert(process);
             continue;
         }
+        let pid = process.pid;
         let Some(name) = read_process_name(pid) else {
             continue;
         };
 
         if !name.starts_with(b"runc") {
-            non_runc.insert((pid, inode));
+            non_runc.insert(process);
         } else if name == RUNC_INIT_PROCESS_NAME
-            && let Some(id) = container_id_of_pid(pid)
+            && let Some(container_id) = container_id_of_pid(pid)
         {
-            waiting.push((pid, id));
+            waiting.push(WaitingInit { pid, container_id });
         }
     }
-    *non_runc_cache = non_runc;
 
-    waiting.dedup_by(|(_, a), (_, b)| a == b);
-    // Sort by the time at which connecting began, with containers that have not begun last.
-    waiting.sort_by_cached_key(|(pid, _)| {
-        let since = connect_timestamp_from_hosts_mtime(Path::new(&format!("/proc/{pid}/root")));
-        (since.is_none(), since)
-    });
-    waiting.into_iter().map(|(_, id)| id).collect()
+    *non_runc_cache = non_runc;
+    waiting
+}
+
+fn list_processes() -> BTreeSet<ProcessId> {
+    let Ok(entries) = fs::read_dir("/proc") else {
+        return BTreeSet::new();
+    };
+    let to_process = |entry: fs::DirEntry| {
+        Some(ProcessId {
+            pid: entry.file_name().to_str()?.parse().ok()?,
+            inode: entry.ino(),
+        })
+    };
+    entries.flatten().filter_map(to_process).collect()
 }
 
 /// Returns when Docker began connecting the container with this root directory, or `None` if it has
@@ -91,6 +120,6 @@ fn read_process_name(pid: u32) -> Option<Vec<u8>> {
 fn container_id_of_pid(pid: u32) -> Option<String> {
     let cgroup = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
     let mut words = cgroup.split(|c: char| !c.is_ascii_hexdigit());
-    let id = words.find(|word| word.len() == 64)?;
+    let id = words.find(|word| word.len() == FULL_ID_LEN)?;
     id.get(..SHORT_ID_LEN).map(Into::into)
 }

@@ -1,9 +1,10 @@
 //! A container's configuration document in Podman's database (`ContainerConfig` in
 //! libpod/container_config.go).
 //!
-//! The format is private to Podman. A document is rejected if it lacks a field that Podman always
-//! writes: other fields may have been renamed too, and a renamed `labels` would be read as "no
-//! access lists".
+//! The format is private to Podman, so fields may be renamed. That is dangerous for `labels`: the
+//! container would seem to have no access lists, the labels that restrict its traffic. So a
+//! document is rejected if it lacks a field that Podman always writes, or has such labels in an
+//! unknown field.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -90,7 +91,8 @@ impl PodmanContainerConfig {
 
     /// Returns whether this Podman container configuration appears to have the expected format. It
     /// must name an image or a root file system, and have no access list or service label in an
-    /// unknown field. A missing field does not reveal a rename, because Podman omits empty fields.
+    /// unknown field. That search is needed because Podman omits empty fields, so a missing
+    /// `labels` is normal.
     fn has_known_format(&self) -> bool {
         let has_root = !self.image.is_empty() || !self.rootfs.is_empty();
         let mut unread = self.unread.values().chain(self.spec.unread.values());
@@ -119,10 +121,7 @@ pub(super) fn parse_own_and_netns_sharer_configs(
     let mut configs = Vec::new();
     for key in ["id", "netNsCtr"] {
         for (offset, _) in text.match_indices(&format!(r#""{key}":"{id}""#)) {
-            let begin = text[..offset].rfind(CONFIG_JSON_PREFIX).unwrap_or(offset);
-            let mut documents = serde_json::Deserializer::from_str(&text[begin..]).into_iter();
-            let document: Option<PodmanContainerConfig> = documents.next().and_then(Result::ok);
-            if let Some(config) = document
+            if let Some(config) = parse_document_around(text, offset)
                 && config.has_known_format()
             {
                 configs.push(config);
@@ -130,6 +129,15 @@ pub(super) fn parse_own_and_netns_sharer_configs(
         }
     }
     configs
+}
+
+/// Parses the document that contains the position `offset`, ignoring the text after its end. If no
+/// document starts before `offset`, tries to parse from there, which fails.
+fn parse_document_around(text: &str, offset: usize) -> Option<PodmanContainerConfig> {
+    let begin = text[..offset].rfind(CONFIG_JSON_PREFIX).unwrap_or(offset);
+    let mut documents =
+        serde_json::Deserializer::from_str(&text[begin..]).into_iter::<PodmanContainerConfig>();
+    documents.next()?.ok()
 }
 
 #[cfg(test)]

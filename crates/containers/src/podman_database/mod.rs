@@ -2,7 +2,11 @@
 //!
 //! Podman passes neither to a plugin, and cannot be queried, because it keeps the container locked
 //! until the plugin has responded. Both database formats, SQLite and BoltDB, store each container's
-//! configuration as one JSON document.
+//! configuration as one JSON document. Start at `read_container_labels_and_dns`.
+//!
+//! An *access list* is a label that restricts the container's traffic, so losing one is an error.
+//! Labels that grant something are *distrusted* if they come from the image. netpipe's *OCI hook*
+//! is a program that the runtime calls, whereas a Compose `pre_start` *hook* is a container.
 
 mod config;
 mod sqlite;
@@ -48,23 +52,21 @@ struct ContainerSearch {
     /// The containers that share the searched container's network namespace, such as the members of
     /// its pod.
     netns_sharers: Vec<PodmanContainerConfig>,
-    /// Whether the container's database was found. With `static_dir` set, the default location may
-    /// hold an unused database.
-    is_read: bool,
+    /// Whether any database file could be read.
+    has_read_a_file: bool,
     /// Whether the container's id appears in any database, even in an unknown format.
     is_mentioned: bool,
     /// Whether the name of an access list or service label appears anywhere in the databases.
     has_labels: bool,
+    /// Whether the container is a `podman build` step, which has an id of a different form, has no
+    /// labels, and is not in any database.
+    is_build_step: bool,
     /// The candidate Podman storage directories.
     roots: Vec<PathBuf>,
 }
 
-fn find_parent_pid(pid: u32) -> Option<u32> {
-    let stat = procfile::read(format!("/proc/{pid}/stat")).ok()?;
-    let (_, after_command) = stat.rsplit_once(") ")?;
-    // The command name is followed by the state, and then by the parent's PID (proc_pid_stat(5)).
-    after_command.split(' ').nth(1)?.parse().ok()
-}
+/// A `warn` callback for warnings that need no report.
+fn ignore_warning(_message: &str) {}
 
 /// Returns the container for which Podman has invoked this process as a plugin, or `None` if the
 /// caller is not Podman. A caller with a different executable name counts as Podman if `id` appears
@@ -73,38 +75,39 @@ pub fn find_container_if_podman_calls(id: &str, warn: &dyn Fn(&str)) -> Option<R
     let parent = std::os::unix::process::parent_id();
     // Check the grandparent too, because Podman runs its plugins through netavark.
     let callers = Vec::from_iter(std::iter::once(parent).chain(find_parent_pid(parent)));
-    let is_podman = |pid: &u32| {
-        let program = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
-        let name = program.file_name().and_then(|name| name.to_str());
-        // Match a substring, because Nix names the executable `.podman-wrapped`.
-        name.is_some_and(|name| name.contains("podman"))
+    let roots = match callers
+        .iter()
+        .copied()
+        .find(|pid| is_podman_executable(*pid))
+    {
+        Some(podman) => find_storage_roots(podman),
+        None => find_roots_mentioning(id, &callers)?,
     };
+    Some(read_container_labels_and_dns(roots, id, warn))
+}
 
-    if let Some(podman) = callers.iter().copied().find(is_podman) {
-        return Some(read_container_labels_and_dns(
-            find_storage_roots(podman),
-            id,
-            warn,
-        ));
-    }
+fn is_podman_executable(pid: u32) -> bool {
+    let program = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
+    let name = program.file_name().and_then(|name| name.to_str());
+    // Match a substring, because Nix names the executable `.podman-wrapped`.
+    name.is_some_and(|name| name.contains("podman"))
+}
 
-    let mut roots = Vec::from_iter(callers.into_iter().flat_map(find_storage_roots));
+/// Returns the storage directories that `callers` would have if they were Podman, provided that a
+/// database there has the container `id`.
+fn find_roots_mentioning(id: &str, callers: &[u32]) -> Option<Vec<PathBuf>> {
+    let mut roots = Vec::from_iter(callers.iter().copied().flat_map(find_storage_roots));
     roots.dedup();
     let mut search = ContainerSearch {
         roots,
         ..ContainerSearch::default()
     };
     search.search_all_databases(id);
-    if !search.is_mentioned || !is_full_container_id(id) {
-        return None;
-    }
-    Some(read_container_labels_and_dns(search.roots, id, warn))
+    (search.is_mentioned && is_full_container_id(id)).then_some(search.roots)
 }
 
 /// Reads the container with this id from the first Podman storage directory in `roots` that has it.
-/// If it is not found, returns a placeholder. That is an error instead if the databases contain
-/// access list or service labels, because they might be this container's. The links that netpipe's
-/// OCI hook adds count as one network in the result.
+/// If it is not found, returns a placeholder, or fails if that might lose an access list.
 pub(super) fn read_container_labels_and_dns(
     roots: Vec<PathBuf>,
     id: &str,
@@ -119,7 +122,7 @@ pub(super) fn read_container_labels_and_dns(
         warn(&text);
     };
 
-    if !search.is_read {
+    if !search.has_found_database() {
         warn(&format!(
             "cannot find Podman's database, so labels such as {IN_LABEL} have no effect; \
              {USE_NETWORK_OPTIONS_HINT}, or as annotations with a device"
@@ -127,27 +130,25 @@ pub(super) fn read_container_labels_and_dns(
     }
 
     let Some(config) = &search.config else {
-        let error = Error::failed("cannot read the container's labels in Podman's database");
-        return if search.has_labels {
-            Err(error.with_hint(
+        if search.may_hide_labels() {
+            let error = Error::failed("cannot read the container's labels in Podman's database");
+            return Err(error.with_hint(
                 "try again; if this persists, netpipe does not know this version of Podman",
-            ))
-        } else {
-            Ok(Container::placeholder_for_unreadable(id))
-        };
+            ));
+        }
+        return Ok(Container::placeholder_for_unreadable(id));
     };
 
-    let own_labels = search.effective_labels(config, &warn)?;
-    search.reject_pod_member_access_lists(config, &own_labels)?;
-    let mut labels = EngineLabels::from_container_labels(own_labels, PodmanLabels::new());
-    if let Some(service_labels) = search.read_hook_service_labels(config)? {
-        labels.inherit_hook_service_labels(&service_labels);
-    }
+    let labels = search.resolve_labels(config, &warn)?;
+    Ok(config_to_container(config, labels))
+}
 
+fn config_to_container(config: &PodmanContainerConfig, labels: EngineLabels) -> Container {
+    // The links that netpipe's OCI hook adds count as one network.
     let has_oci_hook = config.spec.annotations.contains_key(ATTACH_LABEL);
     let networks = config.count_networks() + usize::from(has_oci_hook);
 
-    Ok(Container {
+    Container {
         labels,
         hostname: config.spec.hostname.clone(),
         health: config
@@ -162,37 +163,55 @@ pub(super) fn read_container_labels_and_dns(
             .chain(&config.spec.mounts)
             .any(OciMount::is_writable_data_volume),
         ..Container::new(config.id.clone(), &config.name, 0)
-    })
+    }
 }
 
 impl ContainerSearch {
     fn search_with_retries(roots: Vec<PathBuf>, id: &str) -> Self {
         let mut search = Self {
             roots,
+            is_build_step: !is_full_container_id(id),
             ..Self::default()
         };
-        // A `podman build` step has an id of a different form, and is not in any database.
-        let is_build_step = !is_full_container_id(id);
 
         // Retry, because another Podman process may be writing to the database.
         for delay_ms in [0, 20, 200] {
             std::thread::sleep(Duration::from_millis(delay_ms));
             search.search_all_databases(id);
-            if search.config.is_some() || !search.has_labels || is_build_step {
+            if search.config.is_some() || !search.may_hide_labels() {
                 break;
             }
         }
-
-        if is_build_step {
-            // A `podman build` step has no labels, so labels elsewhere in the database must not
-            // make its lookup fail.
-            search.has_labels = false;
-        } else if search.config.is_none() {
-            // The container was not found, so the databases read may not be the ones that Podman
-            // uses. Report Podman's database as not found.
-            search.is_read = false;
-        }
         search
+    }
+
+    /// Returns whether a database that Podman really uses was read. A file that lacks the container
+    /// proves nothing: with `static_dir` set, the default location may hold an unused database.
+    fn has_found_database(&self) -> bool {
+        self.has_read_a_file && (self.config.is_some() || self.is_build_step)
+    }
+
+    /// Returns whether the container might have an access list or service label, although its
+    /// configuration was not found.
+    fn may_hide_labels(&self) -> bool {
+        self.has_labels && !self.is_build_step
+    }
+
+    /// Returns the labels that apply to the container: its own, and those that it inherits if it is
+    /// a Compose hook.
+    fn resolve_labels(
+        &self,
+        config: &PodmanContainerConfig,
+        warn: &dyn Fn(&str),
+    ) -> Result<EngineLabels> {
+        let own_labels = self.effective_labels(config, warn)?;
+        self.reject_pod_member_access_lists(config, &own_labels)?;
+
+        let mut labels = EngineLabels::from_container_labels(own_labels, PodmanLabels::new());
+        if let Some(service_labels) = self.read_hook_service_labels(config)? {
+            labels.inherit_hook_service_labels(&service_labels);
+        }
+        Ok(labels)
     }
 
     /// If the container is a Compose `pre_start` hook, returns the labels of its service's container.
@@ -212,7 +231,7 @@ impl ContainerSearch {
             return Ok(None);
         };
 
-        let labels = self.effective_labels(&service, &|_| ())?;
+        let labels = self.effective_labels(&service, &ignore_warning)?;
         Ok(Some(EngineLabels::from_container_labels(
             labels,
             PodmanLabels::new(),
@@ -236,7 +255,7 @@ impl ContainerSearch {
         let Ok(bytes) = file::read_first_bytes(file, MAX_DATABASE_BYTES) else {
             return;
         };
-        self.is_read = true;
+        self.has_read_a_file = true;
 
         // SQLite splits a long row across pages, so rows must be reassembled. BoltDB stores each
         // value contiguously.
@@ -248,16 +267,7 @@ impl ContainerSearch {
 
         for row in &rows {
             let text = String::from_utf8_lossy(row);
-            if text.contains(id) {
-                self.is_mentioned = true;
-            }
-            if [IN_LABEL, OUT_LABEL, SERVICE_LABEL]
-                .iter()
-                .any(|label| text.contains(label))
-            {
-                self.has_labels = true;
-            }
-
+            self.note_mentions(&text, id);
             for config in parse_own_and_netns_sharer_configs(&text, id) {
                 if config.id == id {
                     self.config = Some(config);
@@ -270,6 +280,14 @@ impl ContainerSearch {
         }
     }
 
+    /// Searches a row as plain text, which works even if its format is unknown.
+    fn note_mentions(&mut self, text: &str, id: &str) {
+        self.is_mentioned |= text.contains(id);
+        self.has_labels |= [IN_LABEL, OUT_LABEL, SERVICE_LABEL]
+            .iter()
+            .any(|label| text.contains(label));
+    }
+
     /// Fails if `config` is a pod's infra container, and a member of the pod has an access list
     /// that differs from `labels`.
     fn reject_pod_member_access_lists(
@@ -280,7 +298,7 @@ impl ContainerSearch {
         let is_member =
             |sharer: &&PodmanContainerConfig| config.is_infra && sharer.pod == config.pod;
         for member in self.netns_sharers.iter().filter(is_member) {
-            let member_labels = self.effective_labels(member, &|_| ())?;
+            let member_labels = self.effective_labels(member, &ignore_warning)?;
             let differs = |(name, list): &(&String, &String)| {
                 is_access_list_label(name)
                     && !is_marked_as_image_label(name)
@@ -300,8 +318,8 @@ impl ContainerSearch {
     }
 
     /// Returns the container's labels and annotations, without those inherited from its image. If
-    /// the image is needed but cannot be read, warns and returns no labels. That is an error
-    /// instead if the container has an access list, service or discovery label.
+    /// the image is needed but cannot be read, warns and returns no labels, or fails if one is
+    /// essential.
     fn effective_labels(
         &self,
         config: &PodmanContainerConfig,
@@ -312,16 +330,19 @@ impl ContainerSearch {
         remove_unsupported_and_warn(&mut labels, AttachEntryPointKind::Podman, warn);
         annotations.retain(|name, _| is_netpipe_label(name));
         // Do not warn about unsupported annotations, because the OCI hook validates them.
-        remove_unsupported_and_warn(&mut annotations, AttachEntryPointKind::Podman, &|_| ());
+        remove_unsupported_and_warn(
+            &mut annotations,
+            AttachEntryPointKind::Podman,
+            &ignore_warning,
+        );
 
         let names = || labels.keys().chain(annotations.keys());
         let may_be_from_image = names().any(|name| is_distrusted_from_image(name));
-        let has_essential_label = names().any(|name| {
-            is_access_list_label(name) || name == SERVICE_LABEL || name == DISCOVERY_LABEL
-        });
-
+        let has_essential_label = names().any(|name| is_essential_label(name));
         // A `--rootfs` container has no image.
-        if !config.image.is_empty() && may_be_from_image {
+        let must_check_image = may_be_from_image && !config.image.is_empty();
+
+        if must_check_image {
             let image_files = match self.read_image_metadata(&config.image) {
                 Ok(files) => files,
                 Err(error) if has_essential_label => return Err(error),
@@ -366,6 +387,11 @@ impl ContainerSearch {
     }
 }
 
+/// Returns whether a container must not start without this label taking effect.
+fn is_essential_label(name: &str) -> bool {
+    is_access_list_label(name) || name == SERVICE_LABEL || name == DISCOVERY_LABEL
+}
+
 /// Strips the labels or annotations in `entries` that are inherited from the image. An entry is
 /// inherited if one of `image_files` has the same name and value in the object at `json_pointer`.
 fn strip_entries_of_image(entries: &mut PodmanLabels, image_files: &[Value], json_pointer: &str) {
@@ -375,6 +401,13 @@ fn strip_entries_of_image(entries: &mut PodmanLabels, image_files: &[Value], jso
             .filter_map(|file| file.pointer(json_pointer)?.get(name));
         image_values.any(|value| value.as_str() == Some(label_value))
     });
+}
+
+fn find_parent_pid(pid: u32) -> Option<u32> {
+    let stat = procfile::read(format!("/proc/{pid}/stat")).ok()?;
+    let (_, after_command) = stat.rsplit_once(") ")?;
+    // The command name is followed by the state, and then by the parent's PID (proc_pid_stat(5)).
+    after_command.split(' ').nth(1)?.parse().ok()
 }
 
 /// Returns the candidate storage directories of the Podman process with this PID. Its options and

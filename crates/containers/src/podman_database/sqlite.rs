@@ -15,6 +15,9 @@ const RESERVED_BYTES_OFFSET: usize = 20;
 const CELL_COUNT_FIELD: Range<usize> = 3..5;
 const LEAF_HEADER_BYTES: usize = 8;
 
+/// The size of a page number, with which an overflow page starts.
+const PAGE_NUMBER_BYTES: usize = 4;
+
 /// The maximum size of a row. Larger rows are skipped.
 const MAX_ROW_BYTES: usize = 4 << 20;
 
@@ -40,43 +43,54 @@ impl<'d> SqliteReader<'d> {
         })
     }
 
-    /// Iterates over the rows in the table leaf pages, except the file's first page.
+    /// Iterates over the rows in the table leaf pages, from the last page to the second.
     pub fn rows(&self) -> impl Iterator<Item = Vec<u8>> {
         self.pages
             .iter()
             .rev()
+            .copied()
             .filter(|page| page.first() == Some(&TABLE_LEAF_PAGE_TYPE))
-            .flat_map(|page| {
-                let cell_count = read_big_endian(&page[CELL_COUNT_FIELD]);
-                let cell_offsets = page[LEAF_HEADER_BYTES..].chunks_exact(2).take(cell_count);
-                cell_offsets.filter_map(|offset| page.get(read_big_endian(offset)..))
-            })
+            .flat_map(cells_of_leaf_page)
             .filter_map(|cell| self.read_row(cell))
     }
 
     /// Returns the concatenated column values of the row in `cell`.
+    ///
+    /// A cell has the payload's length, the row id, the first part of the payload, and the number of
+    /// an overflow page if there is more. The payload is a header, which starts with its own length,
+    /// and then the values.
     fn read_row(&self, cell: &[u8]) -> Option<Vec<u8>> {
-        let (length, rest) = read_varint(cell).filter(|(length, _)| *length <= MAX_ROW_BYTES)?;
-        let (_row_id, rest) = read_varint(rest)?;
-        let (local_payload, rest) = rest.split_at_checked(self.payload_bytes_in_leaf(length)?)?;
+        let (length, after_length) = read_varint(cell)?;
+        if length > MAX_ROW_BYTES {
+            return None;
+        }
+        let (_row_id, payload) = read_varint(after_length)?;
+        let (local_payload, overflow_link) =
+            payload.split_at_checked(self.payload_bytes_in_leaf(length)?)?;
+
         let (header_bytes, _) = read_varint(local_payload)?;
         let mut values = local_payload.get(header_bytes..)?.to_vec();
-
-        // The rest of the row is in a chain of overflow pages, each of which starts with the number
-        // of the next.
-        let mut overflow_page = rest;
-        while header_bytes + values.len() < length {
-            let page_number = read_big_endian(overflow_page.get(..4)?);
-            overflow_page = self.pages.get(page_number.checked_sub(1)?)?;
-            values.extend(&overflow_page[4..]);
-        }
-
-        values.truncate(length - header_bytes);
+        self.append_overflow(&mut values, length - header_bytes, overflow_link)?;
         Some(values)
     }
 
+    /// Follows a chain of overflow pages until `values` has `total_bytes`. `link` starts with the
+    /// number of the first page, and each page with the number of the next.
+    fn append_overflow(&self, values: &mut Vec<u8>, total_bytes: usize, link: &[u8]) -> Option<()> {
+        let mut link = link;
+        while values.len() < total_bytes {
+            let page_number = read_big_endian(link.get(..PAGE_NUMBER_BYTES)?);
+            let page = *self.pages.get(page_number.checked_sub(1)?)?;
+            values.extend(&page[PAGE_NUMBER_BYTES..]);
+            link = page;
+        }
+        values.truncate(total_bytes);
+        Some(())
+    }
+
     /// Returns how many bytes of a row of this `length` are stored in its leaf page. The formulas
-    /// are from section 1.6.
+    /// are M, X and K of section 1.6. SQLite fills whole overflow pages, and keeps the remainder in
+    /// the leaf if it fits.
     fn payload_bytes_in_leaf(&self, length: usize) -> Option<usize> {
         let usable = self.pages.first()?.len();
         let min_local = (usable - 12) * 32 / 255 - 23;
@@ -85,13 +99,20 @@ impl<'d> SqliteReader<'d> {
             return Some(length);
         }
 
-        let fitting = min_local + (length - min_local) % (usable - 4);
+        let fitting = min_local + (length - min_local) % (usable - PAGE_NUMBER_BYTES);
         Some(if fitting <= max_local {
             fitting
         } else {
             min_local
         })
     }
+}
+
+/// Returns the bytes of `page` from the start of each cell on.
+fn cells_of_leaf_page(page: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let cell_count = read_big_endian(&page[CELL_COUNT_FIELD]);
+    let cell_offsets = page[LEAF_HEADER_BYTES..].chunks_exact(2).take(cell_count);
+    cell_offsets.filter_map(|offset| page.get(read_big_endian(offset)..))
 }
 
 /// Parses a big-endian number of at most four bytes.
@@ -118,10 +139,14 @@ mod tests {
     /// a row, and an overflow page with the other 1,020.
     fn sample_database() -> Vec<u8> {
         let json = r#""id":"abc","dnsServer":["10.1.0.53"]}"#;
+        // A header of two bytes, `abc`, and JSON that is padded to give a payload of 1,200 bytes.
         let row = format!("\x02\x00abc{{{json:>1194}");
         let mut bytes = vec![0; 3 * 1024];
+        // The high byte of the page size.
         bytes[16] = 4;
+        // The leaf has one cell, at its offset 10.
         bytes[1024..1034].copy_from_slice(&[TABLE_LEAF_PAGE_TYPE, 0, 0, 0, 1, 0, 0, 0, 0, 10]);
+        // The length 1,200 as a varint, the row id 1, the payload's start, and overflow page 3.
         let cell = [&[0x89, 0x30, 1], &row.as_bytes()[..180], &[0, 0, 0, 3]].concat();
         bytes[1034..][..cell.len()].copy_from_slice(&cell);
         bytes[2052..].copy_from_slice(&row.as_bytes()[180..]);
@@ -139,12 +164,16 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_being_written_gives_no_longer_row() {
+    fn a_damaged_file_yields_only_rows_of_bounded_size() {
         let valid = sample_database();
-        for offset in (0..24)
-            .chain(1024..1044)
-            .chain(1215..1222)
-            .chain(2048..2052)
+        let file_header = 0..24;
+        let leaf_header_and_cell_start = 1024..1044;
+        let link_to_overflow_page = 1215..1222;
+        let overflow_page_header = 2048..2052;
+        for offset in file_header
+            .chain(leaf_header_and_cell_start)
+            .chain(link_to_overflow_page)
+            .chain(overflow_page_header)
         {
             assert!(
                 SqliteReader::new(&valid[..offset]).is_none_or(|reader| reader.rows().count() == 0)

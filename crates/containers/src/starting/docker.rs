@@ -1,4 +1,9 @@
 //! Reads Docker's container files: each container has a directory that contains `config.v2.json`.
+//! Start at `read_starting_container`.
+//!
+//! Docker merges an image's labels into its containers' labels. Those that grant something are
+//! *distrusted* if they come from the image, so the image's own labels are read too. An *access
+//! list* is a label that restricts the container's traffic.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,6 +28,133 @@ const CONFIG_V2_FILE: &str = "config.v2.json";
 /// The file in which netpipe caches the image's relevant labels. It is in the container's
 /// directory, so Docker deletes it with the container.
 const IMAGE_LABELS_CACHE_FILE: &str = "netpipe-image-labels.json";
+
+/// Reads the container that has its files in `directory`.
+pub(super) fn read_starting_container(
+    state: &OciState,
+    oci_config: &OciConfig,
+    directory: &Path,
+) -> Result<StartingContainer> {
+    let file: ConfigV2File = read_json(&directory.join(CONFIG_V2_FILE))?;
+    let containers_dir = directory.parent().unwrap_or(directory);
+    let labels = labels_without_image(&file, containers_dir, &state.bundle)?;
+    // Annotations can be trusted: they come only from `docker run --annotation`, never from the
+    // image.
+    let mut labels = EngineLabels::from_container_labels(labels, state.annotations.clone());
+    inherit_labels_for_pre_start_container(&mut labels, directory, |service| {
+        labels_without_image(
+            &read_json(&service.join(CONFIG_V2_FILE))?,
+            containers_dir,
+            &state.bundle,
+        )
+    })?;
+
+    let generated_resolv_conf = docker_resolv_conf_path(containers_dir, &state.id);
+    Ok(StartingContainer {
+        container: Container {
+            hostname: file.config.hostname,
+            labels,
+            health: file
+                .config
+                .healthcheck
+                .and_then(|healthcheck| healthcheck.initial_health()),
+            networks: file.network_settings.interface_count(),
+            dns: parse_dns_server_addresses(read_hostconfig_json(directory).dns),
+            resolv_conf: (oci_config.resolv_conf_source() == Some(generated_resolv_conf.as_path()))
+                .then_some(generated_resolv_conf),
+            ..Container::new(file.id, &file.name, state.pid.into())
+        },
+        devices: Vec::new(),
+        is_new: !file.has_been_started_before,
+        uses_docker_dns: file.network_settings.has_user_defined_network(),
+        shares_network: oci_config.joins_existing_netns(),
+        network_aliases: NetworkAliases {
+            networks: file.network_settings.networks.unwrap_or_default(),
+        },
+        containers_dir: EngineContainersDir::Docker(containers_dir.to_owned()),
+    })
+}
+
+/// Finds a container's directory. It is below Docker's data root, as are the container's root file
+/// system and mounted files such as /etc/hostname.
+pub(super) fn find_container_dir(id: &str, oci_config: &OciConfig) -> Option<PathBuf> {
+    oci_config
+        .mount_source_ancestors()
+        .flat_map(|path| [path.join("containers").join(id), path.join(id)])
+        .find(|directory| directory.join(CONFIG_V2_FILE).exists())
+}
+
+/// Finds a Docker container by name or full id in its config files. Returns `None` if there is no
+/// such container, or it is being removed and has no config file any more.
+pub(super) fn find_container_in_config_files(
+    containers_dir: &Path,
+    name: &str,
+) -> Result<Option<Container>> {
+    if is_full_container_id(name) {
+        let file = containers_dir.join(name).join(CONFIG_V2_FILE);
+        if !file.exists() {
+            return Ok(None);
+        }
+        return read_container_from_config_v2(&file).map(Some);
+    }
+
+    Ok(fs::read_dir(containers_dir)
+        .or_file_error("look into", containers_dir)?
+        .flatten()
+        .map(|entry| entry.path().join(CONFIG_V2_FILE))
+        .filter_map(|file| read_container_from_config_v2(&file).ok())
+        .find(|container| container.name == name))
+}
+
+fn read_container_from_config_v2(file: &Path) -> Result<Container> {
+    let summary: ConfigV2Summary = read_json(file)?;
+    let ContainerProcessState { running, pid } = summary.state;
+    let pid = if running { pid } else { 0 };
+
+    let mut macs = summary
+        .network_settings
+        .networks
+        .into_iter()
+        .flatten()
+        .filter_map(|(_, network)| network.requested_mac)
+        .chain(summary.config.mac_address);
+    Ok(Container {
+        requested_mac: macs.find_map(|text| text.parse().ok()),
+        ..Container::new(summary.id, &summary.name, pid)
+    })
+}
+
+/// Returns the container's labels without the labels inherited from its image. If the image cannot
+/// be read, fails for a container with a netpipe label, and otherwise drops every label that an
+/// image must not set.
+fn labels_without_image(
+    file: &ConfigV2File,
+    containers_dir: &Path,
+    bundle: &Path,
+) -> Result<BTreeMap<String, String>> {
+    let mut labels = file.config.labels.clone().unwrap_or_default();
+    if !labels.keys().any(|name| is_distrusted_from_image(name)) {
+        return Ok(labels);
+    }
+
+    let has_netpipe_label = labels.keys().any(|name| is_netpipe_label(name));
+    match read_and_cache_image_labels(file, containers_dir, bundle) {
+        Ok(image_labels) => strip_image_labels(&mut labels, |name, value| {
+            image_labels
+                .get(name)
+                .is_some_and(|image_value| image_value == value)
+        }),
+        Err(error) if has_netpipe_label => {
+            return Err(error
+                .with_prefix("cannot distinguish the container's labels from those of its image")
+                .with_hint(
+                    "create the container again, or use `--annotation` instead of the labels",
+                ));
+        }
+        Err(_) => labels.retain(|name, _| !is_distrusted_from_image(name)),
+    }
+    Ok(labels)
+}
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -97,22 +229,13 @@ fn read_hostconfig_json(directory: &Path) -> DockerHostConfig {
     read_json(&directory.join("hostconfig.json")).unwrap_or_default()
 }
 
-/// Finds a container's directory. It is below Docker's data root, as are the container's root file
-/// system and mounted files such as /etc/hostname.
-pub(super) fn find_container_dir(id: &str, bundle: &OciConfig) -> Option<PathBuf> {
-    bundle
-        .mount_source_ancestors()
-        .flat_map(|path| [path.join("containers").join(id), path.join(id)])
-        .find(|directory| directory.join(CONFIG_V2_FILE).exists())
-}
-
 /// Returns whether the container has a netpipe label, including labels from its image. A config
 /// file of unknown format is searched as plain text.
 pub(super) fn has_netpipe_label(directory: &Path) -> bool {
     let file = directory.join(CONFIG_V2_FILE);
     match read_json::<ConfigV2File>(&file) {
-        Ok(config) => {
-            let labels = config.config.labels.unwrap_or_default();
+        Ok(parsed) => {
+            let labels = parsed.config.labels.unwrap_or_default();
             labels.keys().any(|name| is_netpipe_label(name))
         }
         Err(_) => fs::read_to_string(file).is_ok_and(|text| text.contains("\"netpipe.")),
@@ -160,7 +283,7 @@ pub fn read_labels_of_starting_containers(data_root: &Path) -> Vec<Result<Engine
     entries
         .map(|entry| entry.path())
         .filter(|directory| may_be_connecting(directory))
-        .map(|directory| read_labels_including_image(&directory))
+        .map(|directory| read_merged_labels(&directory))
         .collect()
 }
 
@@ -175,9 +298,13 @@ fn may_be_connecting(directory: &Path) -> bool {
     let is_fresh = hosts_time
         .elapsed()
         .is_ok_and(|age| age < MAX_HOSTS_FILE_AGE);
-    // Docker rewrites `config.v2.json` when a container has started or stopped, so it must not be
-    // newer than the hosts file.
-    if !is_fresh || modified_at(CONFIG_V2_FILE).is_none_or(|time| time > hosts_time) {
+    if !is_fresh {
+        return false;
+    }
+
+    // Docker rewrites `config.v2.json` when a container has started or stopped.
+    let is_config_older = modified_at(CONFIG_V2_FILE).is_some_and(|time| time <= hosts_time);
+    if !is_config_older {
         return false;
     }
 
@@ -187,10 +314,10 @@ fn may_be_connecting(directory: &Path) -> bool {
 }
 
 /// Reads the labels of the container in `directory`, including labels inherited from its image.
-fn read_labels_including_image(directory: &Path) -> Result<EngineLabels> {
+fn read_merged_labels(directory: &Path) -> Result<EngineLabels> {
     let read_labels = |directory: &Path| {
-        let config: ConfigV2File = read_json(&directory.join(CONFIG_V2_FILE))?;
-        Ok(config.config.labels.unwrap_or_default())
+        let file: ConfigV2File = read_json(&directory.join(CONFIG_V2_FILE))?;
+        Ok(file.config.labels.unwrap_or_default())
     };
 
     let mut labels = EngineLabels::from_container_labels(read_labels(directory)?, BTreeMap::new());
@@ -228,20 +355,18 @@ struct ImageManifest {
 /// at the container's first start, because the image may be deleted later. With containerd's store,
 /// rebuilding an image deletes the old one.
 fn read_and_cache_image_labels(
-    config: &ConfigV2File,
+    file: &ConfigV2File,
     containers_dir: &Path,
     bundle: &Path,
 ) -> Result<BTreeMap<String, String>> {
-    let cache_file = containers_dir
-        .join(&config.id)
-        .join(IMAGE_LABELS_CACHE_FILE);
+    let cache_file = containers_dir.join(&file.id).join(IMAGE_LABELS_CACHE_FILE);
     if let Ok(labels) = read_json(&cache_file) {
         return Ok(labels);
     }
 
-    let image: ImageMetadata = match &config.image_manifest {
+    let image: ImageMetadata = match &file.image_manifest {
         Some(manifest) => read_containerd_image_config(bundle, &manifest.digest)?,
-        None => read_json(&find_docker_image_file(containers_dir, &config.image)?)?,
+        None => read_json(&find_docker_image_file(containers_dir, &file.image)?)?,
     };
     let mut labels = image.config.labels.unwrap_or_default();
     labels.retain(|name, _| is_distrusted_from_image(name));
@@ -288,128 +413,11 @@ fn read_containerd_image_config(bundle: &Path, manifest: &str) -> Result<ImageMe
 const CONTAINERD_BLOBS_DIR: &str = "io.containerd.content.v1.content/blobs/sha256";
 
 fn digest_to_hex(digest: &str) -> Result<&str> {
+    // A SHA-256 digest has the same form as a container id.
     let hex = digest
         .strip_prefix("sha256:")
         .filter(|hex| is_full_container_id(hex));
     hex.ok_or_else(|| Error::failed("its image has an unknown name"))
-}
-
-/// Returns the container's labels without the labels inherited from its image. If the image cannot
-/// be read, fails for a container with a netpipe label, and otherwise drops every label that an
-/// image must not set.
-fn cache_and_strip_image_labels(
-    config: &ConfigV2File,
-    containers_dir: &Path,
-    bundle: &Path,
-) -> Result<BTreeMap<String, String>> {
-    let mut labels = config.config.labels.clone().unwrap_or_default();
-    if labels.keys().any(|name| is_distrusted_from_image(name)) {
-        match read_and_cache_image_labels(config, containers_dir, bundle) {
-            Ok(image_labels) => strip_image_labels(&mut labels, |name, value| {
-                image_labels
-                    .get(name)
-                    .is_some_and(|image_value| image_value == value)
-            }),
-            Err(_) if !labels.keys().any(|name| is_netpipe_label(name)) => {
-                labels.retain(|name, _| !is_distrusted_from_image(name));
-            }
-            Err(error) => {
-                return Err(error
-                    .with_prefix(
-                        "cannot distinguish the container's labels from those of its image",
-                    )
-                    .with_hint(
-                        "create the container again, or use `--annotation` instead of the labels",
-                    ));
-            }
-        }
-    }
-    Ok(labels)
-}
-
-pub(super) fn read_starting_container(
-    state: &OciState,
-    bundle: &OciConfig,
-    directory: &Path,
-) -> Result<StartingContainer> {
-    let config: ConfigV2File = read_json(&directory.join(CONFIG_V2_FILE))?;
-    let containers_dir = directory.parent().unwrap_or(directory);
-    let labels = cache_and_strip_image_labels(&config, containers_dir, &state.bundle)?;
-    // Annotations can be trusted: they come only from `docker run --annotation`, never from the
-    // image.
-    let mut labels = EngineLabels::from_container_labels(labels, state.annotations.clone());
-    inherit_labels_for_pre_start_container(&mut labels, directory, |service| {
-        cache_and_strip_image_labels(
-            &read_json(&service.join(CONFIG_V2_FILE))?,
-            containers_dir,
-            &state.bundle,
-        )
-    })?;
-
-    let generated_resolv_conf = docker_resolv_conf_path(containers_dir, &state.id);
-    Ok(StartingContainer {
-        container: Container {
-            hostname: config.config.hostname,
-            labels,
-            health: config
-                .config
-                .healthcheck
-                .and_then(|healthcheck| healthcheck.initial_health()),
-            networks: config.network_settings.interface_count(),
-            dns: parse_dns_server_addresses(read_hostconfig_json(directory).dns),
-            resolv_conf: (bundle.resolv_conf_source() == Some(generated_resolv_conf.as_path()))
-                .then_some(generated_resolv_conf),
-            ..Container::new(config.id, &config.name, state.pid.into())
-        },
-        devices: Vec::new(),
-        is_new: !config.has_been_started_before,
-        uses_docker_dns: config.network_settings.has_user_defined_network(),
-        shares_network: bundle.joins_existing_netns(),
-        network_aliases: NetworkAliases {
-            networks: config.network_settings.networks.unwrap_or_default(),
-        },
-        containers_dir: EngineContainersDir::Docker(containers_dir.to_owned()),
-    })
-}
-
-/// Finds a Docker container by name or full id in its config files. Returns `None` if there is no
-/// such container, or it is being removed and has no config file any more.
-pub(super) fn find_container_in_config_files(
-    containers_dir: &Path,
-    name: &str,
-) -> Result<Option<Container>> {
-    if is_full_container_id(name) {
-        let file = containers_dir.join(name).join(CONFIG_V2_FILE);
-        if !file.exists() {
-            return Ok(None);
-        }
-        return read_container_from_config_v2(&file).map(Some);
-    }
-
-    Ok(fs::read_dir(containers_dir)
-        .or_file_error("look into", containers_dir)?
-        .flatten()
-        .map(|entry| entry.path().join(CONFIG_V2_FILE))
-        .filter_map(|file| read_container_from_config_v2(&file).ok())
-        .find(|container| container.name == name))
-}
-
-fn read_container_from_config_v2(file: &Path) -> Result<Container> {
-    let summary: ConfigV2Summary = read_json(file)?;
-    let ContainerProcessState { running, pid } = summary.state;
-    let pid = if running { pid } else { 0 };
-
-    let mut macs = summary
-        .network_settings
-        .networks
-        .into_iter()
-        .flatten()
-        .filter_map(|(_, network)| network.requested_mac)
-        .chain(summary.config.mac_address);
-    Ok(Container {
-        requested_mac: macs.find_map(|text| text.parse().ok()),
-        ..Container::new(summary.id, &summary.name, pid)
-    })
 }
 
 #[cfg(test)]

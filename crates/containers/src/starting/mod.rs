@@ -1,6 +1,9 @@
-//! Reads a container that is currently starting from its engine's files. The engine cannot be
-//! queried, because it keeps the container locked until the hook has finished. A bundle is the
-//! directory with a container's OCI `config.json`.
+//! Reads a container that is currently starting from its engine's files. This serves netpipe's
+//! *hook*, a command that the OCI runtime runs before the container's program. The engine cannot be
+//! queried, because it keeps the container locked until the hook has finished.
+//!
+//! Start at `StartingContainer::from_oci_state_json`. A *bundle* is the directory with a
+//! container's OCI `config.json`, which `OciConfig` holds.
 
 mod docker;
 mod network_aliases;
@@ -32,7 +35,7 @@ pub const MAX_CONTAINER_JSON_BYTES: u64 = 16 << 20;
 #[derive(Debug, Clone)]
 pub struct StartingContainer {
     pub container: Container,
-    /// The networks that the container requests through netpipe's CDI devices.
+    /// The names of the networks that the container requests through netpipe's CDI devices.
     pub devices: Vec<String>,
     /// Whether the container is known never to have run before, and so cannot have been attached
     /// under any name. Always false for Podman.
@@ -50,6 +53,132 @@ pub struct StartingContainer {
 enum EngineContainersDir {
     Docker(PathBuf),
     Podman(PathBuf),
+}
+
+impl StartingContainer {
+    /// Parses the state from an OCI runtime, and reads the container's files from the engine's
+    /// directory.
+    pub fn from_oci_state_json(state: &[u8]) -> Result<Self> {
+        let state: OciState = serde_json::from_slice(state)
+            .or_fail_with(|| "invalid container state".into())
+            .map_err(|error| error.with_hint(CALLED_BY_ENGINES_HINT))?;
+        if state.pid == 0 || !is_full_container_id(&state.id) {
+            let id = escape_and_truncate(&state.id);
+            return Err(Error::failed(format!("container `{id}` has no process"))
+                .with_hint(CALLED_BY_ENGINES_HINT));
+        }
+
+        let config: OciConfig = read_json(&state.bundle.join("config.json"))?;
+        Self::from_engine_files(&state, config)
+    }
+
+    /// Finds the Docker container for which this network namespace was created. Returns `None` if
+    /// there is no such container, or on any error.
+    pub fn find_by_netns_or_none(netns: &Netns) -> Option<Self> {
+        Self::find_by_netns(netns).ok().flatten()
+    }
+
+    /// Finds the Docker container for which this network namespace was created. Returns `None` if
+    /// no such container has a process in it.
+    pub fn find_by_netns(netns: &Netns) -> Result<Option<Self>> {
+        let pids = list_pids_descending()?;
+        let host = Netns::current()?;
+
+        // Try the highest PIDs first, because a starting container's process is among the newest.
+        // Several processes may be in the namespace, such as a running container's children and
+        // sidecars.
+        for pid in pids {
+            if !netns.is_at_path(&proc_pid_path(pid, "ns/net")) {
+                continue;
+            }
+            let Some((id, bundle)) = find_oci_bundle_of_pid(pid, &host) else {
+                continue;
+            };
+            let config: OciConfig = read_json(&bundle.join("config.json"))?;
+            if config.joins_existing_netns() {
+                continue;
+            }
+
+            // Rebuild the state that the runtime would pass to a hook.
+            let state = OciState {
+                id,
+                pid: read_init_pid(&bundle).unwrap_or(pid),
+                bundle,
+                annotations: config.annotations.clone(),
+            };
+            return Self::from_engine_files(&state, config).map(Some);
+        }
+        Ok(None)
+    }
+
+    fn from_engine_files(state: &OciState, config: OciConfig) -> Result<Self> {
+        let mut starting = match docker::find_container_dir(&state.id, &config) {
+            Some(directory) => docker::read_starting_container(state, &config, &directory)?,
+            None => podman::read_starting_container(state, &config)?,
+        };
+
+        starting.container.has_volume = config.mounts.iter().any(OciMount::is_writable_data_volume);
+        starting.devices = config
+            .hooks
+            .create_runtime
+            .into_iter()
+            .filter_map(|hook| network_in_hook_args(&hook))
+            .collect();
+        Ok(starting)
+    }
+
+    /// Recounts a Podman container's networks from its interfaces, ignoring the `excluded` names.
+    pub fn recount_networks_excluding(&mut self, excluded: &[&str]) {
+        if let Some(pid) = self.container.pid {
+            self.container.networks = podman::count_interfaces_excluding(pid, excluded);
+        }
+    }
+
+    /// Returns the file that Docker mounts as /etc/hosts, unless the user mounts a different file.
+    pub fn docker_hosts_file(&self) -> PathBuf {
+        self.containers_dir().join(&self.container.id).join("hosts")
+    }
+
+    pub fn is_docker(&self) -> bool {
+        matches!(self.containers_dir, EngineContainersDir::Docker(_))
+    }
+
+    /// Returns the URL of the container's engine: `configured_url` if it is for that engine, and
+    /// otherwise the engine's default socket. A URL counts as Podman's if it contains `podman`, and
+    /// as Docker's otherwise. The check is needed because both engines read the same CDI file, and
+    /// so pass the same URL.
+    pub fn engine_url(&self, configured_url: Option<String>) -> String {
+        let default_socket = match self.containers_dir {
+            EngineContainersDir::Docker(_) => engine_socket::DOCKER_SOCKET,
+            EngineContainersDir::Podman(_) => engine_socket::PODMAN_SOCKET,
+        };
+        let is_for_this_engine = |url: &String| {
+            let is_docker_url = !url.contains("podman");
+            is_docker_url == self.is_docker()
+        };
+        configured_url
+            .filter(is_for_this_engine)
+            .unwrap_or_else(|| format!("unix://{default_socket}"))
+    }
+
+    /// Returns the directory in which the engine stores its containers' files.
+    pub(super) fn containers_dir(&self) -> &Path {
+        let (EngineContainersDir::Docker(directory) | EngineContainersDir::Podman(directory)) =
+            &self.containers_dir;
+        directory
+    }
+
+    /// Finds a container of the same engine by name or id, using only the engine's files.
+    pub fn find_container(&self, name: &str) -> Result<Container> {
+        if name == self.container.name || name == self.container.id {
+            return Ok(self.container.clone());
+        }
+
+        let container = find_container_on_disk(self.containers_dir(), name)?;
+        let not_found =
+            || Error::not_found(format!("no such container: {}", escape_and_truncate(name)));
+        container.ok_or_else(not_found)
+    }
 }
 
 /// The container state that an OCI runtime passes to a hook (runtime-spec, runtime.md).
@@ -173,134 +302,30 @@ struct OciHook {
     env: Vec<String>,
 }
 
-impl StartingContainer {
-    /// Parses the state from an OCI runtime, and reads the container's files from the engine's
-    /// directory.
-    pub fn from_oci_state_json(state: &[u8]) -> Result<Self> {
-        let state: OciState = serde_json::from_slice(state)
-            .or_fail_with(|| "invalid container state".into())
-            .map_err(|error| error.with_hint(CALLED_BY_ENGINES_HINT))?;
-        if state.pid == 0 || !is_full_container_id(&state.id) {
-            let id = escape_and_truncate(&state.id);
-            return Err(Error::failed(format!("container `{id}` has no process"))
-                .with_hint(CALLED_BY_ENGINES_HINT));
-        }
+fn list_pids_descending() -> Result<Vec<u32>> {
+    let mut pids: Vec<u32> = std::fs::read_dir("/proc")
+        .or_fail_with(|| "cannot read /proc".into())?
+        .flatten()
+        .map(|entry| entry.file_name())
+        .filter_map(|name| name.to_str()?.parse().ok())
+        .collect();
+    pids.sort_unstable();
+    pids.reverse();
+    Ok(pids)
+}
 
-        let bundle: OciConfig = read_json(&state.bundle.join("config.json"))?;
-        Self::from_engine_files(&state, bundle)
-    }
+/// Reads the PID of the container's first process. Any other process that was found in the
+/// container may be from `docker exec`, because such processes have the same parent.
+fn read_init_pid(bundle: &Path) -> Option<u32> {
+    let text = std::fs::read_to_string(bundle.join("init.pid")).ok()?;
+    text.trim().parse().ok()
+}
 
-    /// Finds the Docker container for which this network namespace was created. Returns `None` if
-    /// there is no such container, or on any error.
-    pub fn find_by_netns_or_none(netns: &Netns) -> Option<Self> {
-        Self::find_by_netns(netns).ok().flatten()
-    }
-
-    /// Finds the Docker container for which this network namespace was created. Returns `None` if
-    /// no such container has a process in it.
-    pub fn find_by_netns(netns: &Netns) -> Result<Option<Self>> {
-        let mut pids: Vec<u32> = std::fs::read_dir("/proc")
-            .or_fail_with(|| "cannot read /proc".into())?
-            .flatten()
-            .map(|entry| entry.file_name())
-            .filter_map(|name| name.to_str()?.parse().ok())
-            .collect();
-        pids.sort_unstable();
-
-        let host = Netns::current()?;
-        // Try the highest PIDs first, because a starting container's process is among the newest.
-        // Several processes may be in the namespace, such as a running container's children and
-        // sidecars.
-        for pid in pids.into_iter().rev() {
-            if !netns.is_at_path(&proc_pid_path(pid, "ns/net")) {
-                continue;
-            }
-            let Some((id, path)) = find_oci_bundle_of_pid(pid, &host) else {
-                continue;
-            };
-
-            let bundle: OciConfig = read_json(&path.join("config.json"))?;
-            if bundle.joins_existing_netns() {
-                continue;
-            }
-
-            // Take the container's first PID from `init.pid` if possible. The process that was
-            // found may be from `docker exec`, because such processes have the same parent.
-            let init_pid = std::fs::read_to_string(path.join("init.pid")).unwrap_or_default();
-            let state = OciState {
-                id,
-                pid: init_pid.trim().parse().unwrap_or(pid),
-                bundle: path,
-                annotations: bundle.annotations.clone(),
-            };
-            return Self::from_engine_files(&state, bundle).map(Some);
-        }
-        Ok(None)
-    }
-
-    fn from_engine_files(state: &OciState, bundle: OciConfig) -> Result<Self> {
-        let mut starting = match docker::find_container_dir(&state.id, &bundle) {
-            Some(directory) => docker::read_starting_container(state, &bundle, &directory)?,
-            None => podman::read_starting_container(state, &bundle)?,
-        };
-
-        starting.container.has_volume = bundle.mounts.iter().any(OciMount::is_writable_data_volume);
-        starting.devices = bundle
-            .hooks
-            .create_runtime
-            .into_iter()
-            .filter_map(|hook| network_in_hook_args(&hook))
-            .collect();
-        Ok(starting)
-    }
-
-    /// Recounts a Podman container's networks from its interfaces, ignoring the `excluded` names.
-    pub fn recount_networks_excluding(&mut self, excluded: &[&str]) {
-        if let Some(pid) = self.container.pid {
-            self.container.networks = podman::count_interfaces_excluding(pid, excluded);
-        }
-    }
-
-    /// Returns the file that Docker mounts as /etc/hosts, unless the user mounts a different file.
-    pub fn docker_hosts_file(&self) -> PathBuf {
-        self.containers_dir().join(&self.container.id).join("hosts")
-    }
-
-    pub fn is_docker(&self) -> bool {
-        matches!(self.containers_dir, EngineContainersDir::Docker(_))
-    }
-
-    /// Returns the URL of the container's engine: `configured_url` if it is for that engine, and
-    /// otherwise the engine's default socket. A URL counts as Podman's if it contains `podman`, and
-    /// as Docker's otherwise. The check is needed because both engines read the same CDI file, and
-    /// so pass the same URL.
-    pub fn engine_url(&self, configured_url: Option<String>) -> String {
-        let (default_socket, is_podman) = match self.containers_dir {
-            EngineContainersDir::Docker(_) => (engine_socket::DOCKER_SOCKET, false),
-            EngineContainersDir::Podman(_) => (engine_socket::PODMAN_SOCKET, true),
-        };
-        let configured_url = configured_url.filter(|url| url.contains("podman") == is_podman);
-        configured_url.unwrap_or_else(|| format!("unix://{default_socket}"))
-    }
-
-    /// Returns the directory in which the engine stores its containers' files.
-    pub(super) fn containers_dir(&self) -> &Path {
-        let (EngineContainersDir::Docker(directory) | EngineContainersDir::Podman(directory)) =
-            &self.containers_dir;
-        directory
-    }
-
-    /// Finds a container of the same engine by name or id, using only the engine's files.
-    pub fn find_container(&self, name: &str) -> Result<Container> {
-        if name == self.container.name || name == self.container.id {
-            return Ok(self.container.clone());
-        }
-
-        let container = find_container_on_disk(self.containers_dir(), name)?;
-        let not_found =
-            || Error::not_found(format!("no such container: {}", escape_and_truncate(name)));
-        container.ok_or_else(not_found)
-    }
+fn read_parent_pid(pid: u32) -> Option<u32> {
+    let stat = procfile::read(proc_pid_path(pid, "stat")).ok()?;
+    let (_, after_command) = stat.rsplit_once(") ")?;
+    // The command name is followed by the state, and then by the parent's PID (proc_pid_stat(5)).
+    after_command.split(' ').nth(1)?.parse().ok()
 }
 
 fn proc_pid_path(pid: u32, name: &str) -> PathBuf {
@@ -311,8 +336,7 @@ fn proc_pid_path(pid: u32, name: &str) -> PathBuf {
 /// like containerd's shim. The shim's working directory is the bundle (containerd,
 /// core/runtime/v2/README.md).
 fn find_oci_bundle_of_pid(pid: u32, host: &Netns) -> Option<(String, PathBuf)> {
-    let stat = procfile::read(proc_pid_path(pid, "stat")).ok()?;
-    let parent = stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()?;
+    let parent = read_parent_pid(pid)?;
     // Trust the parent only if it is on the host, because a process in the container can choose its
     // own working directory.
     let parent_is_on_host = host.is_at_path(&proc_pid_path(parent, "ns/net"));
@@ -360,11 +384,12 @@ fn docker_resolv_conf_path(directory: &Path, id: &str) -> PathBuf {
 
 /// Returns whether the bundle's container is known to have a netpipe label or annotation.
 pub fn has_netpipe_labels(bundle: &Path, id: &str) -> bool {
-    read_json::<OciConfig>(&bundle.join("config.json")).is_ok_and(|bundle| {
-        let directory = docker::find_container_dir(id, &bundle);
-        bundle.annotations.keys().any(|name| is_netpipe_label(name))
-            || directory.is_some_and(|directory| docker::has_netpipe_label(&directory))
-    })
+    let Ok(config) = read_json::<OciConfig>(&bundle.join("config.json")) else {
+        return false;
+    };
+    let directory = docker::find_container_dir(id, &config);
+    config.annotations.keys().any(|name| is_netpipe_label(name))
+        || directory.is_some_and(|directory| docker::has_netpipe_label(&directory))
 }
 
 /// Returns whether `bundle` is the bundle of a container whose bounding set has this capability,

@@ -22,9 +22,12 @@ impl NetworkAliases {
             .count()
     }
 
-    /// Returns the container's aliases in the network with this id. `likely_name` is the network's
-    /// probable name, and `query_name` asks Docker for its real name. Aliases from
+    /// Returns the container's aliases in the network with this id. Aliases from
     /// `docker network connect` on a running container are not on disk yet.
+    ///
+    /// The endpoint is the one with this network id, or else the only one without an id. If several
+    /// lack an id, it is found by `likely_name`, the network's probable name, and then by
+    /// `query_name`, which asks Docker for the real name.
     pub fn aliases_in_network(
         &self,
         id: &str,
@@ -97,6 +100,7 @@ mod tests {
             ["c"]
         );
 
+        // The only endpoint without an id needs no name. Once it is gone, nothing matches.
         aliases.networks.remove("shop");
         assert_eq!(aliases.aliases_in_network("3f", None, || None), ["c"]);
         aliases.networks.remove("shop2");

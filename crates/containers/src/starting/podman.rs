@@ -1,4 +1,13 @@
-//! Reads Podman's container files: shared lists of all containers, and one directory per container.
+//! Reads Podman's container files. Start at `read_starting_container`. Below Podman's storage
+//! *root*, the files are laid out like this, where `overlay` is the storage driver:
+//!
+//! ```text
+//! overlay-containers/                  the directory called `storage` here
+//! overlay-containers/containers.json   the list of containers
+//! overlay-containers/ID/userdata/      a container's OCI bundle
+//! overlay-images/IMAGE/manifest        an image's manifest
+//! overlay/LAYER/merged/                a container's root file system
+//! ```
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -40,60 +49,21 @@ struct ImageManifest {
 
 pub(super) fn read_starting_container(
     state: &OciState,
-    bundle: &OciConfig,
+    oci_config: &OciConfig,
 ) -> Result<StartingContainer> {
-    // The bundle's path is DIRECTORY/overlay-containers/ID/userdata.
     let storage = state.bundle.ancestors().nth(2);
     let storage = storage.unwrap_or(&state.bundle).to_owned();
-    let Some(entry) = find_container_storage_entry(&storage, &state.id)? else {
-        let id = escape_and_truncate(&state.id);
-        return Err(Error::not_found(format!(
-            "no engine has a configuration for container `{id}`"
-        ))
-        .with_hint("netpipe's hook works with Docker and Podman"));
-    };
+    let entry = require_storage_entry(&storage, &state.id)?;
 
-    // Take the annotations from the runtime's state. Fail if the container has netpipe's CDI device
-    // `label`, but no netpipe annotation that says what to connect.
-    let mut annotations = state.annotations.clone();
-    let has_netpipe_annotations = annotations.keys().any(|name| is_netpipe_label(name));
-    let has_label_device = bundle
-        .hooks
-        .create_runtime
-        .iter()
-        .any(is_hook_of_label_cdi_device);
-    if has_label_device && !has_netpipe_annotations {
-        return Err(Error::usage(format!(
-            "`{}` has netpipe's device `label`, but no annotation says what to connect",
-            escape_and_truncate(container_name(&entry))
-        ))
-        .with_hint(
-            "Podman does not pass labels to hooks: use `--annotation netpipe.attach=…` instead \
-             of `--label netpipe.attach=…`",
-        ));
-    }
-
-    // Skip a container started with `--rootfs`, which has no image.
-    if has_netpipe_annotations && !entry.image.is_empty() {
-        // Remove the image's annotations: an image's author must not decide which links its
-        // containers get on this host.
-        let image_annotations = read_image_annotations(&storage, bundle, &entry.image)?;
-        strip_image_labels(&mut annotations, |name, value| {
-            image_annotations
-                .get(name)
-                .is_some_and(|image_value| image_value == value)
-        });
-    }
+    reject_label_device_without_annotations(state, oci_config, &entry)?;
+    let annotations = annotations_without_image(state, oci_config, &entry, &storage)?;
 
     // Podman passes no labels to a hook, so read them from its database. Otherwise access lists and
     // services would be lost.
-    let roots = storage
-        .parent()
-        .into_iter()
-        .chain(bundle.root.path.ancestors().nth(3));
-    let mut roots = Vec::from_iter(roots.map(Path::to_owned));
-    roots.dedup();
-    let from_database = podman_database::read_container_labels_and_dns(roots, &entry.id, &|_| ())?;
+    let roots = candidate_roots(&storage, oci_config);
+    let ignore_warning = |_: &str| ();
+    let from_database =
+        podman_database::read_container_labels_and_dns(roots, &entry.id, &ignore_warning)?;
 
     Ok(StartingContainer {
         container: Container {
@@ -101,10 +71,10 @@ pub(super) fn read_starting_container(
                 BTreeMap::clone(&from_database.labels),
                 annotations,
             ),
-            resolv_conf: find_resolv_conf(&entry.id, bundle),
+            resolv_conf: find_resolv_conf(&entry.id, oci_config),
             labels_unknown: from_database.labels_unknown,
             health: from_database.health,
-            hostname: bundle.hostname.clone(),
+            hostname: oci_config.hostname.clone(),
             networks: count_interfaces_excluding(state.pid, &[]),
             ..Container::new(entry.id.clone(), container_name(&entry), state.pid.into())
         },
@@ -117,12 +87,90 @@ pub(super) fn read_starting_container(
     })
 }
 
-/// Returns whether `hook` comes from netpipe's `label` CDI device, for containers that specify
-/// their links in labels. The hook that `netpipe-runc` adds has the same arguments, but also sets
-/// an environment.
+fn require_storage_entry(storage: &Path, id: &str) -> Result<ContainerStorageEntry> {
+    find_container_storage_entry(storage, id)?.ok_or_else(|| {
+        let id = escape_and_truncate(id);
+        Error::not_found(format!(
+            "no engine has a configuration for container `{id}`"
+        ))
+        .with_hint("netpipe's hook works with Docker and Podman")
+    })
+}
+
+fn has_netpipe_annotations(state: &OciState) -> bool {
+    state.annotations.keys().any(|name| is_netpipe_label(name))
+}
+
+/// Fails if the container has the CDI device that is named `label`, but no netpipe annotation that
+/// says what to connect.
+fn reject_label_device_without_annotations(
+    state: &OciState,
+    oci_config: &OciConfig,
+    entry: &ContainerStorageEntry,
+) -> Result<()> {
+    let has_label_device = oci_config
+        .hooks
+        .create_runtime
+        .iter()
+        .any(is_hook_of_label_cdi_device);
+    if !has_label_device || has_netpipe_annotations(state) {
+        return Ok(());
+    }
+
+    Err(Error::usage(format!(
+        "`{}` has netpipe's device `label`, but no annotation says what to connect",
+        escape_and_truncate(container_name(entry))
+    ))
+    .with_hint(
+        "Podman does not pass labels to hooks: use `--annotation netpipe.attach=…` instead \
+         of `--label netpipe.attach=…`",
+    ))
+}
+
+/// Returns the container's annotations without its image's: an image's author must not decide which
+/// links its containers get on this host.
+fn annotations_without_image(
+    state: &OciState,
+    oci_config: &OciConfig,
+    entry: &ContainerStorageEntry,
+    storage: &Path,
+) -> Result<BTreeMap<String, String>> {
+    let mut annotations = state.annotations.clone();
+    // A container started with `--rootfs` has no image.
+    if has_netpipe_annotations(state) && !entry.image.is_empty() {
+        let image_annotations = read_image_annotations(storage, oci_config, &entry.image)?;
+        strip_image_labels(&mut annotations, |name, value| {
+            image_annotations
+                .get(name)
+                .is_some_and(|image_value| image_value == value)
+        });
+    }
+    Ok(annotations)
+}
+
+/// Returns the storage roots that may have Podman's database: the root above `storage`, and the one
+/// above the container's root file system. They differ with `--transient-store`.
+fn candidate_roots(storage: &Path, oci_config: &OciConfig) -> Vec<PathBuf> {
+    let above_storage = storage.parent();
+    let above_rootfs = oci_config.root.path.ancestors().nth(3);
+    let mut roots = Vec::from_iter(
+        [above_storage, above_rootfs]
+            .into_iter()
+            .flatten()
+            .map(Path::to_owned),
+    );
+    roots.dedup();
+    roots
+}
+
+/// Returns whether `hook` comes from netpipe's CDI device named `label`, which is for containers
+/// that specify their links in labels instead of naming a network.
 fn is_hook_of_label_cdi_device(hook: &OciHook) -> bool {
     let is_netpipe = hook.args.first().is_some_and(|name| name == "netpipe");
-    is_netpipe && hook.env.is_empty() && network_in_hook_args(hook).is_none()
+    let names_network = network_in_hook_args(hook).is_some();
+    // The hook that `netpipe-runc` adds has the same arguments, but also sets an environment.
+    let is_from_netpipe_runc = !hook.env.is_empty();
+    is_netpipe && !names_network && !is_from_netpipe_runc
 }
 
 /// Counts a process's network interfaces, except the loopback and the `excluded` names. Podman
@@ -142,22 +190,22 @@ pub(super) fn count_interfaces_excluding(pid: u32, excluded: &[&str]) -> u32 {
 /// container lists.
 fn read_image_annotations(
     storage: &Path,
-    bundle: &OciConfig,
+    oci_config: &OciConfig,
     image: &str,
 ) -> Result<BTreeMap<String, String>> {
-    let directory = storage.file_name().and_then(|name| name.to_str());
-    let images = directory.map(|name| name.replace("-containers", "-images"));
-    let file = Path::new(&images.unwrap_or_default())
+    let storage_name = storage.file_name().and_then(|name| name.to_str());
+    let images_dir_name = storage_name.map(|name| name.replace("-containers", "-images"));
+    let manifest_below_root = Path::new(&images_dir_name.unwrap_or_default())
         .join(image)
         .join("manifest");
 
-    let stores = storage
+    let roots = storage
         .parent()
         .into_iter()
-        .chain(bundle.mount_source_ancestors());
-    let manifest_path = stores
-        .map(|store| store.join(&file))
-        .find(|file| file.exists());
+        .chain(oci_config.mount_source_ancestors());
+    let manifest_path = roots
+        .map(|root| root.join(&manifest_below_root))
+        .find(|path| path.exists());
     let manifest_path = manifest_path.ok_or_else(|| {
         Error::not_found(
             "its image is not in Podman's own store, so the image's annotations are not known",
@@ -172,9 +220,9 @@ fn read_image_annotations(
 }
 
 /// Returns the container's resolv.conf, if it is the file that Podman generated.
-pub(super) fn find_resolv_conf(id: &str, bundle: &OciConfig) -> Option<PathBuf> {
+pub(super) fn find_resolv_conf(id: &str, oci_config: &OciConfig) -> Option<PathBuf> {
     let generated_path = Path::new(id).join("userdata/resolv.conf");
-    let mounted = bundle
+    let mounted = oci_config
         .resolv_conf_source()
         .filter(|path| path.ends_with(generated_path));
     mounted.map(Path::to_owned)
@@ -199,12 +247,13 @@ pub(super) fn find_container_in_storage(
     let Some(entry) = find_container_storage_entry(storage, name_or_id)? else {
         return Ok(None);
     };
-    let pid = read_oci_config(storage, &entry.id)
-        .map_or(0, |bundle| read_container_pid(&entry.id, &bundle));
+    let oci_config = read_oci_config(storage, &entry.id).ok();
+    let pid = oci_config.and_then(|oci_config| read_container_pid(&entry.id, &oci_config));
+    let no_process = 0;
     Ok(Some(Container::new(
         entry.id.clone(),
         container_name(&entry),
-        pid,
+        pid.unwrap_or(no_process),
     )))
 }
 
@@ -233,13 +282,12 @@ fn container_name(entry: &ContainerStorageEntry) -> &str {
     entry.names.first().unwrap_or(&entry.id)
 }
 
-/// Returns a container's PID, or 0 if it is unknown. The PID file is next to the files that Podman
-/// mounts into the container, such as /etc/hostname.
-fn read_container_pid(id: &str, bundle: &OciConfig) -> i64 {
-    let mut sources = bundle.mounts.iter().map(|mount| mount.source.as_path());
+/// Reads a container's PID from the file next to those that Podman mounts into the container, such
+/// as /etc/hostname.
+fn read_container_pid(id: &str, oci_config: &OciConfig) -> Option<i64> {
+    let mut sources = oci_config.mounts.iter().map(|mount| mount.source.as_path());
     let hostname_suffix = Path::new(id).join("userdata/hostname");
-    let hostname = sources.find(|path| path.ends_with(&hostname_suffix));
-    let file = hostname.map(|path| path.with_file_name("pidfile"));
-    let text = file.and_then(|file| fs::read_to_string(file).ok());
-    text.and_then(|text| text.trim().parse().ok()).unwrap_or(0)
+    let hostname_file = sources.find(|path| path.ends_with(&hostname_suffix))?;
+    let text = fs::read_to_string(hostname_file.with_file_name("pidfile")).ok()?;
+    text.trim().parse().ok()
 }
