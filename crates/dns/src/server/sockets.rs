@@ -1,4 +1,5 @@
-//! The UDP socket and the TCP socket on one listen address of the DNS server.
+//! The UDP socket and the TCP socket on one listen address of the DNS server. They are kept in
+//! systemd's file descriptor store, so that a restarted server can take them over.
 
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -62,7 +63,8 @@ pub(super) fn close_unused_inherited_sockets(prefix: &str) {
 /// nftables table blocks for some milliseconds. With a delay, this process closes the socket after
 /// systemd has closed its copy, so that systemd does not block.
 pub(super) fn close_in_background(socket: Option<(OwnedFd, StoredFdGuard)>, delay: Duration) {
-    if let Some((socket, _kept)) = socket {
+    if let Some((socket, _store_guard)) = socket {
+        // The guard is dropped at the end of this block, without waiting for `delay`.
         let _ = thread::Builder::new().spawn(move || {
             thread::sleep(delay);
             drop(socket);

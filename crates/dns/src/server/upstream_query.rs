@@ -42,8 +42,9 @@ impl UpstreamServer<'_> {
     ) -> Option<UpstreamResponse> {
         let exchange = async {
             let response = self.query_with_tcp_fallback(query, options).await?;
+            let (quality, _) = &response;
             // Retry without EDNS, which old servers reject (RFC 6891 section 7).
-            if response.0 == UpstreamResponseQuality::NotUnderstood
+            if *quality == UpstreamResponseQuality::NotUnderstood
                 && let Some(plain) = query.copy_without_edns()
             {
                 return self
@@ -140,6 +141,7 @@ impl UpstreamServer<'_> {
                     }
                 }
             };
+            // The last attempt has no timeout of its own: that of `query` ends it.
             if attempt == options.attempts {
                 return receive.await;
             }
