@@ -419,7 +419,7 @@ fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
             Ok(port_commands) => follow_up_commands.extend(port_commands),
             // Planning the port can fail because the bridge's other changes have not been applied yet.
             Err(_) if changes_bridge => {
-                follow_up_commands.push(port_add_command(&task.name, request))
+                follow_up_commands.push(port_add_command(&task.name, request));
             }
             Err(error) => return Err(error),
         }
