@@ -1,6 +1,12 @@
-//! `netpipe fabric add`: checks all hosts, and then installs and joins them one at a time.
+//! `netpipe fabric add`: checks all hosts, and then installs and joins them one at a time. Start at
+//! `FabricAddCommand::run`.
+//!
+//! A fabric is a group of hosts joined by tunnels and a shared database, the store. A manager is a
+//! host of the fabric that admits new hosts, and the voters are the hosts that form the store's
+//! Raft quorum. The agent is netpipe's daemon. A session is an SSH connection to the installer, a
+//! copy of netpipe that is uploaded to a new host.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, TcpListener};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -27,9 +33,15 @@ use netpipe_sys::wait_notice::print;
 /// The lifetime of a join token, in seconds. It must cover installing the binaries.
 const JOIN_TOKEN_LIFETIME_SECS: u64 = 600;
 
+/// How many hosts may join with one token.
+const JOIN_TOKEN_USES: u32 = 1;
+
 /// How long to wait for packets to reach a new host, or for the store to respond after its voters
 /// have changed.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// The `stable_for` argument with which `poll_until_ok` returns at the first success.
+const AT_FIRST_SUCCESS: Duration = Duration::ZERO;
 
 const ADMIN_ACTION_LABEL: &str = "add a host";
 
@@ -70,9 +82,21 @@ impl FabricAddReport {
     }
 }
 
-/// A session to a host that has passed the checks, and how to install netpipe there. The method is
-/// `None` if the host is already in the fabric.
-type CheckedHost = (InstallerSession, Option<InstallMethod>);
+/// A host that has passed the checks.
+struct CheckedHost {
+    session: InstallerSession,
+    /// How to install netpipe there; `None` if the host is already in the fabric.
+    method: Option<InstallMethod>,
+}
+
+impl CheckedHost {
+    /// Returns whether the host must join, and is in no fabric. A host that was removed but still
+    /// believes it is a member has passed the connectivity checks before, and still occupies the
+    /// fabric's ports.
+    fn needs_connectivity_check(&self) -> bool {
+        self.method.is_some() && self.session.facts.fabric.is_none()
+    }
+}
 
 fn cannot_add_error_prefixer(destination: &SshDestination) -> impl Fn(Error) -> Error {
     move |error| error.with_prefix(&format!("cannot add `{destination}`"))
@@ -99,29 +123,34 @@ impl FabricAddCommand<'_> {
             .connect_and_check_hosts()
             .map_err(|error| error.with_hint("no host was changed"))?;
 
-        let mut baseline = None;
+        let mut before_new_fabric = None;
         let result = self
-            .ensure_fabric(&requirements, &mut baseline)
+            .ensure_fabric(&requirements, &mut before_new_fabric)
             .and_then(|()| self.add_hosts(hosts, report));
 
-        let Err(mut error) = result else {
-            report.created = baseline.is_some();
-            if report.newly_added_hosts().next().is_some() {
-                self.warn_of_faults();
+        match result {
+            Ok(()) => {
+                report.created = before_new_fabric.is_some();
+                if report.newly_added_hosts().next().is_some() {
+                    self.warn_of_faults();
+                }
+                Ok(())
             }
-            return Ok(());
-        };
-
-        // If no host has been added or found in the fabric, undo the new fabric too.
-        if report.hosts.is_empty() {
-            return Err(match baseline {
-                Some(baseline) => self.roll_back_new_fabric(&baseline, error),
-                None => error,
-            });
+            // If no host has been added or found in the fabric, undo the new fabric too.
+            Err(error) if report.hosts.is_empty() => match before_new_fabric {
+                Some(baseline) => Err(self.roll_back_new_fabric(&baseline, error)),
+                None => Err(error),
+            },
+            // Otherwise keep what was done.
+            Err(error) => {
+                report.created = before_new_fabric.is_some();
+                Err(self.add_progress_hints(error, report))
+            }
         }
+    }
 
-        // Otherwise keep what was done, and report how far the command got.
-        report.created = baseline.is_some();
+    /// Adds hints that say which hosts were added before `error`, and how to continue.
+    fn add_progress_hints(&self, mut error: Error, report: &FabricAddReport) -> Error {
         let added = join_with_commas(
             report
                 .newly_added_hosts()
@@ -130,17 +159,18 @@ impl FabricAddCommand<'_> {
         if !added.is_empty() {
             error = error.with_hint(format!("added: {added}"));
         }
+
         let remaining = join_with_commas(&self.destinations[report.hosts.len()..]);
-        Err(error.with_hint(format!(
+        error.with_hint(format!(
             "not added: {remaining}; run the same command again to continue"
-        )))
+        ))
     }
 
     /// Adds the hosts in order, and stops at the first failure.
     fn add_hosts(&self, hosts: Vec<CheckedHost>, report: &mut FabricAddReport) -> Result<()> {
-        for (destination, (session, method)) in self.destinations.iter().zip(hosts) {
+        for (destination, host) in self.destinations.iter().zip(hosts) {
             let added = self
-                .add_host(destination, session, method)
+                .add_host(destination, host.session, host.method)
                 .map_err(cannot_add_error_prefixer(destination))?;
             report.hosts.push(added);
         }
@@ -152,6 +182,7 @@ impl FabricAddCommand<'_> {
     fn check_this_host(&self, ctx: &Context) -> Result<Option<FabricPreflightConfig>> {
         let existing = match &ctx.membership {
             Some(membership) => {
+                // Opening the client fails unless this host may administer the fabric.
                 FabricAdminClient::open_for_command(ctx, ADMIN_ACTION_LABEL)?;
                 Some(FabricPreflightConfig::from_membership(membership))
             }
@@ -193,14 +224,20 @@ impl FabricAddCommand<'_> {
         let earlier = Vec::from_iter(
             earlier_hosts
                 .iter()
-                .map(|(session, _)| (&*session.label, &session.facts)),
+                .map(|host| (&*host.session.label, &host.session.facts)),
         );
         if !known_hosts.check_host_needs_join(&session.facts, &earlier)? {
-            return Ok((session, None));
+            return Ok(CheckedHost {
+                session,
+                method: None,
+            });
         }
 
         let method = checks::choose_install_method(&session.facts, session.is_package)?;
-        Ok((session, Some(method)))
+        Ok(CheckedHost {
+            session,
+            method: Some(method),
+        })
     }
 
     /// Connects to all new hosts, and checks them and this host. Changes nothing except the hosts'
@@ -218,33 +255,19 @@ impl FabricAddCommand<'_> {
             hosts.push(host);
         }
 
-        // Without a fabric, plan one, and listen on its port so that the hosts can test their
-        // connection.
+        // The listener of a planned fabric must stay open during the connectivity check.
         let (mut requirements, _listener) = match existing {
             Some(requirements) => (requirements, None),
             None => {
-                let manager_address = self
-                    .advertise
-                    .or(hosts.first().and_then(|(session, _)| session.server));
-                let planned = FabricPreflightConfig::plan_fabric_and_listen(
-                    &ctx,
-                    manager_address,
-                    self.transport,
-                );
-                print_local_warnings(&ctx);
-                let explain =
-                    |error: Error| error.with_prefix("cannot create a fabric on this host");
-                let (requirements, listener) = planned.map_err(explain)?;
+                let (requirements, listener) = self.plan_fabric_and_listen(&ctx, &hosts)?;
                 (requirements, Some(listener))
             }
         };
 
-        // Check only the hosts that must join and are in no fabric. A host that was removed but
-        // still believes it is a member has passed these checks before, and still occupies the
-        // fabric's ports.
-        let new_hosts = hosts.iter_mut().filter_map(|(session, method)| {
-            (method.is_some() && session.facts.fabric.is_none()).then_some(session)
-        });
+        let new_hosts = hosts
+            .iter_mut()
+            .filter(|host| host.needs_connectivity_check())
+            .map(|host| &mut host.session);
         connectivity::check_new_hosts_can_reach_fabric(
             &ctx,
             &mut requirements,
@@ -255,8 +278,21 @@ impl FabricAddCommand<'_> {
         Ok((hosts, requirements))
     }
 
-    /// Creates a fabric unless this host is already in one. If a fabric is created, stores the
-    /// host's previous state in `baseline`, for rolling back.
+    /// Plans a new fabric, and listens on its port so that `hosts` can test their connection.
+    fn plan_fabric_and_listen(
+        &self,
+        ctx: &Context,
+        hosts: &[CheckedHost],
+    ) -> Result<(FabricPreflightConfig, TcpListener)> {
+        let first_ssh_server = hosts.first().and_then(|host| host.session.server);
+        let peer = self.advertise.or(first_ssh_server);
+        let planned = FabricPreflightConfig::plan_fabric_and_listen(ctx, peer, self.transport);
+        print_local_warnings(ctx);
+        planned.map_err(|error| error.with_prefix("cannot create a fabric on this host"))
+    }
+
+    /// Creates a fabric unless this host is already in one. Before that, stores the host's state in
+    /// `baseline`, so that the caller can roll back even if the creation fails.
     fn ensure_fabric(
         &self,
         requirements: &FabricPreflightConfig,
@@ -329,10 +365,12 @@ impl FabricAddCommand<'_> {
 
     fn read_fabric_address(&self, name: &str) -> Result<IpAddr> {
         self.fabric_monitor()
-            .poll_until_ok(JOIN_TIMEOUT, Duration::ZERO, |ctx| {
-                let host = FabricHosts::read(ctx.records.kv()?)?.0.remove(name);
-                let left_error = || Error::failed("it has just left the fabric");
-                host.map(|(_, vtep)| vtep.address).ok_or_else(left_error)
+            .poll_until_ok(JOIN_TIMEOUT, AT_FIRST_SUCCESS, |ctx| {
+                let FabricHosts(hosts) = FabricHosts::read(ctx.records.kv()?)?;
+                match hosts.get(name) {
+                    Some((_, tunnel_endpoint)) => Ok(tunnel_endpoint.address),
+                    None => Err(Error::failed("it has just left the fabric")),
+                }
             })
     }
 
@@ -348,9 +386,9 @@ impl FabricAddCommand<'_> {
 
         // Wait, because the previous host's join may still be changing the voters.
         let _ = monitor.wait_until_voters_settle();
-        let token = monitor.poll_until_ok(JOIN_TIMEOUT, Duration::ZERO, |ctx| {
+        let token = monitor.poll_until_ok(JOIN_TIMEOUT, AT_FIRST_SUCCESS, |ctx| {
             FabricAdminClient::open_for_command(ctx, ADMIN_ACTION_LABEL)?
-                .create_token(JOIN_TOKEN_LIFETIME_SECS, Some(1))
+                .create_token(JOIN_TOKEN_LIFETIME_SECS, Some(JOIN_TOKEN_USES))
         })?;
 
         let request = InstallerRequest::Install {
@@ -387,7 +425,7 @@ impl FabricAddCommand<'_> {
     fn revoke_token_or_expel_host(&self, token: &JoinToken, name: &str) -> Result<()> {
         let options = self.options;
         let interrupt = &Interrupt::default();
-        FabricMonitor { options, interrupt }.poll_until_ok(JOIN_TIMEOUT, Duration::ZERO, |ctx| {
+        FabricMonitor { options, interrupt }.poll_until_ok(JOIN_TIMEOUT, AT_FIRST_SUCCESS, |ctx| {
             let admin = FabricAdminClient::open_for_command(ctx, ADMIN_ACTION_LABEL)?;
             let is_unused = admin
                 .list_valid_tokens()?
@@ -397,9 +435,11 @@ impl FabricAddCommand<'_> {
                 return admin.revoke_token(token.id());
             }
 
-            if unix_now_secs() <= token.expires
-                && FabricHosts::read(ctx.records.kv()?)?.0.contains_key(name)
-            {
+            if unix_now_secs() > token.expires {
+                return Ok(());
+            }
+            let FabricHosts(hosts) = FabricHosts::read(ctx.records.kv()?)?;
+            if hosts.contains_key(name) {
                 admin.force_remove_host(ctx, name)?;
             }
             Ok(())
@@ -418,7 +458,8 @@ impl FabricAddCommand<'_> {
         }
 
         print("removing the new fabric from this host");
-        error.with_hint(match baseline.restore(|| Ok(())) {
+        let keep_programs = || Ok(());
+        error.with_hint(match baseline.restore(keep_programs) {
             Ok(()) => "this host was left as it was, in no fabric".into(),
             Err(restore_error) => {
                 format!("not all changes on this host were undone: {restore_error}")
@@ -426,6 +467,7 @@ impl FabricAddCommand<'_> {
         })
     }
 
+    /// Waits until the fabric is stable, and prints its remaining problems as warnings.
     fn warn_of_faults(&self) {
         print("waiting until the fabric is ready");
         let monitor = self.fabric_monitor();

@@ -45,11 +45,29 @@ fn restore_file(path: &Path, backup: Option<&Path>) -> Result<()> {
     file::remove_if_exists(backup)
 }
 
+/// A file that the installation has written.
+struct WrittenFile {
+    path: PathBuf,
+    /// The backup of the file that it replaced, if any.
+    backup: Option<PathBuf>,
+}
+
+/// Makes `backup` a hard link to `path`, or else a copy. Leaves no partial copy behind.
+fn create_backup(path: &Path, backup: &Path) -> std::io::Result<()> {
+    if fs::hard_link(path, backup).is_ok() {
+        return Ok(());
+    }
+    if let Err(error) = fs::copy(path, backup) {
+        let _ = fs::remove_file(backup);
+        return Err(error);
+    }
+    Ok(())
+}
+
 /// A record of the changes made by installing the binaries, so that they can be rolled back.
 #[derive(Default)]
 pub struct BinaryInstallUndoLog {
-    /// Each file that was written, and the backup of the file that it replaced, if any.
-    files: Vec<(PathBuf, Option<PathBuf>)>,
+    files: Vec<WrittenFile>,
     /// The directories that were created, deepest first.
     directories: Vec<PathBuf>,
     package: Option<deb_package::PackageBackup>,
@@ -57,22 +75,18 @@ pub struct BinaryInstallUndoLog {
 
 impl BinaryInstallUndoLog {
     pub fn install(&mut self, method: &InstallMethod) -> Result<()> {
+        // This process runs the staged executable.
         let staged = runc_wrapper::current_exe_path()?;
         match method {
             InstallMethod::Keep(_) => Ok(()),
             InstallMethod::Copy(path) => {
-                let files = [
-                    (
-                        find_raft_member_binary(&staged),
-                        find_raft_member_binary(path),
-                    ),
-                    (staged, path.clone()),
-                ];
-                for (source, destination) in &files {
-                    self.copy_with_backup(source, destination)
-                        .or_file_error("write", destination)?;
-                }
-                Ok(())
+                // Install `netpipe-member`, which serves the hosts' shared database, and then `netpipe`.
+                let staged_member = find_raft_member_binary(&staged);
+                let member = find_raft_member_binary(path);
+                self.copy_with_backup(&staged_member, &member)
+                    .or_file_error("write", &member)?;
+                self.copy_with_backup(&staged, path)
+                    .or_file_error("write", path)
             }
             InstallMethod::Package => {
                 let backup = self
@@ -100,20 +114,22 @@ impl BinaryInstallUndoLog {
 
         let mut new_file = AtomicFile::create(destination, FileMode::Exact(0o755))?;
         std::io::copy(&mut fs::File::open(source)?, &mut new_file.file)?;
-        if had_file && fs::hard_link(destination, &backup).is_err() {
-            fs::copy(destination, &backup).inspect_err(|_| drop(fs::remove_file(&backup)))?;
+        if had_file {
+            create_backup(destination, &backup)?;
         }
 
         // Record the file before committing: the commit can fail before or after its rename, and
         // `undo` handles both.
-        self.files
-            .push((destination.into(), had_file.then_some(backup)));
+        self.files.push(WrittenFile {
+            path: destination.into(),
+            backup: had_file.then_some(backup),
+        });
         new_file.commit(Durability::Synced)
     }
 
     /// Makes the installation final, by deleting the backups of the replaced files.
     pub fn commit(self) {
-        for backup in self.files.into_iter().filter_map(|(_, backup)| backup) {
+        for backup in self.files.into_iter().filter_map(|written| written.backup) {
             let _ = fs::remove_file(backup);
         }
     }
@@ -124,7 +140,7 @@ impl BinaryInstallUndoLog {
         let mut outcome = self
             .package
             .map_or(Ok(()), |package| package.restore(may_purge));
-        for (path, backup) in self.files.iter().rev() {
+        for WrittenFile { path, backup } in self.files.iter().rev() {
             outcome = outcome.and(restore_file(path, backup.as_deref()));
         }
 

@@ -1,5 +1,8 @@
 //! Decides from a host's facts, its `DeployHostFacts`, whether and how to install netpipe there.
 //! Performs no I/O.
+//!
+//! A fabric is a group of hosts joined by tunnels and a shared database. It gives each of its hosts
+//! a unique number. In error messages, "it" is the host that is being checked.
 
 use std::collections::BTreeMap;
 
@@ -23,9 +26,12 @@ pub struct KnownFabricHosts {
 }
 
 impl KnownFabricHosts {
+    /// Returns whether the host and the fabric agree that it is in this fabric, and on its number.
     fn contains_host(&self, facts: &DeployHostFacts) -> bool {
-        let fabric_and_number = self.id.zip(self.hosts.get(&facts.name).copied());
-        fabric_and_number.is_some() && fabric_and_number == facts.fabric
+        let Some((fabric_id, host_number)) = facts.fabric else {
+            return false;
+        };
+        self.id == Some(fabric_id) && self.hosts.get(&facts.name) == Some(&host_number)
     }
 
     /// Checks that a host can be added, and returns whether it must join; false means that it is
@@ -36,9 +42,34 @@ impl KnownFabricHosts {
         facts: &DeployHostFacts,
         earlier_hosts: &[(&str, &DeployHostFacts)],
     ) -> Result<bool> {
-        let name = escape_and_truncate(&facts.name);
-        let rename_hint = "rename one of the two, for example with `hostnamectl set-hostname NAME`";
+        self.require_distinct_machine(facts, earlier_hosts)?;
+        if self.contains_host(facts) {
+            return Ok(false);
+        }
 
+        // A host may still believe that it is in this fabric, for example after a power cut during
+        // a join. That is no conflict: the installer then leaves the fabric first.
+        if let Some((fabric_id, _)) = facts.fabric
+            && Some(fabric_id) != self.id
+        {
+            return Err(Error::conflict("it is in another fabric")
+                .with_hint("run `netpipe fabric leave` there first"));
+        }
+
+        self.require_unused_name(facts, earlier_hosts)?;
+        if !facts.has_engine {
+            return Err(Error::failed("it has neither Docker nor Podman")
+                .with_hint("install one of them there, for example with `apt install docker.io`"));
+        }
+        Ok(true)
+    }
+
+    /// Fails if the host is the same machine as this host or one of `earlier_hosts`.
+    fn require_distinct_machine(
+        &self,
+        facts: &DeployHostFacts,
+        earlier_hosts: &[(&str, &DeployHostFacts)],
+    ) -> Result<()> {
         if facts.machine == self.machine {
             return Err(Error::usage("it is this host").with_hint("list only the other hosts"));
         }
@@ -50,16 +81,17 @@ impl KnownFabricHosts {
             return Err(Error::usage(message).with_hint("list each host once"));
         }
 
-        match facts.fabric {
-            Some(_) if self.contains_host(facts) => return Ok(false),
-            Some((id, _)) if Some(id) != self.id => {
-                return Err(Error::conflict("it is in another fabric")
-                    .with_hint("run `netpipe fabric leave` there first"));
-            }
-            // A host may still believe that it is in this fabric, for example after a power cut
-            // during a join. The installer then leaves the fabric first.
-            _ => {}
-        }
+        Ok(())
+    }
+
+    /// Fails if this host, a host of the fabric or one of `earlier_hosts` has the host's name.
+    fn require_unused_name(
+        &self,
+        facts: &DeployHostFacts,
+        earlier_hosts: &[(&str, &DeployHostFacts)],
+    ) -> Result<()> {
+        let name = escape_and_truncate(&facts.name);
+        let rename_hint = "rename one of the two, for example with `hostnamectl set-hostname NAME`";
 
         if facts.name == self.name {
             let message = format!("it has the same host name as this host, `{name}`");
@@ -81,11 +113,7 @@ impl KnownFabricHosts {
             return Err(Error::conflict(message).with_hint(rename_hint));
         }
 
-        if !facts.has_engine {
-            return Err(Error::failed("it has neither Docker nor Podman")
-                .with_hint("install one of them there, for example with `apt install docker.io`"));
-        }
-        Ok(true)
+        Ok(())
     }
 
     /// Fails unless `facts` describe the fabric's host called `name`.
@@ -133,6 +161,7 @@ pub fn choose_install_method(facts: &DeployHostFacts, is_package: bool) -> Resul
     }
 }
 
+/// Chooses the install method without regard to a read-only file system.
 fn preferred_install_method(facts: &DeployHostFacts, is_package: bool) -> Result<InstallMethod> {
     if !facts.has_systemd {
         return Err(Error::failed("it does not run systemd").with_hint(
@@ -152,10 +181,14 @@ fn preferred_install_method(facts: &DeployHostFacts, is_package: bool) -> Result
     reject_downgrade(&installed.version)?;
     let path = installed.path.clone();
     if installed.is_same {
-        Ok(InstallMethod::Keep(path))
-    } else if !installed.is_packaged {
-        Ok(InstallMethod::Copy(path))
-    } else if facts.has_package {
+        return Ok(InstallMethod::Keep(path));
+    }
+    if !installed.is_packaged {
+        return Ok(InstallMethod::Copy(path));
+    }
+
+    // A Debian package owns the installed program, so only an uploaded package may replace it.
+    if facts.has_package {
         Ok(InstallMethod::Package)
     } else if installed.version == VERSION {
         Ok(InstallMethod::Keep(path))

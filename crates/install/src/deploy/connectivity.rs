@@ -1,5 +1,9 @@
 //! Checks connectivity between the hosts before any of them is changed: their ports, firewalls and
-//! addresses. A manager is a host of the fabric to which a new host connects in order to join.
+//! addresses. Start at `check_new_hosts_can_reach_fabric`.
+//!
+//! A fabric is a group of hosts joined by tunnels and a shared database. A manager is a host of the
+//! fabric to which a new host connects in order to join. The checks on a new host are run by the
+//! installer, a copy of netpipe that answers requests over SSH.
 
 use std::net::IpAddr;
 
@@ -7,11 +11,41 @@ use super::protocol::{InstallerReply, InstallerRequest};
 use super::session::{InstallerSession, unexpected_reply_error};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_fabric::FabricPreflightConfig;
+use netpipe_fabric::{FabricPreflightConfig, MissingFirewallRules};
 use netpipe_host::firewall_check::sample_external_address;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_spec::is_public_ip;
 use netpipe_sys::wait_notice::print;
+
+/// The addresses that the hosts have, or will have, in the fabric.
+struct HostAddresses {
+    /// The addresses of the existing hosts, followed by those of the new hosts.
+    list: Vec<IpAddr>,
+    existing_count: usize,
+    /// Whether `plan_manager_at_nat_ip_if_unreachable` chose the manager's address.
+    is_manager_guessed: bool,
+}
+
+impl HostAddresses {
+    fn of_new_hosts(&self) -> &[IpAddr] {
+        &self.list[self.existing_count..]
+    }
+
+    /// Returns whether the fabric already has hosts besides this one.
+    fn has_other_hosts(&self) -> bool {
+        self.existing_count > 1
+    }
+}
+
+/// What stands between the new hosts and the fabric.
+struct Obstacles {
+    /// The firewall rules that each host lacks, with the host's name in messages.
+    missing_rules: Vec<(String, MissingFirewallRules)>,
+    /// Whether a firewall blocks a path to or from this host. Other blocked paths are not fatal.
+    is_local_path_blocked: bool,
+    /// The error of the first new host that cannot connect to a manager.
+    connect_error: Option<Error>,
+}
 
 fn send_installer_request(
     host: &mut InstallerSession,
@@ -50,6 +84,7 @@ fn plan_manager_at_nat_ip_if_unreachable(
     let local_address = requirements.managers()[0];
     let is_alternative =
         |ip: &IpAddr| *ip != local_address && ip.is_ipv6() == local_address.is_ipv6();
+    // `host.client` is this host's address as the new host's SSH server sees it.
     let Some(nat_address) = host.client.filter(is_alternative) else {
         return;
     };
@@ -73,18 +108,18 @@ fn can_reach_manager(host: &mut InstallerSession, requirements: &FabricPreflight
 
 /// Returns the hint for a host that cannot reach any manager. A different manager address is
 /// suggested only if the fabric has no other hosts, because changing the address would cut those
-/// off. `is_guessed` means that [`plan_manager_at_nat_ip_if_unreachable`] chose the address.
+/// off.
 fn unreachable_manager_hint(
     requirements: &FabricPreflightConfig,
     ssh_client_address: Option<IpAddr>,
-    has_other_hosts: bool,
-    is_guessed: bool,
+    addresses: &HostAddresses,
 ) -> String {
-    if has_other_hosts {
+    if addresses.has_other_hosts() {
         return "it needs a route to the addresses that the fabric uses, such as a VPN".into();
     }
-    if let Some(ssh_client_address) =
-        ssh_client_address.filter(|ip| is_guessed && requirements.managers().contains(ip))
+    if let Some(ssh_client_address) = ssh_client_address
+        && addresses.is_manager_guessed
+        && requirements.managers().contains(&ssh_client_address)
     {
         return format!(
             "SSH reports {ssh_client_address} as this host's address; if it belongs to a shared \
@@ -110,103 +145,150 @@ pub fn check_new_hosts_can_reach_fabric(
     mut new_hosts: Vec<&mut InstallerSession>,
     advertise: Option<IpAddr>,
 ) -> Result<()> {
-    // Collect the addresses of the existing hosts, and then those of the new hosts.
-    let planned = requirements.managers().to_vec();
-    let mut addresses = if ctx.membership.is_some() {
-        let hosts = FabricHosts::read(ctx.records.kv()?)?.0;
-        hosts.values().map(|(_, vtep)| vtep.address).collect()
-    } else {
-        for host in &mut new_hosts {
-            plan_manager_at_nat_ip_if_unreachable(requirements, host);
-        }
-        requirements.managers().to_vec()
-    };
-    let existing_count = addresses.len();
-    let has_other_hosts = existing_count > 1;
-    let is_guessed = requirements.managers() != planned;
+    let addresses = collect_addresses(ctx, requirements, &mut new_hosts, advertise)?;
+    let obstacles = find_obstacles(ctx, requirements, &mut new_hosts, &addresses)?;
+    fail_or_warn(obstacles, &addresses)?;
 
-    for host in &mut new_hosts {
-        let InstallerReply::Address(address) =
-            send_installer_request(host, &InstallerRequest::Check(requirements.clone()))?
-        else {
-            return Err(unexpected_reply_error());
-        };
-        addresses.push(advertise.unwrap_or(address));
-    }
-
-    // Check this host's firewall.
-    let local_address = ctx
-        .membership
-        .as_ref()
-        .map_or(addresses[0], |membership| membership.address);
-    let local_rules = requirements.check_firewall(
-        ctx,
-        &predict_peer_source_ips_after_nat(local_address, &addresses[existing_count..]),
-    );
-    // A blocked path is fatal only if it leads to or from this host.
-    let mut is_fatal = local_rules.blocked.iter().any(|ip| addresses.contains(ip));
-    let mut missing_rules = vec![("this host".to_owned(), local_rules)];
-    let mut failure = None;
-
-    // Check each new host's firewall, and its connection to a manager until one fails.
-    for (host, address) in new_hosts.iter_mut().zip(&addresses[existing_count..]) {
-        let request = InstallerRequest::Firewall(
-            requirements.clone(),
-            predict_peer_source_ips_after_nat(*address, &addresses),
-        );
-        if let InstallerReply::Closed(host_rules) = send_installer_request(host, &request)? {
-            if host_rules.blocked.contains(&local_address) {
-                is_fatal = true;
-            }
-            missing_rules.push((format!("`{}`", host.label), host_rules));
-        }
-
-        if failure.is_some() {
-            continue;
-        }
-        let connect = InstallerRequest::Connect(requirements.clone());
-        if let Err(error) = send_installer_request(host, &connect) {
-            let hint =
-                unreachable_manager_hint(requirements, host.client, has_other_hosts, is_guessed);
-            failure = Some(error.with_hint(hint));
-        }
-    }
-
-    // Report the missing rules: as a hint if the hosts cannot join, and otherwise as warnings.
-    missing_rules.retain(|(_, missing)| !missing.rules.is_empty());
-    let rules = missing_rules.iter().map(|(host, missing)| {
-        format!(
-            "the firewall of {host} is closed; to open it for the other hosts, run there:\n  {}",
-            missing.rules.join("\n  ")
-        )
-    });
-    let mut rules = Vec::from_iter(rules);
-    if has_other_hosts && !rules.is_empty() {
-        rules.push(
-            "the fabric's other hosts need such rules for the new addresses too; `netpipe \
-             status` prints them afterwards"
-                .into(),
-        );
-    }
-
-    let firewall_error = is_fatal.then(|| Error::failed("a firewall drops the tunnel's packets"));
-    match failure.or(firewall_error) {
-        Some(error) if rules.is_empty() => return Err(error),
-        Some(error) => return Err(error.with_hint(rules.join("\n"))),
-        None => {}
-    }
-
-    for text in rules {
-        print(&format!("warning: {text}"));
-    }
     if !new_hosts.is_empty()
         && let Some(warning) = requirements
             .transport()
-            .unencrypted_traffic_warning(&addresses)
+            .unencrypted_traffic_warning(&addresses.list)
     {
         let text =
             format!("{warning}; to encrypt it, create the fabric with --transport wireguard");
         print(&format!("warning: {text}"));
     }
     Ok(())
+}
+
+/// Collects the hosts' addresses. A new host checks its kernel and ports before it reports its
+/// address. If the fabric is only planned, its manager's address in `requirements` may change.
+fn collect_addresses(
+    ctx: &Context,
+    requirements: &mut FabricPreflightConfig,
+    new_hosts: &mut [&mut InstallerSession],
+    advertise: Option<IpAddr>,
+) -> Result<HostAddresses> {
+    let planned_managers = requirements.managers().to_vec();
+    let mut list = if ctx.membership.is_some() {
+        let FabricHosts(hosts) = FabricHosts::read(ctx.records.kv()?)?;
+        hosts
+            .values()
+            .map(|(_, tunnel_endpoint)| tunnel_endpoint.address)
+            .collect()
+    } else {
+        for host in &mut *new_hosts {
+            plan_manager_at_nat_ip_if_unreachable(requirements, host);
+        }
+        requirements.managers().to_vec()
+    };
+    let existing_count = list.len();
+
+    for host in new_hosts {
+        let request = InstallerRequest::Check(requirements.clone());
+        let InstallerReply::Address(address) = send_installer_request(host, &request)? else {
+            return Err(unexpected_reply_error());
+        };
+        list.push(advertise.unwrap_or(address));
+    }
+
+    Ok(HostAddresses {
+        list,
+        existing_count,
+        is_manager_guessed: requirements.managers() != planned_managers,
+    })
+}
+
+/// Checks the firewalls of this host and the new hosts, and each new host's connection to a
+/// manager until one fails.
+fn find_obstacles(
+    ctx: &Context,
+    requirements: &FabricPreflightConfig,
+    new_hosts: &mut [&mut InstallerSession],
+    addresses: &HostAddresses,
+) -> Result<Obstacles> {
+    let local_address = ctx
+        .membership
+        .as_ref()
+        .map_or(addresses.list[0], |membership| membership.address);
+    let local_peers = predict_peer_source_ips_after_nat(local_address, addresses.of_new_hosts());
+    let local_rules = requirements.check_firewall(ctx, &local_peers);
+    let mut obstacles = Obstacles {
+        is_local_path_blocked: local_rules
+            .blocked
+            .iter()
+            .any(|ip| addresses.list.contains(ip)),
+        missing_rules: vec![("this host".to_owned(), local_rules)],
+        connect_error: None,
+    };
+
+    for (host, address) in new_hosts.iter_mut().zip(addresses.of_new_hosts()) {
+        let peers = predict_peer_source_ips_after_nat(*address, &addresses.list);
+        let request = InstallerRequest::Firewall(requirements.clone(), peers);
+        // `Closed` is the normal reply. It lists no rules if the firewall is open.
+        if let InstallerReply::Closed(host_rules) = send_installer_request(host, &request)? {
+            if host_rules.blocked.contains(&local_address) {
+                obstacles.is_local_path_blocked = true;
+            }
+            obstacles
+                .missing_rules
+                .push((format!("`{}`", host.label), host_rules));
+        }
+
+        if obstacles.connect_error.is_some() {
+            continue;
+        }
+        let connect = InstallerRequest::Connect(requirements.clone());
+        if let Err(error) = send_installer_request(host, &connect) {
+            let hint = unreachable_manager_hint(requirements, host.client, addresses);
+            obstacles.connect_error = Some(error.with_hint(hint));
+        }
+    }
+    Ok(obstacles)
+}
+
+/// Fails if the obstacles keep a host from joining, with the missing firewall rules as a hint.
+/// Otherwise prints those rules as warnings.
+fn fail_or_warn(obstacles: Obstacles, addresses: &HostAddresses) -> Result<()> {
+    let advice = describe_missing_rules(&obstacles, addresses);
+    let error = match obstacles.connect_error {
+        Some(error) => error,
+        None if obstacles.is_local_path_blocked => {
+            Error::failed("a firewall drops the tunnel's packets")
+        }
+        None => {
+            for text in advice {
+                print(&format!("warning: {text}"));
+            }
+            return Ok(());
+        }
+    };
+
+    if advice.is_empty() {
+        return Err(error);
+    }
+    Err(error.with_hint(advice.join("\n")))
+}
+
+/// Returns the messages that explain how to open each closed firewall.
+fn describe_missing_rules(obstacles: &Obstacles, addresses: &HostAddresses) -> Vec<String> {
+    let mut messages = Vec::new();
+    for (host, missing) in &obstacles.missing_rules {
+        if missing.rules.is_empty() {
+            continue;
+        }
+        messages.push(format!(
+            "the firewall of {host} is closed; to open it for the other hosts, run there:\n  {}",
+            missing.rules.join("\n  ")
+        ));
+    }
+
+    if addresses.has_other_hosts() && !messages.is_empty() {
+        messages.push(
+            "the fabric's other hosts need such rules for the new addresses too; `netpipe \
+                 status` prints them afterwards"
+                .into(),
+        );
+    }
+    messages
 }

@@ -1,4 +1,5 @@
-//! Installs netpipe's Debian package, and restores the previous package on rollback.
+//! Installs netpipe's Debian package, and restores the previous package on rollback. Start at
+//! `PackageBackup`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,6 +12,64 @@ use netpipe_base::{Error, Result, ResultExt as _};
 pub const PROGRAM_PATH: &str = "/usr/bin/netpipe";
 
 const PACKAGE_NAME: &str = "netpipe";
+
+/// How many words of a failed command's stderr an error quotes.
+const MAX_QUOTED_WORDS: usize = 60;
+
+/// The state of netpipe's Debian package before an installation, for rolling it back.
+pub struct PackageBackup {
+    /// The output of `dpkg-query --status`; `None` if dpkg does not know the package.
+    status: Option<String>,
+    /// The previous package, rebuilt from its installed files; `None` if none was installed.
+    package: Option<PathBuf>,
+    /// Whether the installation changed the package's state, so that there is something to restore.
+    is_replaced: bool,
+}
+
+impl PackageBackup {
+    pub fn save(staged: &Path) -> Result<Self> {
+        let is_installed = is_owned_by_dpkg(PROGRAM_PATH.as_ref());
+        let status = run_dpkg_query(&["--status"]).ok();
+        let package = match staged.parent() {
+            Some(directory) if is_installed => Some(repack_installed_package(directory)?),
+            _ => None,
+        };
+        Ok(Self {
+            status,
+            package,
+            is_replaced: false,
+        })
+    }
+
+    pub fn install_new_package(&mut self, staged: &Path) -> Result<()> {
+        let result = run_dpkg_command(
+            Command::new("dpkg")
+                .arg("--install")
+                .arg(staged_package_path(staged)),
+        );
+
+        // A failed dpkg run may have changed nothing, for example if its database was locked, so
+        // compare the status.
+        self.is_replaced = result.is_ok() || run_dpkg_query(&["--status"]).ok() != self.status;
+        result.map(drop)
+    }
+
+    /// Restores the previous package, or removes the new one. A purge deletes netpipe's records and
+    /// settings, so `may_purge` is only for a host that had none.
+    pub fn restore(&self, may_purge: bool) -> Result<()> {
+        if !self.is_replaced {
+            return Ok(());
+        }
+
+        let mut dpkg = Command::new("dpkg");
+        match &self.package {
+            Some(package) => dpkg.arg("--install").arg(package),
+            None if may_purge => dpkg.args(["--purge", PACKAGE_NAME]),
+            None => dpkg.args(["--remove", PACKAGE_NAME]),
+        };
+        run_dpkg_command(&mut dpkg).map(drop)
+    }
+}
 
 /// Returns the path of the Debian package that was uploaded next to the `staged` executable.
 pub fn staged_package_path(staged: &Path) -> PathBuf {
@@ -25,7 +84,7 @@ fn run_dpkg_command(command: &mut Command) -> Result<String> {
 
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
-        let words = Vec::from_iter(stderr.split_whitespace().take(60));
+        let words = Vec::from_iter(stderr.split_whitespace().take(MAX_QUOTED_WORDS));
         return Err(Error::failed(format!(
             "{name} has failed: {}",
             words.join(" ")
@@ -95,6 +154,7 @@ fn write_package_tree(
         }
     }
 
+    // dpkg stores a maintainer script as `netpipe.postinst`; a package calls it `postinst`.
     for script in scripts.lines().map(Path::new) {
         fs::copy(script, control.join(script.extension().unwrap_or_default()))?;
     }
@@ -103,56 +163,4 @@ fn write_package_tree(
         |line: &str| line.starts_with("Status:") || line.starts_with("Config-Version:");
     let fields = Vec::from_iter(status.lines().filter(|line| !is_state_field(line)));
     fs::write(control.join("control"), fields.join("\n") + "\n")
-}
-
-/// The state of netpipe's Debian package before an installation, for rolling it back.
-pub struct PackageBackup {
-    /// The output of `dpkg-query --status`; `None` if dpkg does not know the package.
-    status: Option<String>,
-    /// The previous package, rebuilt from its installed files; `None` if none was installed.
-    package: Option<PathBuf>,
-    /// Whether the installation changed the package's state, so that there is something to restore.
-    is_replaced: bool,
-}
-
-impl PackageBackup {
-    pub fn save(staged: &Path) -> Result<Self> {
-        let is_installed = is_owned_by_dpkg(PROGRAM_PATH.as_ref());
-        let status = run_dpkg_query(&["--status"]).ok();
-        let package = match staged.parent() {
-            Some(directory) if is_installed => Some(repack_installed_package(directory)?),
-            _ => None,
-        };
-        Ok(Self {
-            status,
-            package,
-            is_replaced: false,
-        })
-    }
-
-    pub fn install_new_package(&mut self, staged: &Path) -> Result<()> {
-        let result = run_dpkg_command(
-            Command::new("dpkg")
-                .arg("--install")
-                .arg(staged_package_path(staged)),
-        );
-
-        // A failed dpkg run may have changed nothing, for example if its database was locked, so
-        // compare the status.
-        self.is_replaced = result.is_ok() || run_dpkg_query(&["--status"]).ok() != self.status;
-        result.map(drop)
-    }
-
-    /// Restores the previous package, or removes the new one. A purge deletes netpipe's records and
-    /// settings, so `may_purge` is only for a host that had none.
-    pub fn restore(&self, may_purge: bool) -> Result<()> {
-        let mut dpkg = Command::new("dpkg");
-        match &self.package {
-            _ if !self.is_replaced => return Ok(()),
-            Some(package) => dpkg.arg("--install").arg(package),
-            None if may_purge => dpkg.args(["--purge", PACKAGE_NAME]),
-            None => dpkg.args(["--remove", PACKAGE_NAME]),
-        };
-        run_dpkg_command(&mut dpkg).map(drop)
-    }
 }

@@ -1,4 +1,10 @@
-//! The facts that the installer reports about its host. Collecting them changes nothing.
+//! The facts that the installer reports about its host. Collecting them changes nothing. Start at
+//! `DeployHostFacts::read`.
+//!
+//! The installer is a copy of netpipe that `netpipe fabric add` or `upgrade` has uploaded
+//! ("staged") to the host. A fabric is a group of hosts joined by tunnels and a shared database,
+//! which the program `netpipe-member` serves. The agent is netpipe's daemon, and the controller is
+//! the process that keeps a host in its fabric.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -72,51 +78,82 @@ pub fn is_running_old_binary(pid: u32, program: &Path) -> bool {
     fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|running| running != program)
 }
 
-fn are_files_equal(a: &Path, b: &Path) -> std::io::Result<bool> {
-    let a = fs::File::open(a)?;
-    let b = fs::File::open(b)?;
-    let read_chunk = |file| file::read_stream_truncated(file, 1 << 20);
+fn are_files_equal(left_path: &Path, right_path: &Path) -> std::io::Result<bool> {
+    const CHUNK_BYTES: u64 = 1 << 20;
+
+    let left = fs::File::open(left_path)?;
+    let right = fs::File::open(right_path)?;
     loop {
-        match (read_chunk(&a)?, read_chunk(&b)?) {
-            (a, b) if a != b => return Ok(false),
-            (a, _) if a.is_empty() => return Ok(true),
-            _ => {}
+        let left_chunk = file::read_stream_truncated(&left, CHUNK_BYTES)?;
+        let right_chunk = file::read_stream_truncated(&right, CHUNK_BYTES)?;
+        if left_chunk != right_chunk {
+            return Ok(false);
+        }
+        if left_chunk.is_empty() {
+            return Ok(true);
         }
     }
 }
 
+/// Finds the installed `netpipe`: the executable that the agent's unit starts, or else the
+/// package's, or else the one at the default path.
+fn find_installed_path() -> Option<PathBuf> {
+    let unit = SetupPaths::for_this_host().effective_unit_file(units::AGENT_UNIT);
+    let in_unit = read_program_path_from_hook_or_unit(&unit).ok().flatten();
+    let default_paths = [deb_package::PROGRAM_PATH, DEFAULT_PROGRAM_PATH].map(PathBuf::from);
+    let mut candidates = in_unit.into_iter().chain(default_paths);
+    candidates.find_map(|path| path.canonicalize().ok())
+}
+
+/// Returns the version that `program --version` prints; `None` if it prints none.
+fn query_version(program: &Path) -> Option<String> {
+    let output = Command::new(program)
+        .arg("--version")
+        .stdin(Stdio::null())
+        .output()
+        .ok()?;
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let version = stdout.trim().strip_prefix("netpipe ")?;
+    Some(version.into())
+}
+
+/// Returns whether two `netpipe` executables are identical, and their `netpipe-member`s too.
+fn are_programs_identical(installed: &Path, staged: &Path) -> bool {
+    let is_equal = |left: &Path, right: &Path| are_files_equal(left, right).unwrap_or(false);
+    is_equal(installed, staged)
+        && is_equal(
+            &find_raft_member_binary(installed),
+            &find_raft_member_binary(staged),
+        )
+}
+
+/// Returns whether the agent runs `program`, as does the controller if there is one.
+fn do_services_run(program: &Path, state_dir: &Path) -> bool {
+    let is_current = |pid| !is_running_old_binary(pid, program);
+    agent::running_pid(state_dir).is_some_and(is_current)
+        && netpipe_fabric::controller_process::running_pid(state_dir).is_none_or(is_current)
+}
+
+/// Returns the problems that this host finds in its own health check; none outside a fabric.
+fn collect_fabric_problems(ctx: &Context) -> Vec<FindingId> {
+    if ctx.membership.is_none() {
+        return Vec::new();
+    }
+    let report =
+        HealthReport::collect(ctx, &SetupPaths::for_this_host(), HealthCheckScope::OwnView);
+    let problems = report.findings.into_iter().filter(Finding::is_problem);
+    problems.map(|finding| finding.id()).collect()
+}
+
 impl InstalledProgram {
-    /// Finds the installed `netpipe`: the executable that the agent's unit starts, or else the
-    /// package's, or else the one at the default path.
+    /// Inspects the installed `netpipe`, if there is one. `staged` is the uploaded executable.
     fn find(ctx: &Context, staged: &Path) -> Option<Self> {
-        let unit = SetupPaths::for_this_host().effective_unit_file(units::AGENT_UNIT);
-        let in_unit = read_program_path_from_hook_or_unit(&unit).ok().flatten();
-        let default_paths = [deb_package::PROGRAM_PATH, DEFAULT_PROGRAM_PATH].map(PathBuf::from);
-        let mut candidates = in_unit.into_iter().chain(default_paths);
-        let path = candidates.find_map(|path| path.canonicalize().ok())?;
-
-        let stdout = Command::new(&path)
-            .arg("--version")
-            .stdin(Stdio::null())
-            .output()
-            .map(|output| output.stdout)
-            .unwrap_or_default();
-        let stdout = String::from_utf8_lossy(&stdout);
-        let version = stdout.trim().strip_prefix("netpipe ");
-
-        let is_equal = |a: &Path, b: &Path| are_files_equal(a, b).unwrap_or(false);
-        let is_current = |pid| !is_running_old_binary(pid, &path);
+        let path = find_installed_path()?;
         Some(Self {
-            version: version.unwrap_or_default().into(),
+            version: query_version(&path).unwrap_or_default(),
             is_packaged: deb_package::is_owned_by_dpkg(&path),
-            is_same: is_equal(&path, staged)
-                && is_equal(
-                    &find_raft_member_binary(&path),
-                    &find_raft_member_binary(staged),
-                ),
-            is_running: agent::running_pid(&ctx.state_dir).is_some_and(is_current)
-                && netpipe_fabric::controller_process::running_pid(&ctx.state_dir)
-                    .is_none_or(is_current),
+            is_same: are_programs_identical(&path, staged),
+            is_running: do_services_run(&path, &ctx.state_dir),
             path,
         })
     }
@@ -127,25 +164,15 @@ impl DeployHostFacts {
         let staged = runc_wrapper::current_exe_path()?;
         let package = fs::metadata(deb_package::staged_package_path(&staged));
         let installed = InstalledProgram::find(ctx, &staged);
-        let path = installed
-            .as_ref()
-            .map_or(DEFAULT_PROGRAM_PATH.as_ref(), |program| {
-                program.path.as_path()
-            });
+        let path = match &installed {
+            Some(program) => program.path.as_path(),
+            None => Path::new(DEFAULT_PROGRAM_PATH),
+        };
+        // The program's directory may not exist yet, so use its nearest existing ancestor.
         let directory = path.ancestors().skip(1).find(|ancestor| ancestor.exists());
 
-        let collect_findings = |_| {
-            HealthReport::collect(ctx, &SetupPaths::for_this_host(), HealthCheckScope::OwnView)
-                .findings
-        };
-        let problems = ctx.membership.iter().flat_map(collect_findings);
-
         Ok(Self {
-            problems: Vec::from_iter(
-                problems
-                    .filter(Finding::is_problem)
-                    .map(|finding| finding.id()),
-            ),
+            problems: collect_fabric_problems(ctx),
             is_read_only: directory
                 .is_some_and(|directory| access(directory, AccessFlags::W_OK).is_err()),
             name: ctx.host.clone(),

@@ -1,5 +1,9 @@
 //! `netpipe fabric installer`: the executable that is uploaded to a host. It inspects and changes
-//! that host on requests from the SSH session.
+//! that host on requests from the session, the SSH connection of `netpipe fabric add` or `upgrade`.
+//! Start at `serve_stdin_requests`.
+//!
+//! A fabric is a group of hosts joined by tunnels and a shared database. The agent is netpipe's
+//! daemon, and the controller is the process that keeps a host in its fabric.
 
 use std::fs;
 use std::io::Write as _;
@@ -25,6 +29,7 @@ use netpipe_sys::signal::Interrupt;
 /// may not exist yet.
 const LOCK_FILE: &str = "/run/netpipe-install.lock";
 
+/// The exclusive lock on `LOCK_FILE`. Dropping it removes the file and releases the lock.
 struct InstallLock {
     _lock: Flock<fs::File>,
 }
@@ -83,59 +88,76 @@ pub fn serve_stdin_requests(options: &HostGlobalOptions, write: &dyn Fn(&str)) -
         pending: None,
     };
 
-    // Check the lock first: an earlier installer that lost its connection may still be rolling
-    // back, which would make the facts stale.
-    let ctx = InstallLock::acquire()
-        .and_then(|_| options.build_context(StoreAccessMode::Report, interrupt.clone()));
-    installer.send_reply(&match ctx.and_then(|ctx| DeployHostFacts::read(&ctx)) {
+    installer.send_reply(&match read_host_facts(options, &interrupt) {
         Ok(facts) => InstallerReply::Facts(facts.into()),
         Err(error) => InstallerReply::Failed(error.into()),
     });
 
     let mut read_timeout = None;
-    while let Ok(Some(line)) = input.read_line(&interrupt, read_timeout.take())
-        && let Ok(request) = serde_json::from_str(&line)
+    while let Ok(Some(line)) = input.read_line(&interrupt, read_timeout)
+        && let Ok(request) = serde_json::from_str::<InstallerRequest>(&line)
     {
-        let ctx = || options.build_context(StoreAccessMode::Report, Interrupt::default());
-        let reply = match request {
-            InstallerRequest::Check(requirements) => ctx()
-                .and_then(|ctx| requirements.check_kernel_and_ports(&ctx))
-                .map(InstallerReply::Address),
-            InstallerRequest::Firewall(requirements, peers) => {
-                ctx().map(|ctx| InstallerReply::Closed(requirements.check_firewall(&ctx, &peers)))
-            }
-            InstallerRequest::Connect(requirements) => requirements
-                .check_manager_reachable()
-                .map(|()| InstallerReply::Done),
-            InstallerRequest::Install {
-                method,
-                token,
-                advertise,
-                commit_timeout,
-            } => {
-                read_timeout = Some(commit_timeout);
-                installer
-                    .install(&method, token.as_deref(), advertise)
-                    .map(|()| InstallerReply::Done)
-            }
-            InstallerRequest::Commit => {
-                if let Some(install) = installer.pending.take() {
-                    install.programs.commit();
-                }
-                Ok(InstallerReply::Done)
-            }
-            InstallerRequest::Undo => Ok(InstallerReply::Undone(
-                installer.undo().err().map(Into::into),
-            )),
+        // Only the request that follows an installation has a deadline.
+        read_timeout = match &request {
+            InstallerRequest::Install { commit_timeout, .. } => Some(*commit_timeout),
+            _ => None,
         };
-
+        let reply = installer.handle_request(request);
         installer.send_reply(&reply.unwrap_or_else(|error| InstallerReply::Failed(error.into())));
     }
 
     installer.undo()
 }
 
+/// Reads this host's facts. Fails if an earlier installer holds the lock: it may have lost its
+/// connection and still be rolling back, which would make the facts stale.
+fn read_host_facts(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<DeployHostFacts> {
+    let lock = InstallLock::acquire()?;
+    let ctx = options.build_context(StoreAccessMode::Report, interrupt.clone())?;
+    drop(lock);
+    DeployHostFacts::read(&ctx)
+}
+
 impl Installer<'_> {
+    /// Carries out one request, and returns its final reply.
+    fn handle_request(&mut self, request: InstallerRequest) -> Result<InstallerReply> {
+        let options = self.options;
+        let open_context = || options.build_context(StoreAccessMode::Report, Interrupt::default());
+        match request {
+            InstallerRequest::Check(requirements) => {
+                let address = requirements.check_kernel_and_ports(&open_context()?)?;
+                Ok(InstallerReply::Address(address))
+            }
+            InstallerRequest::Firewall(requirements, peers) => {
+                let missing_rules = requirements.check_firewall(&open_context()?, &peers);
+                Ok(InstallerReply::Closed(missing_rules))
+            }
+            InstallerRequest::Connect(requirements) => {
+                requirements.check_manager_reachable()?;
+                Ok(InstallerReply::Done)
+            }
+            InstallerRequest::Install {
+                method,
+                token,
+                advertise,
+                ..
+            } => {
+                self.install(&method, token.as_deref(), advertise)?;
+                Ok(InstallerReply::Done)
+            }
+            InstallerRequest::Commit => {
+                if let Some(install) = self.pending.take() {
+                    install.programs.commit();
+                }
+                Ok(InstallerReply::Done)
+            }
+            InstallerRequest::Undo => {
+                let failure = self.undo().err().map(Into::into);
+                Ok(InstallerReply::Undone(failure))
+            }
+        }
+    }
+
     fn send_reply(&self, reply: &InstallerReply) {
         if let Ok(line) = serde_json::to_string(reply) {
             (self.write)(&format!("{MESSAGE_PREFIX}{line}\n"));
@@ -155,15 +177,18 @@ impl Installer<'_> {
         token: Option<&str>,
         advertise: Option<IpAddr>,
     ) -> Result<()> {
-        let _lock = InstallLock::acquire()?;
+        let lock = InstallLock::acquire()?;
         let state_dir = self
             .options
             .with_settings_file_defaults()?
             .state_dir_or_default();
 
+        // A host that is told to join may still have the files of a membership that the fabric no
+        // longer lists.
         if token.is_some() && FabricFileName::Membership.path(&state_dir).exists() {
             self.send_progress("leaving the fabric, which has removed it");
-            rollback_snapshot::leave_fabric_without_drain(self.options, false)?;
+            let force = false;
+            rollback_snapshot::leave_fabric_without_drain(self.options, force)?;
         }
 
         let baseline = PreInstallSnapshot::capture(self.options)?;
@@ -174,7 +199,7 @@ impl Installer<'_> {
         let pending = self.pending.insert(UncommittedInstall {
             baseline,
             programs,
-            _lock,
+            _lock: lock,
         });
         pending.programs.install(method)?;
 
@@ -252,6 +277,7 @@ impl Installer<'_> {
         }
     }
 
+    /// Rolls back the pending installation, if there is one. Holds its lock until that is done.
     fn undo(&mut self) -> Result<()> {
         let Some(UncommittedInstall {
             baseline,

@@ -1,4 +1,9 @@
 //! Observes the fabric from this host, before and after another host is changed.
+//!
+//! A fabric is a group of hosts joined by tunnels and a shared database, the store. Managers are
+//! the hosts that keep a copy of the store, and voters are the managers that form its Raft quorum.
+//! The agent is netpipe's daemon. A finding is one result of a health check, and a fault is a
+//! finding about the fabric itself.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -27,6 +32,9 @@ pub const MIN_HEALTHY_DURATION: Duration = Duration::from_secs(3);
 /// How long new managers may take to become voters, including the agent restarts that follow.
 const VOTER_PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The number of voters that a fabric gets once it has that many hosts that are not behind NAT.
+const VOTERS_FOR_REDUNDANCY: usize = 3;
+
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// How long an installer waits for a commit or rollback, in addition to the health check's timeout.
@@ -39,8 +47,10 @@ pub struct FabricMonitor<'a> {
     pub interrupt: &'a Interrupt,
 }
 
+/// Converts a finding to an error. The message names the finding's host, even if it is this one.
 pub fn finding_to_error(problem: &Finding) -> Error {
-    Error::failed(problem.detail_with_remote_host("")).with_hint(problem.fix_hint())
+    let no_local_host = "";
+    Error::failed(problem.detail_with_remote_host(no_local_host)).with_hint(problem.fix_hint())
 }
 
 impl FabricMonitor<'_> {
@@ -54,8 +64,11 @@ impl FabricMonitor<'_> {
         let ctx = self.open_context()?;
         let hosts = match ctx.membership {
             Some(_) => {
-                let hosts = FabricHosts::read(ctx.records.kv()?)?.0.into_iter();
-                hosts.map(|(name, (node, _))| (name, node.number)).collect()
+                let FabricHosts(records) = FabricHosts::read(ctx.records.kv()?)?;
+                records
+                    .into_iter()
+                    .map(|(name, (node, _))| (name, node.number))
+                    .collect()
             }
             None => BTreeMap::new(),
         };
@@ -83,17 +96,7 @@ impl FabricMonitor<'_> {
     pub fn wait_until_stable(&self, stable_for: Duration) -> Result<FabricStatus> {
         let stable_status = self.poll_until_ok(VOTER_PROMOTION_TIMEOUT, stable_for, |ctx| {
             let status = collect_fabric_status(ctx)?;
-            let hosts = &status.hosts;
-            let voters = hosts
-                .iter()
-                .filter(|host| host.role == FabricHostRole::Voter)
-                .count();
-            let candidates = hosts.iter().filter(|host| !host.behind_nat).count();
-            let runs_embedded_store =
-                matches!(&ctx.membership, Some(membership) if membership.etcd.is_none());
-
-            let lacks_voters = runs_embedded_store && candidates >= 3 && voters < 3;
-            if !status.faults.is_empty() || lacks_voters {
+            if !status.faults.is_empty() || lacks_voters(ctx, &status) {
                 return Err(Error::failed("the fabric is still changing"));
             }
             Ok(status)
@@ -138,24 +141,15 @@ impl FabricMonitor<'_> {
     pub fn wait_until_joined(&self, name: &str, timeout: Duration) -> Result<std::net::IpAddr> {
         self.poll_until_ok(timeout, Duration::ZERO, |ctx| {
             let status = collect_fabric_status(ctx)?;
-            let host = status
-                .hosts
-                .iter()
-                .find(|host| host.name == name)
-                .filter(|host| {
-                    host.agent == Some(true) && host.probe.is_some_and(|probe| probe.small)
-                });
-
-            let concerns_host = |finding: &&Finding| finding.host.as_deref() == Some(name);
-            let fault = status
-                .faults
-                .iter()
-                .find(concerns_host)
-                .or(status.faults.first());
-            let not_listed_error =
-                || Error::failed("it does not appear in `netpipe fabric status`");
-            let error = fault.map_or_else(not_listed_error, finding_to_error);
-            host.map(|host| host.address).ok_or(error)
+            let host = status.hosts.iter().find(|host| host.name == name);
+            if let Some(host) = host {
+                let runs_agent = host.agent == Some(true);
+                let answers_small_ping = host.probe.is_some_and(|probe| probe.small);
+                if runs_agent && answers_small_ping {
+                    return Ok(host.address);
+                }
+            }
+            Err(explain_unfinished_join(&status, name))
         })
     }
 
@@ -168,49 +162,126 @@ impl FabricMonitor<'_> {
         known_problems: &[FindingId],
         timeout: Duration,
     ) -> Result<()> {
-        let mut observation = None;
+        let mut watch = UpgradeWatch {
+            host_name: name,
+            known_problems,
+            observation: None,
+        };
         let result = self.poll_until_ok(timeout, MIN_HEALTHY_DURATION, |ctx| {
-            // `observation` tracks since when a container has been missing from discovery. Take it
-            // out, so that it is reset if this check returns early with another problem, which may
-            // have hidden such a container.
-            let (started, mut debouncer) = observation
-                .take()
-                .unwrap_or((Instant::now(), ProblemDebouncer::default()));
-
-            let health =
-                HealthReport::collect(ctx, &SetupPaths::for_this_host(), HealthCheckScope::Full);
-            let mut findings = health.findings;
-            findings.retain(|finding| {
-                finding.host.as_ref().is_none_or(|host| host == name) || finding.subject == name
-            });
-            retain_new_problems(&mut findings, known_problems);
-
-            let faults = health.fabric.ok_or_else(not_in_fabric_error)??.faults;
-            let other_problem = (findings.iter())
-                .find(|finding| finding.code != Some(FindingCode::DiscoveryIncomplete));
-            let fail_on =
-                |problem: Option<&Finding>| problem.map(finding_to_error).map_or(Ok(()), Err);
-            fail_on(faults.first().or(other_problem))?;
-
-            let is_undecided = debouncer
-                .record_check_round(&mut findings, started.elapsed())
-                .is_some();
-            let problem = findings.iter().find(|finding| finding.is_problem());
-            observation = (is_undecided || problem.is_none()).then_some((started, debouncer));
-            fail_on(problem)?;
-
-            let agent = host::list_running_agents(ctx.records.kv()?)?.remove(name);
-            let no_agent_error = Error::failed(format!("no agent of version {VERSION} runs there"));
-            agent
-                .filter(|agent| agent.release == VERSION)
-                .ok_or(no_agent_error)
+            watch.require_no_new_problem(ctx)?;
+            require_upgraded_agent(ctx, name)
         });
 
         let seconds = timeout.as_secs();
-        result.map(drop).map_err(|error| match error.kind() {
+        result.map_err(|error| match error.kind() {
             ErrorKind::Interrupted(_) => error,
             _ => error.with_prefix(&format!("it is not healthy after {seconds} seconds")),
         })
+    }
+}
+
+/// The repeated health check of one upgraded host.
+struct UpgradeWatch<'a> {
+    host_name: &'a str,
+    known_problems: &'a [FindingId],
+    /// `None` makes the next check start a new observation.
+    observation: Option<DiscoveryObservation>,
+}
+
+/// Tracks for how long containers have been missing from service discovery.
+struct DiscoveryObservation {
+    started: Instant,
+    debouncer: ProblemDebouncer,
+}
+
+impl UpgradeWatch<'_> {
+    /// Runs one health check, and fails if the fabric has a fault or there is a new problem.
+    fn require_no_new_problem(&mut self, ctx: &Context) -> Result<()> {
+        // Take the observation out, so that it is reset if this check returns early with another
+        // problem, which may have hidden a container that is missing from discovery.
+        let mut observation = self
+            .observation
+            .take()
+            .unwrap_or_else(|| DiscoveryObservation {
+                started: Instant::now(),
+                debouncer: ProblemDebouncer::default(),
+            });
+
+        let health =
+            HealthReport::collect(ctx, &SetupPaths::for_this_host(), HealthCheckScope::Full);
+        let mut findings = health.findings;
+        findings.retain(|finding| self.is_relevant(finding));
+        retain_new_problems(&mut findings, self.known_problems);
+
+        // A fault, or any problem but incomplete discovery, fails the check at once.
+        let fabric_status = health.fabric.ok_or_else(not_in_fabric_error)?;
+        let faults = fabric_status?.faults;
+        let other_problem = findings
+            .iter()
+            .find(|finding| finding.code != Some(FindingCode::DiscoveryIncomplete));
+        if let Some(problem) = faults.first().or(other_problem) {
+            return Err(finding_to_error(problem));
+        }
+
+        // The debouncer decides whether incomplete discovery counts as a problem.
+        let elapsed = observation.started.elapsed();
+        let is_undecided = observation
+            .debouncer
+            .record_check_round(&mut findings, elapsed)
+            .is_some();
+        let problem = findings.iter().find(|finding| finding.is_problem());
+        if is_undecided || problem.is_none() {
+            self.observation = Some(observation);
+        }
+        match problem {
+            Some(problem) => Err(finding_to_error(problem)),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns whether a finding concerns the upgraded host, or no particular host.
+    fn is_relevant(&self, finding: &Finding) -> bool {
+        let name = self.host_name;
+        finding.host.as_ref().is_none_or(|host| host == name) || finding.subject == name
+    }
+}
+
+/// Fails unless the host `name` runs an agent of this version.
+fn require_upgraded_agent(ctx: &Context, name: &str) -> Result<()> {
+    let agents = host::list_running_agents(ctx.records.kv()?)?;
+    if agents
+        .get(name)
+        .is_some_and(|agent| agent.release == VERSION)
+    {
+        return Ok(());
+    }
+    Err(Error::failed(format!(
+        "no agent of version {VERSION} runs there"
+    )))
+}
+
+/// Returns whether the fabric runs its own store, and has yet to promote hosts to voters.
+fn lacks_voters(ctx: &Context, status: &FabricStatus) -> bool {
+    let hosts = &status.hosts;
+    let voters = hosts
+        .iter()
+        .filter(|host| host.role == FabricHostRole::Voter)
+        .count();
+    let candidates = hosts.iter().filter(|host| !host.behind_nat).count();
+    let runs_embedded_store =
+        matches!(&ctx.membership, Some(membership) if membership.etcd.is_none());
+    runs_embedded_store && candidates >= VOTERS_FOR_REDUNDANCY && voters < VOTERS_FOR_REDUNDANCY
+}
+
+/// Returns the likeliest reason why the host `name` has not joined: its own fault, or else any.
+fn explain_unfinished_join(status: &FabricStatus, name: &str) -> Error {
+    let host_fault = status
+        .faults
+        .iter()
+        .find(|fault| fault.host.as_deref() == Some(name));
+    match host_fault.or(status.faults.first()) {
+        Some(fault) => finding_to_error(fault),
+        None => Error::failed("it does not appear in `netpipe fabric status`"),
     }
 }
 
@@ -227,5 +298,7 @@ fn retain_new_problems(findings: &mut Vec<Finding>, known_problems: &[FindingId]
 
 fn collect_fabric_status(ctx: &Context) -> Result<FabricStatus> {
     let membership = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
-    probe_hosts_and_collect_status(ctx, membership, None, Duration::ZERO)
+    let max_hosts = None;
+    let timeout = Duration::ZERO;
+    probe_hosts_and_collect_status(ctx, membership, max_hosts, timeout)
 }

@@ -1,4 +1,8 @@
 //! The messages between a session and its installer, each sent as one line of JSON.
+//!
+//! A session is the SSH connection by which `netpipe fabric add` or `upgrade` changes a host, and
+//! the installer is the copy of netpipe that it runs there. A fabric is a group of hosts joined by
+//! tunnels and a shared database. A manager is a host of the fabric that admits new hosts.
 
 use std::io::Read;
 use std::net::IpAddr;
@@ -101,6 +105,16 @@ impl<R: Read + AsFd> InterruptibleLineReader<R> {
         }
     }
 
+    /// Waits until the input is readable. Returns false if `timeout` passes first.
+    fn wait_for_input(&self, interrupt: &Interrupt, timeout: Option<Duration>) -> Result<bool> {
+        if let Some(timeout) = timeout {
+            return interrupt.wait_readable(&self.input, timeout);
+        }
+        // `wait_readable` needs a timeout, so repeat it with an arbitrary one.
+        while !interrupt.wait_readable(&self.input, Duration::from_hours(1))? {}
+        Ok(true)
+    }
+
     /// Reads the next line. Returns `None` at the end of the input, or if no data arrives for
     /// `timeout`.
     pub fn read_line(
@@ -118,11 +132,8 @@ impl<R: Read + AsFd> InterruptibleLineReader<R> {
                 return Err(Error::failed("received a line that is too long"));
             }
 
-            let wait_interval = timeout.unwrap_or(Duration::from_hours(1));
-            while !interrupt.wait_readable(&self.input, wait_interval)? {
-                if timeout.is_some() {
-                    return Ok(None);
-                }
+            if !self.wait_for_input(interrupt, timeout)? {
+                return Ok(None);
             }
 
             let mut chunk = [0; 4096];

@@ -1,5 +1,8 @@
 //! The binaries that are uploaded to a host: this host's own, or binaries from a release archive or
-//! a Debian package.
+//! a Debian package. Start at `AvailableReleases`.
+//!
+//! A release has two programs: `netpipe`, and `netpipe-member`, which serves the Raft database that
+//! the hosts share.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,10 +15,36 @@ use netpipe_spec::escape_and_truncate;
 
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
+/// The first bytes of an `ar` archive, which is the format of a Debian package.
+const DEBIAN_PACKAGE_MAGIC: &[u8] = b"!<arch>\n";
+
+/// The paths of the two programs inside a release archive or Debian package.
+struct Layout {
+    netpipe: &'static str,
+    member: &'static str,
+}
+
+const PACKAGE_LAYOUTS: &[Layout] = &[Layout {
+    netpipe: "./usr/bin/netpipe",
+    member: "./usr/lib/netpipe/netpipe-member",
+}];
+
+const ARCHIVE_LAYOUTS: &[Layout] = &[
+    Layout {
+        netpipe: "bin/netpipe",
+        member: "bin/netpipe-member",
+    },
+    Layout {
+        netpipe: "./bin/netpipe",
+        member: "./bin/netpipe-member",
+    },
+];
+
 pub(super) struct ReleaseBinaries {
     /// A description of where the binaries came from, for messages.
     pub source: String,
     pub netpipe: Vec<u8>,
+    /// The contents of `netpipe-member`.
     pub member: Vec<u8>,
     /// The contents of a Debian package for the same architecture; empty if there is none.
     pub package: Vec<u8>,
@@ -41,9 +70,14 @@ pub(super) fn uname_to_release_arch(machine: &str) -> &str {
 
 /// Returns an executable's architecture, from the `e_machine` field of its ELF header (elf(5)).
 fn parse_elf_arch(program: &[u8]) -> Option<&'static str> {
-    match program.strip_prefix(b"\x7fELF")?.get(14..16)? {
-        [62, 0] => Some("amd64"),
-        [183, 0] => Some("arm64"),
+    const EM_X86_64: u16 = 62;
+    const EM_AARCH64: u16 = 183;
+
+    let after_magic = program.strip_prefix(b"\x7fELF")?;
+    let e_machine = after_magic.get(14..16)?;
+    match u16::from_le_bytes([e_machine[0], e_machine[1]]) {
+        EM_X86_64 => Some("amd64"),
+        EM_AARCH64 => Some("arm64"),
         _ => None,
     }
 }
@@ -67,25 +101,36 @@ fn read_file(path: &Path) -> Result<Vec<u8>> {
 /// missing or the archive is damaged.
 fn read_file_from_archive(path: &Path, is_package: bool, name: &str) -> Result<Option<Vec<u8>>> {
     let file = fs::File::open(path).or_file_error("read", path)?;
-    let mut tar = Command::new("tar");
-    let mut unpacker = None;
     if is_package {
-        let mut command = Command::new("dpkg-deb");
-        command.args(["--fsys-tarfile", "/dev/stdin"]).stdin(file);
-        let spawned = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
-        let child = unpacker.insert(spawned.or_fail_with(|| "cannot run dpkg-deb".into())?);
-        tar.stdin(child.stdout.take().map_or_else(Stdio::null, Stdio::from));
-    } else {
-        tar.arg("-z").stdin(file);
+        return extract_from_package(file, name);
     }
 
+    let mut tar = Command::new("tar");
+    tar.arg("-z").stdin(file);
+    extract_with_tar(tar, name)
+}
+
+/// Extracts the file `name` from a Debian package, by piping dpkg-deb into tar.
+fn extract_from_package(package: fs::File, name: &str) -> Result<Option<Vec<u8>>> {
+    let mut unpacker = Command::new("dpkg-deb")
+        .args(["--fsys-tarfile", "/dev/stdin"])
+        .stdin(package)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .or_fail_with(|| "cannot run dpkg-deb".into())?;
+
+    let mut tar = Command::new("tar");
+    tar.stdin(unpacker.stdout.take().map_or_else(Stdio::null, Stdio::from));
+    let contents = extract_with_tar(tar, name);
+    let _ = unpacker.wait();
+    contents
+}
+
+/// Runs `tar` to extract the file `name` from its stdin. Consumes the command to close its copy of
+/// the input pipe, on which dpkg-deb could otherwise block.
+fn extract_with_tar(mut tar: Command, name: &str) -> Result<Option<Vec<u8>>> {
     let output = tar.args(["-xOf", "-", name]).output();
-    // Drop the command to close its copy of the pipe, on which dpkg-deb could otherwise block.
-    drop(tar);
-    if let Some(mut child) = unpacker {
-        let _ = child.wait();
-    }
-
     let output = output.or_fail_with(|| "cannot run tar".into())?;
     Ok(output.status.success().then_some(output.stdout))
 }
@@ -95,20 +140,17 @@ impl ReleaseBinaries {
     /// architecture.
     fn from_file(path: &Path) -> Result<(&'static str, Self)> {
         let source = format!("`{}`", path.display());
-        let is_package =
-            file::read_first_bytes(path, 8).or_file_error("read", path)? == b"!<arch>\n";
-        let layouts: &[[&str; 2]] = if is_package {
-            &[["./usr/bin/netpipe", "./usr/lib/netpipe/netpipe-member"]]
+        let magic = file::read_first_bytes(path, 8).or_file_error("read", path)?;
+        let is_package = magic == DEBIAN_PACKAGE_MAGIC;
+        let layouts = if is_package {
+            PACKAGE_LAYOUTS
         } else {
-            &[
-                ["bin/netpipe", "bin/netpipe-member"],
-                ["./bin/netpipe", "./bin/netpipe-member"],
-            ]
+            ARCHIVE_LAYOUTS
         };
 
-        for [netpipe, member] in layouts {
-            if let Some(netpipe) = read_file_from_archive(path, is_package, netpipe)?
-                && let Some(member) = read_file_from_archive(path, is_package, member)?
+        for layout in layouts {
+            if let Some(netpipe) = read_file_from_archive(path, is_package, layout.netpipe)?
+                && let Some(member) = read_file_from_archive(path, is_package, layout.member)?
                 && let Some(architecture) = parse_elf_arch(&netpipe)
             {
                 let package = if is_package {
@@ -183,27 +225,30 @@ impl AvailableReleases {
     pub(super) fn for_architecture(&self, machine: &str) -> Result<&ReleaseBinaries> {
         let architecture = uname_to_release_arch(machine);
         let local_architecture = uname_to_release_arch(std::env::consts::ARCH);
-        let from_file = self.from_files.get(architecture);
-        from_file
-            .or((architecture == local_architecture).then_some(&self.local))
-            .ok_or_else(|| {
-                let architecture = escape_and_truncate(architecture);
-                let hint = match &*architecture {
-                    "amd64" | "arm64" => format!(
-                        "pass the release file for it: --from \
-                     netpipe-{VERSION}-linux-{architecture}.tar.gz"
-                    ),
-                    _ => {
-                        "release files exist only for amd64 and arm64, with a 64-bit kernel".into()
-                    }
-                };
-                let message = format!(
-                    "its architecture is {architecture}, and this host's programs are for \
-                 {local_architecture}"
-                );
-                Error::failed(message).with_hint(hint)
-            })
+        if let Some(release) = self.from_files.get(architecture) {
+            return Ok(release);
+        }
+        if architecture == local_architecture {
+            return Ok(&self.local);
+        }
+        Err(missing_architecture_error(architecture, local_architecture))
     }
+}
+
+fn missing_architecture_error(architecture: &str, local_architecture: &str) -> Error {
+    let architecture = escape_and_truncate(architecture);
+    let hint = match &*architecture {
+        "amd64" | "arm64" => format!(
+            "pass the release file for it: --from \
+                     netpipe-{VERSION}-linux-{architecture}.tar.gz"
+        ),
+        _ => "release files exist only for amd64 and arm64, with a 64-bit kernel".into(),
+    };
+    let message = format!(
+        "its architecture is {architecture}, and this host's programs are for \
+                 {local_architecture}"
+    );
+    Error::failed(message).with_hint(hint)
 }
 
 #[cfg(test)]

@@ -1,5 +1,9 @@
 //! Captures a host's state before it is set up or joins a fabric, and restores that state on
 //! rollback.
+//!
+//! A fabric is a group of hosts joined by tunnels and a shared database, the store. A voter is a
+//! host in the store's Raft quorum. The agent is netpipe's daemon, and the controller is the
+//! process that keeps a host in its fabric.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -45,7 +49,8 @@ fn list_existing_store_backups(options: &HostGlobalOptions) -> BTreeSet<PathBuf>
         .collect()
 }
 
-/// Leaves the fabric without waiting for open connections to finish.
+/// Leaves the fabric without waiting for open connections to finish. `force` leaves without
+/// contacting the fabric's managers.
 pub fn leave_fabric_without_drain(options: &HostGlobalOptions, force: bool) -> Result<()> {
     let progress = &|_: &str| ();
     let wait = DrainWaitOptions {
@@ -93,22 +98,9 @@ impl PreInstallSnapshot {
     pub fn restore(&self, restore_programs: impl FnOnce() -> Result<()>) -> Result<()> {
         let options = &self.options;
         let interrupt = Interrupt::default();
-        let mut outcome = Ok(());
-        let mut _suspended = None;
-
-        // Leave the fabric if the host has joined it since the snapshot.
-        if !self.was_in_fabric
-            && membership::fabric_dir_path(&options.state_dir_or_default()).exists()
-        {
-            let leave = |force| leave_fabric_without_drain(options, force);
-            outcome = match leave(false) {
-                Ok(()) => self.remove_new_backups(),
-                Err(_) if self.was_unused => leave(true).and_then(|()| self.remove_new_backups()),
-                // Keep the backup that a forced leave makes: it may contain records that this host
-                // had before.
-                Err(_) => leave(true),
-            };
-        }
+        let mut outcome = self.leave_newly_joined_fabric();
+        // This lock keeps the agent from recreating its Docker networks until the end.
+        let mut _suspend_lock = None;
 
         // Uninstall netpipe from a host that did not use it before.
         if self.was_unused && options.state_dir_or_default().exists() {
@@ -119,21 +111,48 @@ impl PreInstallSnapshot {
             // Remove the agent's Docker networks now, because Docker can remove them only while the
             // agent is running.
             let ctx = options.build_context(StoreAccessMode::Claim, interrupt);
-            _suspended = ctx
+            _suspend_lock = ctx
                 .and_then(|ctx| mirrored_network::suspend_and_remove_unused(&ctx))
                 .ok();
         }
 
         outcome = outcome.and(self.snapshot.restore(restore_programs));
 
-        // Stop a controller that still runs the removed executable: a crashed agent leaves it
-        // running, and the next agent would adopt it.
-        let state_dir = options.state_dir_or_default();
-        if netpipe_fabric::controller_process::running_pid(&state_dir)
-            .is_some_and(is_running_deleted_binary)
+        outcome.and(self.stop_outdated_controller())
+    }
+
+    /// Leaves the fabric if the host has joined it since the snapshot, by force if necessary.
+    fn leave_newly_joined_fabric(&self) -> Result<()> {
+        let options = &self.options;
+        if self.was_in_fabric
+            || !membership::fabric_dir_path(&options.state_dir_or_default()).exists()
         {
-            outcome = outcome.and(netpipe_fabric::controller_process::stop(&state_dir));
+            return Ok(());
         }
-        outcome
+
+        let force = false;
+        if leave_fabric_without_drain(options, force).is_ok() {
+            return self.remove_new_backups();
+        }
+
+        let force = true;
+        leave_fabric_without_drain(options, force)?;
+        // A host that used netpipe before keeps the backup that a forced leave makes: it may
+        // contain that host's earlier records.
+        if self.was_unused {
+            self.remove_new_backups()?;
+        }
+        Ok(())
+    }
+
+    /// Stops a controller that still runs the removed executable: a crashed agent leaves it
+    /// running, and the next agent would adopt it.
+    fn stop_outdated_controller(&self) -> Result<()> {
+        let state_dir = self.options.state_dir_or_default();
+        let controller_pid = netpipe_fabric::controller_process::running_pid(&state_dir);
+        if controller_pid.is_some_and(is_running_deleted_binary) {
+            netpipe_fabric::controller_process::stop(&state_dir)?;
+        }
+        Ok(())
     }
 }

@@ -1,8 +1,9 @@
 //! One SSH connection to a host: logs in, becomes root, uploads the binaries, and talks to the
-//! installer.
+//! installer, which is the uploaded netpipe. Start at `InstallerSession::open`.
 //!
-//! The remote command is `sh`, which every login shell can start. Both scripts are constants. Each
-//! prints a marker line before it waits for input, and that input is sent only after the marker, so
+//! The remote command is `sh`, which every login shell can start. It runs two constant scripts:
+//! `BECOME_ROOT_SCRIPT`, and then `STAGE_BINARIES_SCRIPT`. Each prints a marker line,
+//! `@netpipe WORD`, before it waits for input, and that input is sent only after the marker, so
 //! that no shell reads ahead.
 
 use std::collections::BTreeSet;
@@ -44,6 +45,11 @@ exec sudo -S -p '@netpipe password
 
 /// The script that receives the binaries into a directory with enough space and execute permission,
 /// runs the installer, and cleans up.
+///
+/// After the marker `total`, it reads the size of all files in KiB. For each of the three files, it
+/// reads the size in bytes after `size`, and the contents after `data`. After `version`, it reads
+/// an empty line and starts the installer. It gives up with `no-room` if no directory is suitable,
+/// and with `broken` if the programs do not run.
 const STAGE_BINARIES_SCRIPT: &str = r#"{
 PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin stage=
 umask 022; cd /
@@ -100,239 +106,7 @@ const UPLOAD_CHUNK_BYTES: usize = 1 << 16;
 /// The number of characters kept of an output line that may explain a failure.
 const MAX_QUOTED_LINE_CHARS: usize = 300;
 
-/// A shell on the remote host, and the pipes to it.
-struct RemoteShell {
-    child: Child,
-    input: Option<ChildStdin>,
-    output: InterruptibleLineReader<ChildStdout>,
-    /// The last output line without a marker, which is used to explain a failure.
-    last_line: String,
-    /// How long to wait for output. `None` until login completes, because ssh may be prompting the
-    /// user.
-    read_timeout: Option<Duration>,
-    interrupt: Interrupt,
-}
-
-impl RemoteShell {
-    fn start(mut command: Command, interrupt: &Interrupt) -> Result<Self> {
-        let program = command.get_program().display().to_string();
-        let error_context = || format!("cannot run {program}");
-        let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let mut child = spawned.or_fail_with(error_context)?;
-        let output = child
-            .stdout
-            .take()
-            .ok_or_else(|| Error::failed(error_context()))?;
-
-        Ok(Self {
-            input: child.stdin.take(),
-            output: InterruptibleLineReader::new(output),
-            child,
-            last_line: String::new(),
-            read_timeout: None,
-            interrupt: interrupt.clone(),
-        })
-    }
-
-    /// Writes `bytes` to the shell. Write failures are ignored, because the next read reports the
-    /// signal or why the shell exited.
-    fn send(&mut self, bytes: &[u8]) {
-        // A writable pipe accepts `PIPE_BUF` bytes without blocking (pipe(7)).
-        for chunk in bytes.chunks(libc::PIPE_BUF) {
-            let Some(input) = &mut self.input else { return };
-            match self.interrupt.wait_writable(input, IDLE_TIMEOUT) {
-                Ok(true) => {
-                    if input.write_all(chunk).is_err() {
-                        self.input = None;
-                    }
-                }
-                Ok(false) => self.close_input(),
-                Err(_) => return,
-            }
-        }
-    }
-
-    /// Closes the shell's input, which makes the host roll back its changes. If the login has
-    /// completed, also sets the read timeout to zero, so that later reads do not wait.
-    fn close_input(&mut self) {
-        self.input = None;
-        self.read_timeout = self.read_timeout.and(Some(Duration::ZERO));
-    }
-
-    /// Reads output up to the next marker line, and returns the text after the marker.
-    fn receive_message(&mut self) -> Result<String> {
-        while let Some(line) = self.output.read_line(&self.interrupt, self.read_timeout)? {
-            match line.split_once(MESSAGE_PREFIX) {
-                Some((_, message)) => return Ok(message.trim_end().into()),
-                None if line.trim().is_empty() => {}
-                None => self.last_line = line.trim().chars().take(MAX_QUOTED_LINE_CHARS).collect(),
-            }
-        }
-
-        self.close_input();
-        Err(self.connection_ended_error())
-    }
-
-    /// Builds the error for a shell whose output has ended, quoting its last line if there is one.
-    fn connection_ended_error(&self) -> Error {
-        let line = &self.last_line;
-        let has_logged_in = self.read_timeout.is_some();
-        if !has_logged_in {
-            let error = if line.is_empty() {
-                Error::unreachable("ssh has failed")
-            } else {
-                Error::unreachable(format!("ssh has failed, and the host reports: {line}"))
-            };
-            return error.with_hint(SSH_LOGIN_HINT);
-        }
-
-        if line.is_empty() {
-            Error::unreachable("the connection was lost, or the host is not responding")
-        } else {
-            Error::unreachable(format!("the connection has ended after: {line}"))
-        }
-    }
-
-    /// Receives the next marker line, which must start with `keyword`, and returns the rest of it.
-    fn expect_message(&mut self, keyword: &str) -> Result<String> {
-        let message = self.receive_message()?;
-        let rest = message
-            .strip_prefix(keyword)
-            .ok_or_else(unexpected_reply_error)?;
-        Ok(rest.trim().into())
-    }
-
-    /// Becomes root on the host. Returns its machine type, and the client and server addresses as
-    /// its SSH server sees them.
-    fn become_root(&mut self, label: &str) -> Result<(String, [Option<IpAddr>; 2])> {
-        self.send(BECOME_ROOT_SCRIPT.as_bytes());
-        let connection = self.expect_message("connected")?;
-        // `SSH_CONNECTION` has the fields client address, client port, server address, server port.
-        let addresses = [0, 2].map(|field| connection.split(' ').nth(field)?.parse().ok());
-
-        self.read_timeout = Some(IDLE_TIMEOUT);
-        self.last_line.clear();
-
-        let mut prompt = format!("Password for sudo on {label}: ");
-        loop {
-            let message = self.receive_message().map_err(|error| match error.kind() {
-                ErrorKind::Unreachable if !self.last_line.is_empty() => {
-                    Error::failed(format!("sudo has refused: {}", self.last_line)).with_hint(
-                        "log in as root, or as a user who may run any command with sudo, \
-                             without `requiretty`",
-                    )
-                }
-                _ => error,
-            })?;
-            match Vec::from_iter(message.split(' '))[..] {
-                ["root", "Linux", machine] => return Ok((machine.into(), addresses)),
-                ["root", ..] => return Err(Error::failed("it does not run Linux")),
-                ["password"] => {
-                    let password = sudo_password::prompt_on_terminal(&prompt, &self.interrupt)?;
-                    self.send(format!("{password}\n").as_bytes());
-                    prompt = format!("Try again. Password for sudo on {label}: ");
-                }
-                ["no-sudo"] => {
-                    let message = "the user there is not root, and sudo is not installed";
-                    return Err(
-                        Error::failed(message).with_hint("log in as root, or install sudo there")
-                    );
-                }
-                _ => return Err(unexpected_reply_error()),
-            }
-        }
-    }
-
-    /// Uploads the binaries and starts the installer.
-    fn upload_and_start_installer(&mut self, label: &str, release: &ReleaseBinaries) -> Result<()> {
-        self.last_line.clear();
-        self.send(STAGE_BINARIES_SCRIPT.as_bytes());
-
-        let files = [&release.netpipe, &release.member, &release.package];
-        let total: usize = files.iter().map(|file| file.len()).sum();
-        let size = format!("{} MiB", total.div_ceil(1 << 20));
-        print(&format!("{label}: copying the programs ({size})"));
-        self.expect_message("total")?;
-        // The script compares the total with the output of `df -k`, so send it in KiB.
-        self.send(format!("{}\n", total.div_ceil(1 << 10)).as_bytes());
-
-        // Upload each file after its size, in the order that the script expects.
-        let mut sent = 0;
-        let mut last_progress = Instant::now();
-        for file in files {
-            if self.receive_message()? == "no-room" {
-                let message = format!(
-                    "it has no room for {size} of programs in /var/tmp, /usr/local/lib or /run"
-                );
-                return Err(Error::failed(message)
-                    .with_hint("free some space in one of these that is not mounted `noexec`"));
-            }
-            self.send(format!("{}\n", file.len()).as_bytes());
-            self.expect_message("data")?;
-            for chunk in file.chunks(UPLOAD_CHUNK_BYTES) {
-                self.interrupt.fail_if_interrupted()?;
-                self.send(chunk);
-                sent += chunk.len();
-                if last_progress.elapsed() > PROGRESS_INTERVAL {
-                    print(&format!("{label}: copied {} %", sent * 100 / total));
-                    last_progress = Instant::now();
-                }
-            }
-        }
-        self.check_version_and_start_installer(release)
-    }
-
-    /// Tells the host to start the installer, if the uploaded binaries run there and have this
-    /// program's version.
-    fn check_version_and_start_installer(&mut self, release: &ReleaseBinaries) -> Result<()> {
-        let source = &release.source;
-        let message = self.receive_message()?;
-        let hint = format!("pass a release archive of netpipe {VERSION} with --from");
-
-        let message = match message.strip_prefix("version netpipe ") {
-            Some(VERSION) => {
-                self.send(b"\n");
-                return Ok(());
-            }
-            Some(other) => format!(
-                "{source} has version {}, and this program has {VERSION}",
-                escape_and_truncate(other)
-            ),
-            None => format!(
-                "the programs of {source} do not run there: {}",
-                self.last_line
-            ),
-        };
-        Err(Error::failed(message).with_hint(hint))
-    }
-
-    fn receive_reply(&mut self) -> Result<InstallerReply> {
-        serde_json::from_str(&self.receive_message()?).map_err(|_| unexpected_reply_error())
-    }
-}
-
-impl Drop for RemoteShell {
-    fn drop(&mut self) {
-        self.input = None;
-        let timer = Interrupt::default().retry_timer(CLEANUP_TIMEOUT, Duration::from_millis(10));
-        while matches!(self.child.try_wait(), Ok(None)) {
-            if self.read_timeout.is_none() || !timer.sleep_before_retry().unwrap_or(false) {
-                // Use SIGTERM rather than SIGKILL, so that ssh can restore the terminal after a
-                // prompt.
-                let _ = kill(
-                    Pid::from_raw(self.child.id().cast_signed()),
-                    Signal::SIGTERM,
-                );
-                return;
-            }
-        }
-    }
-}
-
-pub fn unexpected_reply_error() -> Error {
-    Error::failed("it has sent an unexpected response")
-}
-
+/// A connection to the installer on one host. When it ends, the host undoes uncommitted changes.
 pub struct InstallerSession {
     /// The host's name in messages.
     pub label: String,
@@ -369,7 +143,11 @@ impl InstallerSession {
         }
 
         let mut shell = RemoteShell::start(command, interrupt)?;
-        let (machine, [client, server]) = shell.become_root(label)?;
+        let Login {
+            machine,
+            client,
+            server,
+        } = shell.become_root(label)?;
         let release = releases.for_architecture(&machine)?;
         shell.upload_and_start_installer(label, release)?;
 
@@ -474,4 +252,265 @@ impl InstallerSession {
             }
         }
     }
+}
+
+/// What a host reports about itself during the login.
+struct Login {
+    /// The output of `uname -m`.
+    machine: String,
+    /// The client's address as the SSH server sees it.
+    client: Option<IpAddr>,
+    /// The SSH server's own address.
+    server: Option<IpAddr>,
+}
+
+/// A shell on the remote host, and the pipes to it.
+struct RemoteShell {
+    child: Child,
+    input: Option<ChildStdin>,
+    output: InterruptibleLineReader<ChildStdout>,
+    /// The last output line without a marker, which is used to explain a failure.
+    last_line: String,
+    /// How long to wait for output. `None` until login completes, because ssh may be prompting the
+    /// user.
+    read_timeout: Option<Duration>,
+    interrupt: Interrupt,
+}
+
+impl RemoteShell {
+    fn start(mut command: Command, interrupt: &Interrupt) -> Result<Self> {
+        let program = command.get_program().display().to_string();
+        let error_context = || format!("cannot run {program}");
+        let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut child = spawned.or_fail_with(error_context)?;
+        let output = child
+            .stdout
+            .take()
+            .ok_or_else(|| Error::failed(error_context()))?;
+
+        Ok(Self {
+            input: child.stdin.take(),
+            output: InterruptibleLineReader::new(output),
+            child,
+            last_line: String::new(),
+            read_timeout: None,
+            interrupt: interrupt.clone(),
+        })
+    }
+
+    /// Writes `bytes` to the shell. Write failures are ignored, because the next read reports the
+    /// signal or why the shell exited.
+    fn send(&mut self, bytes: &[u8]) {
+        // A writable pipe accepts `PIPE_BUF` bytes without blocking (pipe(7)).
+        for chunk in bytes.chunks(libc::PIPE_BUF) {
+            let Some(input) = &mut self.input else { return };
+            match self.interrupt.wait_writable(input, IDLE_TIMEOUT) {
+                Ok(true) => {
+                    if input.write_all(chunk).is_err() {
+                        self.input = None;
+                    }
+                }
+                Ok(false) => self.close_input(),
+                Err(_) => return,
+            }
+        }
+    }
+
+    /// Closes the shell's input, which makes the host roll back its changes. If the login has
+    /// completed, also sets the read timeout to zero, so that later reads do not wait.
+    fn close_input(&mut self) {
+        self.input = None;
+        if self.has_logged_in() {
+            self.read_timeout = Some(Duration::ZERO);
+        }
+    }
+
+    fn has_logged_in(&self) -> bool {
+        self.read_timeout.is_some()
+    }
+
+    /// Reads output up to the next marker line, and returns the text after the marker.
+    fn receive_message(&mut self) -> Result<String> {
+        while let Some(line) = self.output.read_line(&self.interrupt, self.read_timeout)? {
+            match line.split_once(MESSAGE_PREFIX) {
+                Some((_, message)) => return Ok(message.trim_end().into()),
+                None if line.trim().is_empty() => {}
+                None => self.last_line = line.trim().chars().take(MAX_QUOTED_LINE_CHARS).collect(),
+            }
+        }
+
+        self.close_input();
+        Err(self.connection_ended_error())
+    }
+
+    /// Builds the error for a shell whose output has ended, quoting its last line if there is one.
+    fn connection_ended_error(&self) -> Error {
+        let line = &self.last_line;
+        if !self.has_logged_in() {
+            let error = if line.is_empty() {
+                Error::unreachable("ssh has failed")
+            } else {
+                Error::unreachable(format!("ssh has failed, and the host reports: {line}"))
+            };
+            return error.with_hint(SSH_LOGIN_HINT);
+        }
+
+        if line.is_empty() {
+            Error::unreachable("the connection was lost, or the host is not responding")
+        } else {
+            Error::unreachable(format!("the connection has ended after: {line}"))
+        }
+    }
+
+    /// Receives the next marker line, which must start with `keyword`, and returns the rest of it.
+    fn expect_message(&mut self, keyword: &str) -> Result<String> {
+        let message = self.receive_message()?;
+        let rest = message
+            .strip_prefix(keyword)
+            .ok_or_else(unexpected_reply_error)?;
+        Ok(rest.trim().into())
+    }
+
+    /// Waits for the login, and becomes root, asking the user for sudo's password if necessary.
+    fn become_root(&mut self, label: &str) -> Result<Login> {
+        self.send(BECOME_ROOT_SCRIPT.as_bytes());
+        let connection = self.expect_message("connected")?;
+        // `SSH_CONNECTION` has the fields client address, client port, server address, server port.
+        let parse_field = |index: usize| connection.split(' ').nth(index)?.parse::<IpAddr>().ok();
+        let client = parse_field(0);
+        let server = parse_field(2);
+
+        self.read_timeout = Some(IDLE_TIMEOUT);
+        self.last_line.clear();
+
+        let mut prompt = format!("Password for sudo on {label}: ");
+        loop {
+            let message = self
+                .receive_message()
+                .map_err(|error| self.explain_sudo_refusal(error))?;
+            match Vec::from_iter(message.split(' '))[..] {
+                ["root", "Linux", machine] => {
+                    return Ok(Login {
+                        machine: machine.into(),
+                        client,
+                        server,
+                    });
+                }
+                ["root", ..] => return Err(Error::failed("it does not run Linux")),
+                ["password"] => {
+                    let password = sudo_password::prompt_on_terminal(&prompt, &self.interrupt)?;
+                    self.send(format!("{password}\n").as_bytes());
+                    prompt = format!("Try again. Password for sudo on {label}: ");
+                }
+                ["no-sudo"] => {
+                    let message = "the user there is not root, and sudo is not installed";
+                    return Err(
+                        Error::failed(message).with_hint("log in as root, or install sudo there")
+                    );
+                }
+                _ => return Err(unexpected_reply_error()),
+            }
+        }
+    }
+
+    /// Replaces a lost connection with sudo's refusal, if sudo printed a line before the end.
+    fn explain_sudo_refusal(&self, error: Error) -> Error {
+        if error.kind() != ErrorKind::Unreachable || self.last_line.is_empty() {
+            return error;
+        }
+        Error::failed(format!("sudo has refused: {}", self.last_line)).with_hint(
+            "log in as root, or as a user who may run any command with sudo, \
+                 without `requiretty`",
+        )
+    }
+
+    /// Uploads the binaries and starts the installer.
+    fn upload_and_start_installer(&mut self, label: &str, release: &ReleaseBinaries) -> Result<()> {
+        self.last_line.clear();
+        self.send(STAGE_BINARIES_SCRIPT.as_bytes());
+
+        let files = [&release.netpipe, &release.member, &release.package];
+        let total: usize = files.iter().map(|file| file.len()).sum();
+        let size = format!("{} MiB", total.div_ceil(1 << 20));
+        print(&format!("{label}: copying the programs ({size})"));
+        self.expect_message("total")?;
+        // The script compares the total with the output of `df -k`, so send it in KiB.
+        self.send(format!("{}\n", total.div_ceil(1 << 10)).as_bytes());
+
+        // Upload each file after its size, in the order that the script expects.
+        let mut sent = 0;
+        let mut last_progress = Instant::now();
+        for file in files {
+            // The marker is `size` unless the script has given up.
+            if self.receive_message()? == "no-room" {
+                let message = format!(
+                    "it has no room for {size} of programs in /var/tmp, /usr/local/lib or /run"
+                );
+                return Err(Error::failed(message)
+                    .with_hint("free some space in one of these that is not mounted `noexec`"));
+            }
+            self.send(format!("{}\n", file.len()).as_bytes());
+            self.expect_message("data")?;
+            for chunk in file.chunks(UPLOAD_CHUNK_BYTES) {
+                self.interrupt.fail_if_interrupted()?;
+                self.send(chunk);
+                sent += chunk.len();
+                if last_progress.elapsed() > PROGRESS_INTERVAL {
+                    print(&format!("{label}: copied {} %", sent * 100 / total));
+                    last_progress = Instant::now();
+                }
+            }
+        }
+        self.check_version_and_start_installer(release)
+    }
+
+    /// Tells the host to start the installer, if the uploaded binaries run there and have this
+    /// program's version.
+    fn check_version_and_start_installer(&mut self, release: &ReleaseBinaries) -> Result<()> {
+        let source = &release.source;
+        let message = self.receive_message()?;
+        let hint = format!("pass a release archive of netpipe {VERSION} with --from");
+
+        let message = match message.strip_prefix("version netpipe ") {
+            Some(VERSION) => {
+                self.send(b"\n");
+                return Ok(());
+            }
+            Some(other) => format!(
+                "{source} has version {}, and this program has {VERSION}",
+                escape_and_truncate(other)
+            ),
+            None => format!(
+                "the programs of {source} do not run there: {}",
+                self.last_line
+            ),
+        };
+        Err(Error::failed(message).with_hint(hint))
+    }
+
+    fn receive_reply(&mut self) -> Result<InstallerReply> {
+        serde_json::from_str(&self.receive_message()?).map_err(|_| unexpected_reply_error())
+    }
+}
+
+impl Drop for RemoteShell {
+    fn drop(&mut self) {
+        self.input = None;
+        let timer = Interrupt::default().retry_timer(CLEANUP_TIMEOUT, Duration::from_millis(10));
+        while matches!(self.child.try_wait(), Ok(None)) {
+            if !self.has_logged_in() || !timer.sleep_before_retry().unwrap_or(false) {
+                // Use SIGTERM rather than SIGKILL, so that ssh can restore the terminal after a
+                // prompt.
+                let _ = kill(
+                    Pid::from_raw(self.child.id().cast_signed()),
+                    Signal::SIGTERM,
+                );
+                return;
+            }
+        }
+    }
+}
+
+pub fn unexpected_reply_error() -> Error {
+    Error::failed("it has sent an unexpected response")
 }

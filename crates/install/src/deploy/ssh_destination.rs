@@ -18,9 +18,16 @@ pub struct SshDestination {
     host: String,
 }
 
+/// The maximum length of a DNS name.
+const MAX_NAME_BYTES: usize = 253;
+
+/// Returns whether `text` has only letters, digits, `._-` and the characters in `extra`, and does
+/// not start like an option.
 fn is_shell_safe_name(text: &str, extra: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c) || extra.contains(c);
-    (1..=253).contains(&text.len()) && !text.starts_with('-') && text.chars().all(is_allowed)
+    (1..=MAX_NAME_BYTES).contains(&text.len())
+        && !text.starts_with('-')
+        && text.chars().all(is_allowed)
 }
 
 /// Returns whether `text` is a valid user name. `@` is allowed because directory services use names
@@ -43,8 +50,10 @@ impl FromStr for SshDestination {
             .and_then(|text| text.strip_suffix(']'));
         let bare_host = unbracketed.unwrap_or(host);
         let is_ipv6 = bare_host.parse::<Ipv6Addr>().is_ok();
-        let is_valid_host = is_ipv6 || is_shell_safe_name(host, "");
-        if !is_valid_host || !user.is_none_or(is_valid_user_name) {
+        let no_extra_characters = "";
+        let is_valid_host = is_ipv6 || is_shell_safe_name(host, no_extra_characters);
+        let is_valid_user = user.is_none_or(is_valid_user_name);
+        if !is_valid_host || !is_valid_user {
             let hint = "write HOST or USER@HOST; set a port, a key or a jump host in ~/.ssh/config";
             return Err(invalid_value_error(text, "a valid SSH destination", hint));
         }

@@ -1,5 +1,9 @@
 //! `netpipe fabric upgrade`: checks all hosts, and then upgrades them one at a time. This host is
-//! upgraded last.
+//! upgraded last. Start at `FabricUpgradeCommand::run`.
+//!
+//! A fabric is a group of hosts joined by tunnels and a shared database. The agent is netpipe's
+//! daemon on each host. A session is a connection to the installer, a copy of the new netpipe that
+//! is uploaded to a host.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -45,11 +49,12 @@ pub struct UpgradedHost {
 struct CheckedHost {
     session: InstallerSession,
     method: InstallMethod,
+    /// The version that the host's agent runs; empty if no agent runs.
     from: String,
 }
 
-fn cannot_upgrade_error_prefixer(name: &str) -> impl Fn(Error) -> Error {
-    move |error| error.with_prefix(&format!("cannot upgrade `{}`", escape_and_truncate(name)))
+fn cannot_upgrade_error(name: &str, cause: Error) -> Error {
+    cause.with_prefix(&format!("cannot upgrade `{}`", escape_and_truncate(name)))
 }
 
 /// Adds hints that say which hosts were upgraded before `error`, and how to continue.
@@ -113,7 +118,7 @@ impl FabricUpgradeCommand<'_> {
             match self.upgrade_host(name, host) {
                 Ok(upgraded) => report.push(upgraded),
                 Err(error) => {
-                    let error = cannot_upgrade_error_prefixer(name)(error);
+                    let error = cannot_upgrade_error(name, error);
                     let (upgraded_names, remaining_names) = names.split_at(report.len());
                     return Err(add_progress_hints(error, upgraded_names, remaining_names));
                 }
@@ -133,22 +138,16 @@ impl FabricUpgradeCommand<'_> {
             );
         }
 
-        let is_known = |name: &&String| status.hosts.iter().any(|host| host.name == **name);
-        if let Some(name) = self.destinations.keys().find(|name| !is_known(name)) {
-            let message = format!(
-                "--ssh specifies `{}`, which is not a host of the fabric",
-                escape_and_truncate(name)
-            );
-            return Err(Error::not_found(message).with_hint("see `netpipe fabric status`"));
-        }
+        let host_names = Vec::from_iter(status.hosts.iter().map(|host| &host.name));
+        self.reject_unknown_destinations(&host_names)?;
 
-        let saved = ssh_destination::load_saved(
-            &self
-                .options
-                .with_settings_file_defaults()?
-                .state_dir_or_default(),
-        );
+        let state_dir = self
+            .options
+            .with_settings_file_defaults()?
+            .state_dir_or_default();
+        let saved = ssh_destination::load_saved(&state_dir);
 
+        // `false` sorts first, so this host comes last.
         status.hosts.sort_by_key(|host| host.this_host);
         let mut ordered_hosts = Vec::new();
         for host in status.hosts {
@@ -164,7 +163,7 @@ impl FabricUpgradeCommand<'_> {
             let destination =
                 choose_ssh_destination(explicit, saved.get(name), address, self.user)?;
             if destination.is_none() {
-                let error = cannot_upgrade_error_prefixer(name)(Error::usage("it is behind NAT"));
+                let error = cannot_upgrade_error(name, Error::usage("it is behind NAT"));
                 return Err(error.with_hint(format!(
                     "specify its destination: --ssh {}=USER@HOST",
                     escape_and_truncate(name)
@@ -173,6 +172,22 @@ impl FabricUpgradeCommand<'_> {
             ordered_hosts.push((host.name, destination));
         }
         Ok(ordered_hosts)
+    }
+
+    /// Fails if `--ssh` names a host that is not among the fabric's `host_names`.
+    fn reject_unknown_destinations(&self, host_names: &[&String]) -> Result<()> {
+        let Some(name) = self
+            .destinations
+            .keys()
+            .find(|name| !host_names.contains(name))
+        else {
+            return Ok(());
+        };
+        let message = format!(
+            "--ssh specifies `{}`, which is not a host of the fabric",
+            escape_and_truncate(name)
+        );
+        Err(Error::not_found(message).with_hint("see `netpipe fabric status`"))
     }
 
     /// Starts the installer on the host `name`. Without a `destination`, that is this host.
@@ -202,27 +217,39 @@ impl FabricUpgradeCommand<'_> {
             host::list_running_agents(self.fabric_monitor().open_context()?.records.kv()?)?;
         for (name, agent) in &agents {
             checks::reject_downgrade(&agent.release)
-                .map_err(cannot_upgrade_error_prefixer(name))?;
+                .map_err(|error| cannot_upgrade_error(name, error))?;
         }
 
-        let check = |name: &str, destination: Option<&SshDestination>| {
-            let session = self.open_session(name, destination)?;
-            known_hosts.require_expected_host(name, &session.facts)?;
-            Ok(CheckedHost {
-                method: checks::choose_install_method(&session.facts, session.is_package)?,
-                from: agents
-                    .get(name)
-                    .map(|agent| agent.release.clone())
-                    .unwrap_or_default(),
-                session,
-            })
-        };
-        hosts
-            .iter()
-            .map(|(name, destination)| {
-                check(name, destination.as_ref()).map_err(cannot_upgrade_error_prefixer(name))
-            })
-            .collect()
+        let mut checked_hosts = Vec::new();
+        for (name, destination) in &hosts {
+            let from = agents
+                .get(name)
+                .map(|agent| agent.release.clone())
+                .unwrap_or_default();
+            let checked = self
+                .connect_and_check_host(name, destination.as_ref(), &known_hosts, from)
+                .map_err(|error| cannot_upgrade_error(name, error))?;
+            checked_hosts.push(checked);
+        }
+        Ok(checked_hosts)
+    }
+
+    /// Opens a session, checks that it leads to the host `name`, and chooses the install method.
+    fn connect_and_check_host(
+        &self,
+        name: &str,
+        destination: Option<&SshDestination>,
+        known_hosts: &checks::KnownFabricHosts,
+        from: String,
+    ) -> Result<CheckedHost> {
+        let session = self.open_session(name, destination)?;
+        known_hosts.require_expected_host(name, &session.facts)?;
+        let method = checks::choose_install_method(&session.facts, session.is_package)?;
+        Ok(CheckedHost {
+            session,
+            method,
+            from,
+        })
     }
 
     /// Installs the new binaries on one host, waits until it is healthy, and commits. Rolls the
@@ -262,10 +289,12 @@ impl FabricUpgradeCommand<'_> {
             self.fabric_monitor()
                 .wait_until_upgraded(name, known_problems, self.timeout)
         });
-        let Err(error) = healthy else {
-            return session
-                .commit()
-                .map(|()| outcome(HostDeployOutcome::Upgraded));
+        let error = match healthy {
+            Ok(()) => {
+                session.commit()?;
+                return Ok(outcome(HostDeployOutcome::Upgraded));
+            }
+            Err(error) => error,
         };
 
         let rollback_state = if keeps_programs {

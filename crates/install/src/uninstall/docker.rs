@@ -1,4 +1,5 @@
-//! Finds and removes the Docker networks that get their links or addresses from netpipe.
+//! Finds and removes the Docker networks that get their links or addresses from netpipe. The agent,
+//! netpipe's daemon, serves the Docker plugin for these networks.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -31,7 +32,8 @@ impl fmt::Display for DockerNetworkToRemove {
     }
 }
 
-/// Returns the sockets at which a Docker daemon is running.
+/// Returns the sockets at which a Docker daemon is running: among those that the agent knows, or
+/// else the one that netpipe finds itself.
 fn list_live_sockets(ctx: &Context) -> Vec<PathBuf> {
     let mut sockets =
         agent::query_status(&ctx.state_dir).map_or_else(|_| Vec::new(), |status| status.engines);
@@ -44,7 +46,7 @@ fn list_live_sockets(ctx: &Context) -> Vec<PathBuf> {
         .collect()
 }
 
-fn is_installed() -> bool {
+fn is_docker_installed() -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|directory| directory.join("docker").exists())
 }
@@ -83,10 +85,9 @@ pub(super) fn list_networks_or_fail_if_daemon_down(
         return Err(Error::conflict(message).with_hint("run `netpipe setup` first"));
     }
 
-    if list_live_sockets(ctx).is_empty()
-        && is_installed()
-        && !ctx.registry()?.docker_networks()?.is_empty()
-    {
+    // A stopped Docker lists nothing, so consult netpipe's own records of its networks.
+    let is_docker_stopped = list_live_sockets(ctx).is_empty() && is_docker_installed();
+    if is_docker_stopped && !ctx.registry()?.docker_networks()?.is_empty() {
         let message = "Docker has netpipe networks, and cannot remove them while it is stopped";
         return Err(Error::conflict(message).with_hint("start Docker first"));
     }

@@ -1,4 +1,7 @@
 //! Removes netpipe's files: the state directory, the settings, and the journals in /run.
+//!
+//! The store is the database of netpipe's records, and a member is a process that serves a store
+//! which several hosts share.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -30,14 +33,22 @@ pub(super) fn remove_state_and_journals(
     warn: &dyn Fn(&str),
 ) -> Result<()> {
     for journal in journals {
-        let _ = fs::remove_file(journal);
-        // Remove the journal's two parent directories if they are empty. They may still hold the
-        // journal of another state directory, so ignore errors.
-        for directory in journal.ancestors().skip(1).take(2) {
-            let _ = fs::remove_dir(directory);
-        }
+        remove_journal(journal);
     }
+    remove_state_dir(state_dir, warn)
+}
 
+fn remove_journal(journal: &Path) {
+    let _ = fs::remove_file(journal);
+    // Remove the journal's two parent directories if they are empty. They may still hold the
+    // journal of another state directory, so ignore errors.
+    for directory in journal.ancestors().skip(1).take(2) {
+        let _ = fs::remove_dir(directory);
+    }
+}
+
+/// Removes the default state directory, except mount points and members' data.
+fn remove_state_dir(state_dir: &Path, warn: &dyn Fn(&str)) -> Result<()> {
     let warn_kept = |path: &Path, reason: &str| {
         warn(&format!("`{}` is kept, because {reason}", path.display()));
     };
@@ -57,7 +68,7 @@ pub(super) fn remove_state_and_journals(
             fs::remove_file(&path).or_file_error("remove", &path)?;
         } else if metadata.dev() != state_dir_metadata.dev() {
             warn_kept(&path, "it is a mount point");
-        } else if has_raft_member_data(&path) {
+        } else if has_store_member_data(&path) {
             warn_kept(&path, "it contains the data of a store member");
         } else {
             fs::remove_dir_all(&path).or_file_error("remove", &path)?;
@@ -87,7 +98,7 @@ pub(super) fn remove_backups(state_dir: &Path) -> Result<()> {
 
 /// Returns whether a directory has a store member's data, including data that
 /// `fabric leave --force` set aside. That may be the last copy of other hosts' records.
-fn has_raft_member_data(path: &Path) -> bool {
+fn has_store_member_data(path: &Path) -> bool {
     let mut entries = fs::read_dir(path).into_iter().flatten().flatten();
     path.ends_with("cluster")
         || path.join("member.json").exists()

@@ -4,12 +4,16 @@
 //! This cannot be undone, so `Uninstaller::new` and `describe_removals` make their checks before
 //! anything is removed. The records are removed last, so that a failed or interrupted removal can
 //! be repeated.
+//!
+//! The store is the database of netpipe's records. It is either the host's own, or shared between
+//! hosts and served by processes called members. A fabric is a group of hosts joined by tunnels and
+//! a shared store. The agent is netpipe's daemon.
 
 mod docker;
 mod files;
 mod network_objects;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
@@ -21,6 +25,7 @@ use netpipe_context::settings_file::{self, SettingsFile};
 use netpipe_context::{Context, HostGlobalOptions, ResolvedHostOptions, StoreAccessMode, agent};
 use netpipe_host::setup::{SetupFileStep, SetupPaths, SetupPlan, systemd};
 use netpipe_plugins::docker::mirrored_network;
+use netpipe_registry::fabric::FabricHosts;
 use netpipe_spec::escape_and_truncate;
 use netpipe_store::local::takeover::is_taken_over_by_member;
 use netpipe_sys::signal::Interrupt;
@@ -83,7 +88,8 @@ impl Uninstaller {
 
         let mut removals = Vec::new();
         if ctx.membership.is_some() {
-            if mesh::read_fabric_hosts(&ctx)?.0.len() > 1 {
+            let FabricHosts(hosts) = mesh::read_fabric_hosts(&ctx)?;
+            if hosts.len() > 1 {
                 removals.push(
                     "this host from its fabric, whose other hosts keep their networks".into(),
                 );
@@ -126,41 +132,16 @@ impl Uninstaller {
             .journal_path();
         let mut journals = vec![initial_journal];
 
-        // Leave the fabric, or finish an earlier attempt to leave it.
-        let was_member = FabricFileName::Membership.path(&state_dir).exists();
-        let fabric_files = [
-            FabricFileName::Membership,
-            FabricFileName::Leaving,
-            FabricFileName::Key,
-        ];
-        if fabric_files
-            .iter()
-            .any(|file| file.path(&state_dir).exists())
-        {
+        let was_in_fabric = FabricFileName::Membership.path(&state_dir).exists();
+        if has_fabric_files(&state_dir) {
             self.leave_fabric(interrupt, warn)?;
         }
 
-        let finish_step = |ctx: &Context, result: Result<()>| {
-            for warning in ctx.take_warnings() {
-                warn(&warning);
-            }
-            result.map_err(|error| error.with_hint("run the command again to remove the rest"))
-        };
-
         // Remove the networks first, because Docker needs the agent for that, and Podman needs its
-        // plugin.
+        // plugin. The lock keeps the agent from creating them again.
         let ctx = self.open_context(StoreAccessMode::Claim, interrupt)?;
         let suspend_lock = mirrored_network::lock_to_suspend_mirroring(&ctx)?;
-        let removed = docker::remove_netpipe_networks(&ctx)
-            .and_then(|()| network_objects::remove_all_netpipe_objects(&ctx));
-        finish_step(&ctx, removed)?;
-        if ctx.records.is_shared() {
-            let host = escape_and_truncate(&ctx.host);
-            warn(&format!(
-                "the shared store still lists this host; on another host, run: netpipe host del \
-                 {host}"
-            ));
-        }
+        remove_networks(&ctx, warn)?;
         journals.push(ctx.records.journal_path());
         drop(ctx);
 
@@ -169,31 +150,17 @@ impl Uninstaller {
         let settings = self.paths.root.join(settings_file::SETTINGS_FILE);
         let mut plan = self.plan_setup_undo(interrupt)?;
         plan.steps.retain(|step| step.path != settings);
-        let undone = plan.run(self.paths.is_host && systemd::is_init_system());
+        let uses_systemd = self.paths.is_host && systemd::is_init_system();
+        let undone = plan.run(uses_systemd);
         let stopped = undone.and_then(|_| sigterm_non_systemd_agent(&state_dir, interrupt));
-        finish_step(&plan.ctx, stopped)?;
-
+        finish_step(&plan.ctx, stopped, warn)?;
         drop(suspend_lock);
-        netpipe_host::dns::fallback::stop_dns_and_unblock_fallbacks(&state_dir);
-        for kind in ["endpoints", "disconnected", "flows"] {
-            let _ = std::fs::remove_dir_all(agent::per_boot_state_dir_path(&state_dir, kind));
-        }
 
-        // Switch to the host's own store. It has no networks, so the routers and NAT rules of a
-        // shared store's networks now count as leftovers.
-        let standalone_settings = ResolvedHostOptions {
-            remote: None,
-            is_embedded: true,
-            ..self.options.to_settings_without_fabric()?
-        };
-        let ctx = standalone_settings.build_context(StoreAccessMode::Claim, interrupt.clone())?;
-        let removed = network_objects::remove_all_netpipe_objects(&ctx)
-            .and_then(|()| network_objects::remove_orphans(&ctx));
-        finish_step(&ctx, removed)?;
-        journals.push(ctx.records.journal_path());
-        drop(ctx);
+        remove_agent_leftovers(&state_dir);
+        let standalone_journal = self.remove_network_leftovers(interrupt, warn)?;
+        journals.push(standalone_journal);
 
-        if was_member {
+        if was_in_fabric {
             // Delete the backups too: the fabric has confirmed the leave, so this host does not
             // hold the last copy of its store.
             files::remove_backups(&state_dir)?;
@@ -203,13 +170,34 @@ impl Uninstaller {
         Ok(plan.steps)
     }
 
+    /// Switches to the host's own store, and removes the remaining network objects. That store has
+    /// no networks, so the routers and NAT rules of a shared store's networks now count as
+    /// leftovers. Returns the path of that store's journal.
+    fn remove_network_leftovers(
+        &self,
+        interrupt: &Interrupt,
+        warn: &dyn Fn(&str),
+    ) -> Result<PathBuf> {
+        let standalone_settings = ResolvedHostOptions {
+            remote: None,
+            is_embedded: true,
+            ..self.options.to_settings_without_fabric()?
+        };
+        let ctx = standalone_settings.build_context(StoreAccessMode::Claim, interrupt.clone())?;
+        let removed = network_objects::remove_all_netpipe_objects(&ctx)
+            .and_then(|()| network_objects::remove_orphans(&ctx));
+        finish_step(&ctx, removed, warn)?;
+        Ok(ctx.records.journal_path())
+    }
+
     #[cfg(feature = "cluster")]
     fn leave_fabric(&self, interrupt: &Interrupt, warn: &dyn Fn(&str)) -> Result<()> {
         let wait = netpipe_tenants::drain::DrainWaitOptions {
             timeout: netpipe_tenants::drain::DEFAULT_DRAIN_TIMEOUT,
             progress: &netpipe_sys::wait_notice::print,
         };
-        let (_, warnings) = netpipe_fabric::leave(&self.options, false, wait, interrupt)?;
+        let force = false;
+        let (_, warnings) = netpipe_fabric::leave(&self.options, force, wait, interrupt)?;
         for warning in &warnings {
             warn(warning);
         }
@@ -222,6 +210,50 @@ impl Uninstaller {
         Err(Error::usage(
             "this netpipe was built without fabrics, and cannot leave one",
         ))
+    }
+}
+
+/// Returns whether the host is in a fabric, or has not finished an earlier attempt to leave it.
+fn has_fabric_files(state_dir: &Path) -> bool {
+    let fabric_files = [
+        FabricFileName::Membership,
+        FabricFileName::Leaving,
+        FabricFileName::Key,
+    ];
+    fabric_files
+        .iter()
+        .any(|file| file.path(state_dir).exists())
+}
+
+/// Passes on a step's warnings, and adds a hint to its error.
+fn finish_step(ctx: &Context, result: Result<()>, warn: &dyn Fn(&str)) -> Result<()> {
+    for warning in ctx.take_warnings() {
+        warn(&warning);
+    }
+    result.map_err(|error| error.with_hint("run the command again to remove the rest"))
+}
+
+/// Removes netpipe's networks from the container engine, and then its objects from the kernel.
+fn remove_networks(ctx: &Context, warn: &dyn Fn(&str)) -> Result<()> {
+    let removed = docker::remove_netpipe_networks(ctx)
+        .and_then(|()| network_objects::remove_all_netpipe_objects(ctx));
+    finish_step(ctx, removed, warn)?;
+
+    if ctx.records.is_shared() {
+        let host = escape_and_truncate(&ctx.host);
+        warn(&format!(
+            "the shared store still lists this host; on another host, run: netpipe host del \
+             {host}"
+        ));
+    }
+    Ok(())
+}
+
+/// Stops netpipe's DNS service, and removes the files that the agent keeps for one boot.
+fn remove_agent_leftovers(state_dir: &Path) {
+    netpipe_host::dns::fallback::stop_dns_and_unblock_fallbacks(state_dir);
+    for kind in ["endpoints", "disconnected", "flows"] {
+        let _ = std::fs::remove_dir_all(agent::per_boot_state_dir_path(state_dir, kind));
     }
 }
 

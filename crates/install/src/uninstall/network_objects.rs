@@ -1,4 +1,9 @@
-//! Removes the links, routes and networks that netpipe has created on this host.
+//! Removes the links, routes and networks that netpipe has created on this host. Start at
+//! `remove_all_netpipe_objects`.
+//!
+//! netpipe keeps a record of each object in its database, the store, which several hosts may share.
+//! An attachment is an interface that netpipe has put into a container. An owner mark is a text on
+//! a kernel object by which netpipe recognises it as its own.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -49,7 +54,7 @@ impl fmt::Display for ObjectToRemove {
 }
 
 /// Lists all objects, each before the objects that it depends on. The networks of a shared store
-/// are kept for the other hosts.
+/// are kept for the other hosts. Records that cannot be read are skipped.
 pub(super) fn list_in_removal_order(ctx: &Context) -> Result<Vec<ObjectToRemove>> {
     let registry = ctx.registry()?;
     let mut objects = Vec::new();
@@ -64,14 +69,22 @@ pub(super) fn list_in_removal_order(ctx: &Context) -> Result<Vec<ObjectToRemove>
     objects.extend(ovs_tunnels.map(|record| ObjectToRemove::Tunnel(record.name)));
 
     let mut bridges = list_netpipe_bridges(ctx)?;
-    for (name, spec) in registry.readable_networks()? {
-        if !ctx.records.is_shared() {
-            objects.push(ObjectToRemove::Network(name));
-        } else if spec.is_managed() && ctx.membership.is_none() {
-            // Keep the bridge: it has the network's gateway for as long as the host uses this
-            // store.
-            bridges.retain(|bridge| spec.bridge.as_ref() != Some(bridge));
+    let networks = registry.readable_networks()?;
+    if ctx.records.is_shared() {
+        for (_, spec) in networks {
+            // Outside a fabric, the bridge has the network's gateway for as long as the host uses
+            // this store, so it must stay.
+            let bridge_has_gateway = spec.is_managed() && ctx.membership.is_none();
+            if bridge_has_gateway {
+                bridges.retain(|bridge| spec.bridge.as_ref() != Some(bridge));
+            }
         }
+    } else {
+        objects.extend(
+            networks
+                .into_iter()
+                .map(|(name, _)| ObjectToRemove::Network(name)),
+        );
     }
 
     let ports = registry.list_records::<NicPortRecord>(&keys::host_nic_ports_prefix(&ctx.host))?;
@@ -112,24 +125,37 @@ fn list_netpipe_bridges(ctx: &Context) -> Result<BTreeSet<IfName>> {
     Ok(names)
 }
 
+/// Removes the objects of `list_in_removal_order`, and stops at the first error.
 pub(super) fn remove_all_netpipe_objects(ctx: &Context) -> Result<()> {
     for object in list_in_removal_order(ctx)? {
         ctx.interrupt.fail_if_interrupted()?;
-        match object {
-            ObjectToRemove::Attachment(record) => remove_attachment(ctx, &record).map(|()| true),
-            ObjectToRemove::Route(subnet) => direct_route::delete_route_to_host_subnet(ctx, subnet),
-            ObjectToRemove::Tunnel(name) => tunnel::delete(ctx, &name),
-            ObjectToRemove::Network(name) => {
-                // Delete the network's reservations first, because they would prevent its removal.
-                let addresses = Op::delete_prefix(keys::network_addresses_prefix(&name));
-                ctx.records.kv()?.txn(&Txn::unconditional([addresses]))?;
-                network::delete(ctx, &name)
-            }
-            ObjectToRemove::Port { bridge, nic } => port::delete(ctx, &bridge, &nic),
-            ObjectToRemove::Bridge(name) => {
-                bridge::delete(ctx, &name, ovs_bridge::exists(ctx, &name)?)
-            }
-        }?;
+        remove_object(ctx, object)?;
+    }
+    Ok(())
+}
+
+fn remove_object(ctx: &Context, object: ObjectToRemove) -> Result<()> {
+    match object {
+        ObjectToRemove::Attachment(record) => remove_attachment(ctx, &record)?,
+        ObjectToRemove::Route(subnet) => {
+            direct_route::delete_route_to_host_subnet(ctx, subnet)?;
+        }
+        ObjectToRemove::Tunnel(name) => {
+            tunnel::delete(ctx, &name)?;
+        }
+        ObjectToRemove::Network(name) => {
+            // Delete the network's reservations first, because they would prevent its removal.
+            let addresses = Op::delete_prefix(keys::network_addresses_prefix(&name));
+            ctx.records.kv()?.txn(&Txn::unconditional([addresses]))?;
+            network::delete(ctx, &name)?;
+        }
+        ObjectToRemove::Port { bridge, nic } => {
+            port::delete(ctx, &bridge, &nic)?;
+        }
+        ObjectToRemove::Bridge(name) => {
+            let is_ovs = ovs_bridge::exists(ctx, &name)?;
+            bridge::delete(ctx, &name, is_ovs)?;
+        }
     }
     Ok(())
 }
@@ -146,12 +172,14 @@ fn remove_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
         disconnect_from_podman_network(ctx, record, name, &network.container);
     }
 
+    // Act as the engine's network driver, because the engine manages this interface.
     let call = NetworkDriverCall {
         target: target.clone(),
         sandbox: record.sandbox.clone(),
         network: network.clone(),
         binds_ports: false,
     };
+    // Podman's disconnect may already have removed the attachment.
     if ctx.registry()?.attachment(&record.owner)?.is_some() {
         detach::detach_interfaces(
             &ctx.for_origin(RequestOrigin::Driver(call)),
@@ -162,8 +190,9 @@ fn remove_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     Ok(())
 }
 
-/// Disconnects a container through the `podman` command, since Podman has no daemon. Podman cannot
-/// stop a container whose network has lost its plugin. A failure is only a warning.
+/// Disconnects a container from a Podman network, because Podman cannot stop a container whose
+/// network has lost its plugin. Runs the `podman` command, since Podman has no daemon to ask. A
+/// failure is only a warning.
 fn disconnect_from_podman_network(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -188,8 +217,9 @@ fn disconnect_from_podman_network(
 /// record.
 pub(super) fn remove_orphans(ctx: &Context) -> Result<()> {
     // With `force` set, orphans that containers still use are removed too.
+    let force = true;
     let pruned =
-        netpipe_reconcile::prune_objects_and_remove_orphans(ctx, true, |_, _| Ok(()), |_, _| {})?;
+        netpipe_reconcile::prune_objects_and_remove_orphans(ctx, force, |_, _| Ok(()), |_, _| {})?;
     // Only warn about errors, so that an unreadable record does not prevent the uninstall forever.
     for error in &pruned.errors {
         ctx.warn(error.to_string());
