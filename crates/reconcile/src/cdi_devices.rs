@@ -1,5 +1,5 @@
-//! Reconciles the CDI spec file, which has one device for each network, and the files of Podman's
-//! networks.
+//! Reconciles the CDI (Container Device Interface) spec file, which has one device for each
+//! network, and the files of Podman's networks.
 
 use std::path::PathBuf;
 
@@ -13,6 +13,7 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::setup::cdi_devices;
 
+/// The path of the spec file. This object also stands for the files of Podman's networks.
 struct CdiSpecFile(PathBuf);
 
 pub(super) fn list_spec_file_object(ctx: &Context) -> ReconciledObjects {

@@ -22,6 +22,7 @@ impl ReconciledObject for ComposeServiceRecord {
     }
 
     fn compare_with_host(&self, _checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
+        // `edit` is set while an edit of the service has not finished.
         let is_unfinished = self.is_unfinished() || self.edit.is_some();
         Ok(ObjectDiff::default().with_remedy(is_unfinished.then_some(DriftRemedy::Prune)))
     }

@@ -24,8 +24,9 @@ pub(super) fn list_ip_conflict_objects(
         let mut owners = records.iter().map(|record| &record.owner);
         owners.any(|owner| address_record.owner.as_ref() == Some(owner))
     };
-    conflicts
-        .retain(|duplicate| include_host_links || duplicate.owners.iter().any(is_among_records));
+    if !include_host_links {
+        conflicts.retain(|duplicate| duplicate.owners.iter().any(is_among_records));
+    }
     Ok(box_as_reconciled_objects(conflicts.into_iter().map(Ok)))
 }
 

@@ -1,5 +1,8 @@
 //! Reconciles the fabric-wide ports: their claims in the store, and their conflicts on this host.
 //! Their nftables rules are reconciled with NAT and the routers.
+//!
+//! A fabric is a group of hosts joined by tunnels and a shared database, the store. A fabric-wide
+//! port is published on every host, and its claim is the entry in the store that reserves it.
 
 use serde_json::{Value, json};
 
@@ -60,7 +63,10 @@ impl ReconciledObject for FabricPortsObject {
 pub(super) fn remove_ports_without_backends(ctx: &Context, report: &mut PruneReport) {
     let unused = match fabric_port::release_and_close_unused_ports(ctx) {
         Ok(unused) => unused,
-        Err(error) => return report.errors.push(error.with_prefix("ports on every host")),
+        Err(error) => {
+            report.errors.push(error.with_prefix("ports on every host"));
+            return;
+        }
     };
 
     for range in &unused.to_record().ports {
