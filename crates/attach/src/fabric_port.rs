@@ -196,7 +196,7 @@ fn list_ports_used_by_netpipe(ctx: &Context) -> Result<Vec<NetpipePort>> {
             protocol,
             port,
             user,
-        })
+        });
     };
     for protocol in PortProtocol::ALL {
         add(
