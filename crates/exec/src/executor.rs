@@ -5,7 +5,7 @@
 //! inverse, if there is one, onto an undo stack.
 //!
 //! The table that exempts VLAN ports from connection tracking has no steps of its own, so every
-//! method that runs or undoes steps updates it afterwards.
+//! public method that runs or undoes steps updates it afterwards.
 
 use std::os::fd::OwnedFd;
 use std::time::Instant;

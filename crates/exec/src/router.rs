@@ -243,7 +243,7 @@ fn nft_table_error(name: &str, error: KernelError) -> Error {
 /// 31 bits. If both ends have the same index, the kernel takes up to a second to notice the
 /// carrier, and drops all packets meanwhile (`linkwatch_urgent_event` in net/core/link_watch.c).
 fn derive_ifindex_from_name(port: &IfName) -> u32 {
-    // This function serves only as a 32-bit hash here.
+    // This function serves only as a hash here.
     let hash = link_creation_group_for_owner_mark(port.as_str());
     hash >> 1
 }
