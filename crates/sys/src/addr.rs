@@ -90,61 +90,7 @@ pub fn list_on_link(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<Vec<
     Ok(addresses)
 }
 
-fn parse_address_message(reply: RouteNetlinkMessage) -> Option<InterfaceAddress> {
-    let RouteNetlinkMessage::NewAddress(message) = reply else {
-        return None;
-    };
-
-    let mut local = None;
-    let mut address = None;
-    let mut flags = AddressFlags::empty();
-    let mut lifetimes = (u32::MAX, u32::MAX);
-    for attribute in message.attributes {
-        match attribute {
-            AddressAttribute::Local(ip) => local = Some(ip),
-            AddressAttribute::Address(ip) => address = Some(ip),
-            AddressAttribute::Flags(bits) => flags = bits,
-            AddressAttribute::CacheInfo(info) => lifetimes = (info.ifa_valid, info.ifa_preferred),
-            _ => {}
-        }
-    }
-
-    // If the address has a point-to-point peer, IFA_ADDRESS is the peer's address and IFA_LOCAL is
-    // the local one. Other IPv6 addresses have only IFA_ADDRESS.
-    let ip = IpNetwork::new(local.or(address)?, message.header.prefix_len).ok()?;
-    Some(InterfaceAddress {
-        link: message.header.index,
-        ip,
-        tentative: flags.contains(AddressFlags::Tentative),
-        duplicate: flags.contains(AddressFlags::Dadfailed),
-        prefix_route: !flags.contains(AddressFlags::Noprefixroute),
-        link_scope: message.header.scope == AddressScope::Link,
-        temporary: !flags.contains(AddressFlags::Permanent),
-        lifetimes,
-    })
-}
-
-fn build_address_message(link: u32, ip: IpNetwork) -> AddressMessage {
-    match ip.ip() {
-        IpAddr::V4(v4) => AddressMessageBuilder::<std::net::Ipv4Addr>::new()
-            .index(link)
-            .address(v4, ip.prefix())
-            .build(),
-        IpAddr::V6(v6) => {
-            let mut message = AddressMessageBuilder::<std::net::Ipv6Addr>::new()
-                .index(link)
-                .address(v6, ip.prefix())
-                .build();
-            // Skip duplicate address detection (RFC 4862 section 5.4), which would delay the
-            // address's use by a second. netpipe relies on its registry to keep addresses unique.
-            message
-                .attributes
-                .push(AddressAttribute::Flags(AddressFlags::Nodad));
-            message
-        }
-    }
-}
-
+/// Adds a permanent address. An IPv6 address skips duplicate address detection.
 pub fn add(netlink: &mut NetlinkSocket, link: u32, ip: IpNetwork) -> KernelResult<()> {
     netlink.create_object(&RouteNetlinkMessage::NewAddress(build_address_message(
         link, ip,
@@ -199,6 +145,61 @@ pub fn add_expiring_noprefixroute(
         &RouteNetlinkMessage::NewAddress(message),
         NLM_F_CREATE | NLM_F_REPLACE,
     )
+}
+
+fn parse_address_message(reply: RouteNetlinkMessage) -> Option<InterfaceAddress> {
+    let RouteNetlinkMessage::NewAddress(message) = reply else {
+        return None;
+    };
+
+    let mut local = None;
+    let mut address = None;
+    let mut flags = AddressFlags::empty();
+    let mut lifetimes = (u32::MAX, u32::MAX);
+    for attribute in message.attributes {
+        match attribute {
+            AddressAttribute::Local(ip) => local = Some(ip),
+            AddressAttribute::Address(ip) => address = Some(ip),
+            AddressAttribute::Flags(bits) => flags = bits,
+            AddressAttribute::CacheInfo(info) => lifetimes = (info.ifa_valid, info.ifa_preferred),
+            _ => {}
+        }
+    }
+
+    // If the address has a point-to-point peer, IFA_ADDRESS is the peer's address and IFA_LOCAL is
+    // the local one. Other IPv6 addresses have only IFA_ADDRESS.
+    let ip = IpNetwork::new(local.or(address)?, message.header.prefix_len).ok()?;
+    Some(InterfaceAddress {
+        link: message.header.index,
+        ip,
+        tentative: flags.contains(AddressFlags::Tentative),
+        duplicate: flags.contains(AddressFlags::Dadfailed),
+        prefix_route: !flags.contains(AddressFlags::Noprefixroute),
+        link_scope: message.header.scope == AddressScope::Link,
+        temporary: !flags.contains(AddressFlags::Permanent),
+        lifetimes,
+    })
+}
+
+fn build_address_message(link: u32, ip: IpNetwork) -> AddressMessage {
+    match ip.ip() {
+        IpAddr::V4(v4) => AddressMessageBuilder::<std::net::Ipv4Addr>::new()
+            .index(link)
+            .address(v4, ip.prefix())
+            .build(),
+        IpAddr::V6(v6) => {
+            let mut message = AddressMessageBuilder::<std::net::Ipv6Addr>::new()
+                .index(link)
+                .address(v6, ip.prefix())
+                .build();
+            // Skip duplicate address detection (RFC 4862 section 5.4), which would delay the
+            // address's use by a second. netpipe relies on its registry to keep addresses unique.
+            message
+                .attributes
+                .push(AddressAttribute::Flags(AddressFlags::Nodad));
+            message
+        }
+    }
 }
 
 fn encode_lifetimes(valid: u32, preferred: u32) -> AddressAttribute {

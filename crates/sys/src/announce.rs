@@ -21,6 +21,12 @@ const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 /// section 4.6.1).
 const TARGET_MAC_OPTION_HEADER: [u8; 2] = [2, 1];
 
+/// The size of an advertisement after its flags: the target address, and the option with the MAC.
+const ADVERTISEMENT_BODY_LEN: usize = 16 + 8;
+
+/// The size of a whole advertisement: the Ethernet, IPv6 and ICMPv6 headers, and the body.
+const ADVERTISEMENT_FRAME_LEN: usize = 14 + 40 + 8 + ADVERTISEMENT_BODY_LEN;
+
 /// A packet socket that is no longer needed. Closing a packet socket blocks for about 15 ms, an RCU
 /// grace period (`packet_release` in net/packet/af_packet.c), so the caller chooses when to drop
 /// it.
@@ -64,14 +70,15 @@ fn build_unsolicited_na(mac: Mac, ip: Ipv6Addr) -> Vec<u8> {
         solicited: false,
         r#override: true,
     };
-    let mut body = Vec::with_capacity(24);
+    let mut body = Vec::with_capacity(ADVERTISEMENT_BODY_LEN);
     body.extend(ip.octets());
     body.extend(TARGET_MAC_OPTION_HEADER);
     body.extend(mac.0);
 
     let all_nodes = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-    let mut frame = Vec::with_capacity(86);
-    // A hop limit of 255 proves to receivers that no router forwarded the packet.
+    let mut frame = Vec::with_capacity(ADVERTISEMENT_FRAME_LEN);
+    // A hop limit of 255 proves to receivers that no router forwarded the packet. Writing so short
+    // a packet to a `Vec` cannot fail.
     let _ = PacketBuilder::ethernet2(mac.0, ALL_NODES_MAC)
         .ipv6(ip.octets(), all_nodes.octets(), 255)
         .icmpv6(Icmpv6Type::NeighborAdvertisement(header))
@@ -92,6 +99,7 @@ mod tests {
 
         let mut expected = vec![0xff; 6];
         expected.extend(MAC.0);
+        // The EtherType for ARP, then: Ethernet, IPv4, their address sizes, and "request".
         expected.extend([8, 6, 0, 1, 8, 0, 6, 4, 0, 1]);
         expected.extend(MAC.0);
         expected.extend([10, 0, 0, 5, 0, 0, 0, 0, 0, 0, 10, 0, 0, 5]);
@@ -109,8 +117,11 @@ mod tests {
         assert_eq!(advertisement_flags, &[0x20, 0, 0, 0]);
 
         // The one's-complement sum of the pseudo header and the message must be all ones.
-        let mut sum: u32 = 32 + 58;
-        for pair in frame[22..].chunks(2) {
+        let icmp_len = 32;
+        let icmp_protocol = 58;
+        let addresses_and_message = &frame[22..];
+        let mut sum: u32 = icmp_len + icmp_protocol;
+        for pair in addresses_and_message.chunks(2) {
             sum += u32::from(u16::from_be_bytes([pair[0], pair[1]]));
         }
         while sum > 0xffff {

@@ -1,6 +1,11 @@
-//! Probes neighbours with ARP requests (RFC 826) and neighbour solicitations (RFC 4861 section
-//! 7.2). netpipe builds the frames itself, so the kernel's neighbour table, which other programs
-//! use, is not changed.
+//! Asks neighbours for their MACs, with ARP requests (RFC 826) and neighbour solicitations (RFC
+//! 4861 section 7.2). netpipe builds the frames itself, so the kernel's neighbour table, which
+//! other programs use, is not changed.
+//!
+//! A *query* is any such request. A *DAD probe* (duplicate address detection) is a query without a
+//! source address, which checks whether an address is in use. `probe_neighbours_by_arp_or_ndp`
+//! sends ordinary queries, and the other two `probe_` functions send DAD probes. Start at
+//! `query_with_retransmits`. The socket functions follow it, and then the frame formats.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -14,17 +19,17 @@ use crate::netlink::KernelResult;
 use crate::signal::Interrupt;
 use crate::socket::{attach_bpf_filter, bpf_instruction};
 use netpipe_base::{Result, ResultExt};
-use netpipe_spec::{Mac, default_route_prefix};
+use netpipe_spec::Mac;
 
 /// How long to wait for a reply before sending a query again: half of the kernel's interval
 /// (`RETRANS_TIMER` in RFC 4861 section 10).
 const QUERY_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The retransmit interval for address-in-use probes. It is short because the caller is waiting:
-/// three probes are sent within [`PROBE_TIMEOUT`].
+/// The retransmit interval for DAD probes. It is short because the caller is waiting: three probes
+/// are sent within [`PROBE_TIMEOUT`].
 const PROBE_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a probe waits for a reply. RFC 5227 section 1.1 allows up to 7 s, because the network
+/// How long a DAD probe waits for a reply. RFC 5227 section 1.1 allows up to 7 s, because the network
 /// may be starting along with the host. A running host replies within milliseconds.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -70,19 +75,38 @@ impl NeighbourQuery {
     /// Creates a query that checks whether an address is in use: an ARP probe (RFC 5227 section
     /// 2.1.1), or a solicitation for duplicate address detection (RFC 4862 section 5.4.2).
     fn new_dad_probe(neighbour: IpAddr) -> Self {
-        let source = default_route_prefix(neighbour).ip();
+        let source: IpAddr = match neighbour {
+            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
         Self { neighbour, source }
+    }
+
+    /// Builds the Ethernet frame of this query, with `mac` as its source.
+    fn build_frame(&self, mac: Mac) -> Vec<u8> {
+        match (self.neighbour, self.source) {
+            (IpAddr::V4(neighbour), IpAddr::V4(source)) => {
+                build_arp_request(mac, neighbour, source)
+            }
+            (IpAddr::V6(neighbour), IpAddr::V6(source)) => {
+                build_neighbour_solicitation(mac, neighbour, source)
+            }
+            // The two addresses are of different families, so no neighbour could reply.
+            _ => Vec::new(),
+        }
     }
 }
 
+/// The neighbours that replied to a set of queries.
 #[derive(Debug, Default)]
 pub struct NeighbourReplies {
     /// The addresses of the neighbours that replied.
     pub responders: Vec<IpAddr>,
     /// The MAC of each neighbour in `responders`, in the same order.
     pub macs: Vec<Mac>,
-    /// The packet sockets used for the probe. Closing each takes about 15 ms, an RCU grace period
-    /// (`packet_release` in net/packet/af_packet.c), so the caller chooses when to drop them.
+    /// The packet sockets that are no longer needed, but still open. Closing each takes about 15
+    /// ms, an RCU grace period (`packet_release` in net/packet/af_packet.c), so the caller chooses
+    /// when to drop them.
     pub used_sockets: Vec<OwnedFd>,
 }
 
@@ -207,7 +231,12 @@ fn query_with_retransmits(
     };
 
     let mut next_send = Instant::now();
-    while let Some(unanswered) = unanswered_queries(queries, &replies.responders) {
+    loop {
+        let unanswered = unanswered_queries(queries, &replies.responders);
+        if unanswered.is_empty() {
+            break;
+        }
+
         interrupt.fail_if_interrupted()?;
         let now = Instant::now();
         if now >= deadline {
@@ -286,17 +315,13 @@ fn collect_pending_replies(
     Ok(())
 }
 
-/// Returns the queries that still need a reply, or `None` if all neighbours have replied.
-fn unanswered_queries(
-    queries: &[NeighbourQuery],
-    answered: &[IpAddr],
-) -> Option<Vec<NeighbourQuery>> {
-    let unanswered: Vec<_> = queries
+/// Returns the queries that still need a reply.
+fn unanswered_queries(queries: &[NeighbourQuery], answered: &[IpAddr]) -> Vec<NeighbourQuery> {
+    queries
         .iter()
         .filter(|query| !answered.contains(&query.neighbour))
         .copied()
-        .collect();
-    (!unanswered.is_empty()).then_some(unanswered)
+        .collect()
 }
 
 /// Opens a packet socket that receives the interface's frames of `protocol`. The optional BPF
@@ -339,13 +364,24 @@ fn build_sockaddr_ll(link: u32, protocol: i32) -> libc::sockaddr_ll {
 /// neighbour advertisements.
 fn neighbour_advert_bpf_filter() -> [libc::sock_filter; 6] {
     use libc::{BPF_ABS, BPF_B, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET};
+
+    let load_byte_at =
+        |offset: usize| bpf_instruction(BPF_LD | BPF_B | BPF_ABS, offset as u32, 0, 0);
+    let skip_unless_equal = |value: u8, instructions: u8| {
+        bpf_instruction(BPF_JMP | BPF_JEQ, value.into(), 0, instructions)
+    };
+    // A filter returns how many bytes of the frame to keep.
+    let accept_frame = bpf_instruction(BPF_RET, u32::MAX, 0, 0);
+    let drop_frame = bpf_instruction(BPF_RET, 0, 0, 0);
+
+    // Both skips land on `drop_frame`.
     [
-        bpf_instruction(BPF_LD | BPF_B | BPF_ABS, NEXT_HEADER_OFFSET as u32, 0, 0),
-        bpf_instruction(BPF_JMP | BPF_JEQ, IPPROTO_ICMPV6.into(), 0, 3),
-        bpf_instruction(BPF_LD | BPF_B | BPF_ABS, ICMPV6_TYPE_OFFSET as u32, 0, 0),
-        bpf_instruction(BPF_JMP | BPF_JEQ, ND_NEIGHBOR_ADVERT.into(), 0, 1),
-        bpf_instruction(BPF_RET, u32::MAX, 0, 0),
-        bpf_instruction(BPF_RET, 0, 0, 0),
+        load_byte_at(NEXT_HEADER_OFFSET),
+        skip_unless_equal(IPPROTO_ICMPV6, 3),
+        load_byte_at(ICMPV6_TYPE_OFFSET),
+        skip_unless_equal(ND_NEIGHBOR_ADVERT, 1),
+        accept_frame,
+        drop_frame,
     ]
 }
 
@@ -427,21 +463,6 @@ fn bytes_at<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
     frame.get(offset..offset + N)?.try_into().ok()
 }
 
-impl NeighbourQuery {
-    fn build_frame(&self, mac: Mac) -> Vec<u8> {
-        match (self.neighbour, self.source) {
-            (IpAddr::V4(neighbour), IpAddr::V4(source)) => {
-                build_arp_request(mac, neighbour, source)
-            }
-            (IpAddr::V6(neighbour), IpAddr::V6(source)) => {
-                build_neighbour_solicitation(mac, neighbour, source)
-            }
-            // The two addresses are of different families, so no neighbour could reply.
-            _ => Vec::new(),
-        }
-    }
-}
-
 /// Builds a broadcast ARP request for `neighbour`.
 pub(super) fn build_arp_request(mac: Mac, neighbour: Ipv4Addr, source: Ipv4Addr) -> Vec<u8> {
     let body = ArpPacket::new(
@@ -493,7 +514,10 @@ mod properties;
 
 #[cfg(test)]
 mod tests {
-    use super::{NeighbourQuery, parse_reply_sender};
+    use super::{
+        ICMPV6_TYPE_OFFSET, ND_NEIGHBOR_ADVERT, NEXT_HEADER_OFFSET, NeighbourQuery,
+        parse_reply_sender,
+    };
     use netpipe_spec::Mac;
 
     #[test]
@@ -507,41 +531,70 @@ mod tests {
         assert_eq!((v6.len(), &v6[22..38]), (14 + 40 + 24, &[0; 16][..]));
     }
 
+    /// A change of one byte in a frame.
+    struct BytePatch {
+        offset: usize,
+        value: u8,
+    }
+
+    /// Checks that the frame of `query` parses as a reply from `sender` only after `into_reply`,
+    /// and no longer when it is truncated, or after `corruption`.
+    fn assert_only_intact_reply_parses(
+        query: NeighbourQuery,
+        sender: &str,
+        into_reply: &BytePatch,
+        corruption: &BytePatch,
+    ) {
+        let mac = Mac([2, 0, 0, 0, 0, 1]);
+        let mut frame = query.build_frame(mac);
+        assert!(frame.len() >= 60);
+        assert_eq!(parse_reply_sender(&frame), None);
+
+        frame[into_reply.offset] = into_reply.value;
+        assert_eq!(
+            parse_reply_sender(&frame),
+            Some((sender.parse().unwrap(), mac))
+        );
+        assert_eq!(parse_reply_sender(&frame[..frame.len() / 2]), None);
+
+        frame[corruption.offset] = corruption.value;
+        assert_eq!(parse_reply_sender(&frame), None);
+    }
+
     #[test]
-    fn a_question_is_no_answer_and_what_is_cut_off_none() {
-        for (neighbour, source) in [("10.0.0.1", "10.0.0.2"), ("fd00::1", "fd00::2")] {
-            let query = NeighbourQuery {
-                neighbour: neighbour.parse().unwrap(),
-                source: source.parse().unwrap(),
-            };
-            let mut frame = query.build_frame(Mac([2, 0, 0, 0, 0, 1]));
-            assert!(frame.len() >= 60);
-            assert_eq!(parse_reply_sender(&frame), None);
+    fn only_an_intact_arp_reply_has_a_sender() {
+        let source = "10.0.0.2";
+        let query = NeighbourQuery {
+            neighbour: "10.0.0.1".parse().unwrap(),
+            source: source.parse().unwrap(),
+        };
+        let reply_operation = BytePatch {
+            offset: 21,
+            value: 2,
+        };
+        let wrong_ip_length = BytePatch {
+            offset: 19,
+            value: 16,
+        };
+        assert_only_intact_reply_parses(query, source, &reply_operation, &wrong_ip_length);
+    }
 
-            // Turn the query into a reply, by changing the ARP operation or the ICMPv6 type.
-            let (offset, reply_code) = if query.source.is_ipv4() {
-                (21, 2)
-            } else {
-                (54, 136)
-            };
-            frame[offset] = reply_code;
-            let sender = if query.source.is_ipv4() {
-                source
-            } else {
-                neighbour
-            };
-            let mac = Mac([2, 0, 0, 0, 0, 1]);
-            assert_eq!(
-                parse_reply_sender(&frame),
-                Some((sender.parse().unwrap(), mac))
-            );
-            assert_eq!(parse_reply_sender(&frame[..frame.len() / 2]), None);
-
-            // Corrupt the ARP protocol address length, or the IPv6 next header: the frame is then
-            // no longer a valid reply.
-            frame[if query.source.is_ipv4() { 19 } else { 20 }] = 16;
-            assert_eq!(parse_reply_sender(&frame), None);
-        }
+    #[test]
+    fn only_an_intact_neighbour_advertisement_has_a_sender() {
+        let neighbour = "fd00::1";
+        let query = NeighbourQuery {
+            neighbour: neighbour.parse().unwrap(),
+            source: "fd00::2".parse().unwrap(),
+        };
+        let advertisement_type = BytePatch {
+            offset: ICMPV6_TYPE_OFFSET,
+            value: ND_NEIGHBOR_ADVERT,
+        };
+        let wrong_next_header = BytePatch {
+            offset: NEXT_HEADER_OFFSET,
+            value: 16,
+        };
+        assert_only_intact_reply_parses(query, neighbour, &advertisement_type, &wrong_next_header);
     }
 
     #[test]

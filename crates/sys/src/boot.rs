@@ -1,4 +1,5 @@
-//! Identifies the machine and its current boot, and reports how far booting has progressed.
+//! Identifies the machine, its kernel and its current boot, and reports how far booting has
+//! progressed. A record is an entry in netpipe's database.
 
 use std::path::Path;
 use std::process::Command;
@@ -50,6 +51,8 @@ pub fn query_systemd_phase() -> Option<BootPhase> {
 /// it usually differs between cloned machines. Returns `None` if neither exists, or if permission
 /// is denied. The id is hashed because machine-id(5) says not to expose the raw value.
 pub fn hashed_machine_id() -> Option<String> {
+    const MACHINE_ID_BYTES: usize = 16;
+
     let sources = ["/sys/class/dmi/id/product_uuid", "/etc/machine-id"];
     for path in sources {
         let id = match std::fs::read(path) {
@@ -59,8 +62,9 @@ pub fn hashed_machine_id() -> Option<String> {
             result => result.unwrap_or_default(),
         };
         if !id.trim_ascii().is_empty() {
+            // The prefix makes the hash differ from other programs' hashes of the same id.
             let hash = Sha256::digest([b"netpipe ", id.trim_ascii()].concat());
-            return Some(to_hex(&hash[..16]));
+            return Some(to_hex(&hash[..MACHINE_ID_BYTES]));
         }
     }
     None
@@ -103,6 +107,7 @@ pub fn can_rename_up_links(release: &str) -> bool {
         .map(|part| part.parse::<u32>().ok());
     let major = parts.next().flatten();
     let minor = parts.next().flatten();
+    // A part that is missing or not a number is `None`, which is less than any number.
     (major, minor) >= (Some(6), Some(2))
 }
 

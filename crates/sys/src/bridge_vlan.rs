@@ -1,4 +1,7 @@
-//! The VLANs of bridges and their ports (bridge(8), net/bridge/br_vlan.c).
+//! Reads and changes the VLANs of bridges and their ports (bridge(8), net/bridge/br_vlan.c).
+//!
+//! `list` reads them, and `add` and `delete` change them. A port's PVID is the VLAN that receives
+//! its untagged frames.
 
 use netlink_packet_route::link::{
     BridgeVlanInfoFlags as Flags, LinkAttribute, LinkExtentMask, LinkMessage,
@@ -11,6 +14,11 @@ use crate::netlink::attribute::{AttributeReader, parse_string_lossy, parse_u32};
 use crate::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_spec::{IfName, PortVlans, VlanId, VlanProtocol, VlanSet};
 
+// The attributes inside `IFLA_AF_SPEC` (linux/if_bridge.h).
+const IFLA_BRIDGE_FLAGS: u16 = 0;
+const IFLA_BRIDGE_VLAN_INFO: u16 = 2;
+
+/// A bridge port, or the bridge itself, with its VLANs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BridgePortWithVlans {
     pub index: u32,
@@ -113,27 +121,24 @@ pub fn add(
     tagging: Tagging,
     pvid: Option<VlanId>,
 ) -> KernelResult<()> {
+    if ids.is_empty() {
+        return Ok(());
+    }
+
     let mut flags = Flags::empty();
     flags.set(Flags::Untagged, tagging == Tagging::Untagged);
 
-    // Send the PVID separately: a VLAN range must not have the PVID flag (`br_vlan_valid_range` in
-    // net/bridge/br_private.h).
-    let native_vlan = pvid.filter(|id| ids.contains(*id));
-    let mut other_ids = ids.clone();
-    if let Some(id) = native_vlan {
-        other_ids.remove(id);
-    }
-
-    let mut builder = vlan_message_builder(port, &other_ids, flags);
-    if let Some(id) = native_vlan {
-        builder = builder.vlan(id.get(), flags | Flags::Pvid);
-    }
-
-    if ids.is_empty() {
-        Ok(())
-    } else {
-        netlink.send_change(&RouteNetlinkMessage::SetLink(builder.build()), 0)
-    }
+    let builder = match pvid {
+        Some(pvid) if ids.contains(pvid) => {
+            // Send the PVID separately: a VLAN range must not have the PVID flag
+            // (`br_vlan_valid_range` in net/bridge/br_private.h).
+            let mut other_ids = ids.clone();
+            other_ids.remove(pvid);
+            vlan_message_builder(port, &other_ids, flags).vlan(pvid.get(), flags | Flags::Pvid)
+        }
+        _ => vlan_message_builder(port, ids, flags),
+    };
+    netlink.send_change(&RouteNetlinkMessage::SetLink(builder.build()), 0)
 }
 
 /// Removes the port or bridge from the VLANs `ids`. VLANs that it does not belong to are ignored.
@@ -146,14 +151,15 @@ pub fn delete(
     port: PortOrBridgeIndex,
     ids: &VlanSet,
 ) -> KernelResult<()> {
-    let builder = vlan_message_builder(port, ids, Flags::empty());
     if ids.is_empty() {
-        Ok(())
-    } else {
-        netlink.send_change(&RouteNetlinkMessage::DelLink(builder.build()), 0)
+        return Ok(());
     }
+
+    let builder = vlan_message_builder(port, ids, Flags::empty());
+    netlink.send_change(&RouteNetlinkMessage::DelLink(builder.build()), 0)
 }
 
+/// Starts a message about `port` that lists the VLANs `ids`, all with `flags`.
 fn vlan_message_builder(
     port: PortOrBridgeIndex,
     ids: &VlanSet,
@@ -193,7 +199,8 @@ pub(super) fn parse_port_with_vlans(body: &[u8]) -> Option<BridgePortWithVlans> 
         match kind {
             libc::IFLA_IFNAME => port.name = parse_string_lossy(value),
             libc::IFLA_MASTER => port.bridge = parse_u32(value)?,
-            libc::IFLA_AF_SPEC => parse_af_spec_into(&mut port.vlans, value)?,
+            libc::IFLA_AF_SPEC if describes_embedded_switch(value) => return None,
+            libc::IFLA_AF_SPEC => add_listed_vlans(&mut port.vlans, value),
             _ => {}
         }
     }
@@ -201,56 +208,57 @@ pub(super) fn parse_port_with_vlans(body: &[u8]) -> Option<BridgePortWithVlans> 
     (port.bridge != 0).then_some(port)
 }
 
-/// Adds the VLANs of an `IFLA_AF_SPEC` attribute to `vlans`. Returns `None` if the attribute has
-/// the flags of a NIC's embedded switch.
-fn parse_af_spec_into(vlans: &mut PortVlans, af_spec: &[u8]) -> Option<()> {
-    const IFLA_BRIDGE_FLAGS: u16 = 0;
-    const IFLA_BRIDGE_VLAN_INFO: u16 = 2;
-
-    let mut range_start = 0;
-    for (kind, value) in AttributeReader(af_spec) {
-        match kind {
-            IFLA_BRIDGE_FLAGS => return None,
-            IFLA_BRIDGE_VLAN_INFO => parse_vlan_info_into(vlans, &mut range_start, value),
-            _ => {}
-        }
-    }
-    Some(())
+/// Returns whether an `IFLA_AF_SPEC` attribute is about a NIC's embedded switch, not a bridge.
+fn describes_embedded_switch(af_spec: &[u8]) -> bool {
+    AttributeReader(af_spec).any(|(kind, _)| kind == IFLA_BRIDGE_FLAGS)
 }
 
-/// Parses a `struct bridge_vlan_info` (linux/if_bridge.h), which is one VLAN or one end of a VLAN
-/// range, and adds the VLANs to `vlans`. `range_start` keeps a range's first id until the next
-/// call.
-fn parse_vlan_info_into(vlans: &mut PortVlans, range_start: &mut u16, value: &[u8]) {
-    let read_u16 = |offset: usize| {
-        Some(u16::from_ne_bytes(
-            value.get(offset..offset + 2)?.try_into().ok()?,
-        ))
-    };
-    let (Some(flags), Some(id)) = (read_u16(0), read_u16(2)) else {
-        return;
-    };
-    let flags = Flags::from_bits_retain(flags);
-    if flags.contains(Flags::RangeBegin) {
-        *range_start = id;
-        return;
-    }
+/// Adds the VLANs that an `IFLA_AF_SPEC` attribute lists to `vlans`. Skips truncated entries.
+fn add_listed_vlans(vlans: &mut PortVlans, af_spec: &[u8]) {
+    let entries = AttributeReader(af_spec)
+        .filter(|(kind, _)| *kind == IFLA_BRIDGE_VLAN_INFO)
+        .filter_map(|(_, value)| VlanInfo::parse(value));
 
-    let first_id = if flags.contains(Flags::RangeEnd) {
-        *range_start
-    } else {
-        id
-    };
-    let ids: VlanSet = (first_id..=id).filter_map(VlanId::new).collect();
-    vlans.add(&ids, flags.contains(Flags::Untagged));
-    if flags.contains(Flags::Pvid) {
-        vlans.pvid = VlanId::new(id);
+    let mut range_start = 0;
+    for VlanInfo { flags, id } in entries {
+        if flags.contains(Flags::RangeBegin) {
+            range_start = id;
+            continue;
+        }
+
+        let first_id = if flags.contains(Flags::RangeEnd) {
+            range_start
+        } else {
+            id
+        };
+        let ids: VlanSet = (first_id..=id).filter_map(VlanId::new).collect();
+        vlans.add(&ids, flags.contains(Flags::Untagged));
+        if flags.contains(Flags::Pvid) {
+            vlans.pvid = VlanId::new(id);
+        }
+    }
+}
+
+/// A `struct bridge_vlan_info` (linux/if_bridge.h): one VLAN, or one end of a VLAN range.
+struct VlanInfo {
+    flags: Flags,
+    id: u16,
+}
+
+impl VlanInfo {
+    fn parse(value: &[u8]) -> Option<Self> {
+        let (flags, rest) = value.split_first_chunk::<2>()?;
+        let id = rest.first_chunk::<2>()?;
+        Some(Self {
+            flags: Flags::from_bits_retain(u16::from_ne_bytes(*flags)),
+            id: u16::from_ne_bytes(*id),
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::parse_port_with_vlans;
+    use super::{IFLA_BRIDGE_FLAGS, IFLA_BRIDGE_VLAN_INFO, parse_port_with_vlans};
     use crate::netlink::attribute::encode_attribute;
 
     // The flags of `struct bridge_vlan_info`.
@@ -260,11 +268,16 @@ mod tests {
     const RANGE_END: u16 = 16;
 
     fn encode_vlan_info(flags: u16, id: u16) -> Vec<u8> {
-        encode_attribute(2, &[flags.to_ne_bytes(), id.to_ne_bytes()].concat())
+        encode_attribute(
+            IFLA_BRIDGE_VLAN_INFO,
+            &[flags.to_ne_bytes(), id.to_ne_bytes()].concat(),
+        )
     }
 
+    /// Builds the message about `port0`, which has index 5 and belongs to the bridge with index 9.
     fn build_port_message(spec: &[Vec<u8>]) -> Vec<u8> {
-        let mut body = vec![7, 0, 1, 0];
+        // `struct ifinfomsg`: the family, padding, the Ethernet link type, the index and flags.
+        let mut body = vec![libc::AF_BRIDGE as u8, 0, 1, 0];
         body.extend(5u32.to_ne_bytes());
         body.extend([0; 8]);
         body.extend(encode_attribute(libc::IFLA_IFNAME, b"port0\0"));
@@ -294,12 +307,16 @@ mod tests {
     }
 
     #[test]
-    fn a_nics_own_words_are_left_out_and_what_is_cut_off_never_panics() {
+    fn the_message_about_an_embedded_switch_is_skipped() {
+        let switch_flags = encode_attribute(IFLA_BRIDGE_FLAGS, &[2, 0]);
         assert_eq!(
-            parse_port_with_vlans(&build_port_message(&[encode_attribute(0, &[2, 0])])),
+            parse_port_with_vlans(&build_port_message(&[switch_flags])),
             None
         );
+    }
 
+    #[test]
+    fn a_truncated_message_causes_no_panic() {
         let message = build_port_message(&[
             encode_vlan_info(RANGE_BEGIN, 10),
             encode_vlan_info(RANGE_END, 20),

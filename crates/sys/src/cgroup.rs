@@ -65,10 +65,32 @@ pub fn list_topmost_matching(root: &Path, is_match: impl Fn(&Path) -> bool) -> V
     matches
 }
 
+/// Returns the direct children of a cgroup. Omits whatever cannot be read.
 pub fn list_children(group: &Path) -> Vec<PathBuf> {
+    let Ok(entries) = fs::read_dir(group) else {
+        return Vec::new();
+    };
     let is_group = |entry: &DirEntry| entry.file_type().is_ok_and(|kind| kind.is_dir());
-    let entries = fs::read_dir(group).into_iter().flatten().flatten();
-    entries.filter(is_group).map(|entry| entry.path()).collect()
+    entries
+        .flatten()
+        .filter(is_group)
+        .map(|entry| entry.path())
+        .collect()
+}
+
+/// Returns a cgroup and all its descendants, with parents before their children.
+pub fn list_subtree(group: &Path) -> Vec<PathBuf> {
+    let mut groups = vec![group.to_owned()];
+    let mut next = 0;
+    while next < MAX_CGROUPS_SCANNED
+        && let Some(group) = groups.get(next)
+    {
+        let mut children = list_children(group);
+        children.sort_unstable();
+        groups.append(&mut children);
+        next += 1;
+    }
+    groups
 }
 
 /// Returns the PIDs in a cgroup, excluding its descendants. Empty if the cgroup no longer exists.
@@ -97,9 +119,9 @@ pub fn find_any_pid(files: &OpenFileCache, group: &Path) -> Option<u32> {
     })
 }
 
-/// Returns when a container's first process started, in clock ticks since boot. The first process
-/// is the one in `group` that is PID 1 of a PID namespace, or else the oldest process in `group`
-/// and its descendants.
+/// Returns when a container started, in clock ticks since boot. That is the start of the process in
+/// `group` that is PID 1 of a PID namespace. If there is none, it is the start of the oldest
+/// process in `group` and its descendants.
 pub fn read_container_start_ticks(files: &OpenFileCache, group: &Path) -> Option<u64> {
     let procs = files.read(group, CGROUP_PROCS_FILE);
     if let Some(pid) = parse_pids(&procs).find(|pid| is_init_of_pid_namespace(*pid)) {
@@ -132,19 +154,4 @@ fn read_start_ticks(pid: u32) -> Option<u64> {
     let stat = read_proc_file(pid, "stat")?;
     let (_, after_command) = stat.rsplit_once(") ")?;
     after_command.split(' ').nth(START_TIME_INDEX)?.parse().ok()
-}
-
-/// Returns a cgroup and all its descendants, with parents before their children.
-pub fn list_subtree(group: &Path) -> Vec<PathBuf> {
-    let mut groups = vec![group.to_owned()];
-    let mut next = 0;
-    while next < MAX_CGROUPS_SCANNED
-        && let Some(group) = groups.get(next)
-    {
-        let mut children = list_children(group);
-        children.sort_unstable();
-        groups.append(&mut children);
-        next += 1;
-    }
-    groups
 }

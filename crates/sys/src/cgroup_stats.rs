@@ -1,5 +1,9 @@
 //! Reads the resource usage of a control group, from cgroup v1 or v2. See cgroups(7), and
 //! Documentation/admin-guide/cgroup-v1 and cgroup-v2.rst in Linux.
+//!
+//! Start at `CgroupControllerMounts`: `find` locates the hierarchies, `read_usage` returns the main
+//! counters, and `read_detailed_stats` the rest. The helpers below it come in pairs, `_v1` and
+//! `_v2`, in this order: memory, disk totals, detailed statistics, and I/O by device.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -10,6 +14,7 @@ use std::{fs, io};
 use crate::cgroup;
 use crate::procfile::OpenFileCache;
 
+/// The main counters of a cgroup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CgroupUsage {
     /// The total CPU time used.
@@ -52,6 +57,61 @@ pub struct DiskIoBytes {
     pub written: u64,
 }
 
+/// A cgroup's limits, and the counters that `CgroupUsage` leaves out.
+#[derive(Debug, Default)]
+pub struct CgroupDetailedStats {
+    /// The CPU time used on each processor. Empty in cgroup v2, which does not report it.
+    pub by_processor: Vec<Duration>,
+    /// The CPU time spent in user mode, in seconds.
+    pub cpu_user: f64,
+    /// The CPU time spent in kernel mode, in seconds.
+    pub cpu_system: f64,
+    /// The length of a CPU scheduling period, in microseconds.
+    pub cpu_period: Option<f64>,
+    /// The CPU time that the cgroup may use in each period, in microseconds. `None` means no limit.
+    pub cpu_quota: Option<f64>,
+    /// The relative CPU weight, on cgroup v1's scale of shares.
+    pub cpu_shares: Option<f64>,
+    /// CPU throttling statistics; `None` if the cgroup has no CPU quota.
+    pub throttling: Option<CpuThrottling>,
+    /// How often the cgroup reached its memory limit.
+    pub limit_hits: u64,
+    /// The highest memory usage so far, in bytes.
+    pub peak_memory: u64,
+    /// The soft memory limit (v1) or `memory.low` (v2), in bytes. 0 if it is unset or unlimited.
+    pub reservation: u64,
+    /// The limit on memory plus swap (v1) or on swap alone (v2), in bytes. 0 if it is unlimited.
+    pub swap_limit: u64,
+    /// The number of processes, excluding those in descendant cgroups.
+    pub processes: usize,
+    pub devices: Vec<BlockDeviceIo>,
+}
+
+/// How often and how long a cgroup was throttled because it had used up its CPU quota.
+#[derive(Debug, Clone, Copy)]
+pub struct CpuThrottling {
+    pub periods: u64,
+    /// The number of periods in which the cgroup was throttled.
+    pub throttled: u64,
+    /// The total time spent throttled.
+    pub seconds: f64,
+}
+
+/// The bytes and operations that a cgroup has read from and written to one block device.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub struct BlockDeviceIo {
+    /// The device's major and minor numbers.
+    pub number: (i32, i32),
+    /// Bytes read.
+    pub read: u64,
+    /// Bytes written.
+    pub written: u64,
+    /// The number of read operations.
+    pub reads: u64,
+    /// The number of write operations.
+    pub writes: u64,
+}
+
 /// The mount points of the cgroup controllers. In cgroup v2, all controllers share one hierarchy.
 /// In v1, the path is empty for a controller that is not mounted.
 #[derive(Debug, Clone)]
@@ -62,7 +122,9 @@ pub enum CgroupControllerMounts {
         /// The mount point of the `cpu` controller, which has the CPU shares and quota.
         shares: PathBuf,
         memory: PathBuf,
+        /// The mount point of the `blkio` controller.
         disk: PathBuf,
+        /// The mount point of the `pids` controller.
         tasks: PathBuf,
     },
     V2(PathBuf),
@@ -79,17 +141,17 @@ impl CgroupControllerMounts {
                 v1_mounts.find(|mount| mount.options.split(',').any(|option| option == name));
             controller_mount.map(|mount| mount.point.clone())
         };
-        let unified = || mounts.iter().find(|mount| mount.kind == "cgroup2");
-
-        Ok(match (v1_mount_point("cpuacct"), unified()) {
-            (None, Some(unified)) => Self::V2(unified.point.clone()),
-            (cpu, _) => Self::V1 {
-                cpu: cpu.unwrap_or_default(),
-                shares: v1_mount_point("cpu").unwrap_or_default(),
-                memory: v1_mount_point("memory").unwrap_or_default(),
-                disk: v1_mount_point("blkio").unwrap_or_default(),
-                tasks: v1_mount_point("pids").unwrap_or_default(),
-            },
+        let cpuacct = v1_mount_point("cpuacct");
+        let unified = mounts.iter().find(|mount| mount.kind == "cgroup2");
+        if let Some(unified) = unified.filter(|_| cpuacct.is_none()) {
+            return Ok(Self::V2(unified.point.clone()));
+        }
+        Ok(Self::V1 {
+            cpu: cpuacct.unwrap_or_default(),
+            shares: v1_mount_point("cpu").unwrap_or_default(),
+            memory: v1_mount_point("memory").unwrap_or_default(),
+            disk: v1_mount_point("blkio").unwrap_or_default(),
+            tasks: v1_mount_point("pids").unwrap_or_default(),
         })
     }
 
@@ -150,19 +212,22 @@ impl CgroupControllerMounts {
             .map(|ticks| ticks as f64 / TICKS_PER_SECOND)
     }
 
+    /// Reads the cgroup's limits, and the counters that `read_usage` leaves out.
     pub fn read_detailed_stats(&self, files: &OpenFileCache, group: &Path) -> CgroupDetailedStats {
         match self {
             Self::V1 {
-                cpu,
-                shares,
-                memory,
-                disk,
+                cpu: cpuacct_root,
+                shares: cpu_root,
+                memory: memory_root,
+                disk: blkio_root,
                 ..
             } => {
-                let [cpu, shares, memory] = [cpu, shares, memory].map(|root| root.join(group));
+                let cpuacct_dir = cpuacct_root.join(group);
+                let cpu_dir = cpu_root.join(group);
+                let memory_dir = memory_root.join(group);
                 CgroupDetailedStats {
-                    devices: read_per_device_io_v1(files, &disk.join(group)),
-                    ..read_detailed_stats_v1(files, &cpu, &shares, &memory)
+                    devices: read_per_device_io_v1(files, &blkio_root.join(group)),
+                    ..read_detailed_stats_v1(files, &cpuacct_dir, &cpu_dir, &memory_dir)
                 }
             }
             Self::V2(root) => read_detailed_stats_v2(files, &root.join(group)),
@@ -354,51 +419,14 @@ fn find_io_stat_value(line: &str, key: &str) -> Option<u64> {
         .find_map(|word| word.strip_prefix(key)?.parse().ok())
 }
 
-#[derive(Debug, Default)]
-pub struct CgroupDetailedStats {
-    /// The CPU time used on each processor. Empty in cgroup v2, which does not report it.
-    pub by_processor: Vec<Duration>,
-    /// The CPU time spent in user mode, in seconds.
-    pub cpu_user: f64,
-    /// The CPU time spent in kernel mode, in seconds.
-    pub cpu_system: f64,
-    /// The length of a CPU scheduling period, in microseconds.
-    pub cpu_period: Option<f64>,
-    /// The CPU time that the cgroup may use in each period, in microseconds. `None` means no limit.
-    pub cpu_quota: Option<f64>,
-    /// The relative CPU weight, on cgroup v1's scale of shares.
-    pub cpu_shares: Option<f64>,
-    /// CPU throttling statistics; `None` if the cgroup has no CPU quota.
-    pub throttling: Option<CpuThrottling>,
-    /// How often the cgroup reached its memory limit.
-    pub limit_hits: u64,
-    /// The highest memory usage so far, in bytes.
-    pub peak_memory: u64,
-    /// The soft memory limit (v1) or `memory.low` (v2), in bytes. 0 if it is unset or unlimited.
-    pub reservation: u64,
-    /// The limit on memory plus swap (v1) or on swap alone (v2), in bytes. 0 if it is unlimited.
-    pub swap_limit: u64,
-    /// The number of processes, excluding those in descendant cgroups.
-    pub processes: usize,
-    pub devices: Vec<BlockDeviceIo>,
-}
-
-/// How often and how long a cgroup was throttled because it had used up its CPU quota.
-#[derive(Debug, Clone, Copy)]
-pub struct CpuThrottling {
-    pub periods: u64,
-    /// The number of periods in which the cgroup was throttled.
-    pub throttled: u64,
-    /// The total time spent throttled.
-    pub seconds: f64,
-}
-
 impl CpuThrottling {
     /// Parses `cpu.stat`, which reports the throttled time in nanoseconds in cgroup v1, and in
     /// microseconds in v2.
     fn parse_cpu_stat(text: &str) -> Self {
-        let nanoseconds = find_stat_value(text, "throttled_time")
-            + 1000 * find_stat_value(text, "throttled_usec");
+        // Only one of the two keys is present, and the other counts as 0.
+        let v1_nanoseconds = find_stat_value(text, "throttled_time");
+        let v2_microseconds = find_stat_value(text, "throttled_usec");
+        let nanoseconds = v1_nanoseconds + 1000 * v2_microseconds;
         Self {
             periods: find_stat_value(text, "nr_periods"),
             throttled: find_stat_value(text, "nr_throttled"),
@@ -407,38 +435,23 @@ impl CpuThrottling {
     }
 }
 
-/// The bytes and operations that a cgroup has read from and written to one block device.
-#[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub struct BlockDeviceIo {
-    /// The device's major and minor numbers.
-    pub number: (i32, i32),
-    /// Bytes read.
-    pub read: u64,
-    /// Bytes written.
-    pub written: u64,
-    /// The number of read operations.
-    pub reads: u64,
-    /// The number of write operations.
-    pub writes: u64,
-}
-
 /// The number of clock ticks per second in times that the kernel reports (USER_HZ).
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Reads a v1 cgroup's detailed statistics, except the per-device I/O (`devices`). `cpu`, `limits`
-/// and `memory` are the cgroup's directories in the `cpuacct`, `cpu` and `memory` hierarchies.
+/// Reads a v1 cgroup's detailed statistics, except the per-device I/O (`devices`). The paths are
+/// the cgroup's directories in the `cpuacct`, `cpu` and `memory` hierarchies.
 fn read_detailed_stats_v1(
     files: &OpenFileCache,
-    cpu: &Path,
-    limits: &Path,
-    memory: &Path,
+    cpuacct_dir: &Path,
+    cpu_dir: &Path,
+    memory_dir: &Path,
 ) -> CgroupDetailedStats {
-    let times = files.read(cpu, "cpuacct.stat");
-    let usage_percpu = files.read(cpu, "cpuacct.usage_percpu");
+    let times = files.read(cpuacct_dir, "cpuacct.stat");
+    let usage_percpu = files.read(cpuacct_dir, "cpuacct.usage_percpu");
     let by_processor = usage_percpu
         .split_ascii_whitespace()
         .filter_map(|nanoseconds| nanoseconds.parse().ok());
-    let read_limit = |name| read_cached_u64_setting(files, limits, name).map(|value| value as f64);
+    let read_limit = |name| read_cached_u64_setting(files, cpu_dir, name).map(|value| value as f64);
     let cpu_quota = read_limit("cpu.cfs_quota_us");
 
     CgroupDetailedStats {
@@ -448,15 +461,15 @@ fn read_detailed_stats_v1(
         cpu_period: read_limit("cpu.cfs_period_us"),
         cpu_quota,
         throttling: cpu_quota
-            .map(|_| CpuThrottling::parse_cpu_stat(&files.read(limits, "cpu.stat"))),
+            .map(|_| CpuThrottling::parse_cpu_stat(&files.read(cpu_dir, "cpu.stat"))),
         cpu_shares: read_limit("cpu.shares"),
-        limit_hits: read_u64_file(files, memory, "memory.failcnt").unwrap_or(0),
-        peak_memory: read_u64_file(files, memory, "memory.max_usage_in_bytes").unwrap_or(0),
-        reservation: read_memory_limit_if_set(files, memory, "memory.soft_limit_in_bytes")
+        limit_hits: read_u64_file(files, memory_dir, "memory.failcnt").unwrap_or(0),
+        peak_memory: read_u64_file(files, memory_dir, "memory.max_usage_in_bytes").unwrap_or(0),
+        reservation: read_memory_limit_if_set(files, memory_dir, "memory.soft_limit_in_bytes")
             .unwrap_or(0),
-        swap_limit: read_memory_limit_if_set(files, memory, "memory.memsw.limit_in_bytes")
+        swap_limit: read_memory_limit_if_set(files, memory_dir, "memory.memsw.limit_in_bytes")
             .unwrap_or(0),
-        processes: files.read(memory, "cgroup.procs").lines().count(),
+        processes: files.read(memory_dir, "cgroup.procs").lines().count(),
         devices: Vec::new(),
     }
 }
@@ -499,44 +512,64 @@ fn parse_major_minor(text: &str) -> Option<(i32, i32)> {
     Some((major.parse().ok()?, minor.parse().ok()?))
 }
 
+/// Reads a v1 cgroup's I/O by device, from one file of bytes and one of operations.
 fn read_per_device_io_v1(files: &OpenFileCache, group: &Path) -> Vec<BlockDeviceIo> {
     let mut devices: Vec<BlockDeviceIo> = Vec::new();
-    let bytes_file = "blkio.throttle.io_service_bytes_recursive";
-    for name in [bytes_file, "blkio.throttle.io_serviced_recursive"] {
-        for line in files.read(group, name).lines() {
-            let fields: Vec<&str> = line.split(' ').collect();
-            let [number, operation, value] = fields[..] else {
-                continue;
-            };
-            let (Some(number), Ok(value)) = (parse_major_minor(number), value.parse()) else {
-                continue;
-            };
 
-            let device = find_or_add_device(&mut devices, number);
-            let counts_bytes = name == bytes_file;
-            match operation {
-                "Read" if counts_bytes => device.read = value,
-                "Write" if counts_bytes => device.written = value,
-                "Read" => device.reads = value,
-                "Write" => device.writes = value,
-                _ => {}
-            }
+    let bytes = files.read(group, "blkio.throttle.io_service_bytes_recursive");
+    for line in bytes.lines().filter_map(BlkioLine::parse) {
+        let device = find_or_add_device(&mut devices, line.device_number);
+        match line.operation {
+            "Read" => device.read = line.value,
+            "Write" => device.written = line.value,
+            _ => {}
         }
     }
+
+    let operations = files.read(group, "blkio.throttle.io_serviced_recursive");
+    for line in operations.lines().filter_map(BlkioLine::parse) {
+        let device = find_or_add_device(&mut devices, line.device_number);
+        match line.operation {
+            "Read" => device.reads = line.value,
+            "Write" => device.writes = line.value,
+            _ => {}
+        }
+    }
+
     devices
 }
 
-fn find_or_add_device(devices: &mut Vec<BlockDeviceIo>, number: (i32, i32)) -> &mut BlockDeviceIo {
-    let index = devices
-        .iter()
-        .position(|device| device.number == number)
-        .unwrap_or(devices.len());
-    if index == devices.len() {
-        devices.push(BlockDeviceIo {
-            number,
-            ..BlockDeviceIo::default()
-        });
+/// A line of a cgroup v1 `blkio` file, such as `8:0 Read 4096`.
+struct BlkioLine<'a> {
+    device_number: (i32, i32),
+    operation: &'a str,
+    value: u64,
+}
+
+impl<'a> BlkioLine<'a> {
+    fn parse(line: &'a str) -> Option<Self> {
+        let fields: Vec<&str> = line.split(' ').collect();
+        let [number, operation, value] = fields[..] else {
+            return None;
+        };
+        Some(Self {
+            device_number: parse_major_minor(number)?,
+            operation,
+            value: value.parse().ok()?,
+        })
     }
+}
+
+fn find_or_add_device(devices: &mut Vec<BlockDeviceIo>, number: (i32, i32)) -> &mut BlockDeviceIo {
+    if let Some(index) = devices.iter().position(|device| device.number == number) {
+        return &mut devices[index];
+    }
+
+    let index = devices.len();
+    devices.push(BlockDeviceIo {
+        number,
+        ..BlockDeviceIo::default()
+    });
     &mut devices[index]
 }
 

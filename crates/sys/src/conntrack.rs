@@ -1,5 +1,10 @@
 //! Queries and deletes entries in the kernel's connection tracking (conntrack) table.
 //!
+//! A *flow* is one entry. It has two *tuples*, the addresses and ports of its original direction
+//! and of its replies, which differ under NAT. A flow keeps its translation when the NAT rules
+//! change, so the public `delete_` functions remove outdated flows. Each of them dumps the table
+//! with `FlowDump::fetch`, selects flows, and passes their keys to `delete_keys`.
+//!
 //! Source: linux/netfilter/nfnetlink_conntrack.h, net/netfilter/nf_conntrack_netlink.c.
 
 use std::cell::RefCell;
@@ -14,11 +19,12 @@ use crate::netlink::attribute::{self, AttributeReader, AttributeWriter, ip_to_by
 use crate::netlink::{KernelResult, NetlinkRequest, NetlinkSocket, false_if_not_found};
 use crate::sysctl;
 
-/// The netlink message type that queries conntrack entries. The high byte is the subsystem,
-/// `NFNL_SUBSYS_CTNETLINK`.
+// The message types. The high byte is the subsystem, `NFNL_SUBSYS_CTNETLINK`.
 const IPCTNL_MSG_CT_GET: u16 = 0x0101;
 const IPCTNL_MSG_CT_DELETE: u16 = 0x0102;
 const IPCTNL_MSG_CT_GET_STATS: u16 = 0x0105;
+
+// The top-level attributes of a message.
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
@@ -28,24 +34,46 @@ const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
 const CTA_FILTER: u16 = 25;
 const CTA_STATUS_MASK: u16 = 26;
+
+// The attribute inside `CTA_FILTER`, and its flag that compares the protocol.
 const CTA_FILTER_ORIG_FLAGS: u16 = 1;
 const CTA_FILTER_F_CTA_PROTO_NUM: u32 = 1 << 3;
+
+// The attributes inside a tuple.
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
+
+// The attributes inside `CTA_TUPLE_IP`.
 const CTA_IP_V4_SRC: u16 = 1;
 const CTA_IP_V4_DST: u16 = 2;
 const CTA_IP_V6_SRC: u16 = 3;
 const CTA_IP_V6_DST: u16 = 4;
+
+// The attributes inside `CTA_TUPLE_PROTO`.
 const CTA_PROTO_NUM: u16 = 1;
 const CTA_PROTO_SRC_PORT: u16 = 2;
 const CTA_PROTO_DST_PORT: u16 = 3;
 const CTA_PROTO_ICMP_ID: u16 = 4;
+const CTA_PROTO_ICMP_TYPE: u16 = 5;
+const CTA_PROTO_ICMP_CODE: u16 = 6;
 const CTA_PROTO_ICMPV6_ID: u16 = 7;
+const CTA_PROTO_ICMPV6_TYPE: u16 = 8;
+const CTA_PROTO_ICMPV6_CODE: u16 = 9;
+
+// The path from `CTA_PROTOINFO` to the TCP state.
 const CTA_PROTOINFO_TCP: u16 = 1;
 const CTA_PROTOINFO_TCP_STATE: u16 = 1;
+
+// The bits of `CTA_STATUS`.
 const IPS_SEEN_REPLY: u32 = 1 << 1;
 const IPS_ASSURED: u32 = 1 << 2;
 const IPS_SRC_NAT: u32 = 1 << 4;
+
+// The kernel's default timeouts, which are assumed if a sysctl cannot be read.
+const DEFAULT_SYN_SENT_TIMEOUT_SECS: u32 = 120;
+const DEFAULT_UDP_TIMEOUT_SECS: u32 = 30;
+const DEFAULT_UDP_STREAM_TIMEOUT_SECS: u32 = 120;
+
 /// The TCP states in which a connection counts as open: `TCP_CONNTRACK_SYN_RECV` and
 /// `TCP_CONNTRACK_ESTABLISHED` (linux/netfilter/nf_conntrack_tcp.h).
 const TCP_OPEN_STATES: [u8; 2] = [2, 3];
@@ -53,7 +81,7 @@ const TCP_OPEN_STATES: [u8; 2] = [2, 3];
 /// How many seconds after its last packet a UDP flow still counts as open.
 const UDP_OPEN_MAX_IDLE_SECS: u32 = 5;
 
-/// How many seconds a SYN may stay unanswered before its server counts as unresponsive. The kernel
+/// How many seconds a SYN may wait for a reply before its server counts as unresponsive. The kernel
 /// reports whole seconds, so a value of 2 ensures that the SYN is more than 1 s old.
 const SYN_REPLY_TIMEOUT_SECS: u32 = 2;
 
@@ -102,19 +130,19 @@ pub fn read_table_usage() -> Option<ConntrackUsage> {
 /// Returns the conntrack table's size, or `None` if it is unlimited or unknown. The kernel chooses
 /// the size when it loads the module, so this sends a request to trigger the load if necessary.
 pub fn load_module_and_read_max_entries() -> Option<u32> {
-    let load_module_and_read = || {
-        let mut socket = NetlinkSocket::open_protocol(NETLINK_NETFILTER).ok()?;
-        let _ = socket.send_request(
-            NetlinkRequest::new(IPCTNL_MSG_CT_GET_STATS, NLM_F_ACK, &[0; 4]),
-            |_| None::<()>,
-        );
-        read_sysctl_u32(MAX_ENTRIES_SYSCTL)
+    let size = match read_sysctl_u32(MAX_ENTRIES_SYSCTL) {
+        Some(size) => size,
+        None => {
+            let mut socket = NetlinkSocket::open_protocol(NETLINK_NETFILTER).ok()?;
+            let _ = send_and_await_ack(&mut socket, IPCTNL_MSG_CT_GET_STATS, &[0; NFGENMSG_BYTES]);
+            read_sysctl_u32(MAX_ENTRIES_SYSCTL)?
+        }
     };
-
-    read_sysctl_u32(MAX_ENTRIES_SYSCTL)
-        .or_else(load_module_and_read)
-        .filter(|size| *size > 0)
+    (size > 0).then_some(size)
 }
+
+/// The request body that identifies one flow for deletion.
+type FlowKey = Vec<u8>;
 
 /// A tracked TCP or UDP connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -127,8 +155,7 @@ pub struct ConntrackFlow {
     /// The source address of reply packets, which is the real server after DNAT.
     pub reply_source: SocketAddr,
     pub is_source_translated: bool,
-    /// The request body that identifies this entry for deletion.
-    key: Vec<u8>,
+    key: FlowKey,
 }
 
 impl ConntrackFlow {
@@ -156,16 +183,24 @@ fn entry_attributes(body: &[u8]) -> Option<AttributeReader<'_>> {
 
 /// Builds a request body that identifies this conntrack entry, and does not match a later
 /// connection between the same endpoints.
-fn build_flow_key(body: &[u8]) -> Option<Vec<u8>> {
+fn build_flow_key(body: &[u8]) -> Option<FlowKey> {
     let attributes = entry_attributes(body)?;
-    let original = attributes.find_nested(CTA_TUPLE_ORIG)?;
+    let AttributeReader(original_tuple) = attributes.find_nested(CTA_TUPLE_ORIG)?;
+    let address_family = *body.first()?;
 
-    let mut key = AttributeWriter::with_header(&[*body.first()?, 0, 0, 0]);
-    key.put_nested(CTA_TUPLE_ORIG, |tuple| tuple.0.extend(original.0));
+    let mut writer = start_request_body(address_family);
+    writer.put_nested(CTA_TUPLE_ORIG, |AttributeWriter(bytes)| {
+        bytes.extend(original_tuple);
+    });
     for (kind, value) in attributes.filter(|(kind, _)| [CTA_ID, CTA_ZONE].contains(kind)) {
-        key.put(kind, value);
+        writer.put(kind, value);
     }
-    Some(key.0)
+    Some(writer.0)
+}
+
+/// Starts a request body with a `struct nfgenmsg`, in which only the `AF_` family is set.
+fn start_request_body(address_family: u8) -> AttributeWriter {
+    AttributeWriter::with_header(&[address_family, 0, 0, 0])
 }
 
 /// One end of a conntrack tuple. A tuple has the addresses and ports of one direction of a flow.
@@ -200,20 +235,13 @@ fn tuple_socket_addr(tuple: AttributeReader<'_>, endpoint: Endpoint) -> Option<S
 /// Deletes this namespace's TCP and UDP flows for which `is_stale` is true, so that the current NAT
 /// rules apply to their next packets. Returns the number of deleted flows.
 pub fn delete_matching_tcp_udp_flows(
-    mut is_stale: impl FnMut(&ConntrackFlow) -> bool,
+    is_stale: impl FnMut(&ConntrackFlow) -> bool,
 ) -> KernelResult<usize> {
-    delete_matching_flows(&DUMP_ALL_FILTER, ConntrackFlow::parse, |flow| {
-        is_stale(&flow).then_some(flow.key)
-    })
-}
-
-/// Starts a dump request for the conntrack entries of one address family.
-fn build_family_filter(family: IpFamily) -> AttributeWriter {
-    let family = match family {
-        IpFamily::V4 => libc::AF_INET,
-        IpFamily::V6 => libc::AF_INET6,
+    let Some(mut dump) = FlowDump::fetch(&DUMP_ALL_FILTER, ConntrackFlow::parse)? else {
+        return Ok(0);
     };
-    AttributeWriter::with_header(&[family as u8, 0, 0, 0])
+    let stale_flows = dump.flows.into_iter().filter(is_stale);
+    delete_keys(&mut dump.socket, stale_flows.map(|flow| flow.key))
 }
 
 /// Deletes the UDP flows of one family for which `is_stale` is true, and returns their number.
@@ -235,51 +263,53 @@ pub fn delete_matching_udp_flows(
         );
     });
 
-    delete_matching_flows(&filter.0, ConntrackFlow::parse, |flow| {
-        (flow.transport == L4Protocol::Udp && is_stale(&flow)).then_some(flow.key)
-    })
+    let Some(mut dump) = FlowDump::fetch(&filter.0, ConntrackFlow::parse)? else {
+        return Ok(0);
+    };
+    let stale_flows = dump
+        .flows
+        .into_iter()
+        .filter(|flow| flow.transport == L4Protocol::Udp && is_stale(flow));
+    delete_keys(&mut dump.socket, stale_flows.map(|flow| flow.key))
 }
 
 /// Deletes stale TCP connections to unresponsive servers, and returns their number. A connection is
-/// a candidate if it is unanswered and `is_stale` accepts it. A server is unresponsive if one of
+/// a candidate if it is unreplied and `is_stale` accepts it. A server is unresponsive if one of
 /// its candidates has waited at least `SYN_REPLY_TIMEOUT_SECS`. Connections to other servers are
-/// kept, because their replies may still arrive. Since Linux 5.15 the kernel omits answered
-/// connections from the dump.
+/// kept, because their replies may still arrive. Since Linux 5.15 the kernel dumps only the
+/// unreplied connections.
 pub fn delete_unreplied_tcp_flows(
     family: IpFamily,
     is_stale: impl Fn(&ConntrackFlow) -> bool,
 ) -> KernelResult<usize> {
-    let full_timeout =
-        read_sysctl_u32("net/netfilter/nf_conntrack_tcp_timeout_syn_sent").unwrap_or(120);
+    let full_timeout = read_sysctl_u32("net/netfilter/nf_conntrack_tcp_timeout_syn_sent")
+        .unwrap_or(DEFAULT_SYN_SENT_TIMEOUT_SECS);
     let mut filter = build_family_filter(family);
     filter.put(CTA_STATUS, &0_u32.to_be_bytes());
     filter.put(CTA_STATUS_MASK, &IPS_SEEN_REPLY.to_be_bytes());
 
-    // While the dump is parsed, note the servers that have left a SYN unanswered for too long.
-    let silent_servers = RefCell::new(BTreeSet::new());
-    let parse_entry = |body: &[u8]| {
-        let flow = ConntrackFlow::parse(body)?;
-        let attributes = entry_attributes(body)?;
-        let is_unanswered = attributes.find_be32(CTA_STATUS)? & IPS_SEEN_REPLY == 0;
-        let is_candidate = flow.transport == L4Protocol::Tcp && is_unanswered && is_stale(&flow);
-        if !is_candidate {
-            return None;
-        }
-
-        // `CTA_TIMEOUT` is the time left until the entry expires.
-        let waited_secs = full_timeout.saturating_sub(attributes.find_be32(CTA_TIMEOUT)?);
-        if waited_secs >= SYN_REPLY_TIMEOUT_SECS {
-            silent_servers.borrow_mut().insert(flow.reply_source.ip());
+    // Dump the candidates, and note the unresponsive servers. The parser must be an `Fn`.
+    let unresponsive_servers = RefCell::new(BTreeSet::new());
+    let parse_candidate = |body: &[u8]| {
+        let flow = parse_unreplied_tcp_flow(body).filter(&is_stale)?;
+        if idle_secs(body, full_timeout)? >= SYN_REPLY_TIMEOUT_SECS {
+            unresponsive_servers
+                .borrow_mut()
+                .insert(flow.reply_source.ip());
         }
         Some(flow)
     };
+    let Some(mut dump) = FlowDump::fetch(&filter.0, parse_candidate)? else {
+        return Ok(0);
+    };
+    let unresponsive_servers = unresponsive_servers.into_inner();
 
-    // Once the dump is complete, delete the stale, unanswered connections to the servers that left
-    // a SYN unanswered for too long.
-    delete_matching_flows(&filter.0, parse_entry, |flow| {
-        let is_silent = silent_servers.borrow().contains(&flow.reply_source.ip());
-        is_silent.then_some(flow.key)
-    })
+    dump.flows
+        .retain(|flow| unresponsive_servers.contains(&flow.reply_source.ip()));
+    delete_keys(
+        &mut dump.socket,
+        dump.flows.into_iter().map(|flow| flow.key),
+    )
 }
 
 /// Deletes this namespace's flows, of any protocol, whose client or server has one of `addresses`.
@@ -289,19 +319,18 @@ pub fn delete_flows_by_address(addresses: &BTreeSet<IpAddr>) -> KernelResult<usi
         return Ok(0);
     }
 
-    let parse_entry = |body: &[u8]| {
+    delete_selected_flows(|body| {
         let entry = entry_attributes(body)?;
-        let mut client_and_server = [CTA_TUPLE_ORIG, CTA_TUPLE_REPLY]
-            .into_iter()
-            .filter_map(|kind| tuple_ip(entry.find_nested(kind)?, Endpoint::Source));
-        if client_and_server.any(|ip| addresses.contains(&ip)) {
+        let source_of = |tuple_kind| tuple_ip(entry.find_nested(tuple_kind)?, Endpoint::Source);
+        let client = source_of(CTA_TUPLE_ORIG);
+        let server = source_of(CTA_TUPLE_REPLY);
+        let is_listed = |ip: IpAddr| addresses.contains(&ip);
+        if client.is_some_and(is_listed) || server.is_some_and(is_listed) {
             build_flow_key(body)
         } else {
             None
         }
-    };
-
-    delete_matching_flows(&DUMP_ALL_FILTER, parse_entry, Some)
+    })
 }
 
 /// Deletes the flows, of any protocol, whose source NAT is outdated. `sources` maps an original
@@ -311,7 +340,7 @@ pub fn delete_flows_by_address(addresses: &BTreeSet<IpAddr>) -> KernelResult<usi
 pub fn delete_flows_with_stale_snat(
     sources: &BTreeMap<IpAddr, Option<IpAddr>>,
 ) -> KernelResult<usize> {
-    let parse_entry = |body: &[u8]| {
+    delete_selected_flows(|body| {
         let entry = entry_attributes(body)?;
         let original = entry.find_nested(CTA_TUPLE_ORIG)?;
         let reply = entry.find_nested(CTA_TUPLE_REPLY)?;
@@ -323,40 +352,87 @@ pub fn delete_flows_with_stale_snat(
         let translated_source = tuple_ip(reply, Endpoint::Destination);
         let is_stale = !has_dnat && translated_source != expected_source;
         if is_stale { build_flow_key(body) } else { None }
-    };
-
-    delete_matching_flows(&DUMP_ALL_FILTER, parse_entry, Some)
+    })
 }
 
-/// Dumps the flows that match `filter`, parses them with `parse_entry`, and deletes each flow for
-/// which `key_to_delete` returns a key. Returns the number of deleted flows, which is 0 on a kernel
-/// without connection tracking.
-fn delete_matching_flows<T>(
-    filter: &[u8],
-    parse_entry: impl Fn(&[u8]) -> Option<T>,
-    key_to_delete: impl FnMut(T) -> Option<Vec<u8>>,
-) -> KernelResult<usize> {
-    let dump_result = NetlinkSocket::open_protocol(NETLINK_NETFILTER).and_then(|mut socket| {
-        let flows = socket.send_request(
-            NetlinkRequest::new(IPCTNL_MSG_CT_GET, NLM_F_DUMP, filter),
-            parse_entry,
-        )?;
-        Ok((socket, flows))
-    });
-    let (mut socket, flows) = match dump_result {
-        Err(error) if is_conntrack_unsupported(error.errno) => return Ok(0),
-        dump_result => dump_result?,
+/// Deletes each flow, of any family and protocol, for whose message body `select` returns a key.
+/// Returns the number of deleted flows.
+fn delete_selected_flows(select: impl Fn(&[u8]) -> Option<FlowKey>) -> KernelResult<usize> {
+    let Some(mut dump) = FlowDump::fetch(&DUMP_ALL_FILTER, select)? else {
+        return Ok(0);
     };
+    delete_keys(&mut dump.socket, dump.flows.into_iter())
+}
 
+/// The parsed flows of a dump, and its socket for further requests.
+struct FlowDump<T> {
+    socket: NetlinkSocket,
+    flows: Vec<T>,
+}
+
+impl<T> FlowDump<T> {
+    /// Dumps the flows that match `filter`, and keeps those that `parse` accepts. Returns `None` on
+    /// a kernel without connection tracking.
+    fn fetch(filter: &[u8], parse: impl Fn(&[u8]) -> Option<T>) -> KernelResult<Option<Self>> {
+        let result = NetlinkSocket::open_protocol(NETLINK_NETFILTER).and_then(|mut socket| {
+            let request = NetlinkRequest::new(IPCTNL_MSG_CT_GET, NLM_F_DUMP, filter);
+            let flows = socket.send_request(request, parse)?;
+            Ok(Self { socket, flows })
+        });
+        match result {
+            Ok(dump) => Ok(Some(dump)),
+            Err(error) if is_conntrack_unsupported(error.errno) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Deletes the flows with these keys, and returns how many of them still existed.
+fn delete_keys(
+    socket: &mut NetlinkSocket,
+    keys: impl Iterator<Item = FlowKey>,
+) -> KernelResult<usize> {
     let mut count = 0;
-    for key in flows.into_iter().filter_map(key_to_delete) {
-        let result = socket.send_request(
-            NetlinkRequest::new(IPCTNL_MSG_CT_DELETE, NLM_F_ACK, &key),
-            |_| None::<()>,
-        );
-        count += usize::from(false_if_not_found(result.map(drop))?);
+    for key in keys {
+        let result = send_and_await_ack(socket, IPCTNL_MSG_CT_DELETE, &key);
+        if false_if_not_found(result)? {
+            count += 1;
+        }
     }
     Ok(count)
+}
+
+/// Sends a request, and discards any data in the reply.
+fn send_and_await_ack(
+    socket: &mut NetlinkSocket,
+    message_type: u16,
+    body: &[u8],
+) -> KernelResult<()> {
+    let request = NetlinkRequest::new(message_type, NLM_F_ACK, body);
+    socket.send_request(request, |_reply| None::<()>)?;
+    Ok(())
+}
+
+/// Starts a request about the flows of one address family.
+fn build_family_filter(family: IpFamily) -> AttributeWriter {
+    let family = match family {
+        IpFamily::V4 => libc::AF_INET,
+        IpFamily::V6 => libc::AF_INET6,
+    };
+    start_request_body(family as u8)
+}
+
+/// Parses a flow if it is a TCP connection that has seen no reply.
+fn parse_unreplied_tcp_flow(body: &[u8]) -> Option<ConntrackFlow> {
+    let flow = ConntrackFlow::parse(body)?;
+    let is_unreplied = entry_attributes(body)?.find_be32(CTA_STATUS)? & IPS_SEEN_REPLY == 0;
+    (flow.transport == L4Protocol::Tcp && is_unreplied).then_some(flow)
+}
+
+/// Returns how many seconds ago the flow's timer was set to `full_timeout`.
+fn idle_secs(body: &[u8], full_timeout: u32) -> Option<u32> {
+    let secs_until_expiry = entry_attributes(body)?.find_be32(CTA_TIMEOUT)?;
+    Some(full_timeout.saturating_sub(secs_until_expiry))
 }
 
 /// Returns whether the errno means that the kernel has no connection tracking.
@@ -390,8 +466,7 @@ fn parse_server_if_open(body: &[u8], udp_timeouts: &UdpTimeouts) -> Option<IpAdd
             } else {
                 udp_timeouts.assured
             };
-            let idle_secs = full_timeout.saturating_sub(attributes.find_be32(CTA_TIMEOUT)?);
-            idle_secs <= UDP_OPEN_MAX_IDLE_SECS
+            idle_secs(body, full_timeout)? <= UDP_OPEN_MAX_IDLE_SECS
         }
     };
     is_open.then(|| flow.reply_source.ip())
@@ -401,17 +476,16 @@ fn parse_server_if_open(body: &[u8], udp_timeouts: &UdpTimeouts) -> Option<IpAdd
 /// the server's first reply until it starts closing; a UDP flow is open if it had a recent packet.
 pub fn count_open_flows_by_server() -> KernelResult<BTreeMap<IpAddr, usize>> {
     let udp_timeouts = UdpTimeouts {
-        unassured: read_sysctl_u32("net/netfilter/nf_conntrack_udp_timeout").unwrap_or(30),
-        assured: read_sysctl_u32("net/netfilter/nf_conntrack_udp_timeout_stream").unwrap_or(120),
+        unassured: read_sysctl_u32("net/netfilter/nf_conntrack_udp_timeout")
+            .unwrap_or(DEFAULT_UDP_TIMEOUT_SECS),
+        assured: read_sysctl_u32("net/netfilter/nf_conntrack_udp_timeout_stream")
+            .unwrap_or(DEFAULT_UDP_STREAM_TIMEOUT_SECS),
     };
 
-    let dump_result = NetlinkSocket::open_protocol(NETLINK_NETFILTER).and_then(|mut socket| {
-        let request = NetlinkRequest::new(IPCTNL_MSG_CT_GET, NLM_F_DUMP, &DUMP_ALL_FILTER);
-        socket.send_request(request, |body| parse_server_if_open(body, &udp_timeouts))
-    });
-    let servers = match dump_result {
-        Err(error) if is_conntrack_unsupported(error.errno) => Vec::new(),
-        dump_result => dump_result?,
+    let parse_server = |body: &[u8]| parse_server_if_open(body, &udp_timeouts);
+    let servers = match FlowDump::fetch(&DUMP_ALL_FILTER, parse_server)? {
+        Some(dump) => dump.flows,
+        None => Vec::new(),
     };
 
     let mut counts = BTreeMap::new();
@@ -421,40 +495,59 @@ pub fn count_open_flows_by_server() -> KernelResult<BTreeMap<IpAddr, usize>> {
     Ok(counts)
 }
 
+/// The numbers that describe an echo request in a tuple, which differ by address family.
+struct EchoTupleLayout {
+    family: IpFamily,
+    source_attribute: u16,
+    destination_attribute: u16,
+    id_attribute: u16,
+    type_attribute: u16,
+    code_attribute: u16,
+    protocol: u8,
+    echo_type: u8,
+}
+
+const ECHO_TUPLE_V4: EchoTupleLayout = EchoTupleLayout {
+    family: IpFamily::V4,
+    source_attribute: CTA_IP_V4_SRC,
+    destination_attribute: CTA_IP_V4_DST,
+    id_attribute: CTA_PROTO_ICMP_ID,
+    type_attribute: CTA_PROTO_ICMP_TYPE,
+    code_attribute: CTA_PROTO_ICMP_CODE,
+    protocol: libc::IPPROTO_ICMP as u8,
+    echo_type: ICMP_ECHO_REQUEST,
+};
+
+const ECHO_TUPLE_V6: EchoTupleLayout = EchoTupleLayout {
+    family: IpFamily::V6,
+    source_attribute: CTA_IP_V6_SRC,
+    destination_attribute: CTA_IP_V6_DST,
+    id_attribute: CTA_PROTO_ICMPV6_ID,
+    type_attribute: CTA_PROTO_ICMPV6_TYPE,
+    code_attribute: CTA_PROTO_ICMPV6_CODE,
+    protocol: libc::IPPROTO_ICMPV6 as u8,
+    echo_type: ICMPV6_ECHO_REQUEST,
+};
+
 /// Returns whether this host applied SNAT to the echo requests with this ICMP `id`. Looks the ping
 /// up in conntrack, because only tracked connections are translated.
 pub fn is_ping_source_natted(source: IpAddr, destination: IpAddr, id: u16) -> KernelResult<bool> {
-    // Choose the conntrack attribute types for the address family. `ip_attribute` is for the source
-    // address, and the next number is for the destination. `icmp_attribute` is for the ICMP id, and
-    // the next two numbers are for the ICMP type and code.
-    let (family, ip_attribute, icmp_attribute, protocol, echo_type) = match destination {
-        IpAddr::V4(_) => (
-            libc::AF_INET,
-            CTA_IP_V4_SRC,
-            CTA_PROTO_ICMP_ID,
-            libc::IPPROTO_ICMP,
-            ICMP_ECHO_REQUEST,
-        ),
-        IpAddr::V6(_) => (
-            libc::AF_INET6,
-            CTA_IP_V6_SRC,
-            CTA_PROTO_ICMPV6_ID,
-            libc::IPPROTO_ICMPV6,
-            ICMPV6_ECHO_REQUEST,
-        ),
+    let layout = match destination {
+        IpAddr::V4(_) => ECHO_TUPLE_V4,
+        IpAddr::V6(_) => ECHO_TUPLE_V6,
     };
 
-    let mut body = AttributeWriter::with_header(&[family as u8, 0, 0, 0]);
+    let mut body = build_family_filter(layout.family);
     body.put_nested(CTA_TUPLE_ORIG, |tuple| {
         tuple.put_nested(CTA_TUPLE_IP, |addresses| {
-            addresses.put(ip_attribute, &ip_to_bytes(source));
-            addresses.put(ip_attribute + 1, &ip_to_bytes(destination));
+            addresses.put(layout.source_attribute, &ip_to_bytes(source));
+            addresses.put(layout.destination_attribute, &ip_to_bytes(destination));
         });
         tuple.put_nested(CTA_TUPLE_PROTO, |ping| {
-            ping.put(CTA_PROTO_NUM, &[protocol as u8]);
-            ping.put(icmp_attribute, &id.to_be_bytes());
-            ping.put(icmp_attribute + 1, &[echo_type]);
-            ping.put(icmp_attribute + 2, &[0]);
+            ping.put(CTA_PROTO_NUM, &[layout.protocol]);
+            ping.put(layout.id_attribute, &id.to_be_bytes());
+            ping.put(layout.type_attribute, &[layout.echo_type]);
+            ping.put(layout.code_attribute, &[0]);
         });
     });
 

@@ -23,22 +23,24 @@ pub struct InterfaceCounters {
 /// Reads the interface counters of a process's network namespace, given the process's directory in
 /// /proc. Omits the loopback interface, and the kernel's fallback tunnel devices if they have had
 /// no traffic.
-pub fn read_proc_net_dev(process: &Path) -> io::Result<Vec<InterfaceCounters>> {
-    let text = procfile::read(process.join("net/dev"))?;
-    let is_idle = |interface: &InterfaceCounters| {
-        [interface.received, interface.sent] == [OneWayTrafficCounters::default(); 2]
-    };
-    Ok(text
-        .lines()
-        .filter_map(parse_net_dev_line)
-        .filter(|interface| !(is_idle(interface) && tunnel::is_fallback_device(&interface.name)))
-        .collect())
+pub fn read_proc_net_dev(proc_dir: &Path) -> io::Result<Vec<InterfaceCounters>> {
+    let text = procfile::read(proc_dir.join("net/dev"))?;
+    let mut interfaces = Vec::from_iter(text.lines().filter_map(parse_net_dev_line));
+    interfaces.retain(|interface| !is_unused_fallback_device(interface));
+    Ok(interfaces)
+}
+
+fn is_unused_fallback_device(interface: &InterfaceCounters) -> bool {
+    let no_traffic = OneWayTrafficCounters::default();
+    interface.received == no_traffic
+        && interface.sent == no_traffic
+        && tunnel::is_fallback_device(&interface.name)
 }
 
 /// Reads one `TcpExt` counter from the process's `net/netstat`, which has a line of names followed
 /// by a line of values. Returns 0 if the counter is missing.
-pub fn read_tcp_ext_counter(process: &Path, name: &str) -> u64 {
-    let text = procfile::read(process.join("net/netstat")).unwrap_or_default();
+pub fn read_tcp_ext_counter(proc_dir: &Path, name: &str) -> u64 {
+    let text = procfile::read(proc_dir.join("net/netstat")).unwrap_or_default();
     let mut lines = text
         .lines()
         .filter_map(|line| line.strip_prefix("TcpExt: "));
@@ -60,12 +62,14 @@ pub fn read_tcp_ext_counter(process: &Path, name: &str) -> u64 {
 fn parse_net_dev_line(line: &str) -> Option<InterfaceCounters> {
     const COLUMNS_PER_DIRECTION: usize = 8;
 
-    let (name, numbers) = line.rsplit_once(':')?;
-    let numbers: Option<Vec<u64>> = numbers
-        .split_ascii_whitespace()
-        .map(|field| field.parse().ok())
-        .collect();
-    let numbers = numbers.filter(|numbers| numbers.len() >= 2 * COLUMNS_PER_DIRECTION)?;
+    let (name, columns) = line.rsplit_once(':')?;
+    let mut numbers = Vec::<u64>::new();
+    for column in columns.split_ascii_whitespace() {
+        numbers.push(column.parse().ok()?);
+    }
+    if numbers.len() < 2 * COLUMNS_PER_DIRECTION {
+        return None;
+    }
 
     let counters_at = |offset: usize| OneWayTrafficCounters {
         bytes: numbers[offset],

@@ -1,6 +1,10 @@
 //! A DHCPv4 client (RFC 2131): requests an address using the mozim crate, and declines or releases
 //! it. Everything runs in the calling thread's namespace. Server replies are returned without
 //! validation.
+//!
+//! Start at `request_lease`. A request is a series of *attempts*, each with a new mozim client.
+//! mozim ignores most NAKs and unusable replies, so a *sniffer* (`dhcp_sniffer`) watches the link
+//! for them. `dhcp_renewal` keeps a lease alive afterwards.
 
 use std::future::pending;
 use std::hash::{BuildHasher, RandomState};
@@ -8,7 +12,7 @@ use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use mozim::{DhcpError, DhcpV4Client, DhcpV4Config, DhcpV4Lease, DhcpV4State};
+use mozim::{DhcpError, DhcpV4Client, DhcpV4Config, DhcpV4Lease as MozimLease, DhcpV4State};
 use tokio::time::{Instant, sleep_until};
 
 use crate::arp_probe::{self, ProbeSourceInterface, open_packet_socket, send_raw_ethernet_frame};
@@ -42,6 +46,7 @@ pub const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// How long to wait for an ARP reply from the next hop towards the DHCP server.
 const NEXT_HOP_ARP_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The interface on which a client runs, and how it identifies itself to servers.
 #[derive(Debug, Clone)]
 pub struct Dhcp4ClientConfig {
     pub dev: IfName,
@@ -67,6 +72,7 @@ pub struct Dhcp4Binding {
     pub remaining_secs: (u32, u32, u32),
 }
 
+/// A lease as the server granted it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Dhcp4Lease {
     pub address: Ipv4Addr,
@@ -88,8 +94,8 @@ pub struct Dhcp4Lease {
     pub domain: Option<String>,
 }
 
-impl From<&DhcpV4Lease> for Dhcp4Lease {
-    fn from(lease: &DhcpV4Lease) -> Self {
+impl From<&MozimLease> for Dhcp4Lease {
+    fn from(lease: &MozimLease) -> Self {
         let routes = lease.classless_routes.as_ref();
         Self {
             address: lease.yiaddr,
@@ -127,20 +133,204 @@ impl From<&Dhcp4Lease> for Dhcp4Binding {
     }
 }
 
-/// Builds the mozim lease for confirming a previous address (INIT-REBOOT). The times are
-/// placeholders, but must be in ascending order.
-fn build_init_reboot_lease(address: Ipv4Addr) -> DhcpV4Lease {
-    let mut lease = DhcpV4Lease::default();
-    lease.yiaddr = address;
-    (lease.t1_sec, lease.t2_sec, lease.lease_time_sec) = (1, 2, 3);
-    lease
-}
-
+/// What an interface has obtained from one of the three ways of automatic configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DhcpOrSlaacResult {
     V4(Dhcp4Lease),
     V6(Dhcp6Lease),
     Slaac(Vec<crate::slaac::SlaacAddress>),
+}
+
+/// Requests a DHCPv4 lease, asking for `previous_address` first. Returns `None` only if
+/// `stop_on_silence` is set and no server has replied within [`SERVER_SILENCE_TIMEOUT`].
+pub fn request_lease(
+    client_config: &Dhcp4ClientConfig,
+    previous_address: Option<Ipv4Addr>,
+    timeout: Duration,
+    stop_on_silence: bool,
+    interrupt: &Interrupt,
+) -> Result<Option<Dhcp4Lease>> {
+    interrupt.fail_if_interrupted()?;
+    let request = LeaseRequest {
+        previous_address,
+        timeout,
+        stop_on_silence,
+        earlier_naks: 0,
+    };
+    new_current_thread_runtime()?.block_on(async {
+        tokio::select! {
+            biased;
+            error = wait_for_interrupt(interrupt) => Err(error),
+            result = request_lease_async(client_config, request) => result,
+        }
+    })
+}
+
+/// What to ask the servers for, and how long to keep trying.
+#[derive(Clone, Copy)]
+pub(super) struct LeaseRequest {
+    /// The address that the first attempt asks for.
+    pub(super) previous_address: Option<Ipv4Addr>,
+    pub(super) timeout: Duration,
+    /// Whether to give up, without an error, if no server replies within `SERVER_SILENCE_TIMEOUT`.
+    pub(super) stop_on_silence: bool,
+    /// The number of NAKs already received. From the second NAK on, each retry is delayed.
+    pub(super) earlier_naks: u32,
+}
+
+impl LeaseRequest {
+    /// Returns how long to wait for a server to confirm `previous_address`.
+    fn confirm_timeout(&self) -> Duration {
+        if self.stop_on_silence {
+            SERVER_SILENCE_TIMEOUT / 3
+        } else {
+            INIT_REBOOT_TIMEOUT
+        }
+    }
+}
+
+/// The deadlines that all attempts of a request share.
+struct RequestDeadlines {
+    /// When the request fails.
+    overall: Instant,
+    /// When to give up if no server has replied yet.
+    silence: Instant,
+    /// Whether `silence` applies.
+    stop_on_silence: bool,
+}
+
+/// How one attempt to get a lease ended.
+enum AttemptOutcome {
+    Leased(Dhcp4Lease),
+    /// A server sent a NAK.
+    Refused,
+    /// No server gave or confirmed an address in time, but another attempt may follow.
+    Stalled,
+    /// No server has replied at all by the silence deadline.
+    ServersSilent,
+    /// The overall deadline has passed.
+    OutOfTime,
+}
+
+/// Requests a DHCPv4 lease like `request_lease`, but does not watch for signals.
+pub(super) async fn request_lease_async(
+    client_config: &Dhcp4ClientConfig,
+    request: LeaseRequest,
+) -> Result<Option<Dhcp4Lease>> {
+    let overall = Instant::now() + request.timeout;
+    let deadlines = RequestDeadlines {
+        overall,
+        silence: overall.min(Instant::now() + SERVER_SILENCE_TIMEOUT),
+        stop_on_silence: request.stop_on_silence,
+    };
+    let mut sniffer = OwnDhcpReplySniffer::open(client_config.link)
+        .or_fail_with(|| format!("cannot watch `{}`", client_config.dev))?;
+
+    // The first attempt asks for the previous address, if there is one, for a limited time.
+    let previous_lease = request.previous_address.map(build_init_reboot_lease);
+    let mut first_step_deadline = if previous_lease.is_some() {
+        Instant::now() + request.confirm_timeout()
+    } else {
+        overall
+    };
+    let mut client = init_mozim_client(client_config, previous_lease).await?;
+
+    let mut nak_count = request.earlier_naks;
+    loop {
+        match run_attempt(&mut client, &mut sniffer, &deadlines, first_step_deadline).await? {
+            AttemptOutcome::Leased(lease) => return Ok(Some(lease)),
+            AttemptOutcome::ServersSilent => return Ok(None),
+            AttemptOutcome::OutOfTime => {
+                return Err(no_lease_error(client_config, &sniffer, request.timeout));
+            }
+            AttemptOutcome::Refused => nak_count += 1,
+            AttemptOutcome::Stalled => {}
+        }
+
+        // Start again, and ask for any address.
+        if nak_count > 1 {
+            sleep_until(overall.min(Instant::now() + RETRY_DELAY)).await;
+        }
+        client = init_mozim_client(client_config, None).await?;
+        first_step_deadline = overall;
+    }
+}
+
+/// Advances `client` step by step, until it has a lease, a NAK arrives or a deadline passes.
+async fn run_attempt(
+    client: &mut DhcpV4Client,
+    sniffer: &mut OwnDhcpReplySniffer,
+    deadlines: &RequestDeadlines,
+    first_step_deadline: Instant,
+) -> Result<AttemptOutcome> {
+    let mut step_deadline = first_step_deadline;
+    loop {
+        let watches_silence = deadlines.stop_on_silence && sniffer.last_reply_summary.is_none();
+        let state = tokio::select! {
+            biased;
+            () = sleep_until(deadlines.silence), if watches_silence => {
+                // A reply that mozim could not use may have arrived during the wait.
+                return Ok(match sniffer.last_reply_summary {
+                    None => AttemptOutcome::ServersSilent,
+                    Some(_) => AttemptOutcome::Stalled,
+                });
+            }
+            () = sleep_until(deadlines.overall) => return Ok(AttemptOutcome::OutOfTime),
+            () = sniffer.wait_for_nak() => return Ok(AttemptOutcome::Refused),
+            () = sleep_until(step_deadline) => return Ok(AttemptOutcome::Stalled),
+            state = client.run() => state.map_err(dhcp_client_error)?,
+        };
+
+        step_deadline = match state {
+            DhcpV4State::Done(lease) => {
+                return Ok(AttemptOutcome::Leased(Dhcp4Lease::from(&*lease)));
+            }
+            // After an offer, give the server a limited time to confirm it.
+            DhcpV4State::Selecting => Instant::now() + SELECTING_TIMEOUT,
+            _ => deadlines.overall,
+        };
+    }
+}
+
+fn no_lease_error(
+    client_config: &Dhcp4ClientConfig,
+    sniffer: &OwnDhcpReplySniffer,
+    timeout: Duration,
+) -> Error {
+    let dev = &client_config.dev;
+    let seconds = timeout.as_secs_f64().round();
+    match &sniffer.last_reply_summary {
+        Some(problem) => Error::failed(format!(
+            "no DHCP server gave `{dev}` a usable address in {seconds} s: {problem}"
+        ))
+        .with_hint(
+            "check the server's configuration, and whether another server answers on that link",
+        ),
+        None => Error::failed(format!("no DHCP server answered on `{dev}` in {seconds} s"))
+            .with_hint(
+                "check that there is a server on that link, or pass --dhcp-timeout to wait longer",
+            ),
+    }
+}
+
+/// Builds the mozim lease for confirming a previous address (INIT-REBOOT). The times are
+/// placeholders, but must be in ascending order.
+fn build_init_reboot_lease(address: Ipv4Addr) -> MozimLease {
+    let mut lease = MozimLease::default();
+    lease.yiaddr = address;
+    (lease.t1_sec, lease.t2_sec, lease.lease_time_sec) = (1, 2, 3);
+    lease
+}
+
+/// Creates a mozim client, which asks for the address of `previous_lease` or else for any address.
+async fn init_mozim_client(
+    client_config: &Dhcp4ClientConfig,
+    previous_lease: Option<MozimLease>,
+) -> Result<DhcpV4Client> {
+    let config = build_mozim_config(client_config)?;
+    DhcpV4Client::init(config, previous_lease)
+        .await
+        .map_err(dhcp_client_error)
 }
 
 fn build_mozim_config(client_config: &Dhcp4ClientConfig) -> Result<DhcpV4Config> {
@@ -163,128 +353,27 @@ pub(super) fn dhcp_client_error(error: DhcpError) -> Error {
 /// Waits for an interrupting signal, and returns its error. Never completes if signals cannot be
 /// watched.
 pub(super) async fn wait_for_interrupt(interrupt: &Interrupt) -> Error {
-    let Some(stream) = interrupt.wakeup_socket() else {
-        return pending().await;
-    };
-    let Ok(async_fd) = register_async_fd(stream.as_fd()) else {
-        return pending().await;
-    };
+    match watch_for_interrupt(interrupt).await {
+        Some(error) => error,
+        None => pending().await,
+    }
+}
+
+/// Waits for an interrupting signal, and returns its error, or `None` if signals cannot be watched.
+async fn watch_for_interrupt(interrupt: &Interrupt) -> Option<Error> {
+    let stream = interrupt.wakeup_socket()?;
+    let async_fd = register_async_fd(stream.as_fd()).ok()?;
 
     loop {
         if let Err(error) = interrupt.fail_if_interrupted() {
-            return error;
+            return Some(error);
         }
-        let Ok(mut ready) = async_fd.readable().await else {
-            return pending().await;
-        };
+        let mut ready = async_fd.readable().await.ok()?;
         // The wakeup socket stays readable after a signal has been cleared, so reset the readiness
         // to avoid a busy loop.
         if interrupt.fail_if_interrupted().is_ok() {
             ready.clear_ready();
         }
-    }
-}
-
-/// Requests a DHCPv4 lease, asking for `previous_address` first. Returns `None` only if
-/// `stop_on_silence` is set and no server has replied within [`SERVER_SILENCE_TIMEOUT`].
-pub fn request_lease(
-    client_config: &Dhcp4ClientConfig,
-    previous_address: Option<Ipv4Addr>,
-    timeout: Duration,
-    stop_on_silence: bool,
-    interrupt: &Interrupt,
-) -> Result<Option<Dhcp4Lease>> {
-    interrupt.fail_if_interrupted()?;
-    new_current_thread_runtime()?.block_on(async {
-        tokio::select! {
-            biased;
-            error = wait_for_interrupt(interrupt) => Err(error),
-            result = request_lease_async(client_config, previous_address, timeout, stop_on_silence, 0) => result,
-        }
-    })
-}
-
-/// Requests a DHCPv4 lease like `request_lease`, but does not watch for signals. From the second
-/// NAK on, pauses before each retry. `nak_count` is the number of NAKs already received.
-pub(super) async fn request_lease_async(
-    client_config: &Dhcp4ClientConfig,
-    previous_address: Option<Ipv4Addr>,
-    timeout: Duration,
-    stop_on_silence: bool,
-    mut nak_count: u32,
-) -> Result<Option<Dhcp4Lease>> {
-    let deadline = Instant::now() + timeout;
-    let silence_deadline = deadline.min(Instant::now() + SERVER_SILENCE_TIMEOUT);
-    let mut sniffer = OwnDhcpReplySniffer::open(client_config.link)
-        .or_fail_with(|| format!("cannot watch `{}`", client_config.dev))?;
-
-    // First ask for the previous address, if there is one, until `phase_deadline`.
-    let previous_lease = previous_address.map(build_init_reboot_lease);
-    let confirm_timeout = if stop_on_silence {
-        SERVER_SILENCE_TIMEOUT / 3
-    } else {
-        INIT_REBOOT_TIMEOUT
-    };
-    let mut phase_deadline = previous_lease
-        .is_some()
-        .then(|| Instant::now() + confirm_timeout);
-    let mut client = DhcpV4Client::init(build_mozim_config(client_config)?, previous_lease).await;
-
-    loop {
-        let mut active_client = client.map_err(dhcp_client_error)?;
-        // Advance the DHCP client by one step. `state` is `None` after a NAK or a timeout, and the
-        // exchange then restarts.
-        let state = tokio::select! {
-            biased;
-            () = sleep_until(silence_deadline), if stop_on_silence && sniffer.last_reply_problem.is_none() => match sniffer.last_reply_problem {
-                None => return Ok(None),
-                Some(_) => None,
-            },
-            () = sleep_until(deadline) => return Err(no_lease_error(client_config, &sniffer, timeout)),
-            () = sniffer.wait_for_nak() => {
-                nak_count += 1;
-                None
-            }
-            () = sleep_until(phase_deadline.unwrap_or(deadline)) => None,
-            state = active_client.run() => Some(state.map_err(dhcp_client_error)?),
-        };
-
-        // After an offer, give the server a limited time to confirm it.
-        let is_selecting = matches!(state, Some(DhcpV4State::Selecting));
-        phase_deadline = is_selecting.then(|| Instant::now() + SELECTING_TIMEOUT);
-        match state {
-            Some(DhcpV4State::Done(lease)) => return Ok(Some(Dhcp4Lease::from(&*lease))),
-            Some(_) => client = Ok(active_client),
-            // The server sent a NAK or did not reply in time, so start again and request any
-            // address.
-            None => {
-                if nak_count > 1 {
-                    sleep_until(deadline.min(Instant::now() + RETRY_DELAY)).await;
-                }
-                client = DhcpV4Client::init(build_mozim_config(client_config)?, None).await;
-            }
-        }
-    }
-}
-
-fn no_lease_error(
-    client_config: &Dhcp4ClientConfig,
-    sniffer: &OwnDhcpReplySniffer,
-    timeout: Duration,
-) -> Error {
-    let dev = &client_config.dev;
-    let seconds = timeout.as_secs_f64().round();
-    match &sniffer.last_reply_problem {
-        Some(problem) => Error::failed(format!(
-            "no DHCP server gave `{dev}` a usable address in {seconds} s: {problem}"
-        ))
-        .with_hint(
-            "check the server's configuration, and whether another server answers on that link",
-        ),
-        None => Error::failed(format!("no DHCP server answered on `{dev}` in {seconds} s"))
-            .with_hint(
-                "check that there is a server on that link, or pass --dhcp-timeout to wait longer",
-            ),
     }
 }
 

@@ -1,12 +1,16 @@
 //! A DHCPv6 client (RFC 8415) based on the mozim crate. It requests one non-temporary address.
+//!
+//! `request_lease` obtains a lease, `Dhcp6RenewalClient` keeps it alive, and `send_release` returns
+//! it. Clients and servers identify themselves by a DUID (DHCP unique identifier).
 
 use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use mozim::{
-    DhcpV6Client, DhcpV6Config, DhcpV6Duid, DhcpV6IaType, DhcpV6Lease, DhcpV6Mode, DhcpV6State,
+    DhcpV6Client, DhcpV6Config, DhcpV6Duid, DhcpV6IaType, DhcpV6Lease as MozimLease, DhcpV6Mode,
+    DhcpV6State,
 };
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::dhcp::{RETRY_DELAY, SERVER_SILENCE_TIMEOUT, dhcp_client_error, wait_for_interrupt};
 use crate::dhcp_renewal::DhcpClientEvent;
@@ -59,20 +63,73 @@ pub struct Dhcp6Lease {
     pub search: Vec<String>,
 }
 
-impl From<&DhcpV6Lease> for Dhcp6Lease {
-    fn from(lease: &DhcpV6Lease) -> Self {
-        let server_options = lease.get_option_raw(OPTION_SERVERID).unwrap_or_default();
-        // mozim returns the raw option, whose first four bytes are its code and length.
-        let server_option = server_options.into_iter().next().unwrap_or_default();
+/// Returns the DUID of the server that granted `lease`, or nothing if the option is missing.
+fn server_duid(lease: &MozimLease) -> Vec<u8> {
+    /// mozim returns raw options, which start with their code and length.
+    const OPTION_HEADER_BYTES: usize = 4;
+
+    let options = lease.get_option_raw(OPTION_SERVERID).unwrap_or_default();
+    let Some(option) = options.first() else {
+        return Vec::new();
+    };
+    option
+        .get(OPTION_HEADER_BYTES..)
+        .unwrap_or_default()
+        .to_vec()
+}
+
+impl From<&MozimLease> for Dhcp6Lease {
+    fn from(lease: &MozimLease) -> Self {
         Self {
             address: lease.address,
-            server: server_option.get(4..).unwrap_or_default().to_vec(),
+            server: server_duid(lease),
             seconds: lease.valid_time_sec,
             preferred: lease.preferred_time_sec,
             renew: lease.t1_sec,
             rebind: lease.t2_sec,
             dns: lease.dns_srvs.clone(),
             search: lease.domain_list.clone(),
+        }
+    }
+}
+
+/// Requests a DHCPv6 lease. Returns `None` only if `stop_on_silence` is set and no server has
+/// granted a lease within [`SERVER_SILENCE_TIMEOUT`].
+pub fn request_lease(
+    client_config: &Dhcp6ClientConfig<'_>,
+    timeout: Duration,
+    stop_on_silence: bool,
+    interrupt: &Interrupt,
+) -> Result<Option<Dhcp6Lease>> {
+    interrupt.fail_if_interrupted()?;
+
+    let silence_timeout = timeout.min(SERVER_SILENCE_TIMEOUT);
+    new_current_thread_runtime()?.block_on(async {
+        tokio::select! {
+            biased;
+            error = wait_for_interrupt(interrupt) => Err(error),
+            // This arm comes first, so it wins if both timeouts are equal.
+            () = sleep(silence_timeout), if stop_on_silence => Ok(None),
+            () = sleep(timeout) => Err(no_lease_error(client_config, timeout)),
+            result = request_lease_async(client_config) => result.map(Some),
+        }
+    })
+}
+
+fn no_lease_error(client_config: &Dhcp6ClientConfig<'_>, timeout: Duration) -> Error {
+    Error::failed(format!(
+        "no DHCPv6 server gave `{}` an address in {} s",
+        client_config.dev,
+        timeout.as_secs()
+    ))
+    .with_hint("check that there is a server on that link, or pass --dhcp-timeout to wait longer")
+}
+
+async fn request_lease_async(client_config: &Dhcp6ClientConfig<'_>) -> Result<Dhcp6Lease> {
+    let mut client = init_mozim_client(client_config).await?;
+    loop {
+        if let DhcpV6State::Done(lease) = client.run().await.map_err(dhcp_client_error)? {
+            return Ok(Dhcp6Lease::from(&*lease));
         }
     }
 }
@@ -93,12 +150,15 @@ fn configured_uuid_to_duid(client_config: &Dhcp6ClientConfig<'_>) -> DhcpV6Duid 
     DhcpV6Duid::UUID(mozim::DhcpV6DuidUuid::new(client_config.duid))
 }
 
-fn build_mozim_lease(client_config: &Dhcp6ClientConfig<'_>, binding: &Dhcp6Binding) -> DhcpV6Lease {
+/// Converts a binding into the lease that mozim renews or releases.
+fn build_mozim_lease(client_config: &Dhcp6ClientConfig<'_>, binding: &Dhcp6Binding) -> MozimLease {
+    // The remaining times may have run down to 0. Raise them so that 0 < T1 <= T2 <= expiry.
     let (renew, rebind, expiry) = binding.remaining_secs;
     let renew = renew.max(1);
     let rebind = rebind.max(renew);
+    let expiry = expiry.max(rebind);
 
-    let mut lease = DhcpV6Lease::default();
+    let mut lease = MozimLease::default();
     lease.address = binding.address;
     lease.iaid = client_config.iaid;
     lease.ia_type = Some(DhcpV6IaType::NonTemporaryAddresses);
@@ -106,44 +166,9 @@ fn build_mozim_lease(client_config: &Dhcp6ClientConfig<'_>, binding: &Dhcp6Bindi
     lease.srv_duid = DhcpV6Duid::Raw(binding.server.clone());
     lease.t1_sec = renew;
     lease.t2_sec = rebind;
-    lease.valid_time_sec = expiry.max(rebind);
+    lease.valid_time_sec = expiry;
     lease.preferred_time_sec = lease.valid_time_sec;
     lease
-}
-
-/// Requests a DHCPv6 lease. Returns `None` only if `stop_on_silence` is set and no server has
-/// granted a lease within [`SERVER_SILENCE_TIMEOUT`].
-pub fn request_lease(
-    client_config: &Dhcp6ClientConfig<'_>,
-    timeout: Duration,
-    stop_on_silence: bool,
-    interrupt: &Interrupt,
-) -> Result<Option<Dhcp6Lease>> {
-    interrupt.fail_if_interrupted()?;
-
-    new_current_thread_runtime()?.block_on(async {
-        tokio::select! {
-            biased;
-            error = wait_for_interrupt(interrupt) => Err(error),
-            () = tokio::time::sleep(timeout.min(SERVER_SILENCE_TIMEOUT)), if stop_on_silence => Ok(None),
-            () = tokio::time::sleep(timeout) => Err(Error::failed(format!(
-                "no DHCPv6 server gave `{}` an address in {} s",
-                client_config.dev,
-                timeout.as_secs()
-            ))
-            .with_hint("check that there is a server on that link, or pass --dhcp-timeout to wait longer")),
-            result = request_lease_async(client_config) => result.map(Some),
-        }
-    })
-}
-
-async fn request_lease_async(client_config: &Dhcp6ClientConfig<'_>) -> Result<Dhcp6Lease> {
-    let mut client = init_mozim_client(client_config).await?;
-    loop {
-        if let DhcpV6State::Done(lease) = client.run().await.map_err(dhcp_client_error)? {
-            return Ok(Dhcp6Lease::from(&*lease));
-        }
-    }
 }
 
 pub fn send_release(client_config: &Dhcp6ClientConfig<'_>, binding: &Dhcp6Binding) -> Result<()> {
@@ -190,21 +215,21 @@ impl Dhcp6RenewalClient {
                     self.has_lease = true;
                     return DhcpClientEvent::Leased6(Dhcp6Lease::from(&*lease));
                 }
-                Ok(DhcpV6State::Solicit) if self.has_lease => {
-                    self.has_lease = false;
-                    return DhcpClientEvent::Lost6;
-                }
-                Ok(_) => {}
+                // The client is looking for a server, so it has no lease.
+                Ok(DhcpV6State::Solicit) => {}
+                Ok(_) => continue,
                 // The client failed, for example because the link is down or has lost its address.
                 // Give up the lease, and retry after a delay.
                 Err(_) => {
                     self.client.clean_up();
                     self.not_before = Instant::now() + RETRY_DELAY;
-                    if self.has_lease {
-                        self.has_lease = false;
-                        return DhcpClientEvent::Lost6;
-                    }
                 }
+            }
+
+            // Report the loss of a lease only once.
+            if self.has_lease {
+                self.has_lease = false;
+                return DhcpClientEvent::Lost6;
             }
         }
     }

@@ -54,6 +54,11 @@ const SNAME_FIELD: Range<usize> = 44..108;
 const FILE_FIELD: Range<usize> = 108..236;
 const MAGIC_COOKIE_FIELD: Range<usize> = 236..240;
 
+// The bits of `OPTION_OVERLOAD`, each for a fixed field that contains further options (RFC 2132
+// section 9.3).
+const OVERLOAD_FILE: u8 = 1;
+const OVERLOAD_SNAME: u8 = 2;
+
 /// The offset of a DHCP message's options, just after the magic cookie.
 const OPTIONS_OFFSET: usize = MAGIC_COOKIE_FIELD.end;
 const MAGIC_COOKIE: [u8; 4] = [99, 130, 83, 99];
@@ -125,10 +130,14 @@ pub(super) fn build_ethernet_frame(
     destination: Ipv4Addr,
     message: &[u8],
 ) -> Vec<u8> {
-    let mut frame = Vec::with_capacity(message.len() + 42);
+    /// The size of the Ethernet, IPv4 and UDP headers.
+    const HEADER_BYTES: usize = 14 + 20 + 8;
+    const TIME_TO_LIVE: u8 = 64;
+
+    let mut frame = Vec::with_capacity(message.len() + HEADER_BYTES);
     // Writing into a vector cannot fail.
     let _ = PacketBuilder::ethernet2(mac.0, next_hop.0)
-        .ipv4(source.octets(), destination.octets(), 64)
+        .ipv4(source.octets(), destination.octets(), TIME_TO_LIVE)
         .udp(CLIENT_PORT, SERVER_PORT)
         .write(&mut frame, message);
     frame
@@ -152,107 +161,144 @@ pub(super) fn iter_options(mut rest: &[u8]) -> impl Iterator<Item = (u8, &[u8])>
     })
 }
 
-/// Parses a DHCP message's options, concatenating options that were split (RFC 3396). Returns
-/// `None` if `body` is not a DHCP message.
-pub(super) fn parse_concatenated_options(body: &[u8]) -> Option<BTreeMap<u8, Vec<u8>>> {
-    if body.get(MAGIC_COOKIE_FIELD)? != MAGIC_COOKIE {
-        return None;
-    }
+/// The options of a DHCP message, by code.
+#[derive(Default)]
+pub(super) struct DhcpOptions {
+    values: BTreeMap<u8, Vec<u8>>,
+}
 
-    let mut options = BTreeMap::<u8, Vec<u8>>::new();
-    let mut append_options = |part: &[u8]| {
-        for (code, value) in iter_options(part) {
-            options.entry(code).or_default().extend(value);
+impl DhcpOptions {
+    /// Parses a message's options, concatenating options that were split (RFC 3396). Returns `None`
+    /// if `body` is not a DHCP message.
+    pub(super) fn parse(body: &[u8]) -> Option<Self> {
+        if body.get(MAGIC_COOKIE_FIELD)? != MAGIC_COOKIE {
+            return None;
         }
-    };
-    append_options(body.get(OPTIONS_OFFSET..)?);
 
-    // With option overload, the `file` and `sname` fields contain further options (RFC 2132 section
-    // 9.3).
-    let overload = iter_options(&body[OPTIONS_OFFSET..])
-        .find(|(code, _)| *code == OPTION_OVERLOAD)
-        .and_then(|(_, value)| value.first().copied())
-        .unwrap_or_default();
-    if overload & 1 != 0 {
-        append_options(&body[FILE_FIELD]);
-    }
-    if overload & 2 != 0 {
-        append_options(&body[SNAME_FIELD]);
+        let mut options = Self::default();
+        let options_field = body.get(OPTIONS_OFFSET..)?;
+        options.append(options_field);
+
+        let overload = find_overload_bits(options_field).unwrap_or_default();
+        if overload & OVERLOAD_FILE != 0 {
+            options.append(&body[FILE_FIELD]);
+        }
+        if overload & OVERLOAD_SNAME != 0 {
+            options.append(&body[SNAME_FIELD]);
+        }
+        Some(options)
     }
 
-    Some(options)
+    fn append(&mut self, field: &[u8]) {
+        for (code, value) in iter_options(field) {
+            self.values.entry(code).or_default().extend(value);
+        }
+    }
+
+    pub(super) fn bytes(&self, code: u8) -> Option<&[u8]> {
+        self.values.get(&code).map(Vec::as_slice)
+    }
+
+    fn be_u16(&self, code: u8) -> Option<u16> {
+        Some(u16::from_be_bytes(self.bytes(code)?.try_into().ok()?))
+    }
+
+    pub(super) fn be_u32(&self, code: u8) -> Option<u32> {
+        Some(u32::from_be_bytes(self.bytes(code)?.try_into().ok()?))
+    }
+
+    fn text(&self, code: u8) -> Option<String> {
+        Some(String::from_utf8_lossy(self.bytes(code)?).into_owned())
+    }
+
+    fn addresses(&self, code: u8) -> Vec<Ipv4Addr> {
+        let (chunks, _) = self.bytes(code).unwrap_or_default().as_chunks::<4>();
+        chunks.iter().copied().map(Ipv4Addr::from).collect()
+    }
+
+    pub(super) fn first_address(&self, code: u8) -> Option<Ipv4Addr> {
+        Some(Ipv4Addr::from(*self.bytes(code)?.first_chunk::<4>()?))
+    }
+
+    /// Returns a time in seconds, or `default` if the option is missing or 0.
+    fn secs_or(&self, code: u8, default: u32) -> u32 {
+        self.be_u32(code)
+            .filter(|secs| *secs != 0)
+            .unwrap_or(default)
+    }
+}
+
+fn find_overload_bits(options_field: &[u8]) -> Option<u8> {
+    let (_, value) = iter_options(options_field).find(|(code, _)| *code == OPTION_OVERLOAD)?;
+    value.first().copied()
+}
+
+/// Reads the IPv4 address in one of a message's fixed fields.
+pub(super) fn address_in_field(body: &[u8], field: Range<usize>) -> Option<Ipv4Addr> {
+    let octets: [u8; 4] = body.get(field)?.try_into().ok()?;
+    Some(octets.into())
 }
 
 /// Parses the lease in a server's message. Returns `None` if the lease time or the subnet mask is
-/// missing, or if the times do not satisfy 0 < T1 < T2 < lease time.
+/// missing, or if the times do not satisfy 0 < T1 (renewal) < T2 (rebinding) < lease time.
 pub(super) fn parse_lease(body: &[u8]) -> Option<Dhcp4Lease> {
-    let options = parse_concatenated_options(body)?;
-    let value = |code: u8| options.get(&code).map(Vec::as_slice);
-    let number = |code| Some(u32::from_be_bytes(value(code)?.try_into().ok()?));
-    let addresses = |code| -> Vec<Ipv4Addr> {
-        let (chunks, _) = value(code).unwrap_or_default().as_chunks::<4>();
-        chunks.iter().copied().map(Ipv4Addr::from).collect()
-    };
-    let text = |code| Some(String::from_utf8_lossy(value(code)?).into_owned());
+    let options = DhcpOptions::parse(body)?;
 
-    let lease_secs = number(OPTION_LEASE_TIME)?;
-    // If T1 or T2 is missing or 0, use the default from RFC 2131 section 4.4.5.
-    let secs = |code, default: u32| number(code).filter(|secs| *secs != 0).unwrap_or(default);
-    let renew = secs(OPTION_RENEWAL_TIME, lease_secs / 2);
-    let rebind = secs(
-        OPTION_REBINDING_TIME,
-        (u64::from(lease_secs) * 7 / 8) as u32,
-    );
+    // The defaults of T1 and T2 are from RFC 2131 section 4.4.5.
+    let lease_secs = options.be_u32(OPTION_LEASE_TIME)?;
+    let default_renew = lease_secs / 2;
+    let default_rebind = (u64::from(lease_secs) * 7 / 8) as u32;
+    let renew = options.secs_or(OPTION_RENEWAL_TIME, default_renew);
+    let rebind = options.secs_or(OPTION_REBINDING_TIME, default_rebind);
     if renew == 0 || renew >= rebind || rebind >= lease_secs {
         return None;
     }
 
+    let server = options
+        .first_address(OPTION_SERVER_ID)
+        .or_else(|| address_in_field(body, SIADDR_FIELD))?;
+    let routes = options
+        .bytes(OPTION_CLASSLESS_ROUTES)
+        .or(options.bytes(OPTION_MICROSOFT_CLASSLESS_ROUTES));
+    let search_list = options.bytes(OPTION_SEARCH_LIST).unwrap_or_default();
     Some(Dhcp4Lease {
-        address: <[u8; 4]>::try_from(&body[YIADDR_FIELD]).ok()?.into(),
-        mask: addresses(OPTION_SUBNET_MASK).first().copied()?,
-        server: match addresses(OPTION_SERVER_ID).first() {
-            Some(server) => *server,
-            None => <[u8; 4]>::try_from(&body[SIADDR_FIELD]).ok()?.into(),
-        },
+        address: address_in_field(body, YIADDR_FIELD)?,
+        mask: options.first_address(OPTION_SUBNET_MASK)?,
+        server,
         seconds: lease_secs,
         renew,
         rebind,
-        routers: addresses(OPTION_ROUTERS),
-        routes: value(OPTION_CLASSLESS_ROUTES)
-            .or(value(OPTION_MICROSOFT_CLASSLESS_ROUTES))
-            .map(parse_classless_routes),
-        mtu: value(OPTION_MTU).and_then(|mtu| Some(u16::from_be_bytes(mtu.try_into().ok()?))),
-        dns: addresses(OPTION_NAME_SERVERS),
-        search: value(OPTION_SEARCH_LIST)
-            .map(parse_domain_search_list)
-            .unwrap_or_default(),
-        domain: text(OPTION_DOMAIN),
+        routers: options.addresses(OPTION_ROUTERS),
+        routes: routes.map(parse_classless_routes),
+        mtu: options.be_u16(OPTION_MTU),
+        dns: options.addresses(OPTION_NAME_SERVERS),
+        search: parse_domain_search_list(search_list),
+        domain: options.text(OPTION_DOMAIN),
     })
 }
 
-/// Parses the classless static routes option (RFC 3442), which encodes only the significant octets
-/// of each destination.
-fn parse_classless_routes(mut rest: &[u8]) -> Vec<(Ipv4Addr, u8, Ipv4Addr)> {
-    let mut routes = Vec::new();
-    while let Some((length, tail)) = rest.split_first() {
-        let octets = usize::from(length.div_ceil(8));
-        let (Some(significant_octets), Some(router)) =
-            (tail.get(..octets), tail.get(octets..octets + 4))
-        else {
-            break;
-        };
+/// A route's destination, prefix length and router, as `Dhcp4Lease::routes` has them.
+type ClasslessRoute = (Ipv4Addr, u8, Ipv4Addr);
 
-        let mut destination = [0; 4];
-        let Some(prefix) = destination.get_mut(..octets) else {
-            break;
-        };
-        prefix.copy_from_slice(significant_octets);
-        let router = [router[0], router[1], router[2], router[3]];
-        routes.push((destination.into(), *length, router.into()));
-        rest = &tail[octets + 4..];
-    }
+/// Parses the classless static routes option (RFC 3442). Stops at the first malformed route.
+fn parse_classless_routes(mut rest: &[u8]) -> Vec<ClasslessRoute> {
+    std::iter::from_fn(|| take_classless_route(&mut rest)).collect()
+}
 
-    routes
+/// Removes the first route from `bytes`. It is encoded as the prefix length, only the significant
+/// octets of the destination, and the router.
+fn take_classless_route(bytes: &mut &[u8]) -> Option<ClasslessRoute> {
+    let (&prefix_length, rest) = bytes.split_first()?;
+    let octet_count = usize::from(prefix_length.div_ceil(8));
+    let (significant_octets, rest) = rest.split_at_checked(octet_count)?;
+    let (&router, rest) = rest.split_first_chunk::<4>()?;
+
+    let mut destination = [0_u8; 4];
+    destination
+        .get_mut(..octet_count)?
+        .copy_from_slice(significant_octets);
+    *bytes = rest;
+    Some((destination.into(), prefix_length, router.into()))
 }
 
 /// Parses the domain search list (RFC 3397). Names are encoded as in DNS: length-prefixed labels,
@@ -260,30 +306,58 @@ fn parse_classless_routes(mut rest: &[u8]) -> Vec<(Ipv4Addr, u8, Ipv4Addr)> {
 fn parse_domain_search_list(bytes: &[u8]) -> Vec<String> {
     let mut names = Vec::new();
     let mut name_start = 0;
-    while let Some((labels, name_end)) = parse_domain_labels(bytes, name_start) {
-        if !labels.is_empty() {
-            names.push(labels.join("."));
+    while let Some(name) = parse_domain_name(bytes, name_start) {
+        if !name.labels.is_empty() {
+            names.push(name.labels.join("."));
         }
-        name_start = name_end;
+        name_start = name.end;
     }
     names
 }
 
-/// Parses the name at `name_start` (RFC 1035 section 4.1.4). Returns its labels and the offset of
-/// the next name, or `None` if the name is malformed or `bytes` has ended.
-fn parse_domain_labels(bytes: &[u8], name_start: usize) -> Option<(Vec<Cow<'_, str>>, usize)> {
+/// Adjacent labels of a domain name, up to a zero byte or a compression pointer.
+struct LabelRun<'a> {
+    labels: Vec<Cow<'a, str>>,
+    /// The offset just after the zero byte or the pointer.
+    end: usize,
+    /// The offset at which the name continues, if the labels end in a pointer.
+    pointer: Option<usize>,
+}
+
+/// Parses the name at `name_start` (RFC 1035 section 4.1.4), and appends the labels to which it
+/// points. Returns `None` if the name is malformed or `bytes` has ended.
+fn parse_domain_name(bytes: &[u8], name_start: usize) -> Option<LabelRun<'_>> {
+    let mut name = parse_label_run(bytes, name_start)?;
+    let mut run_start = name_start;
+    while let Some(target) = name.pointer {
+        // Each pointer must lead further back than the previous one, so the loop terminates.
+        if target >= run_start {
+            return None;
+        }
+        let suffix = parse_label_run(bytes, target)?;
+        name.labels.extend(suffix.labels);
+        name.pointer = suffix.pointer;
+        run_start = target;
+    }
+    Some(name)
+}
+
+/// Parses the labels that start at `offset`, without following a pointer.
+fn parse_label_run(bytes: &[u8], mut offset: usize) -> Option<LabelRun<'_>> {
     const MAX_LABEL_BYTES: u8 = 63;
     /// The two high bits that mark the first byte of a compression pointer.
     const POINTER_MARK: u8 = 0xc0;
 
     let mut labels = Vec::new();
-    let mut offset = name_start;
-    let mut after_first_pointer = None;
-    // Each pointer must point further back than the previous one, so the loop terminates.
-    let mut pointer_limit = name_start;
     loop {
         match *bytes.get(offset)? {
-            0 => return Some((labels, after_first_pointer.unwrap_or(offset + 1))),
+            0 => {
+                return Some(LabelRun {
+                    labels,
+                    end: offset + 1,
+                    pointer: None,
+                });
+            }
             length @ 1..=MAX_LABEL_BYTES => {
                 let label = bytes.get(offset + 1..=offset + usize::from(length))?;
                 labels.push(String::from_utf8_lossy(label));
@@ -291,12 +365,12 @@ fn parse_domain_labels(bytes: &[u8], name_start: usize) -> Option<(Vec<Cow<'_, s
             }
             high @ POINTER_MARK.. => {
                 let low = *bytes.get(offset + 1)?;
-                after_first_pointer = after_first_pointer.or(Some(offset + 2));
-                offset = usize::from(u16::from_be_bytes([high & !POINTER_MARK, low]));
-                if offset >= pointer_limit {
-                    return None;
-                }
-                pointer_limit = offset;
+                let target = u16::from_be_bytes([high & !POINTER_MARK, low]);
+                return Some(LabelRun {
+                    labels,
+                    end: offset + 2,
+                    pointer: Some(target.into()),
+                });
             }
             _ => return None,
         }
@@ -308,8 +382,10 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::{
-        DHCPREQUEST, build_client_message, iter_options, parse_classless_routes,
-        parse_domain_search_list, parse_lease,
+        CIADDR_FIELD, DHCPACK, DHCPREQUEST, OPTION_CLIENT_ID, OPTION_END, OPTION_HOSTNAME,
+        OPTION_MESSAGE_TYPE, OPTION_PARAMETER_REQUEST_LIST, OPTIONS_OFFSET, YIADDR_FIELD,
+        build_client_message, iter_options, parse_classless_routes, parse_domain_search_list,
+        parse_lease,
     };
     use crate::dhcp::Dhcp4ClientConfig;
     use netpipe_spec::Mac;
@@ -325,26 +401,39 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_names_its_address_in_the_head_alone() {
+    fn a_renewal_has_its_address_in_ciaddr_and_not_in_an_option() {
         let address = Ipv4Addr::new(10, 9, 0, 70);
         let message = build_client_message(&sample_client_config(), DHCPREQUEST, 7, address, &[]);
         assert_eq!(
-            (message.len(), &message[12..16]),
+            (message.len(), &message[CIADDR_FIELD]),
             (300, &address.octets()[..])
         );
-        let codes: Vec<u8> = iter_options(&message[240..])
+        let codes: Vec<u8> = iter_options(&message[OPTIONS_OFFSET..])
             .map(|(code, _)| code)
             .collect();
-        assert_eq!(codes, [53, 61, 12, 55]);
+        assert_eq!(
+            codes,
+            [
+                OPTION_MESSAGE_TYPE,
+                OPTION_CLIENT_ID,
+                OPTION_HOSTNAME,
+                OPTION_PARAMETER_REQUEST_LIST
+            ]
+        );
     }
 
     fn build_server_reply(options: &[&[u8]]) -> Vec<u8> {
-        let mut message =
-            build_client_message(&sample_client_config(), 5, 7, Ipv4Addr::UNSPECIFIED, &[]);
-        message[16..20].copy_from_slice(&[10, 9, 0, 70]);
-        message.truncate(240);
+        let mut message = build_client_message(
+            &sample_client_config(),
+            DHCPACK,
+            7,
+            Ipv4Addr::UNSPECIFIED,
+            &[],
+        );
+        message[YIADDR_FIELD].copy_from_slice(&[10, 9, 0, 70]);
+        message.truncate(OPTIONS_OFFSET);
         message.extend(options.concat());
-        message.push(255);
+        message.push(OPTION_END);
         message
     }
 
@@ -353,7 +442,8 @@ mod tests {
     const ONE_MINUTE_LEASE_OPTION: &[u8] = &[51, 4, 0, 0, 0, 60];
 
     #[test]
-    fn an_answer_has_parts_and_usual_times() {
+    fn split_options_are_joined_and_t1_and_t2_have_defaults() {
+        // One classless route, split over two options with code 121.
         let route = [121, 5, 24, 10, 77, 1, 10, 121, 3, 9, 0, 1];
         let lease = parse_lease(&build_server_reply(&[
             SUBNET_MASK_OPTION,
@@ -370,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_kept_is_not_given() {
+    fn a_reply_with_missing_or_disordered_times_has_no_lease() {
         let late_renewal: &[u8] = &[58, 4, 0, 0, 0, 59];
         for options in [
             &[SUBNET_MASK_OPTION, SERVER_ID_OPTION][..],
@@ -389,7 +479,7 @@ mod tests {
             );
         }
 
-        for length in 0..240 {
+        for length in 0..OPTIONS_OFFSET {
             assert_eq!(parse_lease(&build_server_reply(&[])[..length]), None);
         }
     }
@@ -411,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn domains_share_their_ends() {
+    fn search_domains_follow_compression_pointers() {
         let bytes = b"\x03lan\x04test\x00\x03eng\xc0\x00\x01a\xc0\x04\x00";
         assert_eq!(
             parse_domain_search_list(bytes),

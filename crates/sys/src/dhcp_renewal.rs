@@ -1,5 +1,10 @@
 //! Keeps DHCP leases alive: renews each lease before it expires, and requests a new lease when one
-//! is lost.
+//! is lost. Start at `DhcpRenewalClient::run_until_event`.
+//!
+//! A *binding* is the part of a lease that renewal needs: the address, the server and the remaining
+//! times. From time T1 a client asks its own server to renew the lease, and from T2 it broadcasts
+//! to any server (*rebinding*). DHCPv4 replies are read by a *sniffer*, a packet socket on the
+//! link.
 
 use std::future::pending;
 use std::io::ErrorKind;
@@ -8,7 +13,7 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::pin::Pin;
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
+use futures_util::future::select_all;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrIn, bind, setsockopt, socket, sockopt,
 };
@@ -19,25 +24,37 @@ use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep_until};
 
 use crate::dhcp::{
-    Dhcp4Binding, Dhcp4ClientConfig, Dhcp4Lease, RETRY_DELAY, random_xid, request_lease_async,
-    wait_for_interrupt,
+    Dhcp4Binding, Dhcp4ClientConfig, Dhcp4Lease, LeaseRequest, RETRY_DELAY, random_xid,
+    request_lease_async, wait_for_interrupt,
 };
 use crate::dhcp_message::{CLIENT_PORT, DHCPREQUEST, SERVER_PORT, build_client_message};
-use crate::dhcp_sniffer::OwnDhcpReplySniffer;
+use crate::dhcp_sniffer::{OwnDhcpReplySniffer, RenewalReply};
 use crate::dhcp6::{Dhcp6Binding, Dhcp6ClientConfig, Dhcp6Lease, Dhcp6RenewalClient};
 use crate::signal::Interrupt;
 use crate::watch::{new_current_thread_runtime, register_async_fd};
 use netpipe_base::{Error, Result, ResultExt};
 
-/// The minimum time between two renewal requests (RFC 2131 section 4.4.5). A request is repeated
-/// sooner only when the rebinding time (T2) arrives, or if the lease was already past T2 when its
-/// timers were set up.
+/// The least time between two renewal requests in one phase of a lease, unless the lease is
+/// overdue (RFC 2131 section 4.4.5).
 const MIN_RETRANSMIT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The limit up to which `RetransmitPolicy::Overdue` doubles its delay.
+const MAX_OVERDUE_DELAY: Duration = MIN_RETRANSMIT_INTERVAL;
 
 /// How long to keep requesting a new lease after losing one: in effect forever, because a server
 /// may be down for any length of time.
 const REACQUIRE_TIMEOUT: Duration = Duration::from_secs(86_400 * 365);
 
+/// The request for a new lease after one was lost.
+const REACQUIRE_REQUEST: LeaseRequest = LeaseRequest {
+    previous_address: None,
+    timeout: REACQUIRE_TIMEOUT,
+    stop_on_silence: false,
+    // Even the first NAK then causes a pause before the retry.
+    earlier_naks: 1,
+};
+
+/// Why `DhcpRenewalClient::run_until_event` has returned.
 #[derive(Debug)]
 pub enum DhcpClientEvent {
     Leased4(Dhcp4Lease),
@@ -106,31 +123,44 @@ impl DhcpRenewalClient {
                 biased;
                 error = wait_for_interrupt(interrupt) => Err(error),
                 () = await_any_fd_readable(watched) => Ok(DhcpClientEvent::Woken),
-                Some(event) = OptionFuture::from(v4.as_mut().map(Dhcp4RenewalClient::run_until_event)) => event,
-                Some(event) = OptionFuture::from(v6.as_mut().map(Dhcp6RenewalClient::run_until_event)) => Ok(event),
+                event = next_v4_event(v4.as_mut()) => event,
+                event = next_v6_event(v6.as_mut()) => Ok(event),
             }
         })
     }
 }
 
-async fn await_any_fd_readable(watched: &[BorrowedFd<'_>]) {
-    let waits: Vec<_> = watched
-        .iter()
-        .map(|fd| {
-            Box::pin(async move {
-                match register_async_fd(*fd) {
-                    Ok(fd) => drop(fd.readable().await),
-                    Err(_) => pending().await,
-                }
-            })
-        })
-        .collect();
-
-    if waits.is_empty() {
-        pending::<()>().await;
-    } else {
-        drop(futures_util::future::select_all(waits).await);
+/// Waits for the DHCPv4 client's next event, or forever if there is no such client.
+async fn next_v4_event(client: Option<&mut Dhcp4RenewalClient>) -> Result<DhcpClientEvent> {
+    match client {
+        Some(client) => client.run_until_event().await,
+        None => pending().await,
     }
+}
+
+/// Waits for the DHCPv6 client's next event, or forever if there is no such client.
+async fn next_v6_event(client: Option<&mut Dhcp6RenewalClient>) -> DhcpClientEvent {
+    match client {
+        Some(client) => client.run_until_event().await,
+        None => pending().await,
+    }
+}
+
+/// Waits until one of `watched` is readable, or forever if it is empty.
+async fn await_any_fd_readable(watched: &[BorrowedFd<'_>]) {
+    if watched.is_empty() {
+        return pending().await;
+    }
+    let waits = watched.iter().map(|fd| Box::pin(await_fd_readable(*fd)));
+    let _ = select_all(waits).await;
+}
+
+/// Waits until `fd` is readable, or forever if it cannot be watched.
+async fn await_fd_readable(fd: BorrowedFd<'_>) {
+    let Ok(async_fd) = register_async_fd(fd) else {
+        return pending().await;
+    };
+    let _ = async_fd.readable().await;
 }
 
 /// Renews one DHCPv4 lease. A pending request is kept in `state`, so that it continues after
@@ -192,12 +222,8 @@ impl Dhcp4RenewalClient {
                 Dhcp4ClientState::Lost(until) => {
                     sleep_until(*until).await;
                     let client_config = self.client_config.clone();
-                    let request = async move {
-                        // Pass `stop_on_silence = false` to keep trying while no server replies.
-                        // Pass `nak_count = 1` so that even the first NAK causes a pause before the
-                        // retry.
-                        request_lease_async(&client_config, None, REACQUIRE_TIMEOUT, false, 1).await
-                    };
+                    let request =
+                        async move { request_lease_async(&client_config, REACQUIRE_REQUEST).await };
                     self.state = Dhcp4ClientState::Requesting(Box::pin(request));
                 }
             }
@@ -219,9 +245,11 @@ pub fn renew_lease_now(
     interrupt: &Interrupt,
 ) -> Result<Option<Dhcp4Lease>> {
     interrupt.fail_if_interrupted()?;
-    // Renew at once, rebind after 2 s, and give up after 4 s.
+    let renew_secs = 0;
+    let rebind_secs = 2;
+    let give_up_secs = 4;
     let binding = Dhcp4Binding {
-        remaining_secs: (0, 2, 4),
+        remaining_secs: (renew_secs, rebind_secs, give_up_secs),
         ..*binding
     };
 
@@ -248,14 +276,28 @@ struct RenewalSchedule {
     rebind_at: Duration,
     expires_at: Duration,
     pending_request: Option<PendingRequest>,
-    /// The next retransmit delay, if the lease was already due for rebinding when this schedule was
-    /// created; otherwise `None`. The delay starts short and doubles up to
-    /// [`MIN_RETRANSMIT_INTERVAL`], so that a server that has lost its leases learns of this lease
-    /// soon after restarting.
-    overdue_delay: Option<Duration>,
+    retransmit_policy: RetransmitPolicy,
     /// The UDP socket on port 68. It stays open until the reply arrives; otherwise the kernel would
     /// answer the server with ICMP port unreachable.
     socket: Option<UdpSocket>,
+}
+
+/// How long to wait before an unanswered renewal request is repeated.
+#[derive(Clone, Copy)]
+enum RetransmitPolicy {
+    /// Half of the time that is left in the phase, but at least `MIN_RETRANSMIT_INTERVAL`.
+    Standard,
+    /// For a lease that was already due for rebinding when its schedule was created. The delay
+    /// starts short and doubles, so that a server that has lost its leases learns of this lease
+    /// soon after restarting.
+    Overdue { next_delay: Duration },
+}
+
+/// The renewing or the rebinding phase of a lease.
+struct RenewalPhase {
+    /// Where requests go: to the lease's server, or by broadcast.
+    destination: Ipv4Addr,
+    ends_at: Duration,
 }
 
 /// A renewal request that no server has answered yet.
@@ -276,7 +318,13 @@ impl RenewalSchedule {
             rebind_at: after(rebind),
             expires_at: after(expiry),
             pending_request: None,
-            overdue_delay: (rebind == 0).then_some(RETRY_DELAY),
+            retransmit_policy: if rebind == 0 {
+                RetransmitPolicy::Overdue {
+                    next_delay: RETRY_DELAY,
+                }
+            } else {
+                RetransmitPolicy::Standard
+            },
             socket: None,
         })
     }
@@ -294,61 +342,89 @@ impl RenewalSchedule {
                 return Ok(None);
             }
 
-            let may_send = self
-                .pending_request
-                .is_none_or(|request| now >= request.retransmit_at);
-            if now >= self.renew_at && may_send {
-                let (server, phase_end) = if now < self.rebind_at {
-                    (Some(self.binding.server), self.rebind_at)
-                } else {
-                    (None, self.expires_at)
-                };
+            if self.is_request_due(now) {
+                let phase = self.phase_at(now);
                 let xid = random_xid();
-                match self.send_renew_request(client_config, server, xid) {
-                    // The address was removed from the link.
-                    Err(error) if error.raw_os_error() == Some(libc::EADDRNOTAVAIL) => {
-                        return Ok(None);
-                    }
-                    // Retry after other errors: a link that is down may come up again.
-                    Ok(()) | Err(_) => {}
+                let result = self.send_renew_request(client_config, phase.destination, xid);
+                // Retry after any other error: a link that is down may come up again.
+                if result.is_err_and(|error| is_address_removed(&error)) {
+                    return Ok(None);
                 }
-                self.schedule_retransmit(xid, now, phase_end);
+                self.schedule_retransmit(xid, now, phase.ends_at);
             }
 
-            let xid = self.pending_request.map(|request| request.xid);
-            let wake_at = self
-                .pending_request
-                .map_or(self.renew_at, |request| request.retransmit_at);
-            tokio::select! {
-                biased;
-                result = sniffer.wait_for_reply(xid) => return Ok(result),
-                result = sleep_until_boottime(wake_at) => result?,
+            match self.wait_for_reply_or_timer(sniffer).await? {
+                Some(RenewalReply::Ack(lease)) => return Ok(Some(lease)),
+                Some(RenewalReply::Nak) => return Ok(None),
+                None => {}
             }
         }
     }
 
-    /// Records the request `xid` as pending, and sets when to retransmit it. The delay is half of
-    /// the time until `phase_end` (T2 or expiry), but at least `MIN_RETRANSMIT_INTERVAL` (RFC 2131
-    /// section 4.4.5). If `overdue_delay` is set, that doubling delay is used instead. The
-    /// retransmission is never later than `phase_end`.
-    fn schedule_retransmit(&mut self, xid: u32, now: Duration, phase_end: Duration) {
-        let delay = match self.overdue_delay {
-            Some(delay) => {
-                self.overdue_delay = Some(MIN_RETRANSMIT_INTERVAL.min(delay * 2));
-                delay
+    fn is_request_due(&self, now: Duration) -> bool {
+        let may_send = self
+            .pending_request
+            .is_none_or(|request| now >= request.retransmit_at);
+        now >= self.renew_at && may_send
+    }
+
+    fn phase_at(&self, now: Duration) -> RenewalPhase {
+        if now < self.rebind_at {
+            RenewalPhase {
+                destination: self.binding.server,
+                ends_at: self.rebind_at,
             }
-            None => (phase_end.saturating_sub(now) / 2).max(MIN_RETRANSMIT_INTERVAL),
+        } else {
+            RenewalPhase {
+                destination: Ipv4Addr::BROADCAST,
+                ends_at: self.expires_at,
+            }
+        }
+    }
+
+    /// Waits for the reply to the pending request. Returns `None` when the next request is due.
+    async fn wait_for_reply_or_timer(
+        &self,
+        sniffer: &mut OwnDhcpReplySniffer,
+    ) -> Result<Option<RenewalReply>> {
+        match self.pending_request {
+            Some(request) => tokio::select! {
+                biased;
+                reply = sniffer.wait_for_reply(request.xid) => Ok(Some(reply)),
+                result = sleep_until_boottime(request.retransmit_at) => result.map(|()| None),
+            },
+            None => tokio::select! {
+                biased;
+                () = sniffer.discard_frames_forever() => Ok(None),
+                result = sleep_until_boottime(self.renew_at) => result.map(|()| None),
+            },
+        }
+    }
+
+    /// Records the request `xid` as pending, and sets when to retransmit it, which is never later
+    /// than `phase_end`.
+    fn schedule_retransmit(&mut self, xid: u32, now: Duration, phase_end: Duration) {
+        let delay = match self.retransmit_policy {
+            RetransmitPolicy::Standard => {
+                (phase_end.saturating_sub(now) / 2).max(MIN_RETRANSMIT_INTERVAL)
+            }
+            RetransmitPolicy::Overdue { next_delay } => {
+                self.retransmit_policy = RetransmitPolicy::Overdue {
+                    next_delay: MAX_OVERDUE_DELAY.min(next_delay * 2),
+                };
+                next_delay
+            }
         };
         let retransmit_at = phase_end.min(now + delay);
         self.pending_request = Some(PendingRequest { xid, retransmit_at });
     }
 
-    /// Sends a renewal DHCPREQUEST to `server`, or by broadcast if it is `None`. The request has no
-    /// server id or requested address option (RFC 2131 section 4.3.2).
+    /// Sends a renewal DHCPREQUEST, which has no server id or requested address option (RFC 2131
+    /// section 4.3.2).
     fn send_renew_request(
         &mut self,
         client_config: &Dhcp4ClientConfig,
-        server: Option<Ipv4Addr>,
+        destination: Ipv4Addr,
         xid: u32,
     ) -> std::io::Result<()> {
         let socket = match self.socket.take() {
@@ -358,11 +434,15 @@ impl RenewalSchedule {
 
         let message =
             build_client_message(client_config, DHCPREQUEST, xid, self.binding.address, &[]);
-        let destination = server.unwrap_or(Ipv4Addr::BROADCAST);
         let result = socket.send_to(&message, (destination, SERVER_PORT));
         self.socket = Some(socket);
         result.map(drop)
     }
+}
+
+/// Returns whether sending failed because the leased address is no longer on the link.
+fn is_address_removed(error: &std::io::Error) -> bool {
+    error.raw_os_error() == Some(libc::EADDRNOTAVAIL)
 }
 
 /// Opens a UDP socket that is bound to the client's interface, and to port 68 of `source`.

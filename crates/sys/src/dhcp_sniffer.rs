@@ -1,5 +1,9 @@
 //! Sniffs a link's DHCPv4 messages. The mozim client ignores a DHCPNAK except in reply to its first
-//! request, and silently drops replies that it cannot use. This module detects both cases.
+//! request, and silently drops replies that it cannot use. This module detects both cases, and also
+//! receives the replies to renewals.
+//!
+//! A reply is the client's *own* if its transaction id (`xid`) is that of a request seen on the
+//! link. Start at `OwnDhcpReplySniffer::wait_for_nak`.
 
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
@@ -11,9 +15,9 @@ use tokio::io::unix::AsyncFd;
 use crate::arp_probe::open_packet_socket;
 use crate::dhcp::Dhcp4Lease;
 use crate::dhcp_message::{
-    CLIENT_PORT, DHCPACK, DHCPNAK, OPTION_LEASE_TIME, OPTION_MESSAGE_TYPE, OPTION_REBINDING_TIME,
-    OPTION_RENEWAL_TIME, OPTION_SERVER_ID, SERVER_PORT, XID_FIELD, YIADDR_FIELD,
-    parse_concatenated_options, parse_lease,
+    CLIENT_PORT, DHCPACK, DHCPNAK, DhcpOptions, OPTION_LEASE_TIME, OPTION_MESSAGE_TYPE,
+    OPTION_REBINDING_TIME, OPTION_RENEWAL_TIME, OPTION_SERVER_ID, SERVER_PORT, XID_FIELD,
+    YIADDR_FIELD, address_in_field, parse_lease,
 };
 use crate::netlink::KernelResult;
 use crate::socket::bpf_instruction;
@@ -30,8 +34,16 @@ struct SniffedMessage {
     server: Option<Ipv4Addr>,
     /// The lease time, in seconds.
     lease: Option<u32>,
-    /// The renewal (T1) and rebinding (T2) times in seconds, if the message has them.
-    times: (Option<u32>, Option<u32>),
+    /// The renewal time (T1), in seconds.
+    renew: Option<u32>,
+    /// The rebinding time (T2), in seconds.
+    rebind: Option<u32>,
+}
+
+/// A server's answer to a renewal request.
+pub(super) enum RenewalReply {
+    Ack(Dhcp4Lease),
+    Nak,
 }
 
 const DHCPOFFER: u8 = 2;
@@ -45,8 +57,8 @@ pub struct OwnDhcpReplySniffer {
     /// The transaction ids of the most recent requests seen on the link.
     request_xids: Vec<u32>,
     /// A description of the latest server reply, for the error message if the client gets no lease.
-    /// It is set for every reply, even a usable one; `None` means that no reply has arrived.
-    pub last_reply_problem: Option<String>,
+    /// `None` means that no reply has arrived.
+    pub last_reply_summary: Option<String>,
 }
 
 impl OwnDhcpReplySniffer {
@@ -55,49 +67,49 @@ impl OwnDhcpReplySniffer {
         Ok(Self {
             socket: crate::watch::register_async_fd(socket)?,
             request_xids: Vec::new(),
-            last_reply_problem: None,
+            last_reply_summary: None,
         })
     }
 
-    /// Waits until a server sends a DHCPNAK for a request from this client. Any request seen on
-    /// this link, sent or received, counts as this client's.
+    /// Waits until a server sends a DHCPNAK for a request from this client, and keeps
+    /// `last_reply_summary` up to date meanwhile. Any request seen on this link, sent or received,
+    /// counts as this client's.
     pub async fn wait_for_nak(&mut self) {
         loop {
             let frame = self.receive_frame().await;
             let Some(message) = udp_payload(&frame).and_then(parse_dhcp_message) else {
                 continue;
             };
-            if self.track_and_detect_nak(&message) {
+            if !message.is_reply {
+                self.remember_request(message.xid);
+                continue;
+            }
+            if !self.request_xids.contains(&message.xid) {
+                continue;
+            }
+
+            if message.kind == DHCPNAK {
+                self.last_reply_summary = Some("it refused the address".into());
                 return;
+            }
+            self.last_reply_summary = Some(message.summarize());
+        }
+    }
+
+    /// Waits for a DHCPNAK or a usable DHCPACK with the transaction id `xid`.
+    pub(super) async fn wait_for_reply(&mut self, xid: u32) -> RenewalReply {
+        loop {
+            let frame = self.receive_frame().await;
+            if let Some(reply) = parse_renewal_reply(&frame, xid) {
+                return reply;
             }
         }
     }
 
-    /// Waits for the reply to the request with transaction id `xid`. Returns the lease, or `None`
-    /// on a DHCPNAK. If `xid` is `None`, keeps discarding frames, so that the socket's buffer is
-    /// not full when a request is sent.
-    pub(super) async fn wait_for_reply(&mut self, xid: Option<u32>) -> Option<Dhcp4Lease> {
+    /// Keeps the socket's buffer empty, so that it has room for the reply to a later request.
+    pub(super) async fn discard_frames_forever(&mut self) {
         loop {
-            let frame = self.receive_frame().await;
-            let Some(body) = udp_payload(&frame) else {
-                continue;
-            };
-            let Some(message) = parse_dhcp_message(body) else {
-                continue;
-            };
-            if !message.is_reply || Some(message.xid) != xid {
-                continue;
-            }
-
-            match message.kind {
-                DHCPNAK => return None,
-                DHCPACK => {
-                    if let Some(lease) = parse_lease(body) {
-                        return Some(lease);
-                    }
-                }
-                _ => {}
-            }
+            self.receive_frame().await;
         }
     }
 
@@ -110,52 +122,40 @@ impl OwnDhcpReplySniffer {
             };
 
             let mut frame = [0; 1600];
-            let read_result = ready.try_io(|socket| {
+            let attempt = ready.try_io(|socket| {
                 nix::unistd::read(socket.get_ref(), &mut frame).map_err(std::io::Error::from)
             });
+            let Ok(read_result) = attempt else {
+                // The read would block.
+                continue;
+            };
             match read_result {
-                Ok(Ok(length)) => return frame[..length].to_vec(),
-                // Keep reading after ENETDOWN, because the link may come up again.
-                Ok(Err(error)) if error.raw_os_error() != Some(Errno::ENETDOWN as i32) => {
-                    return std::future::pending().await;
-                }
-                Ok(Err(_)) | Err(_) => {}
+                Ok(length) => return frame[..length].to_vec(),
+                // Keep reading, because the link may come up again.
+                Err(error) if error.raw_os_error() == Some(Errno::ENETDOWN as i32) => {}
+                Err(_) => return std::future::pending().await,
             }
         }
     }
 
-    /// Returns whether `message` is a DHCPNAK for one of this client's requests. Also records the
-    /// transaction id of each request, and updates `last_reply_problem` for each reply to one.
-    fn track_and_detect_nak(&mut self, message: &SniffedMessage) -> bool {
+    fn remember_request(&mut self, xid: u32) {
         /// How many transaction ids to remember. A client has only two or three transactions in
         /// progress; the limit stops other senders' requests from growing the list.
         const MAX_TRACKED_XIDS: usize = 16;
 
-        if !message.is_reply {
-            if !self.request_xids.contains(&message.xid) {
-                self.request_xids.push(message.xid);
-                let surplus = self.request_xids.len().saturating_sub(MAX_TRACKED_XIDS);
-                self.request_xids.drain(..surplus);
-            }
-            return false;
+        if !self.request_xids.contains(&xid) {
+            self.request_xids.push(xid);
+            let surplus = self.request_xids.len().saturating_sub(MAX_TRACKED_XIDS);
+            self.request_xids.drain(..surplus);
         }
-
-        if !self.request_xids.contains(&message.xid) {
-            return false;
-        }
-
-        if message.kind == DHCPNAK {
-            self.last_reply_problem = Some("it refused the address".into());
-            return true;
-        }
-        self.last_reply_problem = Some(message.describe_why_unusable());
-        false
     }
 }
 
 impl SniffedMessage {
-    fn describe_why_unusable(&self) -> String {
-        let (renew, rebind) = self.times;
+    /// Describes a reply for the user, with the likely reason why it led to no lease.
+    fn summarize(&self) -> String {
+        const MIN_RENEWABLE_LEASE_SECS: u32 = 4;
+
         let sender = match self.server {
             Some(server) => format!("server {server}"),
             None => "a server without an identifier".into(),
@@ -170,19 +170,37 @@ impl SniffedMessage {
         let Some(lease) = self.lease else {
             return format!("{summary} without a lease time");
         };
-
-        let t1 = renew.unwrap_or(lease / 2);
-        let t2 = rebind.unwrap_or(lease / 8 * 7);
-        match self.kind {
-            _ if lease < 4 => format!("{summary} for {lease} s, which is too short to renew"),
-            _ if t1 >= t2 || t2 >= lease => {
-                format!(
-                    "{summary} for {lease} s, to be renewed after {t1} s and rebound after {t2} s"
-                )
-            }
-            DHCPOFFER => format!("{summary}, and did not confirm it"),
-            _ => summary,
+        if lease < MIN_RENEWABLE_LEASE_SECS {
+            return format!("{summary} for {lease} s, which is too short to renew");
         }
+
+        // The defaults of T1 and T2 are from RFC 2131 section 4.4.5.
+        let t1 = self.renew.unwrap_or(lease / 2);
+        let t2 = self.rebind.unwrap_or(lease / 8 * 7);
+        if t1 >= t2 || t2 >= lease {
+            return format!(
+                "{summary} for {lease} s, to be renewed after {t1} s and rebound after {t2} s"
+            );
+        }
+
+        if self.kind == DHCPOFFER {
+            return format!("{summary}, and did not confirm it");
+        }
+        summary
+    }
+}
+
+/// Parses `frame` if it is a DHCPNAK or a usable DHCPACK for the request `xid`.
+fn parse_renewal_reply(frame: &[u8], xid: u32) -> Option<RenewalReply> {
+    let body = udp_payload(frame)?;
+    let message = parse_dhcp_message(body)?;
+    if !message.is_reply || message.xid != xid {
+        return None;
+    }
+    match message.kind {
+        DHCPNAK => Some(RenewalReply::Nak),
+        DHCPACK => parse_lease(body).map(RenewalReply::Ack),
+        _ => None,
     }
 }
 
@@ -195,23 +213,17 @@ fn udp_payload(frame: &[u8]) -> Option<&[u8]> {
 }
 
 fn parse_dhcp_message(body: &[u8]) -> Option<SniffedMessage> {
-    let options = parse_concatenated_options(body)?;
-    let four_bytes_at =
-        |field: std::ops::Range<usize>| -> Option<[u8; 4]> { body.get(field)?.try_into().ok() };
-    let value = |code: u8| options.get(&code).map_or(&[][..], Vec::as_slice);
-    let number = |code| value(code).try_into().ok().map(u32::from_be_bytes);
-
+    let options = DhcpOptions::parse(body)?;
+    let message_type = options.bytes(OPTION_MESSAGE_TYPE).unwrap_or_default();
     Some(SniffedMessage {
         is_reply: body[0] == BOOTREPLY,
-        xid: u32::from_be_bytes(four_bytes_at(XID_FIELD)?),
-        kind: value(OPTION_MESSAGE_TYPE).first().copied().unwrap_or(0),
-        yiaddr: four_bytes_at(YIADDR_FIELD)?.into(),
-        server: value(OPTION_SERVER_ID)
-            .first_chunk::<4>()
-            .copied()
-            .map(Ipv4Addr::from),
-        lease: number(OPTION_LEASE_TIME),
-        times: (number(OPTION_RENEWAL_TIME), number(OPTION_REBINDING_TIME)),
+        xid: u32::from_be_bytes(body.get(XID_FIELD)?.try_into().ok()?),
+        kind: message_type.first().copied().unwrap_or(0),
+        yiaddr: address_in_field(body, YIADDR_FIELD)?,
+        server: options.first_address(OPTION_SERVER_ID),
+        lease: options.be_u32(OPTION_LEASE_TIME),
+        renew: options.be_u32(OPTION_RENEWAL_TIME),
+        rebind: options.be_u32(OPTION_REBINDING_TIME),
     })
 }
 
@@ -222,19 +234,30 @@ fn build_bpf_filter() -> [libc::sock_filter; 12] {
         BPF_ABS, BPF_B, BPF_H, BPF_IND, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_LDX, BPF_MSH,
         BPF_RET,
     };
+    // Offsets from the start of the frame.
+    const ETHER_TYPE: u32 = 12;
+    const IP_HEADER: u32 = 14;
+    const IP_FRAGMENT_FIELD: u32 = 20;
+    const IP_PROTOCOL: u32 = 23;
+    /// The offset of the UDP destination port, if the IP header's length is added.
+    const DESTINATION_PORT: u32 = IP_HEADER + 2;
+    /// The fragment offset and the flag "more fragments".
+    const FRAGMENT_BITS: u32 = 0x3fff;
+
+    // The last two arguments are how many instructions to skip if a test is true or false. Each
+    // skip lands on one of the two returns.
     [
-        // Drop the frame unless its EtherType is IPv4.
-        bpf_instruction(BPF_LD | BPF_H | BPF_ABS, 12, 0, 0),
-        bpf_instruction(BPF_JMP | BPF_JEQ, 0x0800, 0, 8),
-        // Drop it unless its IP protocol is UDP.
-        bpf_instruction(BPF_LD | BPF_B | BPF_ABS, 23, 0, 0),
-        bpf_instruction(BPF_JMP | BPF_JEQ, 17, 0, 6),
-        // Drop it if it has a fragment offset or the flag "more fragments".
-        bpf_instruction(BPF_LD | BPF_H | BPF_ABS, 20, 0, 0),
-        bpf_instruction(BPF_JMP | BPF_JSET, 0x3fff, 4, 0),
-        // Skip the IP header, and test the UDP destination port.
-        bpf_instruction(BPF_LDX | BPF_B | BPF_MSH, 14, 0, 0),
-        bpf_instruction(BPF_LD | BPF_H | BPF_IND, 16, 0, 0),
+        // Drop the frame unless it is UDP in IPv4.
+        bpf_instruction(BPF_LD | BPF_H | BPF_ABS, ETHER_TYPE, 0, 0),
+        bpf_instruction(BPF_JMP | BPF_JEQ, libc::ETH_P_IP as u32, 0, 8),
+        bpf_instruction(BPF_LD | BPF_B | BPF_ABS, IP_PROTOCOL, 0, 0),
+        bpf_instruction(BPF_JMP | BPF_JEQ, libc::IPPROTO_UDP as u32, 0, 6),
+        // Drop a fragment.
+        bpf_instruction(BPF_LD | BPF_H | BPF_ABS, IP_FRAGMENT_FIELD, 0, 0),
+        bpf_instruction(BPF_JMP | BPF_JSET, FRAGMENT_BITS, 4, 0),
+        // Load the IP header's length, and accept either DHCP port.
+        bpf_instruction(BPF_LDX | BPF_B | BPF_MSH, IP_HEADER, 0, 0),
+        bpf_instruction(BPF_LD | BPF_H | BPF_IND, DESTINATION_PORT, 0, 0),
         bpf_instruction(BPF_JMP | BPF_JEQ, CLIENT_PORT.into(), 2, 0),
         bpf_instruction(BPF_JMP | BPF_JEQ, SERVER_PORT.into(), 1, 0),
         bpf_instruction(BPF_RET, 0, 0, 0),        // drop
@@ -250,7 +273,7 @@ mod tests {
     use super::{parse_dhcp_message, udp_payload};
 
     #[test]
-    fn what_is_no_message_is_none() {
+    fn empty_or_zeroed_bytes_are_not_a_dhcp_message() {
         for frame in [&[][..], &[0; 300]] {
             assert_eq!(udp_payload(frame).and_then(parse_dhcp_message), None);
             assert_eq!(parse_dhcp_message(frame), None);

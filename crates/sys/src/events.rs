@@ -1,6 +1,10 @@
-//! Subscribes the agent to the kernel's network notifications: the multicast groups of
-//! rtnetlink(7), and firewall changes. An nsid is the number by which one network namespace refers
-//! to another.
+//! Subscribes the agent, netpipe's daemon, to the kernel's network notifications.
+//! `RtnetlinkSubscription` receives the multicast groups of rtnetlink(7), and
+//! `FirewallSubscription` learns of firewall changes.
+//!
+//! An *nsid* is the number by which one network namespace refers to another. A notification carries
+//! the netlink *port id* of the socket that caused it, so netpipe makes some changes from fixed
+//! port ids in order to ignore them here.
 
 use std::collections::BTreeSet;
 use std::io::{self, IoSliceMut};
@@ -49,8 +53,8 @@ const MAX_DATAGRAMS_PER_READ: usize = 256;
 /// linux/rtnetlink.h).
 const ROUTING_DAEMON_PROTOCOLS: [u8; 8] = [11, 12, 42, 186, 187, 188, 189, 192];
 
-/// A fixed netlink port id for the socket that updates a router namespace's entries for containers
-/// on other hosts. The id lets the event listener ignore these changes in any namespace but the
+/// The netlink port id for the *mesh sync*, which updates the entries for containers on other hosts
+/// in the namespace of a tenant's router. Its notifications are ignored in any namespace but the
 /// host's. The value is above all process ids.
 pub const MESH_SYNC_NETLINK_PORT_ID: u32 = 0x6e70_6661;
 
@@ -60,6 +64,7 @@ pub const MESH_SYNC_NETLINK_PORT_ID: u32 = 0x6e70_6661;
 pub(super) const IGNORED_NETLINK_PORT_IDS: Range<u32> =
     MESH_SYNC_NETLINK_PORT_ID..MESH_SYNC_NETLINK_PORT_ID + 64;
 
+/// A change that the kernel has reported.
 #[derive(Debug)]
 pub enum RtnetlinkEvent {
     /// A link on the host was created, or may have changed.
@@ -73,9 +78,9 @@ pub enum RtnetlinkEvent {
     Forwarding,
     /// An address was deleted from the host's link with this index. This also changes the routes.
     AddressDeleted(u32),
-    /// Something changed in another namespace, identified by its nsid on the host. The interface
-    /// index is present if the notification is about a new or changed link, address, route or
-    /// netconf setting.
+    /// Something changed in another namespace. The first field is its nsid on the host. The second
+    /// is the interface index, if the notification is about a new or changed link, address, route
+    /// or netconf setting.
     OtherNamespace(i32, Option<u32>),
     /// The host's nsid for another namespace was released, normally because that namespace was
     /// deleted.
@@ -93,6 +98,7 @@ pub(super) fn open_subscribed_socket(protocol: isize, groups: &[u32]) -> io::Res
     Ok(socket)
 }
 
+/// A socket that receives the kernel's notifications about links, addresses and routes.
 pub struct RtnetlinkSubscription {
     socket: Socket,
     datagram: Vec<u8>,
@@ -156,7 +162,7 @@ impl RtnetlinkSubscription {
     pub fn read_pending_events(&mut self) -> io::Result<Vec<RtnetlinkEvent>> {
         let mut events = Vec::new();
         for _ in 0..MAX_DATAGRAMS_PER_READ {
-            let (length, source_nsid) = match receive_with_nsid(&self.socket, &mut self.datagram) {
+            let received = match receive_with_nsid(&self.socket, &mut self.datagram) {
                 Ok(received) => received,
                 Err(Errno::EAGAIN) => break,
                 Err(Errno::EINTR) => continue,
@@ -168,14 +174,11 @@ impl RtnetlinkSubscription {
             };
 
             if message_type(&self.datagram) == libc::RTM_NEWNSID {
-                // A namespace was given an nsid. It may be the host's own namespace, so look up the
-                // host's nsid unless it is known. A failed lookup is retried on the next
-                // RTM_NEWNSID.
-                self.host_nsid = self.host_nsid.or_else(|| get_own_nsid().ok()?);
+                self.look_up_unknown_host_nsid();
                 continue;
             }
 
-            if let Some(event) = self.parse_received_event(length, source_nsid) {
+            if let Some(event) = self.parse_received_event(received) {
                 events.push(event);
             }
         }
@@ -183,25 +186,26 @@ impl RtnetlinkSubscription {
         Ok(events)
     }
 
-    /// Parses the first `length` bytes of the receive buffer. Returns `None` for a notification that
-    /// is ignored.
-    fn parse_received_event(
-        &self,
-        length: usize,
-        source_nsid: Option<i32>,
-    ) -> Option<RtnetlinkEvent> {
-        let datagram = &self.datagram[..length];
-        let Some(nsid) = source_nsid.filter(|nsid| !self.is_host_nsid(*nsid)) else {
-            return parse_host_netns_event(datagram);
-        };
-
-        if sender_port_id(&self.datagram) == MESH_SYNC_NETLINK_PORT_ID {
-            return None;
+    /// Looks up the host's nsid unless it is known, because a newly assigned nsid may be the host's
+    /// own. A failed lookup is retried on the next `RTM_NEWNSID`.
+    fn look_up_unknown_host_nsid(&mut self) {
+        if self.host_nsid.is_none() {
+            self.host_nsid = get_own_nsid().unwrap_or_default();
         }
-        Some(RtnetlinkEvent::OtherNamespace(
-            nsid,
-            parse_changed_ifindex(datagram),
-        ))
+    }
+
+    /// Parses the datagram in the receive buffer. Returns `None` for a notification that is ignored.
+    fn parse_received_event(&self, received: ReceivedDatagram) -> Option<RtnetlinkEvent> {
+        let datagram = &self.datagram[..received.length];
+        match received.source_nsid {
+            None => parse_host_netns_event(datagram),
+            Some(nsid) if self.is_host_nsid(nsid) => parse_host_netns_event(datagram),
+            Some(_) if sender_port_id(&self.datagram) == MESH_SYNC_NETLINK_PORT_ID => None,
+            Some(nsid) => Some(RtnetlinkEvent::OtherNamespace(
+                nsid,
+                parse_changed_ifindex(datagram),
+            )),
+        }
     }
 
     /// Returns whether `nsid` refers to the host's own namespace.
@@ -221,9 +225,16 @@ fn sender_port_id(header: &[u8]) -> u32 {
     u32::from_ne_bytes([header[12], header[13], header[14], header[15]])
 }
 
-/// Receives one datagram without blocking. Returns its length, and the nsid of the namespace that
-/// it came from, if the kernel attached one.
-fn receive_with_nsid(socket: &Socket, datagram: &mut [u8]) -> nix::Result<(usize, Option<i32>)> {
+/// What `recvmsg` reports about a datagram.
+#[derive(Clone, Copy)]
+struct ReceivedDatagram {
+    length: usize,
+    /// The nsid of the namespace that the datagram came from, if the kernel attached one.
+    source_nsid: Option<i32>,
+}
+
+/// Receives one datagram without blocking.
+fn receive_with_nsid(socket: &Socket, datagram: &mut [u8]) -> nix::Result<ReceivedDatagram> {
     let mut buffers = [IoSliceMut::new(datagram)];
     let mut control = nix::cmsg_space!(i32);
     let flags = MsgFlags::MSG_DONTWAIT;
@@ -233,7 +244,10 @@ fn receive_with_nsid(socket: &Socket, datagram: &mut [u8]) -> nix::Result<(usize
         ControlMessageOwned::Unknown(message) => parse_u32(&message.data_bytes),
         _ => None,
     });
-    Ok((received.bytes, nsid.map(u32::cast_signed)))
+    Ok(ReceivedDatagram {
+        length: received.bytes,
+        source_nsid: nsid.map(u32::cast_signed),
+    })
 }
 
 fn enable_listen_all_nsid(socket: &Socket) -> io::Result<()> {
@@ -301,26 +315,50 @@ fn parse_host_netns_event(datagram: &[u8]) -> Option<RtnetlinkEvent> {
 /// 169.254.128.0/17. That entry is recognised by its address, because the kernel has already
 /// cleared its state (`neigh_delete`).
 fn attach_neighbour_event_filter(socket: &Socket) -> io::Result<()> {
-    use libc::{BPF_ABS, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W};
+    use libc::{
+        BPF_ABS, BPF_ALU, BPF_AND, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W,
+    };
+    const NLMSG_TYPE_OFFSET: u32 = 4;
+    const NDM_STATE_OFFSET: u32 = NLMSGHDR_BYTES as u32 + 8;
     /// The offset of the first attribute's value, which is always NDA_DST (`neigh_fill_info`).
     const NDA_DST_OFFSET: u32 = NLMSGHDR_BYTES as u32 + 16;
+    const NEXT_HOP_V6_FIRST_WORD: u32 = 0xfe80_0000;
+    const NEXT_HOP_V4_PREFIX: u32 = 0xa9fe_8000;
+    const NEXT_HOP_V4_MASK: u32 = 0xffff_8000;
+
+    // The positions of the jump targets in `program`.
+    const IPV4_TEST: u8 = 10;
+    const ACCEPT: u8 = 12;
+    const DROP: u8 = 13;
+
+    let load = |size: u32, offset: u32| bpf_instruction(BPF_LD | size | BPF_ABS, offset, 0, 0);
+    // Builds the jump at `position`, which continues at the position `then` or `otherwise`.
+    let jump = |position: u8, test: u32, operand: u32, then: u8, otherwise: u8| {
+        let next = position + 1;
+        bpf_instruction(BPF_JMP | test, operand, then - next, otherwise - next)
+    };
     // BPF loads numbers as big-endian, but netlink messages use the host's byte order.
     let as_loaded = |value: u16| u32::from(value.to_be());
+
     let mut program = [
-        bpf_instruction(BPF_LD | BPF_H | BPF_ABS, 4, 0, 0), // nlmsg_type
-        bpf_instruction(BPF_JMP | BPF_JEQ, as_loaded(libc::RTM_NEWNEIGH), 11, 0),
-        bpf_instruction(BPF_JMP | BPF_JEQ, as_loaded(libc::RTM_GETNEIGH), 10, 0),
-        bpf_instruction(BPF_JMP | BPF_JEQ, as_loaded(libc::RTM_DELNEIGH), 0, 8),
-        bpf_instruction(BPF_LD | BPF_H | BPF_ABS, NLMSGHDR_BYTES as u32 + 8, 0, 0), // ndm_state
-        bpf_instruction(BPF_JMP | BPF_JSET, as_loaded(libc::NUD_PERMANENT), 6, 0),
-        bpf_instruction(BPF_LD | BPF_W | BPF_ABS, NDA_DST_OFFSET, 0, 0),
-        bpf_instruction(BPF_JMP | BPF_JEQ, 0xfe80_0000, 0, 2),
-        bpf_instruction(BPF_LD | BPF_W | BPF_ABS, NDA_DST_OFFSET + 8, 0, 0),
-        bpf_instruction(BPF_JMP | BPF_JEQ, 0, 2, 3), // fe80::/96
-        bpf_instruction(libc::BPF_ALU | libc::BPF_AND, 0xffff_8000, 0, 0),
-        bpf_instruction(BPF_JMP | BPF_JEQ, 0xa9fe_8000, 0, 1), // 169.254.128.0/17
-        bpf_instruction(BPF_RET, u32::MAX, 0, 0),
-        bpf_instruction(BPF_RET, 0, 0, 0),
+        // 0: Drop the neighbour messages that are not deletions, and accept other types.
+        load(BPF_H, NLMSG_TYPE_OFFSET),
+        jump(1, BPF_JEQ, as_loaded(libc::RTM_NEWNEIGH), DROP, 2),
+        jump(2, BPF_JEQ, as_loaded(libc::RTM_GETNEIGH), DROP, 3),
+        jump(3, BPF_JEQ, as_loaded(libc::RTM_DELNEIGH), 4, ACCEPT),
+        // 4: Accept a permanent entry.
+        load(BPF_H, NDM_STATE_OFFSET),
+        jump(5, BPF_JSET, as_loaded(libc::NUD_PERMANENT), ACCEPT, 6),
+        // 6: If the address starts with fe80:0, accept it only if its third word is zero.
+        load(BPF_W, NDA_DST_OFFSET),
+        jump(7, BPF_JEQ, NEXT_HOP_V6_FIRST_WORD, 8, IPV4_TEST),
+        load(BPF_W, NDA_DST_OFFSET + 8),
+        jump(9, BPF_JEQ, 0, ACCEPT, DROP),
+        // IPV4_TEST: Accept an address in 169.254.128.0/17.
+        bpf_instruction(BPF_ALU | BPF_AND, NEXT_HOP_V4_MASK, 0, 0),
+        jump(11, BPF_JEQ, NEXT_HOP_V4_PREFIX, ACCEPT, DROP),
+        bpf_instruction(BPF_RET, u32::MAX, 0, 0), // ACCEPT
+        bpf_instruction(BPF_RET, 0, 0, 0),        // DROP
     ];
 
     Ok(socket::attach_bpf_filter(socket, &mut program)?)
@@ -364,9 +402,11 @@ impl FirewallSubscription {
     /// Returns the nsids of the namespaces whose firewall has changed since the last call, with
     /// `None` for the host. Does not block.
     pub fn take_changed_namespaces(&mut self) -> io::Result<BTreeSet<Option<i32>>> {
+        const HOST: Option<i32> = None;
+
         let mut changed = BTreeSet::new();
         if self.legacy.poll_changed() {
-            changed.insert(None);
+            changed.insert(HOST);
         }
         let Some(socket) = &self.nftables else {
             return Ok(changed);
@@ -378,11 +418,11 @@ impl FirewallSubscription {
                 // Skip netpipe's own nftables changes that were sent from one of the ignored
                 // netlink port ids.
                 Ok(_) if IGNORED_NETLINK_PORT_IDS.contains(&sender_port_id(&header)) => continue,
-                Ok((_, nsid)) => nsid,
+                Ok(received) => received.source_nsid,
                 Err(Errno::EAGAIN) => break,
                 Err(Errno::EINTR) => continue,
                 // Notifications were lost, so assume that the host's firewall has changed.
-                Err(Errno::ENOBUFS) => None,
+                Err(Errno::ENOBUFS) => HOST,
                 Err(errno) => return Err(errno.into()),
             };
             changed.insert(nsid);

@@ -1,6 +1,10 @@
 //! File descriptors that outlive this process: the socket that systemd opened for the service, and
 //! descriptors that the process passes to its successor (sd_listen_fds(3), sd_notify(3)). During a
 //! restart, requests queue in these sockets.
+//!
+//! `store_fd_for_next_process` stores a descriptor under a name. The next process inherits it as
+//! *unclaimed*, and *claims* it once with `claim_inherited_fd`. Both return a guard, whose drop
+//! removes the descriptor from the store.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -21,6 +25,9 @@ use netpipe_base::{Error, lock_ignoring_poison};
 /// prefix is taken to be the service's activation socket.
 const FD_NAME_PREFIX: &str = "+";
 
+/// The name of the service's activation socket in `STORED_FDS`.
+const ACTIVATION_SOCKET_NAME: &str = "";
+
 /// The environment variable that lists the numbers of the inherited descriptors.
 /// [`reexec_with_stored_fds`] sets it, because unlike systemd it does not renumber the descriptors
 /// consecutively.
@@ -36,90 +43,14 @@ struct StoredFd {
     is_claimed: bool,
 }
 
-/// The stored descriptors by name. The service's activation socket has the empty name.
+/// The stored descriptors by name, without `FD_NAME_PREFIX`.
 static STORED_FDS: LazyLock<Mutex<BTreeMap<String, StoredFd>>> =
     LazyLock::new(|| Mutex::new(adopt_inherited_fds()));
-
-/// Returns the numbers of the descriptors that systemd or the previous process passed on.
-fn inherited_fd_numbers() -> Vec<RawFd> {
-    const SD_LISTEN_FDS_START: RawFd = 3;
-
-    let variable = |name| env::var(name).unwrap_or_default();
-    let is_for_this_process = variable("LISTEN_PID").parse() == Ok(std::process::id());
-    if !is_for_this_process {
-        return Vec::new();
-    }
-
-    let listed_numbers = variable(FD_NUMBERS_ENV_VAR);
-    if listed_numbers.is_empty() {
-        let count = variable("LISTEN_FDS").parse().unwrap_or(0);
-        (SD_LISTEN_FDS_START..).take(count).collect()
-    } else {
-        listed_numbers.split(':').flat_map(str::parse).collect()
-    }
-}
-
-/// Takes ownership of the inherited descriptors, and returns them by name.
-fn adopt_inherited_fds() -> BTreeMap<String, StoredFd> {
-    let names = env::var("LISTEN_FDNAMES").unwrap_or_default();
-    let mut stored_fds = BTreeMap::new();
-    for (name, number) in names.split(':').zip(inherited_fd_numbers()) {
-        let fd = crate::netns::raw_fd_to_owned(number);
-        let _ = fcntl(&fd, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC));
-        let name = name
-            .strip_prefix(FD_NAME_PREFIX)
-            .unwrap_or_default()
-            .to_owned();
-        stored_fds.entry(name).or_insert(StoredFd {
-            fd,
-            is_claimed: false,
-        });
-    }
-
-    stored_fds
-}
-
-static IS_SHUTTING_DOWN: AtomicBool = AtomicBool::new(false);
-
-/// Keeps a descriptor in the store for the next process. Dropping the guard removes the descriptor,
-/// except during shutdown or a panic.
-#[derive(Debug)]
-pub struct StoredFdGuard(String);
-
-impl Drop for StoredFdGuard {
-    fn drop(&mut self) {
-        if !IS_SHUTTING_DOWN.load(Ordering::SeqCst) && !std::thread::panicking() {
-            send_fdstore_notification("FDSTOREREMOVE", &self.0, &[]);
-            let removed = lock_ignoring_poison(&STORED_FDS).remove(&self.0);
-            drop(removed);
-        }
-    }
-}
-
-/// Asks systemd to store or remove the descriptors called `name`. `action` is `FDSTORE` or
-/// `FDSTOREREMOVE`. Returns `None` if there is no notification socket or sending fails.
-fn send_fdstore_notification(action: &str, name: &str, fds: &[RawFd]) -> Option<usize> {
-    let notify_address = UnixAddr::new(env::var_os("NOTIFY_SOCKET")?.as_os_str()).ok()?;
-    let should_poll = u8::from(!name.starts_with(RESERVED_PORT_FD_PREFIX));
-    let text = format!("{action}=1\nFDPOLL={should_poll}\nFDNAME={FD_NAME_PREFIX}{name}");
-    let text = [IoSlice::new(text.as_bytes())];
-    let fds = [ControlMessage::ScmRights(fds)];
-
-    let socket = UnixDatagram::unbound().ok()?;
-    sendmsg(
-        socket.as_raw_fd(),
-        &text,
-        &fds,
-        MsgFlags::empty(),
-        Some(&notify_address),
-    )
-    .ok()
-}
 
 /// Stores a copy of `fd` for the next process. `name` must not contain a colon, and all names
 /// together must stay below 128 KiB.
 pub fn store_fd_for_next_process(name: &str, fd: BorrowedFd<'_>) -> StoredFdGuard {
-    send_fdstore_notification("FDSTORE", name, &[fd.as_raw_fd()]);
+    send_fdstore_notification(StoreAction::Store, name, &[fd.as_raw_fd()]);
     if let Ok(fd) = fd.try_clone_to_owned() {
         lock_ignoring_poison(&STORED_FDS).insert(
             name.into(),
@@ -177,18 +108,26 @@ pub fn list_unclaimed_names(prefix: &str) -> Vec<String> {
 /// Returns the listening socket that systemd opened; `None` if the service was not
 /// socket-activated.
 pub fn socket_activated_listener() -> Option<UnixListener> {
-    lock_ignoring_poison(&STORED_FDS)
-        // The activation socket is stored under the empty name.
-        .get("")?
+    let stored_fds = lock_ignoring_poison(&STORED_FDS);
+    let fd = stored_fds
+        .get(ACTIVATION_SOCKET_NAME)?
         .fd
         .try_clone()
-        .ok()
-        .map(Into::into)
+        .ok()?;
+    Some(fd.into())
 }
 
 /// Re-executes this process with the same arguments, passing on all stored descriptors. Returns
 /// only on failure.
 pub fn reexec_with_stored_fds() -> Error {
+    let mut command = command_for_this_program();
+    let stored_fds = lock_ignoring_poison(&STORED_FDS);
+    pass_fds_to_command(&stored_fds, &mut command);
+    Error::failed("cannot start again with the new settings").with_cause(command.exec())
+}
+
+/// Builds the command that starts this program with its current arguments.
+fn command_for_this_program() -> Command {
     let executable = env::current_exe().unwrap_or_default();
     // After an upgrade, the path ends in " (deleted)". Without that suffix, it names the new
     // executable.
@@ -196,25 +135,119 @@ pub fn reexec_with_stored_fds() -> Error {
     let mut command = Command::new(executable.trim_end_matches(" (deleted)"));
     let mut args = env::args_os();
     command.arg0(args.next().unwrap_or_default()).args(args);
+    command
+}
 
-    let stored_fds = lock_ignoring_poison(&STORED_FDS);
+/// Lets the descriptors survive `exec`, and lists them in the environment of `command`.
+fn pass_fds_to_command(stored_fds: &BTreeMap<String, StoredFd>, command: &mut Command) {
     let mut names = Vec::new();
     let mut numbers = Vec::new();
-    for (name, StoredFd { fd, .. }) in stored_fds.iter() {
+    for (name, StoredFd { fd, .. }) in stored_fds {
         if fcntl(fd, FcntlArg::F_SETFD(FdFlag::empty())).is_ok() {
             names.push(format!("{FD_NAME_PREFIX}{name}"));
             numbers.push(fd.as_raw_fd().to_string());
         }
     }
 
-    command.env("LISTEN_PID", std::process::id().to_string());
-    command.env(
-        "LISTEN_FDS",
-        u8::from(stored_fds.contains_key("")).to_string(),
-    );
+    // `LISTEN_FDS` counts only the activation socket. `inherited_fd_numbers` reads the full list
+    // from `FD_NUMBERS_ENV_VAR` instead.
+    let activation_socket_count = u8::from(stored_fds.contains_key(ACTIVATION_SOCKET_NAME));
     command
+        .env("LISTEN_PID", std::process::id().to_string())
+        .env("LISTEN_FDS", activation_socket_count.to_string())
         .env("LISTEN_FDNAMES", names.join(":"))
         .env(FD_NUMBERS_ENV_VAR, numbers.join(":"));
+}
 
-    Error::failed("cannot start again with the new settings").with_cause(command.exec())
+/// Returns the numbers of the descriptors that systemd or the previous process passed on.
+fn inherited_fd_numbers() -> Vec<RawFd> {
+    const SD_LISTEN_FDS_START: RawFd = 3;
+
+    let variable = |name| env::var(name).unwrap_or_default();
+    let is_for_this_process = variable("LISTEN_PID").parse() == Ok(std::process::id());
+    if !is_for_this_process {
+        return Vec::new();
+    }
+
+    let listed_numbers = variable(FD_NUMBERS_ENV_VAR);
+    if listed_numbers.is_empty() {
+        let count = variable("LISTEN_FDS").parse().unwrap_or(0);
+        (SD_LISTEN_FDS_START..).take(count).collect()
+    } else {
+        listed_numbers.split(':').flat_map(str::parse).collect()
+    }
+}
+
+/// Takes ownership of the inherited descriptors, and returns them by name.
+fn adopt_inherited_fds() -> BTreeMap<String, StoredFd> {
+    let names = env::var("LISTEN_FDNAMES").unwrap_or_default();
+    let mut stored_fds = BTreeMap::new();
+    for (name, number) in names.split(':').zip(inherited_fd_numbers()) {
+        let fd = crate::netns::raw_fd_to_owned(number);
+        let _ = fcntl(&fd, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC));
+        let name = name
+            .strip_prefix(FD_NAME_PREFIX)
+            .unwrap_or(ACTIVATION_SOCKET_NAME)
+            .to_owned();
+        stored_fds.entry(name).or_insert(StoredFd {
+            fd,
+            is_claimed: false,
+        });
+    }
+
+    stored_fds
+}
+
+static IS_SHUTTING_DOWN: AtomicBool = AtomicBool::new(false);
+
+/// Keeps a descriptor in the store for the next process. Dropping the guard removes the descriptor,
+/// except during shutdown or a panic.
+#[derive(Debug)]
+pub struct StoredFdGuard(String);
+
+impl Drop for StoredFdGuard {
+    fn drop(&mut self) {
+        if !IS_SHUTTING_DOWN.load(Ordering::SeqCst) && !std::thread::panicking() {
+            send_fdstore_notification(StoreAction::Remove, &self.0, &[]);
+            let removed = lock_ignoring_poison(&STORED_FDS).remove(&self.0);
+            drop(removed);
+        }
+    }
+}
+
+/// What systemd is asked to do with the descriptors of one name.
+#[derive(Clone, Copy)]
+enum StoreAction {
+    Store,
+    Remove,
+}
+
+/// Asks systemd to store or remove the descriptors called `name`. Does nothing without a
+/// notification socket, and ignores failure.
+fn send_fdstore_notification(action: StoreAction, name: &str, fds: &[RawFd]) {
+    let Some(notify_path) = env::var_os("NOTIFY_SOCKET") else {
+        return;
+    };
+    let Ok(notify_address) = UnixAddr::new(notify_path.as_os_str()) else {
+        return;
+    };
+
+    let action = match action {
+        StoreAction::Store => "FDSTORE",
+        StoreAction::Remove => "FDSTOREREMOVE",
+    };
+    let should_poll = u8::from(!name.starts_with(RESERVED_PORT_FD_PREFIX));
+    let text = format!("{action}=1\nFDPOLL={should_poll}\nFDNAME={FD_NAME_PREFIX}{name}");
+    let text = [IoSlice::new(text.as_bytes())];
+    let fds = [ControlMessage::ScmRights(fds)];
+
+    if let Ok(socket) = UnixDatagram::unbound() {
+        let _ = sendmsg(
+            socket.as_raw_fd(),
+            &text,
+            &fds,
+            MsgFlags::empty(),
+            Some(&notify_address),
+        );
+    }
 }

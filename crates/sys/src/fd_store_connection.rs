@@ -1,4 +1,8 @@
 //! Connections whose first request survives a restart, so that the next process can answer it.
+//!
+//! A connection has two phases. First it is *peeking*: the request stays queued in the socket, and
+//! the socket stays in systemd's descriptor store (see `fd_store`). When the response begins, the
+//! request is drained, and the connection becomes an ordinary stream.
 
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
@@ -7,7 +11,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::FutureExt as _;
 use nix::sys::socket::{MsgFlags, getsockopt, recv, setsockopt, sockopt::Priority};
-use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready};
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::UnixStream;
 
 use crate::fd_store::{self, StoredFdGuard};
@@ -26,7 +30,7 @@ pub struct ConnectionKeptAcrossRestart {
     /// The connection's socket. It may actually be a TCP socket, which is read and written with the
     /// same system calls.
     pub socket: UnixStream,
-    /// Keeps the socket in the descriptor store; `None` once the request has been consumed.
+    /// Keeps the socket in the descriptor store while the connection is peeking; `None` afterwards.
     store_guard: Option<StoredFdGuard>,
     /// How many bytes of the request were read with MSG_PEEK, and so are still queued in the
     /// socket.
@@ -49,18 +53,20 @@ impl ConnectionKeptAcrossRestart {
     pub fn claim_inherited(prefix: &str) -> impl Iterator<Item = Self> + use<> {
         fd_store::list_unclaimed_names(prefix)
             .into_iter()
-            .filter_map(|name| {
-                let (socket, guard) = fd_store::claim_inherited_fd(&name)?;
+            .filter_map(|name| Self::claim_and_count_restart(&name))
+    }
 
-                // Count restarts in SO_PRIORITY: the count must outlive the process, and the
-                // priority has no effect on a Unix socket. For TCP, it only affects how packets are
-                // queued.
-                let restarts = getsockopt(&socket, Priority).ok()? + 1;
-                setsockopt(&socket, Priority, &restarts).ok()?;
+    /// Claims one stored connection. Returns `None` if that fails, or after too many restarts.
+    fn claim_and_count_restart(name: &str) -> Option<Self> {
+        let (socket, guard) = fd_store::claim_inherited_fd(name)?;
 
-                let connection = Self::from_stored_fd(guard, socket).ok()?;
-                (restarts <= MAX_RESTARTS_PER_REQUEST).then_some(connection)
-            })
+        // Count restarts in SO_PRIORITY: the count must outlive the process, and the priority has
+        // no effect on a Unix socket. For TCP, it only affects how packets are queued.
+        let restarts = getsockopt(&socket, Priority).ok()? + 1;
+        setsockopt(&socket, Priority, &restarts).ok()?;
+
+        let connection = Self::from_stored_fd(guard, socket).ok()?;
+        (restarts <= MAX_RESTARTS_PER_REQUEST).then_some(connection)
     }
 
     fn from_stored_fd(guard: StoredFdGuard, socket: OwnedFd) -> io::Result<Self> {
@@ -74,8 +80,41 @@ impl ConnectionKeptAcrossRestart {
         })
     }
 
-    /// Drains the request bytes that have so far only been peeked at. Returns the guard that keeps
-    /// the socket in systemd's descriptor store, or `None` if the request was already drained.
+    /// Returns whether the next read must leave its bytes in the socket.
+    fn should_peek(&self) -> bool {
+        self.store_guard.is_some() && self.peeked_bytes < MAX_PRESERVED_REQUEST_BYTES
+    }
+
+    /// Returns whether the peer has closed its sending side. Does not wait.
+    fn is_read_closed(&self) -> io::Result<bool> {
+        match self.socket.ready(Interest::READABLE).now_or_never() {
+            Some(readiness) => Ok(readiness?.is_read_closed()),
+            None => Ok(false),
+        }
+    }
+
+    /// Copies the request bytes that have not been seen yet into `buffer`, and leaves them in the
+    /// socket. Fails with `WouldBlock` if there are none, unless the connection `is_closed`: then
+    /// an empty read marks the end of the stream.
+    fn peek_new_bytes(&mut self, buffer: &mut ReadBuf<'_>, is_closed: bool) -> io::Result<()> {
+        // A peek always starts at the beginning of the request, so only the bytes after
+        // `peeked_bytes` are new.
+        let mut peeked = vec![0; self.peeked_bytes + buffer.remaining()];
+        let peek = || match recv(self.socket.as_raw_fd(), &mut peeked, MsgFlags::MSG_PEEK) {
+            Ok(count) if count > self.peeked_bytes => Ok(count),
+            _ if is_closed => Ok(self.peeked_bytes),
+            _ => Err(io::ErrorKind::WouldBlock.into()),
+        };
+        let count = self.socket.try_io(Interest::READABLE, peek)?;
+
+        buffer.put_slice(&peeked[self.peeked_bytes..count]);
+        self.peeked_bytes = count;
+        Ok(())
+    }
+
+    /// Drains the request bytes that have so far only been peeked at. Dropping the returned guard
+    /// removes the socket from systemd's descriptor store. Returns `None` if the request was already
+    /// drained.
     fn consume_peeked_request(&mut self) -> Option<StoredFdGuard> {
         let guard = self.store_guard.take()?;
         let mut request = vec![0; self.peeked_bytes];
@@ -92,23 +131,10 @@ impl AsyncRead for ConnectionKeptAcrossRestart {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> IoPoll {
-        while self.store_guard.is_some() && self.peeked_bytes < MAX_PRESERVED_REQUEST_BYTES {
+        while self.should_peek() {
             ready!(self.socket.poll_read_ready(cx))?;
-            let state = self.socket.ready(Interest::READABLE).now_or_never();
-            let is_closed = state.transpose()?.is_some_and(Ready::is_read_closed);
-
-            // A peek always starts at the beginning of the request, so only the bytes after
-            // `peeked_bytes` are new. No new bytes on a closed connection mean the end of the
-            // stream.
-            let mut peeked = vec![0; self.peeked_bytes + buffer.remaining()];
-            let peek = || match recv(self.socket.as_raw_fd(), &mut peeked, MsgFlags::MSG_PEEK) {
-                Ok(count) if count > self.peeked_bytes => Ok(count),
-                _ if is_closed => Ok(self.peeked_bytes),
-                _ => Err(io::ErrorKind::WouldBlock.into()),
-            };
-            if let Ok(count) = self.socket.try_io(Interest::READABLE, peek) {
-                buffer.put_slice(&peeked[self.peeked_bytes..count]);
-                self.peeked_bytes = count;
+            let is_closed = self.is_read_closed()?;
+            if self.peek_new_bytes(buffer, is_closed).is_ok() {
                 return Poll::Ready(Ok(()));
             }
         }
@@ -121,6 +147,7 @@ impl AsyncRead for ConnectionKeptAcrossRestart {
 
 impl AsyncWrite for ConnectionKeptAcrossRestart {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> IoPoll<usize> {
+        // Hold the guard, so that systemd is told to remove the socket only after this write.
         let _guard = self.consume_peeked_request();
         Pin::new(&mut self.socket).poll_write(cx, bytes)
     }

@@ -1,8 +1,13 @@
 //! Forwarding database (FDB) entries (bridge(8)): the port on which a bridge has seen each MAC, and
-//! the remote hosts to which a VXLAN link sends frames. Entries with MAC 00:00:00:00:00:00 list the
-//! hosts that receive flooded frames.
+//! the remote hosts to which a VXLAN link sends frames. A *flood entry* has the MAC
+//! 00:00:00:00:00:00, and names a host that receives the link's broadcast, multicast and unknown
+//! unicast frames.
+//!
+//! `link`, `port` and `bridge` are interface indexes. A `delete_` function that returns a `bool`
+//! returns whether the entry existed.
 
 use std::net::IpAddr;
+use std::ops::Range;
 
 use libc::{NDA_CACHEINFO, NDA_DST, NDA_LLADDR, NDA_PORT, NDA_VLAN};
 use netlink_packet_core::{DefaultNla, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE};
@@ -22,14 +27,19 @@ use netpipe_spec::{Mac, VlanId};
 /// The length of `struct ndmsg` (linux/neighbour.h), the header before a neighbour message's
 /// attributes.
 const NDMSG_BYTES: usize = 12;
+const NDM_IFINDEX_FIELD: Range<usize> = 4..8;
+const NDM_STATE_FIELD: Range<usize> = 8..10;
 const NDA_MASTER: u16 = 9;
 const FLOOD_MAC: [u8; 6] = [0; 6];
 /// The offset of the entry's age in `struct nda_cacheinfo`. The age is in ticks, `USER_HZ` per
 /// second.
 const CACHEINFO_UPDATED_OFFSET: usize = 8;
 const TICKS_PER_SECOND: u32 = 100;
-/// `NUD_PERMANENT` and `NUD_NOARP`: the states of static entries, as opposed to learned entries.
-const STATIC_NUD_STATES: u16 = 0x80 | 0x40;
+/// The states of static entries, as opposed to learned entries.
+const STATIC_NUD_STATES: u16 = libc::NUD_PERMANENT | libc::NUD_NOARP;
+
+/// The link index, MAC and IP address of a permanent entry.
+type PermanentEntry = (u32, Mac, IpAddr);
 
 /// The body of a neighbour message, split into the fields of `struct ndmsg` and the attributes.
 struct RawNeighbourEntry<'a> {
@@ -41,8 +51,8 @@ struct RawNeighbourEntry<'a> {
 impl<'a> RawNeighbourEntry<'a> {
     fn parse(body: &'a [u8]) -> Option<Self> {
         Some(Self {
-            link: parse_u32(body.get(4..8)?)?,
-            state: u16::from_ne_bytes(body.get(8..10)?.try_into().ok()?),
+            link: parse_u32(body.get(NDM_IFINDEX_FIELD)?)?,
+            state: u16::from_ne_bytes(body.get(NDM_STATE_FIELD)?.try_into().ok()?),
             attributes: body.get(NDMSG_BYTES..)?,
         })
     }
@@ -83,28 +93,37 @@ impl<'a> RawNeighbourEntry<'a> {
     }
 }
 
-/// Builds a netlink message for a permanent FDB entry on the link with index `link`. `entry` is the
-/// MAC and its remote host's address. With `link` 0 and no `entry`, the message is the request to
-/// dump all entries.
-fn build_fdb_message(link: u32, entry: Option<(Mac, IpAddr)>) -> NeighbourMessage {
+/// Builds an FDB message that names no link and no entry.
+fn build_empty_fdb_message() -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
-    message.header.ifindex = link;
     message.header.state = NeighbourState::Permanent;
     message.header.flags = NeighbourFlags::Own;
-    if let Some((mac, remote)) = entry {
-        message.attributes = vec![
-            NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()),
-            NeighbourAttribute::Other(DefaultNla::new(NDA_DST, ip_to_bytes(remote))),
-        ];
-    }
     message
 }
 
+/// Builds the request that dumps the FDB entries of all links.
+fn build_dump_request() -> RouteNetlinkMessage {
+    RouteNetlinkMessage::GetNeighbour(build_empty_fdb_message())
+}
+
+/// Builds the permanent entry by which `link` sends frames for `mac` to `remote`.
+fn build_vxlan_entry(link: u32, mac: Mac, remote: IpAddr) -> NeighbourMessage {
+    let mut message = build_empty_fdb_message();
+    message.header.ifindex = link;
+    message.attributes = vec![
+        NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()),
+        NeighbourAttribute::Other(DefaultNla::new(NDA_DST, ip_to_bytes(remote))),
+    ];
+    message
+}
+
+/// Makes a VXLAN link flood frames to `remote`, besides any other hosts.
 pub fn add_flood_entry(netlink: &mut NetlinkSocket, link: u32, remote: IpAddr) -> KernelResult<()> {
     set_vxlan_remote_for_mac(netlink, link, Mac(FLOOD_MAC), remote)
 }
 
+/// Stops a VXLAN link from flooding frames to `remote`.
 pub fn delete_flood_entry(
     netlink: &mut NetlinkSocket,
     link: u32,
@@ -113,18 +132,20 @@ pub fn delete_flood_entry(
     delete_vxlan_remote_for_mac(netlink, link, Mac(FLOOD_MAC), remote)
 }
 
-/// Builds a second flood entry for the same remote host, with UDP port 0. The kernel distinguishes
-/// entries by port, and treats port 0 as the link's default port (`vxlan_xmit_one` in
-/// drivers/net/vxlan/vxlan_core.c).
-fn build_duplicate_flood_entry(link: u32, remote: IpAddr) -> NeighbourMessage {
-    let mut entry = build_fdb_message(link, Some((Mac(FLOOD_MAC), remote)));
-    let port = DefaultNla::new(NDA_PORT, vec![0; 2]);
-    entry.attributes.push(NeighbourAttribute::Other(port));
-    entry
+/// Lists the hosts to which a VXLAN link floods frames.
+pub fn list_flood_remotes(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<Vec<IpAddr>> {
+    netlink.dump_with_parser(&build_dump_request(), |body| {
+        let entry = RawNeighbourEntry::parse(body)?;
+        if entry.mac()? != Mac(FLOOD_MAC) || entry.link != link {
+            return None;
+        }
+        entry.destination()
+    })
 }
 
-/// Adds a second flood entry for `remote`, so that flooding continues while its regular entry is
-/// missing. While both entries exist, the host receives flooded frames twice.
+/// Adds a second flood entry for `remote`, so that flooding continues while a change of the link's
+/// default remote deletes the regular entry. While both entries exist, the host receives flooded
+/// frames twice.
 pub fn add_duplicate_flood_entry(
     netlink: &mut NetlinkSocket,
     link: u32,
@@ -134,6 +155,7 @@ pub fn add_duplicate_flood_entry(
     netlink.send_change(&message, NLM_F_CREATE | NLM_F_APPEND)
 }
 
+/// Deletes the entry that `add_duplicate_flood_entry` has added.
 pub fn delete_duplicate_flood_entry(
     netlink: &mut NetlinkSocket,
     link: u32,
@@ -142,6 +164,16 @@ pub fn delete_duplicate_flood_entry(
     netlink.delete_object(&RouteNetlinkMessage::DelNeighbour(
         build_duplicate_flood_entry(link, remote),
     ))
+}
+
+/// Builds a second flood entry for the same remote host, with UDP port 0. The kernel distinguishes
+/// entries by port, and treats port 0 as the link's default port (`vxlan_xmit_one` in
+/// drivers/net/vxlan/vxlan_core.c).
+fn build_duplicate_flood_entry(link: u32, remote: IpAddr) -> NeighbourMessage {
+    let mut entry = build_vxlan_entry(link, Mac(FLOOD_MAC), remote);
+    let port = DefaultNla::new(NDA_PORT, vec![0; 2]);
+    entry.attributes.push(NeighbourAttribute::Other(port));
+    entry
 }
 
 /// Makes a VXLAN link send frames for `mac` to `remote`. For the all-zero MAC, adds `remote` to the
@@ -157,17 +189,18 @@ pub fn set_vxlan_remote_for_mac(
     } else {
         NLM_F_REPLACE
     };
-    let message = RouteNetlinkMessage::NewNeighbour(build_fdb_message(link, Some((mac, remote))));
+    let message = RouteNetlinkMessage::NewNeighbour(build_vxlan_entry(link, mac, remote));
     netlink.send_change(&message, NLM_F_CREATE | mode)
 }
 
+/// Stops a VXLAN link from sending frames for `mac` to `remote`.
 pub fn delete_vxlan_remote_for_mac(
     netlink: &mut NetlinkSocket,
     link: u32,
     mac: Mac,
     remote: IpAddr,
 ) -> KernelResult<bool> {
-    let message = build_fdb_message(link, Some((mac, remote)));
+    let message = build_vxlan_entry(link, mac, remote);
     netlink.delete_object(&RouteNetlinkMessage::DelNeighbour(message))
 }
 
@@ -178,8 +211,7 @@ pub fn delete_learned_from_remote(
     link: u32,
     remote: IpAddr,
 ) -> KernelResult<()> {
-    let request = RouteNetlinkMessage::GetNeighbour(build_fdb_message(0, None));
-    let learned_macs = netlink.dump_with_parser(&request, |body| {
+    let learned_macs = netlink.dump_with_parser(&build_dump_request(), |body| {
         let entry = RawNeighbourEntry::parse(body)?;
         let is_learned_from_remote =
             !entry.is_static() && entry.link == link && entry.destination() == Some(remote);
@@ -210,14 +242,12 @@ pub fn flush_macs_learned_on_port(netlink: &mut NetlinkSocket, port: u32) -> Ker
 /// Lists the permanent FDB entries of all VXLAN links, as link index, MAC and remote host.
 pub fn list_permanent_vxlan_entries(
     netlink: &mut NetlinkSocket,
-) -> KernelResult<Vec<(u32, Mac, IpAddr)>> {
-    let request = RouteNetlinkMessage::GetNeighbour(build_fdb_message(0, None));
-    netlink.dump_with_parser(&request, parse_permanent_entry)
+) -> KernelResult<Vec<PermanentEntry>> {
+    netlink.dump_with_parser(&build_dump_request(), parse_permanent_entry)
 }
 
-/// Parses a permanent FDB or neighbour entry into its link index, MAC and IP address. Returns
-/// `None` for other entries.
-pub(super) fn parse_permanent_entry(body: &[u8]) -> Option<(u32, Mac, IpAddr)> {
+/// Parses a permanent FDB or neighbour entry. Returns `None` for other entries.
+pub(super) fn parse_permanent_entry(body: &[u8]) -> Option<PermanentEntry> {
     let entry = RawNeighbourEntry::parse(body)?;
     if entry.state & libc::NUD_PERMANENT == 0 {
         return None;
@@ -243,10 +273,10 @@ pub fn list_bridge_entries(
     netlink: &mut NetlinkSocket,
     bridge: u32,
 ) -> KernelResult<Vec<BridgeFdbEntry>> {
-    let request = RouteNetlinkMessage::GetNeighbour(build_fdb_message(0, None));
-    netlink.dump_with_parser(&request, |body| {
+    netlink.dump_with_parser(&build_dump_request(), |body| {
         let entry = RawNeighbourEntry::parse(body)?;
-        if entry.bridge() != Some(bridge) && entry.link != bridge {
+        let belongs_to_bridge = entry.bridge() == Some(bridge) || entry.link == bridge;
+        if !belongs_to_bridge {
             return None;
         }
 
@@ -256,16 +286,5 @@ pub fn list_bridge_entries(
             vlan: entry.vlan(),
             age_secs: entry.age_secs(),
         })
-    })
-}
-
-pub fn list_flood_remotes(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<Vec<IpAddr>> {
-    let request = RouteNetlinkMessage::GetNeighbour(build_fdb_message(0, None));
-    netlink.dump_with_parser(&request, |body| {
-        let entry = RawNeighbourEntry::parse(body)?;
-        if entry.mac()? != Mac(FLOOD_MAC) || entry.link != link {
-            return None;
-        }
-        entry.destination()
     })
 }

@@ -1,5 +1,6 @@
 //! Tests which features the kernel supports, in a private network namespace that is deleted
-//! afterwards.
+//! afterwards. `ScratchNetns` runs the tests, by creating one link for a `KernelLinkFeature` or one
+//! queueing discipline for a `QdiscKind`.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::OwnedFd;
@@ -18,145 +19,18 @@ use crate::netns::Netns;
 use crate::qdisc::{self, NETEM_HANDLE, Netem, TBF_HANDLE, Tbf};
 use netpipe_base::{Result, ResultExt};
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KernelLinkFeature {
-    Veth,
-    Bridge,
-    VlanFiltering,
-    Macvlan,
-    Ipvlan,
-    Vlan,
-    /// Service VLANs (IEEE 802.1ad, QinQ), which carry other VLANs.
-    ServiceVlan,
-    Dummy,
-    Gre,
-    Gretap,
-    Ip6gretap,
-    Vxlan,
-    Geneve,
-}
-
-impl KernelLinkFeature {
-    /// All link features, starting with the ones that netpipe cannot work without.
-    pub const ALL: [Self; 13] = [
-        Self::Veth,
-        Self::Bridge,
-        Self::VlanFiltering,
-        Self::Macvlan,
-        Self::Ipvlan,
-        Self::Vlan,
-        Self::ServiceVlan,
-        Self::Dummy,
-        Self::Gre,
-        Self::Gretap,
-        Self::Ip6gretap,
-        Self::Vxlan,
-        Self::Geneve,
-    ];
-
-    /// Returns the feature's name, its link kind (IFLA_INFO_KIND), its kernel module, and its
-    /// kernel configuration option.
-    fn name_kind_module_kconfig(self) -> [&'static str; 4] {
-        match self {
-            Self::Veth => ["veth", "veth", "veth", "CONFIG_VETH"],
-            Self::Bridge => ["bridge", "bridge", "bridge", "CONFIG_BRIDGE"],
-            Self::VlanFiltering => {
-                let option = "CONFIG_BRIDGE_VLAN_FILTERING";
-                ["vlan_filtering", "bridge", "bridge", option]
-            }
-            Self::Macvlan => ["macvlan", "macvlan", "macvlan", "CONFIG_MACVLAN"],
-            Self::Ipvlan => ["ipvlan", "ipvlan", "ipvlan", "CONFIG_IPVLAN"],
-            Self::Vlan => ["802.1Q", "vlan", "8021q", "CONFIG_VLAN_8021Q"],
-            Self::ServiceVlan => ["802.1ad", "vlan", "8021q", "CONFIG_VLAN_8021Q"],
-            Self::Dummy => ["dummy", "dummy", "dummy", "CONFIG_DUMMY"],
-            Self::Gre => ["gre", "gre", "ip_gre", "CONFIG_NET_IPGRE"],
-            Self::Gretap => ["gretap", "gretap", "ip_gre", "CONFIG_NET_IPGRE"],
-            Self::Ip6gretap => ["ip6gretap", "ip6gretap", "ip6_gre", "CONFIG_IPV6_GRE"],
-            Self::Vxlan => ["vxlan", "vxlan", "vxlan", "CONFIG_VXLAN"],
-            Self::Geneve => ["geneve", "geneve", "geneve", "CONFIG_GENEVE"],
-        }
-    }
-
-    pub fn name(self) -> &'static str {
-        let [name, ..] = self.name_kind_module_kconfig();
-        name
-    }
-
-    pub fn link_kind(self) -> &'static str {
-        let [_, kind, ..] = self.name_kind_module_kconfig();
-        kind
-    }
-
-    pub fn module_and_kconfig(self) -> (&'static str, &'static str) {
-        let [_, _, module, option] = self.name_kind_module_kconfig();
-        (module, option)
-    }
-
-    /// Builds the request for a link that tests this feature. GRE tunnels get a remote address,
-    /// because without one they could collide with the kernel's fallback tunnel. Geneve always
-    /// requires one.
-    fn build_test_link_message(self, parent: u32) -> LinkMessage {
-        const DUMMY_TUNNEL_REMOTE: Ipv4Addr = Ipv4Addr::LOCALHOST;
-        match self {
-            Self::Veth => LinkVeth::new(TEST_LINK_NAME, "probe1").build(),
-            Self::Bridge => LinkBridge::new(TEST_LINK_NAME).build(),
-            Self::VlanFiltering => LinkBridge::new(TEST_LINK_NAME).vlan_filtering(true).build(),
-            Self::Macvlan => LinkMacVlan::new(TEST_LINK_NAME, parent, MacVlanMode::Bridge).build(),
-            Self::Ipvlan => LinkIpVlan::new(TEST_LINK_NAME, parent, IpVlanMode::L2).build(),
-            Self::Vlan => LinkVlan::new(TEST_LINK_NAME, parent, 2).build(),
-            Self::ServiceVlan => LinkVlan::new(TEST_LINK_NAME, parent, 2)
-                .protocol(VlanProtocol::Ieee8021Ad)
-                .build(),
-            Self::Dummy => LinkDummy::new(TEST_LINK_NAME).build(),
-            Self::Gre => LinkGre::new(TEST_LINK_NAME)
-                .remote(DUMMY_TUNNEL_REMOTE)
-                .build(),
-            Self::Gretap => LinkGre::new_gretap(TEST_LINK_NAME)
-                .remote(DUMMY_TUNNEL_REMOTE)
-                .build(),
-            Self::Ip6gretap => LinkGre6::new_gretap6(TEST_LINK_NAME)
-                .remote(Ipv6Addr::LOCALHOST)
-                .build(),
-            Self::Vxlan => LinkVxlan::new(TEST_LINK_NAME, 2).port(4789).build(),
-            Self::Geneve => LinkGeneve::new(TEST_LINK_NAME, 2)
-                .remote(DUMMY_TUNNEL_REMOTE)
-                .build(),
-        }
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum QdiscKind {
-    Tbf,
-    Netem,
-}
-
-impl QdiscKind {
-    pub const ALL: [Self; 2] = [Self::Tbf, Self::Netem];
-
-    pub fn tc_name(self) -> &'static str {
-        match self {
-            Self::Tbf => "tbf",
-            Self::Netem => "netem",
-        }
-    }
-
-    pub fn module_and_kconfig(self) -> (&'static str, &'static str) {
-        match self {
-            Self::Tbf => ("sch_tbf", "CONFIG_NET_SCH_TBF"),
-            Self::Netem => ("sch_netem", "CONFIG_NET_SCH_NETEM"),
-        }
-    }
-}
-
 const TEST_LINK_NAME: &str = "probe0";
 const PARENT_LINK_NAME: &str = "parent0";
+
+/// An interface index that no link has.
+const NO_LINK: u32 = 0;
 
 /// A private network namespace in which test links and qdiscs are created.
 #[derive(Debug)]
 pub struct ScratchNetns {
     netlink: NetlinkSocket,
-    /// The index of the veth that is the parent of test links; 0 if it could not be created.
+    /// The index of the veth that is the parent of test links, or `NO_LINK` if it could not be
+    /// created.
     parent: u32,
 }
 
@@ -176,7 +50,7 @@ impl ScratchNetns {
             LinkVeth::new(PARENT_LINK_NAME, "parent1").build(),
         )
         .and_then(|()| link::require_index_by_name(&mut netlink, PARENT_LINK_NAME))
-        .unwrap_or_default();
+        .unwrap_or(NO_LINK);
         Ok(Self { netlink, parent })
     }
 
@@ -224,7 +98,8 @@ impl ScratchNetns {
                     burst: 10_000,
                     limit: 60_000,
                 };
-                qdisc::set_tbf(&mut self.netlink, self.parent, false, &tbf)?;
+                let is_under_netem = false;
+                qdisc::set_tbf(&mut self.netlink, self.parent, is_under_netem, &tbf)?;
                 qdisc::delete_root(&mut self.netlink, self.parent, TBF_HANDLE).map(drop)
             }
             QdiscKind::Netem => {
@@ -241,4 +116,156 @@ impl ScratchNetns {
 
 fn create_link(netlink: &mut NetlinkSocket, message: LinkMessage) -> KernelResult<()> {
     netlink.create_object(&RouteNetlinkMessage::NewLink(message))
+}
+
+/// How the kernel and its build configuration call a link feature.
+struct FeatureNames {
+    /// The name that netpipe shows.
+    name: &'static str,
+    /// The link's `IFLA_INFO_KIND`.
+    link_kind: &'static str,
+    module: &'static str,
+    kconfig: &'static str,
+}
+
+/// A kind of link, or an option of one, that a kernel may lack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KernelLinkFeature {
+    Veth,
+    Bridge,
+    VlanFiltering,
+    Macvlan,
+    Ipvlan,
+    Vlan,
+    /// Service VLANs (IEEE 802.1ad, QinQ), which carry other VLANs.
+    ServiceVlan,
+    Dummy,
+    Gre,
+    Gretap,
+    Ip6gretap,
+    Vxlan,
+    Geneve,
+}
+
+impl KernelLinkFeature {
+    /// All link features, starting with the ones that netpipe cannot work without.
+    pub const ALL: [Self; 13] = [
+        Self::Veth,
+        Self::Bridge,
+        Self::VlanFiltering,
+        Self::Macvlan,
+        Self::Ipvlan,
+        Self::Vlan,
+        Self::ServiceVlan,
+        Self::Dummy,
+        Self::Gre,
+        Self::Gretap,
+        Self::Ip6gretap,
+        Self::Vxlan,
+        Self::Geneve,
+    ];
+
+    fn names(self) -> FeatureNames {
+        let names = |name, link_kind, module, kconfig| FeatureNames {
+            name,
+            link_kind,
+            module,
+            kconfig,
+        };
+        match self {
+            Self::Veth => names("veth", "veth", "veth", "CONFIG_VETH"),
+            Self::Bridge => names("bridge", "bridge", "bridge", "CONFIG_BRIDGE"),
+            Self::VlanFiltering => {
+                let kconfig = "CONFIG_BRIDGE_VLAN_FILTERING";
+                names("vlan_filtering", "bridge", "bridge", kconfig)
+            }
+            Self::Macvlan => names("macvlan", "macvlan", "macvlan", "CONFIG_MACVLAN"),
+            Self::Ipvlan => names("ipvlan", "ipvlan", "ipvlan", "CONFIG_IPVLAN"),
+            Self::Vlan => names("802.1Q", "vlan", "8021q", "CONFIG_VLAN_8021Q"),
+            Self::ServiceVlan => names("802.1ad", "vlan", "8021q", "CONFIG_VLAN_8021Q"),
+            Self::Dummy => names("dummy", "dummy", "dummy", "CONFIG_DUMMY"),
+            Self::Gre => names("gre", "gre", "ip_gre", "CONFIG_NET_IPGRE"),
+            Self::Gretap => names("gretap", "gretap", "ip_gre", "CONFIG_NET_IPGRE"),
+            Self::Ip6gretap => names("ip6gretap", "ip6gretap", "ip6_gre", "CONFIG_IPV6_GRE"),
+            Self::Vxlan => names("vxlan", "vxlan", "vxlan", "CONFIG_VXLAN"),
+            Self::Geneve => names("geneve", "geneve", "geneve", "CONFIG_GENEVE"),
+        }
+    }
+
+    pub fn name(self) -> &'static str {
+        self.names().name
+    }
+
+    pub fn link_kind(self) -> &'static str {
+        self.names().link_kind
+    }
+
+    /// Returns the kernel module and the kernel configuration option that provide the feature.
+    pub fn module_and_kconfig(self) -> (&'static str, &'static str) {
+        let names = self.names();
+        (names.module, names.kconfig)
+    }
+
+    /// Builds the request for a link that tests this feature. GRE tunnels get a remote address,
+    /// because without one they could collide with the kernel's fallback tunnel. Geneve always
+    /// requires one.
+    fn build_test_link_message(self, parent: u32) -> LinkMessage {
+        const DUMMY_TUNNEL_REMOTE: Ipv4Addr = Ipv4Addr::LOCALHOST;
+        const TEST_VLAN_ID: u16 = 2;
+        const TEST_VNI: u32 = 2;
+        const VXLAN_PORT: u16 = 4789;
+
+        match self {
+            Self::Veth => LinkVeth::new(TEST_LINK_NAME, "probe1").build(),
+            Self::Bridge => LinkBridge::new(TEST_LINK_NAME).build(),
+            Self::VlanFiltering => LinkBridge::new(TEST_LINK_NAME).vlan_filtering(true).build(),
+            Self::Macvlan => LinkMacVlan::new(TEST_LINK_NAME, parent, MacVlanMode::Bridge).build(),
+            Self::Ipvlan => LinkIpVlan::new(TEST_LINK_NAME, parent, IpVlanMode::L2).build(),
+            Self::Vlan => LinkVlan::new(TEST_LINK_NAME, parent, TEST_VLAN_ID).build(),
+            Self::ServiceVlan => LinkVlan::new(TEST_LINK_NAME, parent, TEST_VLAN_ID)
+                .protocol(VlanProtocol::Ieee8021Ad)
+                .build(),
+            Self::Dummy => LinkDummy::new(TEST_LINK_NAME).build(),
+            Self::Gre => LinkGre::new(TEST_LINK_NAME)
+                .remote(DUMMY_TUNNEL_REMOTE)
+                .build(),
+            Self::Gretap => LinkGre::new_gretap(TEST_LINK_NAME)
+                .remote(DUMMY_TUNNEL_REMOTE)
+                .build(),
+            Self::Ip6gretap => LinkGre6::new_gretap6(TEST_LINK_NAME)
+                .remote(Ipv6Addr::LOCALHOST)
+                .build(),
+            Self::Vxlan => LinkVxlan::new(TEST_LINK_NAME, TEST_VNI)
+                .port(VXLAN_PORT)
+                .build(),
+            Self::Geneve => LinkGeneve::new(TEST_LINK_NAME, TEST_VNI)
+                .remote(DUMMY_TUNNEL_REMOTE)
+                .build(),
+        }
+    }
+}
+
+/// A queueing discipline that a kernel may lack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum QdiscKind {
+    Tbf,
+    Netem,
+}
+
+impl QdiscKind {
+    pub const ALL: [Self; 2] = [Self::Tbf, Self::Netem];
+
+    pub fn tc_name(self) -> &'static str {
+        match self {
+            Self::Tbf => "tbf",
+            Self::Netem => "netem",
+        }
+    }
+
+    pub fn module_and_kconfig(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Tbf => ("sch_tbf", "CONFIG_NET_SCH_TBF"),
+            Self::Netem => ("sch_netem", "CONFIG_NET_SCH_NETEM"),
+        }
+    }
 }

@@ -30,18 +30,38 @@ pub fn link_sysctl_key(ipv6: bool, link: &str) -> String {
 /// or `None` if the host already forwards them or the sysctls cannot be read.
 pub fn find_disabled_sysctl(family: IpFamily, link: &str) -> Option<String> {
     let ipv6 = family == IpFamily::V6;
-    let is_off = |key: &str| sysctl::get(key).is_some_and(|value| value == "0");
-    let is_on = |key: &str| sysctl::get(key).is_some_and(|value| value != "0");
-    let global = global_sysctl_key(ipv6);
-    let per_link = link_sysctl_key(ipv6, link);
+    let global_key = global_sysctl_key(ipv6);
+    let link_key = link_sysctl_key(ipv6, link);
 
-    if is_off(global) {
-        let is_enabled_for_link = is_on(&per_link);
-        return (!is_enabled_for_link).then(|| global.to_owned());
+    if read_switch(global_key) == Switch::Off {
+        // In both families, the link's own sysctl can still enable forwarding.
+        return match read_switch(&link_key) {
+            Switch::On => None,
+            Switch::Off | Switch::Unreadable => Some(global_key.to_owned()),
+        };
     }
 
-    // IPv4 checks only the per-interface sysctl; writing the global sysctl merely sets the value of
-    // every interface.
-    let is_disabled_for_link = !ipv6 && is_off(&per_link);
-    is_disabled_for_link.then_some(per_link)
+    match family {
+        // IPv4 checks only the per-interface sysctl; writing the global sysctl merely sets the
+        // value of every interface.
+        IpFamily::V4 => (read_switch(&link_key) == Switch::Off).then_some(link_key),
+        // For IPv6, the global sysctl is enough.
+        IpFamily::V6 => None,
+    }
+}
+
+/// The state of a boolean sysctl.
+#[derive(PartialEq, Eq)]
+enum Switch {
+    On,
+    Off,
+    Unreadable,
+}
+
+fn read_switch(key: &str) -> Switch {
+    match sysctl::get(key) {
+        Some(value) if value == "0" => Switch::Off,
+        Some(_) => Switch::On,
+        None => Switch::Unreadable,
+    }
 }

@@ -24,51 +24,76 @@ struct ContainerFilesystem {
 }
 
 impl ContainerFilesystem {
+    /// Records the calling process's current view of the file system.
+    fn capture() -> io::Result<Self> {
+        Ok(Self {
+            root: File::open("/")?,
+            working_directory: env::current_dir()?,
+            mounts: mounts::list()?,
+        })
+    }
+
     /// Returns a path to the container's `path` that leads through the open `root` directory, and
     /// so works from any mount namespace.
     fn path_via_saved_root(&self, path: &Path) -> PathBuf {
         let mut resolved = PathBuf::from(format!("/proc/self/fd/{}", self.root.as_raw_fd()));
-        resolved.extend(self.working_directory.join(path).components().skip(1));
+        let absolute_path = self.working_directory.join(path);
+        // Skip the leading `/`, which would replace `resolved` instead of extending it.
+        resolved.extend(absolute_path.components().skip(1));
         resolved
     }
 }
 
+/// The host's path of each of the container's files.
+type HostPaths = BTreeMap<PathBuf, PathBuf>;
+
 /// Moves this process, which must be single-threaded, from its container into the mount namespace
-/// of PID 1. Returns a map from the container paths in `files` to their host paths, omitting files
-/// that have the same path in both.
+/// of PID 1. Returns the host paths of the container's `files`, omitting files that have the same
+/// path in both.
 ///
-/// Returns `None`, and stays in the container's namespace, if `landmark` is not the same directory
-/// in both namespaces. In that case, PID 1 does not belong to the host that the container is
-/// configured for.
+/// `landmark` is a directory that the container shares with its host under the same path. If it is
+/// another directory for PID 1, then PID 1 does not belong to the host that the container is
+/// configured for. The process then stays in the container's namespace, and gets `None`.
 pub fn enter_host_mount_namespace(
     landmark: &Path,
     files: Vec<PathBuf>,
-) -> io::Result<Option<BTreeMap<PathBuf, PathBuf>>> {
+) -> io::Result<Option<HostPaths>> {
+    // Save and translate everything that is visible only from inside the container.
     let container_namespace = File::open("/proc/self/ns/mnt")?;
-    let container = ContainerFilesystem {
-        root: File::open("/")?,
-        working_directory: env::current_dir()?,
-        mounts: mounts::list()?,
-    };
-    let mut host_paths: BTreeMap<_, _> = files
-        .into_iter()
-        .filter_map(|file| mounts::path_on_host(&file).map(|path| (file, path)))
-        .collect();
-    let working_directory = mounts::path_on_host(&container.working_directory);
+    let container = ContainerFilesystem::capture()?;
+    let mut host_paths = find_host_paths(files);
+    let host_working_directory = mounts::path_on_host(&container.working_directory);
 
     setns(File::open("/proc/1/ns/mnt")?, CloneFlags::CLONE_NEWNS)?;
-    if !is_same_file(landmark, &container.path_via_saved_root(landmark)) {
-        setns(container_namespace, CloneFlags::CLONE_NEWNS)?;
-        env::set_current_dir(&container.working_directory)?;
+    let is_expected_host = is_same_file(landmark, &container.path_via_saved_root(landmark));
+    if !is_expected_host {
+        return_to_container(container_namespace, &container)?;
         return Ok(None);
     }
 
-    if let Some(directory) = working_directory {
+    if let Some(directory) = host_working_directory {
         env::set_current_dir(directory)?;
     }
     ORIGINAL_CONTAINER_FS.get_or_init(|| container);
     host_paths.retain(|file, on_host| !is_same_file(file, on_host));
     Ok(Some(host_paths))
+}
+
+/// Translates the container's `files`, and omits those whose host path is unknown.
+fn find_host_paths(files: Vec<PathBuf>) -> HostPaths {
+    let mut host_paths = HostPaths::new();
+    for file in files {
+        if let Some(on_host) = mounts::path_on_host(&file) {
+            host_paths.insert(file, on_host);
+        }
+    }
+    host_paths
+}
+
+/// Enters the container's mount `namespace` again, and restores the working directory.
+fn return_to_container(namespace: File, container: &ContainerFilesystem) -> io::Result<()> {
+    setns(namespace, CloneFlags::CLONE_NEWNS)?;
+    env::set_current_dir(&container.working_directory)
 }
 
 /// Reads an environment variable that describes the container, and unsets it so that child

@@ -11,9 +11,9 @@ pub fn find_unloaded_for_link_kind(kind: &str) -> Option<String> {
     (!is_in_proc_modules(&read_proc_modules(), &module)).then_some(module)
 }
 
-/// Returns whether the module with this name is installed but not loaded. The kernel requests a
-/// queueing discipline by its module name `sch_KIND`, and since 6.8 by that module's alias
-/// `net-sch-KIND`.
+/// Returns whether the module with this name is installed but not loaded. For example, a queueing
+/// discipline of kind `KIND` is in the module `sch_KIND`. The kernel requests it by that name, and
+/// since 6.8 by the alias `net-sch-KIND`.
 pub fn is_installed_but_unloaded(module: &str) -> bool {
     read_depmod_index("dep").is_some_and(|modules_dep| is_in_modules_dep(&modules_dep, module))
         && !is_in_proc_modules(&read_proc_modules(), module)
@@ -24,11 +24,10 @@ pub fn list_unloaded_with_deps(module: &str) -> Vec<String> {
     let modules_dep = read_depmod_index("dep").unwrap_or_default();
     let loaded = read_proc_modules();
 
-    // A line of modules.dep lists the path of a module, and then the paths of its dependencies.
-    let line = modules_dep
-        .lines()
-        .find(|line| is_in_modules_dep(line, module));
-    line.unwrap_or(module)
+    // A line of modules.dep lists the path of a module, and then the paths of its dependencies. A
+    // module without a line is treated as having no dependencies.
+    find_dep_line(&modules_dep, module)
+        .unwrap_or(module)
         .split_ascii_whitespace()
         .filter_map(module_file_stem)
         .map(|name| name.replace('-', "_"))
@@ -50,10 +49,14 @@ fn read_proc_modules() -> String {
 /// Returns whether the modules.dep text has a line for `module`, such as
 /// `kernel/net/sched/sch_tbf.ko.xz: …`.
 fn is_in_modules_dep(modules_dep: &str, module: &str) -> bool {
-    modules_dep
-        .lines()
-        .filter_map(|line| line.split(':').next())
-        .any(|path| module_file_stem(path) == Some(module))
+    find_dep_line(modules_dep, module).is_some()
+}
+
+fn find_dep_line<'a>(modules_dep: &'a str, module: &str) -> Option<&'a str> {
+    modules_dep.lines().find(|line| {
+        let path = line.split(':').next();
+        path.and_then(module_file_stem) == Some(module)
+    })
 }
 
 /// Returns `sch_tbf` for `kernel/net/sched/sch_tbf.ko.xz`.
@@ -62,6 +65,7 @@ fn module_file_stem(path: &str) -> Option<&str> {
     file_name.split('.').next()
 }
 
+/// Searches the text of modules.alias, whose lines have the form `alias ALIAS MODULE`.
 fn find_module_for_link_kind<'a>(aliases: &'a str, kind: &str) -> Option<&'a str> {
     aliases.lines().find_map(|line| {
         let mut words = line.split_ascii_whitespace();
@@ -95,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_module_is_there_by_its_files_whole_name() {
+    fn an_installed_module_is_found_by_its_whole_file_name() {
         let modules_dep = "kernel/net/sched/sch_netem.ko.xz: kernel/lib/sch_red.ko.xz\n\
                    kernel/net/sched/sch_tbf.ko:\n";
         assert!(

@@ -1,9 +1,13 @@
 //! Thin wrappers around kernel interfaces: a typical function performs one operation on one object,
-//! and returns the kernel's result. This crate must not know about records, or make policy
-//! decisions. clippy.toml lists the functions that change the system, and reserves them for
-//! `netpipe_exec`.
+//! and returns the kernel's result. This crate must not know about the records in netpipe's
+//! database, or make policy decisions. clippy.toml lists the functions that change the system, and
+//! reserves them for `netpipe_exec`, the crate that carries out netpipe's changes.
 //!
 //! Start reading at `netlink::NetlinkSocket`, then `link::find`.
+//!
+//! Network objects are in modules such as `link`, `addr`, `route`, `neigh`, `qdisc`, `tunnel` and
+//! `firewall`. Protocols on the wire are in `dhcp`, `dhcp6`, `slaac`, `arp_probe` and `announce`.
+//! Processes and the host are in `process`, `netns`, `cgroup`, `mounts`, `sysctl` and `signal`.
 
 #![allow(clippy::disallowed_methods, reason = "they are defined here")]
 

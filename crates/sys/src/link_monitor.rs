@@ -12,8 +12,10 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use crate::events::open_subscribed_socket;
 use crate::signal::Interrupt;
 
+/// Limits one call, so that a steady flood of notifications cannot keep it from returning.
 const MAX_DISCARDS_PER_CALL: u32 = 256;
 
+/// A subscription that tells when links change, but not how.
 pub struct LinkMonitor {
     socket: Socket,
 }
@@ -25,6 +27,7 @@ impl LinkMonitor {
         Self::subscribe_to_groups(&[RTNLGRP_LINK])
     }
 
+    /// Subscribes to changes of links, and of their IPv6 addresses.
     pub fn subscribe_with_ipv6_addresses() -> io::Result<Self> {
         Self::subscribe_to_groups(&[RTNLGRP_LINK, RTNLGRP_IPV6_IFADDR])
     }
@@ -66,7 +69,9 @@ impl LinkMonitor {
     /// notifications (ENOBUFS).
     pub fn discard_pending_events(&self) -> io::Result<()> {
         for _ in 0..MAX_DISCARDS_PER_CALL {
-            match self.socket.recv(&mut &mut [0u8; 0][..], libc::MSG_DONTWAIT) {
+            // Reading into an empty buffer discards one whole datagram.
+            let mut empty_buffer: &mut [u8] = &mut [];
+            match self.socket.recv(&mut empty_buffer, libc::MSG_DONTWAIT) {
                 Ok(_) => {}
                 Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {}
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}

@@ -1,5 +1,6 @@
 //! Lists the sockets that occupy a port in the calling thread's network namespace, and reserves
-//! ports.
+//! ports. A *reservation* is a bound socket that receives nothing, and the lists omit it. The file
+//! has four parts: the lists, reservations, sock_diag, and a fallback to /proc for UDP.
 //!
 //! Uses sock_diag(7) (linux/inet_diag.h) rather than /proc/net/tcp, which lists every connection
 //! and does not show whether a socket bound to `::` also accepts IPv4.
@@ -44,26 +45,217 @@ const TCP_BOUND_INACTIVE: u32 = 13;
 /// [`reserve_port_by_binding`] use it, and are omitted from the socket lists.
 const NONEXISTENT_IFINDEX: i32 = i32::MAX;
 
+/// The value of `SO_BINDTOIFINDEX` for a socket that is not bound to a link.
+const ANY_IFINDEX: i32 = 0;
+
+/// Returns the lowest port in `ports` on which a socket would receive packets for `address`, and a
+/// description of the process that owns the socket.
+///
+/// An `address` of `None` means all addresses of both families; `0.0.0.0` or `::` means all
+/// addresses of one family.
+pub fn find_first_used_port_and_process(
+    transport: L4Protocol,
+    address: Option<IpAddr>,
+    ports: RangeInclusive<u16>,
+) -> Option<(u16, String)> {
+    let conflicts =
+        |socket: &BoundSocket| address.is_none_or(|address| socket.conflicts_with_address(address));
+    let first = list_bound_sockets(transport, &|port| ports.contains(&port))
+        .into_iter()
+        .filter(conflicts)
+        .min_by_key(|socket| socket.port)?;
+
+    let owner =
+        describe_socket_process(first.inode).unwrap_or_else(|| "a socket of this host".to_owned());
+    Some((first.port, owner))
+}
+
+/// Returns the ports of listening or merely bound TCP sockets, or of unconnected UDP sockets. Omits
+/// netpipe's port reservations.
+pub fn list_bound_ports(transport: L4Protocol) -> BTreeSet<u16> {
+    list_bound_ports_matching(transport, &|_| true)
+}
+
+/// Returns those of `list_bound_ports` that `is_relevant_port` accepts.
+pub fn list_bound_ports_matching(
+    transport: L4Protocol,
+    is_relevant_port: &dyn Fn(u16) -> bool,
+) -> BTreeSet<u16> {
+    BTreeSet::from_iter(
+        list_bound_sockets(transport, is_relevant_port)
+            .iter()
+            .map(|socket| socket.port),
+    )
+}
+
+/// Returns the ports of the sockets that are bound to exactly this address.
+pub fn list_ports_bound_to_address(transport: L4Protocol, address: IpAddr) -> BTreeSet<u16> {
+    list_bound_sockets(transport, &|_| true)
+        .into_iter()
+        .filter(|socket| socket.address == address)
+        .map(|socket| socket.port)
+        .collect()
+}
+
+/// Returns the addresses of listening sockets. This is faster than listing all bound sockets,
+/// because the kernel skips its large table of bound ports.
+pub fn list_listen_addresses(transport: L4Protocol) -> Vec<SocketAddr> {
+    list_sockets_in_states(transport, 1 << TCP_LISTEN, &|_| true)
+        .into_iter()
+        .map(|socket| (socket.address, socket.port).into())
+        .collect()
+}
+
+fn list_bound_sockets(
+    transport: L4Protocol,
+    is_relevant_port: &dyn Fn(u16) -> bool,
+) -> Vec<BoundSocket> {
+    let states = 1 << TCP_LISTEN | 1 << TCP_BOUND_INACTIVE;
+    list_sockets_in_states(transport, states, is_relevant_port)
+}
+
+/// Lists the TCP sockets whose state is in the bitmask `tcp_states`, or the unconnected UDP
+/// sockets. A family whose sockets cannot be listed is skipped.
+fn list_sockets_in_states(
+    transport: L4Protocol,
+    tcp_states: u32,
+    is_relevant_port: &dyn Fn(u16) -> bool,
+) -> Vec<BoundSocket> {
+    let states: u32 = match transport {
+        L4Protocol::Tcp => tcp_states,
+        L4Protocol::Udp => 1 << TCP_CLOSE,
+    };
+
+    let mut sockets = Vec::new();
+    for (family, proc_file) in [(libc::AF_INET, "udp"), (libc::AF_INET6, "udp6")] {
+        match dump_sockets(family as u8, transport, states) {
+            Ok(dumped) => sockets.extend(dumped),
+            // Fall back to /proc, because some kernels, such as the Raspberry Pi's, lack
+            // CONFIG_INET_UDP_DIAG.
+            Err(_) if transport == L4Protocol::Udp => {
+                sockets.extend(read_proc_net_udp(proc_file, is_relevant_port));
+            }
+            Err(_) => {}
+        }
+    }
+
+    sockets.retain(|socket| is_relevant_port(socket.port));
+    sockets
+}
+
+/// A TCP socket that is listening or merely bound, or an unconnected UDP socket.
+struct BoundSocket {
+    address: IpAddr,
+    port: u16,
+    /// Whether the socket is bound to `::` and also accepts IPv4. Assumed for every `::` socket
+    /// that is read from /proc.
+    is_dual_stack: bool,
+    inode: u32,
+}
+
+impl BoundSocket {
+    fn parse_inet_diag(body: &[u8]) -> Option<Self> {
+        let (header, rest) = body.split_first_chunk::<INET_DIAG_MSG_BYTES>()?;
+        let address = parse_inet_diag_address(header, LOCAL_ADDRESS_OFFSET)?;
+        let is_reservation =
+            header[IFINDEX_OFFSET..IFINDEX_OFFSET + 4] == NONEXISTENT_IFINDEX.to_ne_bytes();
+        if is_reservation {
+            return None;
+        }
+
+        let is_ipv6_only =
+            find_attribute(rest, INET_DIAG_SKV6ONLY).is_some_and(|value| value != [0]);
+
+        Some(Self {
+            address,
+            port: u16::from_be_bytes([header[LOCAL_PORT_OFFSET], header[LOCAL_PORT_OFFSET + 1]]),
+            is_dual_stack: address.is_ipv6() && address.is_unspecified() && !is_ipv6_only,
+            inode: u32::from_ne_bytes(*header.last_chunk()?),
+        })
+    }
+
+    /// Parses a line of /proc/net/udp or udp6. Returns `None` for a connected socket.
+    fn parse_proc_net_udp_line(line: &str) -> Option<Self> {
+        let fields = Vec::from_iter(line.split_whitespace());
+        let [_, local_address, _, state, _, _, _, _, _, inode, ..] = fields[..] else {
+            return None;
+        };
+        let inode = inode.parse().ok()?;
+        let is_unconnected = state == "07";
+        if !is_unconnected {
+            return None;
+        }
+
+        let (address_hex, port_hex) = local_address.split_once(':')?;
+        let address = parse_proc_net_address(address_hex)?;
+        let port = u16::from_str_radix(port_hex, 16).ok()?;
+        Some(Self {
+            address,
+            port,
+            is_dual_stack: address.is_ipv6() && address.is_unspecified(),
+            inode,
+        })
+    }
+
+    fn conflicts_with_address(&self, address: IpAddr) -> bool {
+        let is_wildcard = self.address.is_unspecified() || address.is_unspecified();
+        let is_same_family = self.address.is_ipv4() == address.is_ipv4();
+        self.is_dual_stack || self.address == address || (is_wildcard && is_same_family)
+    }
+}
+
 /// Reserves a port: other programs cannot bind it while the returned socket is open. Returns `None`
 /// if binding fails, as when the port is in use.
 pub fn reserve_port_by_binding(transport: L4Protocol, address: SocketAddr) -> Option<OwnedFd> {
-    match open_bound_socket(transport, address, NONEXISTENT_IFINDEX, false) {
+    let reserve = |reuse| open_bound_socket(transport, address, NONEXISTENT_IFINDEX, reuse);
+    match reserve(AddressReuse::Never) {
         // Retry with SO_REUSEADDR, because a previous server's connections may be in TIME_WAIT.
         Err(Errno::EADDRINUSE) if transport == L4Protocol::Tcp => {
-            open_bound_socket(transport, address, NONEXISTENT_IFINDEX, true).ok()
+            reserve(AddressReuse::DuringBind).ok()
         }
         result => result.ok(),
     }
 }
 
-/// Opens a socket that is bound to `address` and to the interface index `link`. `reuse_address`
-/// sets SO_REUSEADDR only during the bind.
+/// When a socket has SO_REUSEADDR set.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AddressReuse {
+    Never,
+    DuringBind,
+}
+
+/// Opens a socket that is bound to `address` and to the interface index `link`.
 fn open_bound_socket(
     transport: L4Protocol,
     address: SocketAddr,
     link: i32,
-    reuse_address: bool,
+    reuse: AddressReuse,
 ) -> nix::Result<OwnedFd> {
+    let fd = open_single_family_socket(transport, address)?;
+    let set_link =
+        |link: i32| crate::socket::set_option(&fd, libc::SOL_SOCKET, libc::SO_BINDTOIFINDEX, &link);
+
+    let link_during_bind = if must_bind_before_setting_link(transport, address) {
+        ANY_IFINDEX
+    } else {
+        link
+    };
+    set_link(link_during_bind)?;
+    socket::setsockopt(&fd, sockopt::IpFreebind, &true)?;
+    socket::setsockopt(
+        &fd,
+        sockopt::ReuseAddr,
+        &(reuse == AddressReuse::DuringBind),
+    )?;
+    socket::bind(fd.as_raw_fd(), &SockaddrStorage::from(address))?;
+
+    set_link(link)?;
+    socket::setsockopt(&fd, sockopt::ReuseAddr, &false)?;
+    Ok(fd)
+}
+
+/// Opens an unbound socket for only the family of `address`.
+fn open_single_family_socket(transport: L4Protocol, address: SocketAddr) -> nix::Result<OwnedFd> {
     let family = if address.is_ipv6() {
         AddressFamily::Inet6
     } else {
@@ -77,22 +269,14 @@ fn open_bound_socket(
     if address.is_ipv6() {
         socket::setsockopt(&fd, sockopt::Ipv6V6Only, &true)?;
     }
+    Ok(fd)
+}
 
-    let set_link =
-        |link| crate::socket::set_option(&fd, libc::SOL_SOCKET, libc::SO_BINDTOIFINDEX, &link);
-    // Decide whether to bind to the address before binding to the link. Binding a specific IPv6
-    // address fails if the socket's link does not exist, as is the case for a port reservation. Use
-    // this order only for TCP: [`ListeningSocket::parse_proc_net_udp_line`] could not recognise a
-    // UDP socket bound this way as a reservation.
-    let set_link_after_bind =
-        transport == L4Protocol::Tcp && address.is_ipv6() && !address.ip().is_unspecified();
-    set_link(if set_link_after_bind { 0 } else { link })?;
-
-    socket::setsockopt(&fd, sockopt::IpFreebind, &true)?;
-    socket::setsockopt(&fd, sockopt::ReuseAddr, &reuse_address)?;
-    socket::bind(fd.as_raw_fd(), &SockaddrStorage::from(address))?;
-    set_link(link)?;
-    socket::setsockopt(&fd, sockopt::ReuseAddr, &false).map(|()| fd)
+/// Binding a specific IPv6 address fails if the socket's link does not exist, as with a
+/// reservation. So a TCP socket gets its link afterwards. A UDP socket does not, because
+/// `is_udp_port_reserved` could not recognise it as a reservation.
+fn must_bind_before_setting_link(transport: L4Protocol, address: SocketAddr) -> bool {
+    transport == L4Protocol::Tcp && address.is_ipv6() && !address.ip().is_unspecified()
 }
 
 /// Builds an inet_diag request for the sockets whose state is in the bitmask `states`.
@@ -129,245 +313,98 @@ fn parse_proc_net_address(hex: &str) -> Option<IpAddr> {
 /// [`NONEXISTENT_IFINDEX`]. Makes two trial binds: the port is reserved if binding fails on that
 /// index, but succeeds on another nonexistent index.
 fn is_udp_port_reserved(address: SocketAddr) -> bool {
-    let can_bind = |link| open_bound_socket(L4Protocol::Udp, address, link, false).is_ok();
+    let can_bind =
+        |link| open_bound_socket(L4Protocol::Udp, address, link, AddressReuse::Never).is_ok();
+    // Each thread has its own index, so that concurrent trials on it do not conflict.
     let other_nonexistent_link = NONEXISTENT_IFINDEX - nix::unistd::gettid().as_raw();
     can_bind(other_nonexistent_link) && !can_bind(NONEXISTENT_IFINDEX)
 }
 
-struct ListeningSocket {
-    address: IpAddr,
-    port: u16,
-    /// Whether the socket is bound to `::` and also accepts IPv4. Assumed for every `::` socket
-    /// that is read from /proc.
-    is_dual_stack: bool,
-    inode: u32,
-}
-
-impl ListeningSocket {
-    fn parse_inet_diag(body: &[u8]) -> Option<Self> {
-        let (header, rest) = body.split_first_chunk::<INET_DIAG_MSG_BYTES>()?;
-        let address = parse_inet_diag_address(header, LOCAL_ADDRESS_OFFSET)?;
-        let is_reservation =
-            header[IFINDEX_OFFSET..IFINDEX_OFFSET + 4] == NONEXISTENT_IFINDEX.to_ne_bytes();
-        if is_reservation {
-            return None;
-        }
-
-        let is_ipv6_only =
-            find_attribute(rest, INET_DIAG_SKV6ONLY).is_some_and(|value| value != [0]);
-
-        Some(Self {
-            address,
-            port: u16::from_be_bytes([header[LOCAL_PORT_OFFSET], header[LOCAL_PORT_OFFSET + 1]]),
-            is_dual_stack: address.is_ipv6() && address.is_unspecified() && !is_ipv6_only,
-            inode: u32::from_ne_bytes(*header.last_chunk()?),
-        })
-    }
-
-    /// Parses a line of /proc/net/udp or udp6, skipping port reservations. The line does not show
-    /// the socket's link, so two trial binds determine whether the link is [`NONEXISTENT_IFINDEX`].
-    fn parse_proc_net_udp_line(line: &str, is_relevant_port: &dyn Fn(u16) -> bool) -> Option<Self> {
-        let fields = Vec::from_iter(line.split_whitespace());
-        let [_, local_address, _, state, _, _, _, _, _, inode, ..] = fields[..] else {
-            return None;
-        };
-        let inode = inode.parse().ok()?;
-        let is_unconnected = state == "07";
-        if !is_unconnected {
-            return None;
-        }
-
-        let (address_hex, port_hex) = local_address.split_once(':')?;
-        let address = parse_proc_net_address(address_hex)?;
-        let port = u16::from_str_radix(port_hex, 16).ok()?;
-        if !is_relevant_port(port) || is_udp_port_reserved((address, port).into()) {
-            return None;
-        }
-
-        Some(Self {
-            address,
-            port,
-            is_dual_stack: address.is_ipv6() && address.is_unspecified(),
-            inode,
-        })
-    }
-
-    fn conflicts_with_address(&self, address: IpAddr) -> bool {
-        let is_wildcard = self.address.is_unspecified() || address.is_unspecified();
-        let is_same_family = self.address.is_ipv4() == address.is_ipv4();
-        self.is_dual_stack || self.address == address || (is_wildcard && is_same_family)
-    }
-}
-
-/// Returns the lowest port in `ports` on which a socket would receive packets for `address`, and a
-/// description of the process that owns the socket.
-///
-/// An `address` of `None` means all addresses of both families; `0.0.0.0` or `::` means all
-/// addresses of one family.
-pub fn find_first_used_port_and_process(
-    transport: L4Protocol,
-    address: Option<IpAddr>,
-    ports: RangeInclusive<u16>,
-) -> Option<(u16, String)> {
-    let conflicts = |socket: &ListeningSocket| {
-        address.is_none_or(|address| socket.conflicts_with_address(address))
-    };
-    let first = list_bound_sockets(transport, &|port| ports.contains(&port))
-        .into_iter()
-        .filter(conflicts)
-        .min_by_key(|socket| socket.port)?;
-
-    let owner =
-        describe_socket_process(first.inode).unwrap_or_else(|| "a socket of this host".to_owned());
-    Some((first.port, owner))
-}
-
-/// Returns the ports of listening or merely bound TCP sockets, or of unconnected UDP sockets. Omits
-/// netpipe's port reservations.
-pub fn list_bound_ports(transport: L4Protocol) -> BTreeSet<u16> {
-    list_bound_ports_matching(transport, &|_| true)
-}
-
-pub fn list_bound_ports_matching(
-    transport: L4Protocol,
-    is_relevant_port: &dyn Fn(u16) -> bool,
-) -> BTreeSet<u16> {
-    BTreeSet::from_iter(
-        list_bound_sockets(transport, is_relevant_port)
-            .iter()
-            .map(|socket| socket.port),
-    )
-}
-
-/// Returns the ports of the sockets that are bound to exactly this address.
-pub fn list_ports_bound_to_address(transport: L4Protocol, address: IpAddr) -> BTreeSet<u16> {
-    list_bound_sockets(transport, &|_| true)
-        .into_iter()
-        .filter(|socket| socket.address == address)
-        .map(|socket| socket.port)
-        .collect()
-}
-
-/// Returns the addresses of listening sockets. This is faster than listing all bound sockets,
-/// because the kernel skips its large table of bound ports.
-pub fn list_listen_addresses(transport: L4Protocol) -> Vec<SocketAddr> {
-    list_sockets_in_states(transport, 1 << TCP_LISTEN, &|_| true)
-        .into_iter()
-        .map(|socket| (socket.address, socket.port).into())
-        .collect()
-}
-
-fn list_bound_sockets(
-    transport: L4Protocol,
-    is_relevant_port: &dyn Fn(u16) -> bool,
-) -> Vec<ListeningSocket> {
-    let states = 1 << TCP_LISTEN | 1 << TCP_BOUND_INACTIVE;
-    list_sockets_in_states(transport, states, is_relevant_port)
-}
-
-/// Lists the TCP sockets whose state is in the bitmask `tcp_states`, or the unconnected UDP
-/// sockets. A family whose sockets cannot be listed is skipped.
-fn list_sockets_in_states(
-    transport: L4Protocol,
-    tcp_states: u32,
-    is_relevant_port: &dyn Fn(u16) -> bool,
-) -> Vec<ListeningSocket> {
-    let states: u32 = match transport {
-        L4Protocol::Tcp => tcp_states,
-        L4Protocol::Udp => 1 << TCP_CLOSE,
-    };
-
-    let mut sockets = Vec::new();
-    for (family, proc_file) in [(libc::AF_INET, "udp"), (libc::AF_INET6, "udp6")] {
-        match dump_sockets(family as u8, transport, states) {
-            Ok(dumped) => sockets.extend(dumped),
-            // Fall back to /proc, because some kernels, such as the Raspberry Pi's, lack
-            // CONFIG_INET_UDP_DIAG.
-            Err(_) if transport == L4Protocol::Udp => {
-                sockets.extend(read_proc_net_udp(proc_file, is_relevant_port));
-            }
-            Err(_) => {}
-        }
-    }
-
-    sockets.retain(|socket| is_relevant_port(socket.port));
-    sockets
-}
-
-fn dump_sockets(
-    family: u8,
-    transport: L4Protocol,
-    states: u32,
-) -> KernelResult<Vec<ListeningSocket>> {
+fn dump_sockets(family: u8, transport: L4Protocol, states: u32) -> KernelResult<Vec<BoundSocket>> {
     let body = build_inet_diag_request(family, transport, states);
     let request = NetlinkRequest::new(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body);
     NetlinkSocket::open_protocol(NETLINK_SOCK_DIAG)?
-        .send_request(request, ListeningSocket::parse_inet_diag)
+        .send_request(request, BoundSocket::parse_inet_diag)
 }
 
-fn read_proc_net_udp(file: &str, is_relevant_port: &dyn Fn(u16) -> bool) -> Vec<ListeningSocket> {
+fn read_proc_net_udp(file: &str, is_relevant_port: &dyn Fn(u16) -> bool) -> Vec<BoundSocket> {
     let text = fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
+    find_unreserved_udp_sockets(&text, is_relevant_port)
+}
+
+/// Returns the unconnected sockets in the `text` of /proc/net/udp or udp6, without reservations.
+/// The text does not show a socket's link, so each socket on a relevant port costs trial binds.
+fn find_unreserved_udp_sockets(
+    text: &str,
+    is_relevant_port: &dyn Fn(u16) -> bool,
+) -> Vec<BoundSocket> {
     text.lines()
-        .filter_map(|line| ListeningSocket::parse_proc_net_udp_line(line, is_relevant_port))
+        .filter_map(BoundSocket::parse_proc_net_udp_line)
+        .filter(|socket| is_relevant_port(socket.port))
+        .filter(|socket| !is_udp_port_reserved(SocketAddr::new(socket.address, socket.port)))
         .collect()
 }
 
 /// Describes the first process found that has the socket with this inode open.
 fn describe_socket_process(inode: u32) -> Option<String> {
     let socket = format!("socket:[{inode}]");
-    let is_the_socket = |fd: fs::DirEntry| {
-        fs::read_link(fd.path()).is_ok_and(|link_target| link_target == Path::new(&socket))
-    };
-
-    fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
-        let pid: u32 = process.file_name().to_str()?.parse().ok()?;
-        let mut fds = fs::read_dir(process.path().join("fd")).ok()?.flatten();
-        if !fds.any(is_the_socket) {
-            return None;
-        }
-
-        let name = procfile::read(process.path().join("comm")).ok()?;
-        Some(format!(
-            "process `{}` (pid {pid})",
-            name.trim_end().escape_debug()
-        ))
-    })
+    let mut processes = fs::read_dir("/proc").ok()?.flatten();
+    processes.find_map(|process| describe_process_if_holding(&process, Path::new(&socket)))
 }
 
+/// Describes the process of an entry in /proc, if one of its descriptors links to `socket`.
+fn describe_process_if_holding(process: &fs::DirEntry, socket: &Path) -> Option<String> {
+    let pid: u32 = process.file_name().to_str()?.parse().ok()?;
+    let mut fds = fs::read_dir(process.path().join("fd")).ok()?.flatten();
+    let is_the_socket =
+        |fd: fs::DirEntry| fs::read_link(fd.path()).is_ok_and(|link_target| link_target == socket);
+    if !fds.any(is_the_socket) {
+        return None;
+    }
+
+    let name = procfile::read(process.path().join("comm")).ok()?;
+    Some(format!(
+        "process `{}` (pid {pid})",
+        name.trim_end().escape_debug()
+    ))
+}
 #[cfg(test)]
 mod tests {
     use std::net::UdpSocket;
 
-    use super::{L4Protocol, ListeningSocket, fs, open_bound_socket, reserve_port_by_binding};
+    use super::{
+        AddressReuse, L4Protocol, find_unreserved_udp_sockets, fs, open_bound_socket,
+        reserve_port_by_binding,
+    };
+
+    const LOOPBACK_IFINDEX: i32 = 1;
+
+    fn is_listed_from_proc(socket: &UdpSocket) -> bool {
+        let local_address = socket.local_addr().unwrap();
+        let text = fs::read_to_string("/proc/thread-self/net/udp").unwrap();
+        let sockets = find_unreserved_udp_sockets(&text, &|port| port == local_address.port());
+        sockets
+            .iter()
+            .any(|listed| local_address == (listed.address, listed.port).into())
+    }
 
     #[test]
     #[ignore = "needs root; scripts/test runs it"]
     fn without_udp_diag_servers_are_found_and_reserved_ports_are_not() {
         for address in ["127.0.0.1:0", "0.0.0.0:0"].map(|address| address.parse().unwrap()) {
-            let on_loopback = open_bound_socket(L4Protocol::Udp, address, 1, false).unwrap();
-            for (socket, is_listed) in [
-                (UdpSocket::bind(address).unwrap(), true),
-                (on_loopback.into(), true),
-                (
-                    reserve_port_by_binding(L4Protocol::Udp, address)
-                        .unwrap()
-                        .into(),
-                    false,
-                ),
-            ] {
-                let local_address = socket.local_addr().unwrap();
-                let text = fs::read_to_string("/proc/thread-self/net/udp").unwrap();
-                let parse = |line| {
-                    ListeningSocket::parse_proc_net_udp_line(line, &|port| {
-                        port == local_address.port()
-                    })
-                };
-                let mut sockets = text.lines().filter_map(parse);
-                assert_eq!(
-                    sockets.any(|listed| local_address == (listed.address, listed.port).into()),
-                    is_listed
-                );
-            }
+            let on_loopback = open_bound_socket(
+                L4Protocol::Udp,
+                address,
+                LOOPBACK_IFINDEX,
+                AddressReuse::Never,
+            )
+            .unwrap();
+            let server = UdpSocket::bind(address).unwrap();
+            let reservation = reserve_port_by_binding(L4Protocol::Udp, address).unwrap();
+
+            assert!(is_listed_from_proc(&server));
+            assert!(is_listed_from_proc(&on_loopback.into()));
+            assert!(!is_listed_from_proc(&reservation.into()));
         }
     }
 }

@@ -1,4 +1,15 @@
-//! Locks between the netpipe processes on one host: flock(2) on a lock file for each host object.
+//! Locks between the netpipe processes on one host: flock(2) on files in the state directory. A
+//! lock protects one object, such as a bridge or a container. It is identified by the object's
+//! `name` and its `class`, which is the kind of object. There are two kinds of lock:
+//!
+//! A `FileLock` (start at `acquire_exclusive`) is held during one change. Names are hashed into 256
+//! files per class, called *buckets*, which bounds the number of lock files. A `PidFileLock` has a
+//! file of its own, and marks the running process that owns an object.
+//!
+//! To avoid deadlock, take the locks of one class in the order of `hash_name_to_lock_bucket`, and
+//! the main classes in this order: `fabric`, `switch`, `hooks`, `objects`, `docker`, `compose`,
+//! `cni`, `ports`, `change`, `target`, `tunnel`, `bridge`, `routes`, `services`, `ca`,
+//! `membership`, `copy`.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -19,21 +30,17 @@ use netpipe_base::{
     Error, Result, ResultExt, create_private_dir, lock_ignoring_poison, private_open_options,
 };
 
+/// How long to wait for a lock after telling the user about the wait.
 pub const LOCK_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A lock on one bucket, which is released when dropped.
 #[derive(Debug)]
 pub struct FileLock {
     _lock: Flock<File>,
 }
 
-/// Takes the exclusive lock of the host object `name`. `class` is the kind of object. The main
-/// classes, in locking order, are `fabric`, `switch`, `hooks`, `objects`, `docker`, `compose`,
-/// `cni`, `ports`, `change`, `target`, `tunnel`, `bridge`, `routes`, `services`, `ca`, `membership`
-/// and `copy`.
-///
-/// Names are hashed into 256 files per class, which bounds the number of lock files. To avoid
-/// deadlock, take classes in the order above, and locks of one class in the order of
-/// [`hash_name_to_lock_bucket`].
+/// Takes the exclusive lock of the object `name`, and waits for it if necessary. See the module's
+/// documentation for the locking order.
 pub fn acquire_exclusive(
     state_dir: &Path,
     class: &str,
@@ -127,29 +134,34 @@ pub fn try_acquire_pid_lock(
     let path = pid_lock_path(state_dir, class, name);
     loop {
         let file = open_or_create_lock_file(&path)?;
-        match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-            Ok(lock) => {
-                // The previous owner may have removed the file since it was opened. A lock on a
-                // removed file excludes nobody, so retry.
-                if !is_file_at_path(&lock, &path) {
-                    continue;
-                }
-
-                lock.set_len(0).or_file_error("write", &path)?;
-                write!(&*lock, "{}", std::process::id()).or_file_error("write", &path)?;
-                return Ok(Some(PidFileLock { _lock: lock, path }));
-            }
-            // The file is locked, but perhaps only by a process that reads the owner's PID under a
-            // brief shared lock. If a shared lock can be taken, there is no owner, so retry.
+        let lock = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+            Ok(lock) => lock,
             Err((file, Errno::EWOULDBLOCK)) => {
-                match Flock::lock(file, FlockArg::LockSharedNonblock) {
-                    Ok(_) => std::thread::yield_now(),
-                    Err(_) => return Ok(None),
+                if has_exclusive_owner(file) {
+                    return Ok(None);
                 }
+                // Another process only read the owner's PID, under a brief shared lock.
+                std::thread::yield_now();
+                continue;
             }
             Err((_, errno)) => return Err(lock_failed_error(&path, errno)),
+        };
+
+        // The previous owner may have removed the file since it was opened. A lock on a removed
+        // file excludes nobody, so retry.
+        if !is_file_at_path(&lock, &path) {
+            continue;
         }
+
+        lock.set_len(0).or_file_error("write", &path)?;
+        write!(&*lock, "{}", std::process::id()).or_file_error("write", &path)?;
+        return Ok(Some(PidFileLock { _lock: lock, path }));
     }
+}
+
+/// Returns whether a shared lock on `file` is refused.
+fn has_exclusive_owner(file: File) -> bool {
+    Flock::lock(file, FlockArg::LockSharedNonblock).is_err()
 }
 
 fn is_file_at_path(file: &File, path: &Path) -> bool {
@@ -224,23 +236,16 @@ fn acquire_with_timeout(
         .or_file_error("wait for the lock", path)?
         .ino();
 
-    let (finished, finished_signal) =
+    // The thread closes its end of the pair when it returns, which makes `thread_done` readable.
+    let (thread_done, closed_on_return) =
         UnixStream::pair().or_file_error("wait for the lock", path)?;
     let thread = std::thread::spawn(move || {
-        // This socket closes when the thread ends, which makes `finished` readable.
-        let _finished_signal = finished_signal;
-        let mut file = file;
-        loop {
-            match Flock::lock(file, mode) {
-                Err((returned_file, Errno::EINTR)) => file = returned_file,
-                Err((_, errno)) => return Err(errno),
-                Ok(lock) => return Ok(lock),
-            }
-        }
+        let _closed_on_return = closed_on_return;
+        lock_retrying_on_signal(file, mode)
     });
 
-    if !interrupt.wait_readable(&finished, wait_notice::NOTICE_DELAY)? {
-        print_holder_and_wait_for_lock(&finished, inode, name, interrupt)?;
+    if !interrupt.wait_readable(&thread_done, wait_notice::NOTICE_DELAY)? {
+        keep_waiting_or_fail(&thread_done, inode, name, interrupt)?;
     }
     match thread.join() {
         Ok(result) => result.map_err(|errno| lock_failed_error(path, errno)),
@@ -248,54 +253,98 @@ fn acquire_with_timeout(
     }
 }
 
+fn lock_retrying_on_signal(mut file: File, mode: FlockArg) -> nix::Result<Flock<File>> {
+    loop {
+        match Flock::lock(file, mode) {
+            Err((returned_file, Errno::EINTR)) => file = returned_file,
+            Err((_, errno)) => return Err(errno),
+            Ok(lock) => return Ok(lock),
+        }
+    }
+}
+
 /// The PIDs of lock holders for which a wait has already timed out. A later wait for a lock that
 /// one of these processes holds fails without waiting for the full timeout.
 static TIMED_OUT_HOLDER_PIDS: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
 
-/// Prints which other process holds the lock, and waits until the lock is acquired or the wait
-/// times out. `finished` becomes readable when the thread that takes the lock ends.
-fn print_holder_and_wait_for_lock(
-    finished: &UnixStream,
+/// Waits until the locking thread is done, or fails with an error that names the lock's holder.
+fn keep_waiting_or_fail(
+    thread_done: &UnixStream,
     inode: u64,
     name: &str,
     interrupt: &Interrupt,
 ) -> Result<()> {
-    let holder = netpipe_base::lock_holder::find_lock_holder_pid(inode);
-    let holder_description =
-        holder.map_or_else(|| "another netpipe".into(), wait_notice::describe_process);
-
-    // Take the mutex of `TIMED_OUT_HOLDER_PIDS` only for each access, not across the wait, so that
-    // other threads with shorter waits are not blocked.
-    let timed_out_pids = || lock_ignoring_poison(&TIMED_OUT_HOLDER_PIDS);
-    let is_stuck = holder.is_some_and(|pid| timed_out_pids().contains(&pid));
-    if !is_stuck {
-        // The agent often does the same work as a command, so report waiting for the agent only if
-        // it takes long.
-        let is_held_by_agent = holder_description.starts_with("`netpipe agent`");
-        if is_held_by_agent && interrupt.wait_readable(finished, 4 * wait_notice::NOTICE_DELAY)? {
-            return Ok(());
-        }
-
-        if holder != Some(std::process::id()) {
-            wait_notice::print(&format!(
-                "waiting for {holder_description}, which is working on `{name}`"
-            ));
-        }
-        if interrupt.wait_readable(finished, LOCK_WAIT_TIMEOUT)? {
-            return Ok(());
-        }
+    let holder = LockHolder::find(inode);
+    if !holder.has_timed_out_before() && announce_and_wait(thread_done, &holder, name, interrupt)? {
+        return Ok(());
     }
 
-    if let Some(pid) = holder
-        && pid != std::process::id()
-    {
-        timed_out_pids().insert(pid);
-    }
+    holder.remember_timeout();
+    let holder_description = &holder.description;
     Err(Error::unreachable(format!(
         "{holder_description} has been working on `{name}` for {} seconds",
         LOCK_WAIT_TIMEOUT.as_secs()
     ))
     .with_hint("stop that process, or repeat the command when it has finished"))
+}
+
+/// Tells the user who holds the lock, and waits. Returns whether the locking thread was done in time.
+fn announce_and_wait(
+    thread_done: &UnixStream,
+    holder: &LockHolder,
+    name: &str,
+    interrupt: &Interrupt,
+) -> Result<bool> {
+    // The agent, netpipe's daemon, often does the same work as a command, so report waiting for it
+    // only if that takes long.
+    if holder.is_agent() && interrupt.wait_readable(thread_done, 4 * wait_notice::NOTICE_DELAY)? {
+        return Ok(true);
+    }
+
+    if !holder.is_this_process() {
+        let holder_description = &holder.description;
+        wait_notice::print(&format!(
+            "waiting for {holder_description}, which is working on `{name}`"
+        ));
+    }
+    interrupt.wait_readable(thread_done, LOCK_WAIT_TIMEOUT)
+}
+
+/// The process that holds a contended lock.
+struct LockHolder {
+    /// `None` if the process could not be found.
+    pid: Option<u32>,
+    description: String,
+}
+
+impl LockHolder {
+    fn find(inode: u64) -> Self {
+        let pid = netpipe_base::lock_holder::find_lock_holder_pid(inode);
+        let description =
+            pid.map_or_else(|| "another netpipe".into(), wait_notice::describe_process);
+        Self { pid, description }
+    }
+
+    fn is_agent(&self) -> bool {
+        self.description.starts_with("`netpipe agent`")
+    }
+
+    fn is_this_process(&self) -> bool {
+        self.pid == Some(std::process::id())
+    }
+
+    fn has_timed_out_before(&self) -> bool {
+        self.pid
+            .is_some_and(|pid| lock_ignoring_poison(&TIMED_OUT_HOLDER_PIDS).contains(&pid))
+    }
+
+    fn remember_timeout(&self) {
+        if let Some(pid) = self.pid
+            && !self.is_this_process()
+        {
+            lock_ignoring_poison(&TIMED_OUT_HOLDER_PIDS).insert(pid);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -97,27 +97,34 @@ fn find_blocking_modprobe_line(
     needed_modules: &[String],
     aliased_module: Option<&str>,
 ) -> Option<String> {
-    text.replace("\\\n", " ").lines().find_map(|line| {
-        let mut words = line.split_whitespace();
-        let command = words.next()?;
-        let name = words.next()?;
-        let blocks = match command {
-            "blacklist" => aliased_module
-                .is_some_and(|aliased_module| is_same_module_name(aliased_module, name)),
-            // An `install` line names a command to run instead of loading the module. It counts as
-            // blocking the module unless that command calls modprobe or insmod.
+    let joined_lines = text.replace("\\\n", " ");
+    for line in joined_lines.lines() {
+        let words = Vec::from_iter(line.split_whitespace());
+        let [command, name, arguments @ ..] = words.as_slice() else {
+            continue;
+        };
+
+        let is_named = |module: &str| is_same_module_name(module, name);
+        let blocks = match *command {
+            "blacklist" => aliased_module.is_some_and(is_named),
             "install" => {
-                let is_needed = needed_modules
-                    .iter()
-                    .any(|module| is_same_module_name(module, name));
-                let loads_a_module =
-                    words.any(|word| word.ends_with("modprobe") || word.ends_with("insmod"));
-                is_needed && !loads_a_module
+                needed_modules.iter().any(|module| is_named(module)) && !loads_a_module(arguments)
             }
             _ => false,
         };
-        blocks.then(|| format!("{command} {name}"))
-    })
+        if blocks {
+            return Some(format!("{command} {name}"));
+        }
+    }
+    None
+}
+
+/// Returns whether the shell command of an `install` line calls modprobe or insmod. That command
+/// runs instead of loading the module, so any other command blocks the module.
+fn loads_a_module(shell_words: &[&str]) -> bool {
+    shell_words
+        .iter()
+        .any(|word| word.ends_with("modprobe") || word.ends_with("insmod"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Lists the mounts that the calling thread sees (proc_pid_mountinfo(5)).
+//! Lists the mounts that the calling thread sees (proc_pid_mountinfo(5)), and uses them to
+//! translate a container's paths to the host's.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -11,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
+/// One line of a mountinfo file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountInfo {
     pub id: u64,
@@ -59,17 +61,32 @@ pub fn path_on_host(path: &Path) -> Option<PathBuf> {
     // file system on the host that contains the path.
     let own_mounts = list().ok()?;
     let host_mounts = read_mountinfo("/proc/1/mountinfo").ok()?;
-    own_mounts.iter().find_map(|mount| {
-        let path_in_filesystem = mount.root.join(path.strip_prefix(&mount.point).ok()?);
-        host_mounts
-            .iter()
-            .filter(|host_mount| host_mount.device == mount.device)
-            .filter_map(|host_mount| {
-                let relative = path_in_filesystem.strip_prefix(&host_mount.root).ok()?;
-                Some(host_mount.point.join(relative))
-            })
-            .find(is_same_on_host)
-    })
+    own_mounts
+        .iter()
+        .flat_map(|mount| candidate_host_paths(&path, mount, &host_mounts))
+        .find(is_same_on_host)
+}
+
+/// Returns the paths under which `host_mounts` would show `path`, if `own_mount` provides it.
+fn candidate_host_paths(
+    path: &Path,
+    own_mount: &MountInfo,
+    host_mounts: &[MountInfo],
+) -> Vec<PathBuf> {
+    let Ok(below_mount_point) = path.strip_prefix(&own_mount.point) else {
+        return Vec::new();
+    };
+    let path_in_filesystem = own_mount.root.join(below_mount_point);
+
+    let mut candidates = Vec::new();
+    for host_mount in host_mounts {
+        if host_mount.device == own_mount.device
+            && let Ok(relative) = path_in_filesystem.strip_prefix(&host_mount.root)
+        {
+            candidates.push(host_mount.point.join(relative));
+        }
+    }
+    candidates
 }
 
 /// Calls `find` now and after each change to the mounts of process `pid`, until `find` returns a
@@ -85,15 +102,19 @@ pub fn watch_mounts_until_found<T>(
         if let Some(value) = find() {
             return Some(value);
         }
-        let remaining =
-            PollTimeout::try_from(deadline.checked_duration_since(Instant::now())?).ok()?;
-        let _ = poll(
-            &mut [PollFd::new(mounts.as_fd(), PollFlags::POLLPRI)],
-            remaining,
-        );
+        let now = Instant::now();
+        if now > deadline {
+            return None;
+        }
+
+        // The kernel raises POLLPRI on a mountinfo file when a mount is added or removed.
+        let remaining = PollTimeout::try_from(deadline - now).ok()?;
+        let mount_change = PollFd::new(mounts.as_fd(), PollFlags::POLLPRI);
+        let _ = poll(&mut [mount_change], remaining);
     }
 }
 
+/// Returns whether both paths exist and lead to the same inode. Follows symbolic links.
 pub fn is_same_file(a: &Path, b: &Path) -> bool {
     let inode = |path: &Path| {
         path.metadata()
@@ -115,13 +136,20 @@ pub fn find_mount_at<'a>(
         .custom_flags(libc::O_PATH)
         .open(point)?;
 
-    let info = format!("/proc/thread-self/fdinfo/{}", file.as_raw_fd());
-    let info = std::fs::read_to_string(info)?;
-    let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:"));
-    let id = id.and_then(|id| id.trim().parse().ok());
+    let fdinfo = std::fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", file.as_raw_fd()))?;
+    let Some(id) = parse_mount_id(&fdinfo) else {
+        return Ok(None);
+    };
     Ok(mounts
         .iter()
-        .find(|mount| Some(mount.id) == id && mount.point == point))
+        .find(|mount| mount.id == id && mount.point == point))
+}
+
+fn parse_mount_id(fdinfo: &str) -> Option<u64> {
+    let value = fdinfo
+        .lines()
+        .find_map(|line| line.strip_prefix("mnt_id:"))?;
+    value.trim().parse().ok()
 }
 
 /// Returns the mount points below `directory` that are not themselves below another such mount
@@ -135,8 +163,16 @@ pub fn topmost_mount_points_below<'a>(mounts: &'a [MountInfo], directory: &Path)
 
     points.sort_unstable();
     // Paths sort by component, so each directory comes directly before its descendants.
-    points.dedup_by(|point, ancestor| point.starts_with(&**ancestor));
-    points
+    let mut topmost: Vec<&Path> = Vec::new();
+    for point in points {
+        let is_nested = topmost
+            .last()
+            .is_some_and(|ancestor| point.starts_with(ancestor));
+        if !is_nested {
+            topmost.push(point);
+        }
+    }
+    topmost
 }
 
 /// Parses a mountinfo line: id, parent, device, root, mount point, options, optional fields up to a
@@ -175,17 +211,25 @@ fn parse_mountinfo_line(line: &[u8]) -> Option<MountInfo> {
 fn unescape_octal(field: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(field.len());
     let mut rest = field;
-    while let [first, tail @ ..] = rest {
-        rest = tail;
-        match tail {
-            [a @ b'0'..=b'3', b @ b'0'..=b'7', c @ b'0'..=b'7', tail @ ..] if *first == b'\\' => {
-                out.push((a - b'0') << 6 | (b - b'0') << 3 | (c - b'0'));
+    loop {
+        match rest {
+            [] => return out,
+            [
+                b'\\',
+                high @ b'0'..=b'3',
+                middle @ b'0'..=b'7',
+                low @ b'0'..=b'7',
+                tail @ ..,
+            ] => {
+                out.push((high - b'0') << 6 | (middle - b'0') << 3 | (low - b'0'));
                 rest = tail;
             }
-            _ => out.push(*first),
+            [byte, tail @ ..] => {
+                out.push(*byte);
+                rest = tail;
+            }
         }
     }
-    out
 }
 
 #[cfg(test)]

@@ -33,23 +33,26 @@ pub fn set_permanent(
     add_or_replace(netlink, message)
 }
 
-/// Returns the MAC that the neighbour table has for `ip` on this link, if any.
+/// Returns the MAC that the neighbour table has for `ip` on this link. Returns `None` if it has
+/// none, or if the request fails.
 pub fn find_mac(netlink: &mut NetlinkSocket, link: u32, ip: IpAddr) -> Option<Mac> {
     let request = RouteNetlinkMessage::GetNeighbour(build_neighbour_message(link, ip));
     let replies = netlink.get_object(&request).unwrap_or_default();
 
-    replies
+    replies.into_iter().find_map(parse_mac)
+}
+
+fn parse_mac(reply: RouteNetlinkMessage) -> Option<Mac> {
+    let RouteNetlinkMessage::NewNeighbour(message) = reply else {
+        return None;
+    };
+    message
+        .attributes
         .into_iter()
-        .filter_map(|reply| match reply {
-            RouteNetlinkMessage::NewNeighbour(message) => Some(message.attributes),
-            _ => None,
-        })
-        .flatten()
         .find_map(|attribute| match attribute {
-            NeighbourAttribute::LinkLayerAddress(mac) => mac.try_into().ok(),
+            NeighbourAttribute::LinkLayerAddress(bytes) => bytes.try_into().ok().map(Mac),
             _ => None,
         })
-        .map(Mac)
 }
 
 /// Lists the permanent neighbour entries of all links, as link index, IP address and MAC.

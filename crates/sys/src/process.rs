@@ -1,4 +1,6 @@
-//! Spawns detached processes, replaces this process, and closes sockets in the background.
+//! Process helpers, in three groups. `exec_program` and `spawn_self_detached` start programs.
+//! `is_pid_listening_on_unix_socket` finds out who serves a socket. `close_sockets_in_background`
+//! hands the slow closing of sockets to a child process or thread.
 
 use netpipe_base::lock_ignoring_poison;
 use std::ffi::{OsStr, OsString, c_int, c_void};
@@ -20,10 +22,10 @@ pub fn exec_program(program: &OsStr, arguments: &[OsString]) -> std::io::Error {
     Command::new(program).args(arguments).exec()
 }
 
-/// Spawns this executable in a new session, detached from the terminal, with these arguments and an
-/// optional environment variable. The child's stdout and stderr are pipes to this process. The
-/// child inherits neither the working directory nor this process's own pipes, whose readers would
-/// otherwise wait for the child to exit.
+/// Spawns this executable in a new session, detached from the terminal, with these arguments.
+/// `variable` is the name and value of an extra environment variable. The child's stdout and stderr
+/// are pipes to this process. The child inherits neither the working directory nor this process's
+/// own pipes, whose readers would otherwise wait for the child to exit.
 pub fn spawn_self_detached(
     arguments: &[OsString],
     variable: Option<(&str, &str)>,
@@ -36,8 +38,10 @@ pub fn spawn_self_detached(
         .spawn()
 }
 
+/// What happens to a child when its parent ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ParentDeathPolicy {
+    /// The child keeps running.
     None,
     /// The child is killed when the thread that spawned it ends. The signal is SIGKILL, because a
     /// stopped child would not react to any other.
@@ -81,13 +85,38 @@ pub fn set_cloexec_and_build_self_command(
     Ok(command)
 }
 
+fn is_path_of_own_executable(path: &Path) -> bool {
+    crate::mounts::is_same_file(path, Path::new("/proc/self/exe"))
+}
+
+/// Sets close-on-exec on all descriptors above stderr, so that child processes do not get
+/// descriptors that this process inherited. Descriptors that this process opens itself already have
+/// the flag.
+fn set_cloexec_on_open_fds() -> std::io::Result<()> {
+    for entry in std::fs::read_dir("/proc/self/fd")? {
+        let Ok(fd) = entry?.file_name().to_string_lossy().parse::<c_int>() else {
+            continue;
+        };
+        if fd > libc::STDERR_FILENO {
+            // SAFETY: `fcntl` takes only integers here. If the descriptor has been closed
+            // meanwhile, the call fails harmlessly.
+            #[allow(unsafe_code)]
+            unsafe {
+                libc::fcntl(fd, libc::F_SETFD, libc::FD_CLOEXEC);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The descriptor that `is_pid_listening_on_unix_socket` found last. It is tried first, because
+/// /proc/net/unix grows with the number of containers.
+static LAST_FOUND_LISTENER: Mutex<Option<ListenerFd>> = Mutex::new(None);
+
 /// Returns whether process `pid` has a listening Unix socket whose path ends with `path`. Other
-/// processes may share the socket. Returns `None` if no such socket exists, or /proc cannot be
-/// read.
+/// processes may share the socket. Returns `None` if no process has such a socket, or /proc cannot
+/// be read.
 pub fn is_pid_listening_on_unix_socket(pid: u32, path: &str) -> Option<bool> {
-    // /proc/net/unix grows with the number of containers, so first try the descriptor that matched
-    // last time.
-    static LAST_FOUND_LISTENER: Mutex<Option<ListenerFd>> = Mutex::new(None);
     let last_found = lock_ignoring_poison(&LAST_FOUND_LISTENER).clone();
     if last_found.is_some_and(|listener| listener.is_still_open_for(pid, path)) {
         return Some(true);
@@ -97,27 +126,17 @@ pub fn is_pid_listening_on_unix_socket(pid: u32, path: &str) -> Option<bool> {
     if sockets.is_empty() {
         return None;
     }
-    let fds = match std::fs::read_dir(format!("/proc/{pid}/fd")) {
-        Ok(fds) => fds,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Some(false),
-        Err(_) => return None,
-    };
 
-    for fd in fds.flatten().map(|entry| entry.path()) {
-        if let Ok(socket) = std::fs::read_link(&fd)
-            && sockets.contains(&socket)
-        {
-            let listener = ListenerFd {
-                pid,
-                path: path.into(),
-                fd,
-                socket,
-            };
+    match ListenerFd::find(pid, path, &sockets) {
+        Ok(Some(listener)) => {
             *lock_ignoring_poison(&LAST_FOUND_LISTENER) = Some(listener);
-            return Some(true);
+            Some(true)
         }
+        Ok(None) => Some(false),
+        // The process has exited.
+        Err(error) if error.kind() == ErrorKind::NotFound => Some(false),
+        Err(_) => None,
     }
-    Some(false)
 }
 
 /// A descriptor with which process `pid` listens on the Unix socket `path`.
@@ -132,6 +151,24 @@ struct ListenerFd {
 }
 
 impl ListenerFd {
+    /// Searches the descriptors of process `pid` for one of `sockets`, which listen on `path`.
+    fn find(pid: u32, path: &str, sockets: &[PathBuf]) -> std::io::Result<Option<Self>> {
+        for entry in std::fs::read_dir(format!("/proc/{pid}/fd"))?.flatten() {
+            let fd = entry.path();
+            if let Ok(socket) = std::fs::read_link(&fd)
+                && sockets.contains(&socket)
+            {
+                return Ok(Some(Self {
+                    pid,
+                    path: path.into(),
+                    fd,
+                    socket,
+                }));
+            }
+        }
+        Ok(None)
+    }
+
     fn is_still_open_for(&self, pid: u32, path: &str) -> bool {
         self.pid == pid
             && self.path == path
@@ -157,59 +194,25 @@ fn list_listening_unix_sockets(path: &str) -> Option<Vec<PathBuf>> {
     Some(sockets)
 }
 
-fn is_path_of_own_executable(path: &Path) -> bool {
-    crate::mounts::is_same_file(path, Path::new("/proc/self/exe"))
-}
-
-/// Sets close-on-exec on all descriptors above stderr, so that child processes do not get
-/// descriptors that this process inherited. Descriptors that this process opens itself already have
-/// the flag.
-fn set_cloexec_on_open_fds() -> std::io::Result<()> {
-    for entry in std::fs::read_dir("/proc/self/fd")? {
-        let Ok(fd) = entry?.file_name().to_string_lossy().parse::<c_int>() else {
-            continue;
-        };
-        if fd > libc::STDERR_FILENO {
-            // SAFETY: `fcntl` takes only integers here. If the descriptor has been closed
-            // meanwhile, the call fails harmlessly.
-            #[allow(unsafe_code)]
-            unsafe {
-                libc::fcntl(fd, libc::F_SETFD, libc::FD_CLOEXEC);
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Closes sockets in a child process, so that the command does not wait for the kernel to release
-/// them. The child first closes its copies of the descriptors outside the sockets' number range, so
-/// that it does not keep the parent's locks, pipes or namespaces open. A long-running process uses
-/// a thread instead of a child.
-///
-/// The child shares this process's memory, because a fork would copy the page tables and make every
-/// later write a page fault, about 0.5 ms in total. The child therefore also shares this thread's
-/// errno, and must not make a call that fails. Support for close_range(2) is checked beforehand,
-/// and the child's arguments to it are always valid. All signals are blocked in the child, so its
-/// sleep is not interrupted and no signal handler runs there.
+/// Closes sockets without making the caller wait. The last close of a packet socket takes about
+/// 15 ms, an RCU grace period. A short-lived command leaves that to a child process, which can
+/// outlive it. A long-running process uses a thread.
 pub fn close_sockets_in_background(sockets: Vec<OwnedFd>) {
     if IS_LONG_RUNNING.load(Ordering::Relaxed) {
         let _ = std::thread::Builder::new().spawn(move || drop(sockets));
         return;
     }
-
-    let numbers = || sockets.iter().map(AsRawFd::as_raw_fd);
-    let (Some(lowest), Some(highest)) = (numbers().min(), numbers().max()) else {
+    let Some(keep) = FdRange::covering(&sockets) else {
         return;
     };
 
-    // Reuse the stack of a child that has exited, if there is one.
     let mut children = lock_ignoring_poison(&SOCKET_CLOSER_CHILDREN);
-    let finished_index = children.iter().position(|child| child.try_reap());
-    let mut child = match finished_index {
+    // Reuse the stack of a child that has exited, if there is one.
+    let mut child = match children.iter().position(|child| child.try_reap()) {
         Some(index) => children.swap_remove(index),
         None => SocketCloserChild::new(),
     };
-    child.keep = [lowest, highest];
+    child.keep = keep;
     if child.start() {
         children.push(child);
     }
@@ -217,6 +220,24 @@ pub fn close_sockets_in_background(sockets: Vec<OwnedFd>) {
     // The child has its own copy of the descriptor table, so this closes only the parent's
     // descriptors.
     drop(sockets);
+}
+
+/// An inclusive range of descriptor numbers.
+#[derive(Clone, Copy, Default)]
+struct FdRange {
+    lowest: c_int,
+    highest: c_int,
+}
+
+impl FdRange {
+    /// Returns the smallest range that contains all `fds`, or `None` if there are none.
+    fn covering(fds: &[OwnedFd]) -> Option<Self> {
+        let numbers = || fds.iter().map(AsRawFd::as_raw_fd);
+        Some(Self {
+            lowest: numbers().min()?,
+            highest: numbers().max()?,
+        })
+    }
 }
 
 static IS_LONG_RUNNING: AtomicBool = AtomicBool::new(false);
@@ -244,10 +265,19 @@ static CHILD_CLOSE_DELAY: libc::timespec = libc::timespec {
     tv_nsec: 1_000_000,
 };
 
+/// A child process that holds sockets open until the parent has closed them, and then exits. It
+/// first closes its copies of the descriptors outside `keep`, so that it does not keep the parent's
+/// locks, pipes or namespaces open.
+///
+/// The child shares this process's memory, because a fork would copy the page tables and make every
+/// later write a page fault, about 0.5 ms in total. The child therefore also shares this thread's
+/// errno, and must not make a call that fails. Support for close_range(2) is checked beforehand,
+/// and the child's arguments to it are always valid. All signals are blocked in the child, so its
+/// sleep is not interrupted and no signal handler runs there.
 struct SocketCloserChild {
     pid: libc::pid_t,
-    /// The lowest and highest descriptor that the child keeps open until it exits.
-    keep: [c_int; 2],
+    /// The descriptors that the child keeps open until it exits.
+    keep: FdRange,
     stack: Box<[MaybeUninit<u128>]>,
 }
 
@@ -255,7 +285,7 @@ impl SocketCloserChild {
     fn new() -> Box<Self> {
         Box::new(Self {
             pid: 0,
-            keep: [0; 2],
+            keep: FdRange::default(),
             stack: Box::new_uninit_slice(CHILD_STACK_WORDS),
         })
     }
@@ -288,7 +318,7 @@ impl SocketCloserChild {
                 close_other_fds_in_child,
                 stack_top.cast(),
                 libc::CLONE_VM,
-                self.keep.as_mut_ptr().cast(),
+                (&raw mut self.keep).cast(),
             );
         }
 
@@ -306,14 +336,14 @@ fn supports_close_range() -> bool {
     status == 0
 }
 
-/// Closes all descriptors outside the range `keep[0]` to `keep[1]`, so that the output pipes close
-/// when the parent exits. The remaining descriptors are closed when the child exits.
+/// Closes all descriptors outside the `FdRange` to which `keep` points, so that the output pipes
+/// close when the parent exits. The remaining descriptors are closed when the child exits.
 extern "C" fn close_other_fds_in_child(keep: *mut c_void) -> c_int {
     // SAFETY: `keep` points into a `SocketCloserChild` that outlives this child, the sleep time is
     // a static, and close_range(2) takes no pointers.
     #[allow(unsafe_code)]
     unsafe {
-        let [lowest, highest] = *keep.cast::<[c_int; 2]>();
+        let FdRange { lowest, highest } = *keep.cast::<FdRange>();
         if lowest > 0 {
             libc::syscall(libc::SYS_close_range, 0, lowest - 1, 0);
         }
@@ -330,10 +360,13 @@ mod tests {
     use std::os::unix::net::UnixStream;
 
     #[test]
-    fn a_child_blocks_every_signal_and_this_thread_none() {
+    fn the_child_blocks_signals_and_the_parent_keeps_its_mask() {
         let original_mask = SigSet::thread_get_mask().unwrap();
         let mut child = super::SocketCloserChild::new();
-        child.keep = [1_000_000, 1_000_000];
+        child.keep = super::FdRange {
+            lowest: 1_000_000,
+            highest: 1_000_000,
+        };
 
         assert!(child.start());
         assert_eq!(SigSet::thread_get_mask().unwrap(), original_mask);
@@ -350,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn the_helpers_are_used_again_and_close_what_they_are_given() {
+    fn sockets_get_closed_and_child_stacks_are_reused() {
         use std::io::Read;
         for _ in 0..200 {
             let (mut reader, peer) = UnixStream::pair().unwrap();

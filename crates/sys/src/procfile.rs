@@ -1,5 +1,8 @@
 //! Reads files that the kernel generates on demand, such as the files in /proc. They report no
 //! size, so the standard library would need many small reads to reach their end.
+//!
+//! `read` reads one file. `OpenFileCache` speeds up reading many files, or the same files
+//! repeatedly.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -57,17 +60,24 @@ pub fn escape_invalid_utf8(bytes: &[u8]) -> String {
     text
 }
 
-/// Keeps frequently read files open, such as cgroup statistics, because opening such a file takes
-/// longer than reading it.
+/// Speeds up reading files such as cgroup statistics, which take longer to open than to read. The
+/// default cache is for reading many files once, and keeps only their parent directories open.
+/// `new_with_raised_fd_limit` is for repeated reading: it keeps the files open, and remembers
+/// settings.
 #[derive(Debug, Default)]
 pub struct OpenFileCache {
     entries: RwLock<FileCacheEntries>,
     /// The maximum number of files kept open. With 0, every read opens its file again.
     max_open_files: usize,
-    /// Cached handles of up to 16 parent directories, so that files can be opened by a short
-    /// relative path, which is faster. Used only if `max_open_files` is 0.
-    parents: [OnceLock<(OsString, io::Result<File>)>; 16],
+    /// Cached handles of parent directories, so that files can be opened by a short relative path,
+    /// which is faster. Used only if `max_open_files` is 0.
+    parents: [OnceLock<ParentDirectory>; MAX_PARENT_DIRECTORIES],
 }
+
+const MAX_PARENT_DIRECTORIES: usize = 16;
+
+/// A directory's path, and the result of opening it.
+type ParentDirectory = (OsString, io::Result<File>);
 
 /// Per-file values, keyed by directory. The key is an `OsString` because bytes compare faster than
 /// paths.
@@ -80,6 +90,26 @@ struct FileCacheEntries {
     count: usize,
     /// The contents of settings files, each with the time at which it was read.
     settings: FilesByDirectory<(Instant, String)>,
+}
+
+impl FileCacheEntries {
+    /// Keeps `file` open, in place of any earlier file with this name.
+    fn insert_open_file(&mut self, directory: &Path, name: &'static str, file: File) {
+        let files = self.open.entry(directory.into()).or_default();
+        let is_new = files.iter().all(|(file_name, _)| *file_name != name);
+        files.retain(|(file_name, _)| *file_name != name);
+        files.push((name, file));
+        if is_new {
+            self.count += 1;
+        }
+    }
+
+    /// Remembers the `text` that has just been read from a settings file.
+    fn insert_setting(&mut self, directory: &Path, name: &'static str, text: String) {
+        let files = self.settings.entry(directory.into()).or_default();
+        files.retain(|(file_name, _)| *file_name != name);
+        files.push((name, (Instant::now(), text)));
+    }
 }
 
 fn find_cached_file<'d, T>(
@@ -109,6 +139,10 @@ impl OpenFileCache {
             max_open_files: usize::try_from(max_open_files).unwrap_or(usize::MAX),
             ..Self::default()
         }
+    }
+
+    fn keeps_files_open(&self) -> bool {
+        self.max_open_files > 0
     }
 
     fn lock_for_read(&self) -> RwLockReadGuard<'_, FileCacheEntries> {
@@ -158,13 +192,17 @@ impl OpenFileCache {
     /// Reads the file `name` in `directory`. Returns an empty string if the file is missing or
     /// unreadable.
     pub fn read(&self, directory: &Path, name: &'static str) -> String {
-        if self.max_open_files == 0 {
-            return self
-                .open_via_parent_dir(directory, name)
-                .and_then(read_opened_file)
-                .unwrap_or_default();
+        if self.keeps_files_open() {
+            return self.read_and_keep_open(directory, name);
         }
+        self.open_via_parent_dir(directory, name)
+            .and_then(read_opened_file)
+            .unwrap_or_default()
+    }
 
+    /// Reads from the open file if there is one. Otherwise opens the file, and keeps it open if the
+    /// cache has room.
+    fn read_and_keep_open(&self, directory: &Path, name: &'static str) -> String {
         let entries = self.lock_for_read();
         // If the cached file cannot be read, its cgroup was probably deleted. Reopen the file,
         // because a new cgroup may have the same name.
@@ -180,15 +218,9 @@ impl OpenFileCache {
         };
         let text = read_opened_file(OffsetReader::new(&file)).unwrap_or_default();
 
-        // Keep the file open for the next read.
         if has_room {
-            let mut entries = self.lock_for_write();
-            let files = entries.open.entry(directory.into()).or_default();
-            let previous_count = files.len();
-            files.retain(|(file_name, _)| *file_name != name);
-            files.push((name, file));
-            let added = files.len() - previous_count;
-            entries.count += added;
+            self.lock_for_write()
+                .insert_open_file(directory, name, file);
         }
 
         text
@@ -196,7 +228,7 @@ impl OpenFileCache {
 
     /// Reads a rarely changing settings file. The returned contents may be up to a minute old.
     pub fn read_cached_setting(&self, directory: &Path, name: &'static str) -> String {
-        if self.max_open_files == 0 {
+        if !self.keeps_files_open() {
             return self.read(directory, name);
         }
 
@@ -207,11 +239,9 @@ impl OpenFileCache {
             return text.clone();
         }
 
-        let text = read(directory.join(name)).unwrap_or_default();
-        let mut entries = self.lock_for_write();
-        let files = entries.settings.entry(directory.into()).or_default();
-        files.retain(|(file_name, _)| *file_name != name);
-        files.push((name, (Instant::now(), text.clone())));
+        let text = self::read(directory.join(name)).unwrap_or_default();
+        self.lock_for_write()
+            .insert_setting(directory, name, text.clone());
         text
     }
 
@@ -277,8 +307,11 @@ mod tests {
 
     #[test]
     fn a_small_file_is_one_read_and_a_large_one_is_read_whole() {
-        for (lines, reads) in [(0, 1), (1, 1), (PAGE_BYTES / 2 / 7 - 1, 1), (10_000, 18)] {
-            let text = "1:ab:/\n".repeat(lines);
+        let line = "1:ab:/\n";
+        let lines_below_half_a_page = PAGE_BYTES / 2 / line.len() - 1;
+        // 10,000 lines fill 17 pages, and a short 18th read shows the end.
+        for (lines, reads) in [(0, 1), (1, 1), (lines_below_half_a_page, 1), (10_000, 18)] {
+            let text = line.repeat(lines);
             let mut file = FakeSeqFile {
                 unread: &text,
                 reads: 0,
@@ -289,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stays_open_is_read_anew() {
+    fn a_file_that_is_kept_open_returns_its_current_contents() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("number");
         for files in [

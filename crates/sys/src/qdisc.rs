@@ -1,5 +1,10 @@
 //! Reads and configures queueing disciplines (qdiscs), which delay, rate-limit, drop or corrupt the
 //! packets that a link sends (tc(8), linux/pkt_sched.h, linux/rtnetlink.h).
+//!
+//! netpipe uses two kinds: *netem* for delay and loss, and *tbf* for a rate limit. It recognises
+//! them by their handles, and calls all others *foreign*. `list` and
+//! `classify_root_qdisc_ownership` read them, `set_netem` and `set_tbf` write them, and the
+//! encoding of their options follows.
 
 use std::fmt;
 
@@ -27,6 +32,10 @@ const INGRESS_HANDLE: u32 = 0xffff_0000;
 
 /// The length of `struct tcmsg`, the header before a qdisc message's attributes.
 const TCMSG_BYTES: usize = 20;
+const TCM_IFINDEX_OFFSET: usize = 4;
+const TCM_HANDLE_OFFSET: usize = 8;
+const TCM_PARENT_OFFSET: usize = 12;
+
 // The attribute types of netem's options (linux/pkt_sched.h).
 const TCA_NETEM_CORR: u16 = 1;
 const TCA_NETEM_REORDER: u16 = 3;
@@ -38,6 +47,13 @@ const TCA_NETEM_JITTER64: u16 = 11;
 const TCA_NETEM_SLOT: u16 = 12;
 /// The length of `struct tc_netem_qopt`, the header before netem's option attributes.
 const NETEM_QOPT_BYTES: usize = 24;
+const NETEM_DELAY_OFFSET: usize = 0;
+const NETEM_LIMIT_OFFSET: usize = 4;
+const NETEM_LOSS_OFFSET: usize = 8;
+const NETEM_GAP_OFFSET: usize = 12;
+const NETEM_DUPLICATE_OFFSET: usize = 16;
+const NETEM_JITTER_OFFSET: usize = 20;
+
 // The layout of `struct tc_tbf_qopt`: two `struct tc_ratespec` of 12 bytes each (the second is the
 // unused peak rate), then limit, buffer and mtu.
 const TBF_QOPT_BYTES: usize = 36;
@@ -88,9 +104,13 @@ impl Tbf {
     /// Returns whether `actual` equals these parameters, allowing for rounding: the kernel stores
     /// the burst as a time in ticks.
     fn matches_within_rounding(&self, actual: &Self) -> bool {
-        let tolerance = 2
-            + self.rate / (1_000_000_000 / (4 * PSCHED_TICK_NANOS))
-            + u64::from(self.burst) / 1000;
+        const SLACK_BYTES: u64 = 2;
+        const SLACK_TICKS: u64 = 4;
+
+        let bytes_sent_in_slack_ticks =
+            self.rate / (1_000_000_000 / (SLACK_TICKS * PSCHED_TICK_NANOS));
+        let thousandth_of_burst = u64::from(self.burst) / 1000;
+        let tolerance = SLACK_BYTES + bytes_sent_in_slack_ticks + thousandth_of_burst;
         let is_same_burst = u64::from(self.burst.abs_diff(actual.burst)) <= tolerance;
         is_same_burst && self.rate == actual.rate && self.limit == actual.limit
     }
@@ -135,6 +155,7 @@ impl RootQdiscOwnership {
     }
 }
 
+/// Names the root qdisc in messages. A foreign qdisc is shown by its kind and handle, as in tc(8).
 impl fmt::Display for RootQdiscOwnership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -152,6 +173,7 @@ impl fmt::Display for RootQdiscOwnership {
     }
 }
 
+/// One qdisc of the kernel's dump. `netem` or `tbf` has its options, if it is of that kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Qdisc {
     pub link: u32,
@@ -167,38 +189,129 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Qdisc>> {
     netlink.dump_with_parser(&request, parse_qdisc_message)
 }
 
+/// Finds out from the dump `qdiscs` who has configured the root qdisc of `link`.
 pub fn classify_root_qdisc_ownership(qdiscs: &[Qdisc], link: u32) -> RootQdiscOwnership {
-    let link_qdiscs = || qdiscs.iter().filter(|qdisc| qdisc.link == link);
-    // The default qdisc always has handle 0, whichever kind the administrator has chosen as the
-    // default.
-    let Some(root) = link_qdiscs().find(|qdisc| qdisc.parent == TC_H_ROOT && qdisc.handle != 0)
-    else {
+    let Some(root) = find_configured_qdisc(qdiscs, link, TC_H_ROOT) else {
         return RootQdiscOwnership::KernelDefault;
     };
-
-    if let (TBF_HANDLE, Some(tbf)) = (root.handle, root.tbf) {
+    if let Some(tbf) = root.netpipe_tbf() {
         return RootQdiscOwnership::Netpipe(ShapingQdiscs {
             netem: None,
             tbf: Some(tbf),
         });
     }
-    let (NETEM_HANDLE, Some(mut netem)) = (root.handle, root.netem) else {
+    let Some(mut netem) = root.netpipe_netem() else {
         return RootQdiscOwnership::Foreign(root.kind.clone(), root.handle);
     };
 
-    let child = link_qdiscs().find(|qdisc| qdisc.parent == NETEM_CLASS_ID && qdisc.handle != 0);
-    let tbf = child
-        .filter(|qdisc| qdisc.handle == TBF_HANDLE)
-        .and_then(|qdisc| qdisc.tbf);
-    // Another program has attached a different child qdisc to the netem.
-    if child.is_some() && tbf.is_none() {
-        netem.has_foreign_options = true;
-    }
-
+    let child = find_configured_qdisc(qdiscs, link, NETEM_CLASS_ID);
+    let tbf = child.and_then(Qdisc::netpipe_tbf);
+    let has_foreign_child = child.is_some() && tbf.is_none();
+    netem.has_foreign_options |= has_foreign_child;
     RootQdiscOwnership::Netpipe(ShapingQdiscs {
         netem: Some(netem),
         tbf,
     })
+}
+
+/// Finds the link's qdisc below `parent`, unless it is the default. The default qdisc always has
+/// handle 0, whichever kind the administrator has chosen for it.
+fn find_configured_qdisc(qdiscs: &[Qdisc], link: u32, parent: u32) -> Option<&Qdisc> {
+    qdiscs
+        .iter()
+        .find(|qdisc| qdisc.link == link && qdisc.parent == parent && qdisc.handle != 0)
+}
+
+impl Qdisc {
+    /// Returns the options if this is netpipe's netem.
+    fn netpipe_netem(&self) -> Option<Netem> {
+        self.netem.filter(|_| self.handle == NETEM_HANDLE)
+    }
+
+    /// Returns the options if this is netpipe's tbf.
+    fn netpipe_tbf(&self) -> Option<Tbf> {
+        self.tbf.filter(|_| self.handle == TBF_HANDLE)
+    }
+}
+
+/// Adds a netem as the link's root qdisc, or updates the existing netem.
+///
+/// # Errors
+/// ENOENT if the kernel lacks netem, ENODEV if the link does not exist, or any other kernel error.
+pub fn set_netem(netlink: &mut NetlinkSocket, link: u32, netem: &Netem) -> KernelResult<()> {
+    replace(
+        netlink,
+        build_tc_message(link, NETEM_HANDLE, TC_H_ROOT),
+        "netem",
+        encode_netem_options(netem),
+    )
+}
+
+/// Adds or updates a tbf qdisc, as the link's root, or as the netem's child if `under_netem` is
+/// set.
+pub fn set_tbf(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+    under_netem: bool,
+    tbf: &Tbf,
+) -> KernelResult<()> {
+    let parent = if under_netem {
+        NETEM_CLASS_ID
+    } else {
+        TC_H_ROOT
+    };
+    replace(
+        netlink,
+        build_tc_message(link, TBF_HANDLE, parent),
+        "tbf",
+        encode_tbf_options(tbf),
+    )
+}
+
+/// Adds an ingress qdisc without filters to a link, unless the link already has one.
+pub fn ensure_ingress_qdisc(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<()> {
+    let message = build_tc_message(link, INGRESS_HANDLE, TC_H_INGRESS);
+    replace(netlink, message, "ingress", Vec::new())
+}
+
+pub fn has_ingress_filters(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<bool> {
+    let filters = RouteNetlinkMessage::GetTrafficFilter(build_tc_message(link, 0, INGRESS_HANDLE));
+    Ok(!netlink.dump_with_parser(&filters, |_| Some(()))?.is_empty())
+}
+
+/// Deletes a link's root qdisc and its children, which restores the kernel's default. Returns
+/// whether the qdisc existed.
+pub fn delete_root(netlink: &mut NetlinkSocket, link: u32, handle: u32) -> KernelResult<bool> {
+    delete(netlink, build_tc_message(link, handle, TC_H_ROOT))
+}
+
+pub fn delete_child_tbf(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<bool> {
+    delete(netlink, build_tc_message(link, TBF_HANDLE, NETEM_CLASS_ID))
+}
+
+fn build_tc_message(link: u32, handle: u32, parent: u32) -> TcMessage {
+    let mut message = TcMessage::with_index(i32::try_from(link).unwrap_or_default());
+    message.header.handle = TcHandle::from(handle);
+    message.header.parent = TcHandle::from(parent);
+    message
+}
+
+fn replace(
+    netlink: &mut NetlinkSocket,
+    mut message: TcMessage,
+    kind: &str,
+    options: Vec<u8>,
+) -> KernelResult<()> {
+    message.attributes = vec![
+        TcAttribute::Kind(kind.to_owned()),
+        TcAttribute::Other(DefaultNla::new(TCA_OPTIONS, options)),
+    ];
+    let message = RouteNetlinkMessage::NewQueueDiscipline(message);
+    netlink.send_change(&message, NLM_F_CREATE | NLM_F_REPLACE)
+}
+
+fn delete(netlink: &mut NetlinkSocket, message: TcMessage) -> KernelResult<bool> {
+    netlink.delete_object(&RouteNetlinkMessage::DelQueueDiscipline(message))
 }
 
 pub(super) fn parse_qdisc_message(body: &[u8]) -> Option<Qdisc> {
@@ -207,9 +320,9 @@ pub(super) fn parse_qdisc_message(body: &[u8]) -> Option<Qdisc> {
     let kind = strip_trailing_nul(find_attribute(attributes, TCA_KIND)?);
     let options = find_attribute(attributes, TCA_OPTIONS).unwrap_or_default();
     Some(Qdisc {
-        link: u32_at(4)?,
-        handle: u32_at(8)?,
-        parent: u32_at(12)?,
+        link: u32_at(TCM_IFINDEX_OFFSET)?,
+        handle: u32_at(TCM_HANDLE_OFFSET)?,
+        parent: u32_at(TCM_PARENT_OFFSET)?,
         kind: parse_string_lossy(kind),
         netem: if kind == b"netem" {
             parse_netem_options(options)
@@ -235,12 +348,12 @@ fn parse_u64(bytes: &[u8]) -> Option<u64> {
 
 fn parse_netem_options(options: &[u8]) -> Option<Netem> {
     let mut netem = Netem {
-        delay: u64::from(parse_u32_at(options, 0)?) * PSCHED_TICK_NANOS,
-        limit: parse_u32_at(options, 4)?,
-        loss: parse_u32_at(options, 8)?,
-        gap: parse_u32_at(options, 12)?,
-        duplicate: parse_u32_at(options, 16)?,
-        jitter: u64::from(parse_u32_at(options, 20)?) * PSCHED_TICK_NANOS,
+        delay: u64::from(parse_u32_at(options, NETEM_DELAY_OFFSET)?) * PSCHED_TICK_NANOS,
+        limit: parse_u32_at(options, NETEM_LIMIT_OFFSET)?,
+        loss: parse_u32_at(options, NETEM_LOSS_OFFSET)?,
+        gap: parse_u32_at(options, NETEM_GAP_OFFSET)?,
+        duplicate: parse_u32_at(options, NETEM_DUPLICATE_OFFSET)?,
+        jitter: u64::from(parse_u32_at(options, NETEM_JITTER_OFFSET)?) * PSCHED_TICK_NANOS,
         ..Netem::default()
     };
 
@@ -350,86 +463,6 @@ pub(super) fn encode_tbf_options(tbf: &Tbf) -> Vec<u8> {
     out.0
 }
 
-fn build_tc_message(link: u32, handle: u32, parent: u32) -> TcMessage {
-    let mut message = TcMessage::with_index(i32::try_from(link).unwrap_or_default());
-    message.header.handle = TcHandle::from(handle);
-    message.header.parent = TcHandle::from(parent);
-    message
-}
-
-fn replace(
-    netlink: &mut NetlinkSocket,
-    mut message: TcMessage,
-    kind: &str,
-    options: Vec<u8>,
-) -> KernelResult<()> {
-    message.attributes = vec![
-        TcAttribute::Kind(kind.to_owned()),
-        TcAttribute::Other(DefaultNla::new(TCA_OPTIONS, options)),
-    ];
-    let message = RouteNetlinkMessage::NewQueueDiscipline(message);
-    netlink.send_change(&message, NLM_F_CREATE | NLM_F_REPLACE)
-}
-
-fn delete(netlink: &mut NetlinkSocket, message: TcMessage) -> KernelResult<bool> {
-    netlink.delete_object(&RouteNetlinkMessage::DelQueueDiscipline(message))
-}
-
-/// Adds a netem as the link's root qdisc, or updates the existing netem.
-///
-/// # Errors
-/// ENOENT if the kernel lacks netem, ENODEV if the link does not exist, or any other kernel error.
-pub fn set_netem(netlink: &mut NetlinkSocket, link: u32, netem: &Netem) -> KernelResult<()> {
-    replace(
-        netlink,
-        build_tc_message(link, NETEM_HANDLE, TC_H_ROOT),
-        "netem",
-        encode_netem_options(netem),
-    )
-}
-
-/// Adds or updates a tbf qdisc, as the link's root, or as the netem's child if `under_netem` is
-/// set.
-pub fn set_tbf(
-    netlink: &mut NetlinkSocket,
-    link: u32,
-    under_netem: bool,
-    tbf: &Tbf,
-) -> KernelResult<()> {
-    let parent = if under_netem {
-        NETEM_CLASS_ID
-    } else {
-        TC_H_ROOT
-    };
-    replace(
-        netlink,
-        build_tc_message(link, TBF_HANDLE, parent),
-        "tbf",
-        encode_tbf_options(tbf),
-    )
-}
-
-/// Adds an ingress qdisc without filters to a link, unless the link already has one.
-pub fn ensure_ingress_qdisc(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<()> {
-    let message = build_tc_message(link, INGRESS_HANDLE, TC_H_INGRESS);
-    replace(netlink, message, "ingress", Vec::new())
-}
-
-pub fn has_ingress_filters(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<bool> {
-    let filters = RouteNetlinkMessage::GetTrafficFilter(build_tc_message(link, 0, INGRESS_HANDLE));
-    Ok(!netlink.dump_with_parser(&filters, |_| Some(()))?.is_empty())
-}
-
-/// Deletes a link's root qdisc and its children, which restores the kernel's default. Returns
-/// whether the qdisc existed.
-pub fn delete_root(netlink: &mut NetlinkSocket, link: u32, handle: u32) -> KernelResult<bool> {
-    delete(netlink, build_tc_message(link, handle, TC_H_ROOT))
-}
-
-pub fn delete_child_tbf(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<bool> {
-    delete(netlink, build_tc_message(link, TBF_HANDLE, NETEM_CLASS_ID))
-}
-
 #[cfg(test)]
 mod tests {
     use super::{
@@ -438,7 +471,7 @@ mod tests {
     };
 
     #[test]
-    fn what_is_written_is_read() {
+    fn encoded_options_parse_back() {
         let netem = Netem {
             limit: 1000,
             delay: 300_000_000_001,
@@ -476,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_is_not_read() {
+    fn truncated_options_are_rejected() {
         let encoded = encode_netem_options(&Netem::default());
         for length in 0..24 {
             assert_eq!(parse_netem_options(&encoded[..length]), None);

@@ -1,5 +1,6 @@
-//! Tests whether an address is reachable from the calling thread's namespace, using pings, tunnel
-//! packets and TCP connections.
+//! Tests whether an address is reachable from the calling thread's namespace. The file has three
+//! independent parts, in this order: pings (start at `answers_ping`), tunnel packets
+//! (`probe_tunnel_for_icmp_error`), and TCP connections (`probe_tcp_port`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -68,8 +69,8 @@ pub fn answers_ping_from_source_ip(source: IpAddr, destination: IpAddr) -> bool 
 
 fn answers_any_echo_request(source: Option<IpAddr>, destination: IpAddr, size: usize) -> bool {
     (1..=ECHO_ATTEMPTS as u16).any(|sequence| {
-        let id = wrap_echo_id_and_seq(own_echo_id(), sequence);
-        ping_once(source, destination, size, id).is_ok()
+        let echo = EchoIdAndSeq::new(own_echo_id(), sequence);
+        ping_once(source, destination, size, echo).is_ok()
     })
 }
 
@@ -77,7 +78,7 @@ fn answers_any_echo_request(source: Option<IpAddr>, destination: IpAddr, size: u
 /// the cached path MTU ignored. Returns `None` if three attempts get no reply.
 pub fn measure_unfragmented_rtt(destination: IpAddr, mtu: u32) -> Option<Duration> {
     let size = mtu.saturating_sub(ip_and_icmp_header_bytes(destination)) as usize;
-    let socket = open_icmp_socket(None, destination, true).ok()?;
+    let socket = open_icmp_socket(None, destination, Fragmentation::Forbidden).ok()?;
     let mut sent_requests = Vec::new();
 
     // A late reply to an earlier request also counts, so only the last attempt needs the full
@@ -85,9 +86,9 @@ pub fn measure_unfragmented_rtt(destination: IpAddr, mtu: u32) -> Option<Duratio
     let timeouts = [REPLY_TIMEOUT / 2, REPLY_TIMEOUT / 2, REPLY_TIMEOUT];
     for (sequence, timeout) in (1..).zip(timeouts) {
         // Mix the size into the id, so that a late reply to a probe of another size does not match.
-        let id = wrap_echo_id_and_seq(own_echo_id() ^ mtu as u16, sequence);
-        sent_requests.push((id, Instant::now()));
-        let packet = build_echo_request(destination, size, id);
+        let echo = EchoIdAndSeq::new(own_echo_id() ^ mtu as u16, sequence);
+        sent_requests.push((echo, Instant::now()));
+        let packet = build_echo_request(destination, size, echo);
         if send(socket.as_raw_fd(), &packet, MsgFlags::empty()).is_err() {
             continue;
         }
@@ -95,7 +96,7 @@ pub fn measure_unfragmented_rtt(destination: IpAddr, mtu: u32) -> Option<Duratio
         let find_request = |reply: &[u8]| {
             sent_requests
                 .iter()
-                .find(|(id, _)| is_matching_echo_reply(destination, reply, *id))
+                .find(|(echo, _)| is_matching_echo_reply(destination, reply, *echo))
         };
         if let Ok((_, sent_at)) = wait_for_matching_packet(&socket, timeout, find_request) {
             return Some(sent_at.elapsed());
@@ -108,22 +109,21 @@ pub fn measure_unfragmented_rtt(destination: IpAddr, mtu: u32) -> Option<Duratio
 /// can be opened. `round_trip` is the path's known round-trip time, which extends the timeout.
 pub fn measure_loss_percent(destination: IpAddr, round_trip: Duration) -> Option<u16> {
     const BURST_PING_COUNT: u16 = 40;
-    let socket = open_icmp_socket(None, destination, false).ok()?;
+    let socket = open_icmp_socket(None, destination, Fragmentation::Allowed).ok()?;
 
-    let ids = Vec::from_iter(
-        (0..BURST_PING_COUNT).map(|sequence| wrap_echo_id_and_seq(!own_echo_id(), sequence)),
-    );
-    for id in &ids {
-        let _ = send(
-            socket.as_raw_fd(),
-            &build_echo_request(destination, 0, *id),
-            MsgFlags::empty(),
-        );
+    // Invert the id, so that replies to this process's single pings do not match.
+    let burst_id = !own_echo_id();
+    let echoes =
+        Vec::from_iter((0..BURST_PING_COUNT).map(|sequence| EchoIdAndSeq::new(burst_id, sequence)));
+    for echo in &echoes {
+        let packet = build_echo_request(destination, 0, *echo);
+        let _ = send(socket.as_raw_fd(), &packet, MsgFlags::empty());
     }
 
     let match_reply = |packet: &[u8]| {
-        ids.iter()
-            .any(|id| is_matching_echo_reply(destination, packet, *id))
+        echoes
+            .iter()
+            .any(|echo| is_matching_echo_reply(destination, packet, *echo))
             .then_some(())
     };
     let timeout = REPLY_TIMEOUT + round_trip;
@@ -142,24 +142,31 @@ pub fn measure_loss_percent(destination: IpAddr, round_trip: Duration) -> Option
 pub fn find_path_mtu(mut sizes: Range<u32>, passes: impl Fn(u32) -> bool + Sync) -> u32 {
     const MAX_STEPS_PER_ROUND: u32 = 24;
 
+    // Each round tries evenly spaced sizes, and narrows the range to the step above the largest
+    // size that passes.
     while sizes.len() > 1 {
         let step = (sizes.end - sizes.start).div_ceil(MAX_STEPS_PER_ROUND);
         let candidates = sizes.clone().step_by(step as usize).skip(1);
-        let largest_passing = std::thread::scope(|scope| {
-            let passes = &passes;
-            let threads: Vec<_> = candidates
-                .map(|size| scope.spawn(move || passes(size).then_some(size)))
-                .collect();
-            threads
-                .into_iter()
-                .filter_map(|thread| thread.join().ok()?)
-                .max()
-        });
-
-        let start = largest_passing.unwrap_or(sizes.start);
+        let start = find_largest_passing(candidates, &passes).unwrap_or(sizes.start);
         sizes = start..sizes.end.min(start + step);
     }
     sizes.start
+}
+
+/// Tries each size on a thread of its own.
+fn find_largest_passing(
+    sizes: impl Iterator<Item = u32>,
+    passes: &(impl Fn(u32) -> bool + Sync),
+) -> Option<u32> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = sizes
+            .map(|size| scope.spawn(move || passes(size).then_some(size)))
+            .collect();
+        threads
+            .into_iter()
+            .filter_map(|thread| thread.join().ok()?)
+            .max()
+    })
 }
 
 /// Pings many IPv4 addresses through one socket, and returns the TTL of each reply. Addresses that
@@ -169,53 +176,81 @@ pub fn ping_all_and_collect_reply_ttls(
     addresses: &BTreeSet<IpAddr>,
     timeout: Duration,
 ) -> nix::Result<BTreeMap<IpAddr, u8>> {
-    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-    let socket = socket(
-        AddressFamily::Inet,
-        SockType::Raw,
-        flags,
-        SockProtocol::Icmp,
-    )?;
+    const ROUNDS: u32 = 2;
 
-    let id = wrap_echo_id_and_seq(own_echo_id(), 0);
-    let mut ttls = BTreeMap::new();
+    let mut sweep = PingSweep::open(addresses)?;
+    for _ in 0..ROUNDS {
+        sweep.ping_unanswered();
+        sweep.await_replies(Instant::now() + timeout / ROUNDS);
+    }
+    Ok(sweep.reply_ttls)
+}
 
-    let collect_replies = |ttls: &mut BTreeMap<IpAddr, u8>| {
+/// The state of pinging many IPv4 addresses through one socket.
+struct PingSweep<'a> {
+    socket: OwnedFd,
+    addresses: &'a BTreeSet<IpAddr>,
+    echo: EchoIdAndSeq,
+    reply_ttls: BTreeMap<IpAddr, u8>,
+}
+
+impl<'a> PingSweep<'a> {
+    fn open(addresses: &'a BTreeSet<IpAddr>) -> nix::Result<Self> {
+        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+        Ok(Self {
+            socket: socket(
+                AddressFamily::Inet,
+                SockType::Raw,
+                flags,
+                SockProtocol::Icmp,
+            )?,
+            addresses,
+            echo: EchoIdAndSeq::new(own_echo_id(), 0),
+            reply_ttls: BTreeMap::new(),
+        })
+    }
+
+    fn ping_unanswered(&mut self) {
+        for &destination in self.addresses {
+            if !self.reply_ttls.contains_key(&destination) {
+                let packet = build_echo_request(destination, 0, self.echo);
+                let address = SockaddrStorage::from(SocketAddr::new(destination, 0));
+                // Treat a packet that cannot be sent as lost.
+                let _ = sendto(
+                    self.socket.as_raw_fd(),
+                    &packet,
+                    &address,
+                    MsgFlags::empty(),
+                );
+            }
+            // Read replies while sending: the socket's buffer is too small for the replies of many
+            // hosts.
+            self.read_queued_replies();
+        }
+    }
+
+    /// Reads replies until every address has sent one, or `deadline` passes.
+    fn await_replies(&mut self, deadline: Instant) {
+        while self.reply_ttls.len() < self.addresses.len() && Instant::now() < deadline {
+            wait_until_readable(&self.socket, deadline);
+            self.read_queued_replies();
+        }
+    }
+
+    fn read_queued_replies(&mut self) {
         let mut buffer = [0; 128];
-        while let Ok(length) = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
+        while let Ok(length) = recv(self.socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
             let Some(&source) = buffer[IPV4_SOURCE_OFFSET..].first_chunk::<4>() else {
                 continue;
             };
             let source = IpAddr::from(source);
-            if addresses.contains(&source) && is_matching_echo_reply(source, &buffer[..length], id)
+            if self.addresses.contains(&source)
+                && is_matching_echo_reply(source, &buffer[..length], self.echo)
             {
-                ttls.insert(source, buffer[IPV4_TTL_OFFSET]);
+                self.reply_ttls.insert(source, buffer[IPV4_TTL_OFFSET]);
             }
-        }
-    };
-
-    for _ in 0..2 {
-        for &destination in addresses {
-            if !ttls.contains_key(&destination) {
-                let packet = build_echo_request(destination, 0, id);
-                let address = SocketAddr::new(destination, 0);
-                let address = SockaddrStorage::from(address);
-                // Treat a packet that cannot be sent as lost.
-                let _ = sendto(socket.as_raw_fd(), &packet, &address, MsgFlags::empty());
-            }
-            // Read replies while sending: the socket's buffer is too small for the replies of a
-            // large fabric.
-            collect_replies(&mut ttls);
-        }
-
-        let deadline = Instant::now() + timeout / 2;
-        while ttls.len() < addresses.len() && Instant::now() < deadline {
-            wait_until_readable(&socket, deadline);
-            collect_replies(&mut ttls);
         }
     }
-
-    Ok(ttls)
 }
 
 /// Waits until `socket` is readable or `deadline` passes, with a timeout of at least 1 ms.
@@ -238,34 +273,43 @@ struct EchoIdAndSeq {
     sequence: u16,
 }
 
-fn wrap_echo_id_and_seq(id: u16, sequence: u16) -> EchoIdAndSeq {
-    EchoIdAndSeq { id, sequence }
+impl EchoIdAndSeq {
+    fn new(id: u16, sequence: u16) -> Self {
+        Self { id, sequence }
+    }
 }
 
 fn ping_once(
     source: Option<IpAddr>,
     destination: IpAddr,
     size: usize,
-    id: EchoIdAndSeq,
+    echo: EchoIdAndSeq,
 ) -> nix::Result<()> {
-    let socket = open_icmp_socket(source, destination, false)?;
-    let packet = build_echo_request(destination, size, id);
+    let socket = open_icmp_socket(source, destination, Fragmentation::Allowed)?;
+    let packet = build_echo_request(destination, size, echo);
     send(socket.as_raw_fd(), &packet, MsgFlags::empty())?;
-    wait_for_matching_packet(&socket, REPLY_TIMEOUT, |packet| {
-        is_matching_echo_reply(destination, packet, id).then_some(())
+    wait_for_matching_packet(&socket, REPLY_TIMEOUT, |reply| {
+        is_matching_echo_reply(destination, reply, echo).then_some(())
     })
 }
 
-/// Opens a raw ICMP socket that is connected to `destination`. With `dont_fragment`, neither the
-/// kernel nor routers may fragment its packets.
+/// Whether the kernel and routers may fragment a socket's packets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fragmentation {
+    Allowed,
+    Forbidden,
+}
+
+/// Opens a raw ICMP socket that is connected to `destination`. Without a `source`, the kernel
+/// chooses the local address.
 fn open_icmp_socket(
     source: Option<IpAddr>,
     destination: IpAddr,
-    dont_fragment: bool,
+    fragmentation: Fragmentation,
 ) -> nix::Result<OwnedFd> {
     let (family, protocol) = icmp_family_and_protocol(destination);
     let socket = socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
-    if dont_fragment {
+    if fragmentation == Fragmentation::Forbidden {
         set_dont_fragment(&socket, destination)?;
     }
     if let Some(source) = source {
@@ -389,7 +433,26 @@ pub fn probe_tunnel_for_icmp_error(
     let (family, icmp) = icmp_family_and_protocol(destination);
     let icmp_socket = socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, icmp).ok()?;
 
-    // Open the sending socket: UDP for VXLAN and Geneve, raw IP for GRE.
+    let sender = open_tunnel_sender(encap, family)?;
+
+    let header = build_encap_header(encap);
+    let probe = [&header[..], &DROPPED_PAYLOAD].concat();
+    let peer = SockaddrStorage::from(SocketAddr::new(destination, encap.port.unwrap_or(0)));
+    let parse_error =
+        |packet: &[u8]| parse_tunnel_probe_icmp_error(packet, destination, encap.port, &header);
+
+    (0..tries).find_map(|_| {
+        sendto(sender.as_raw_fd(), &probe, &peer, MsgFlags::MSG_DONTWAIT).ok()?;
+        wait_for_matching_packet(&icmp_socket, REPLY_TIMEOUT / 2, parse_error).ok()
+    })
+}
+
+/// The payload of a tunnel probe, which the peer drops.
+const DROPPED_PAYLOAD: [u8; 60] = [0; 60];
+
+/// Opens a socket that sends from the tunnel's local address, if it has one. VXLAN and Geneve have
+/// a port and use UDP. GRE has no port, and uses raw IP.
+fn open_tunnel_sender(encap: &TunnelEncapParams, family: AddressFamily) -> Option<OwnedFd> {
     let (kind, protocol) = match encap.port {
         Some(_) => (libc::SOCK_DGRAM, libc::IPPROTO_UDP),
         None => (libc::SOCK_RAW, libc::IPPROTO_GRE),
@@ -398,23 +461,13 @@ pub fn probe_tunnel_for_icmp_error(
     // GRE.
     #[allow(unsafe_code)]
     let fd = unsafe { libc::socket(family as i32, kind | libc::SOCK_CLOEXEC, protocol) };
-    let _fd_guard = crate::netns::raw_fd_to_owned(Errno::result(fd).ok()?);
-    let address = |ip, port| SockaddrStorage::from(SocketAddr::new(ip, port));
+    let sender = crate::netns::raw_fd_to_owned(Errno::result(fd).ok()?);
+
     if let Some(local) = encap.local {
-        bind(fd, &address(local, 0)).ok()?;
+        let local = SockaddrStorage::from(SocketAddr::new(local, 0));
+        bind(sender.as_raw_fd(), &local).ok()?;
     }
-
-    let header = build_encap_header(encap);
-    let peer = address(destination, encap.port.unwrap_or(0));
-    let packet = [&header[..], &[0; 60]].concat();
-
-    (0..tries).find_map(|_| {
-        sendto(fd, &packet, &peer, MsgFlags::MSG_DONTWAIT).ok()?;
-        wait_for_matching_packet(&icmp_socket, REPLY_TIMEOUT / 2, |packet| {
-            parse_tunnel_probe_icmp_error(packet, destination, encap.port, &header)
-        })
-        .ok()
-    })
+    Some(sender)
 }
 
 /// Builds the encapsulation header for GRE (RFC 2890), VXLAN (RFC 7348) or Geneve (RFC 8926).
@@ -543,6 +596,7 @@ pub enum TcpProbeResult {
 /// first SYN after one second.
 pub const TCP_PROBE_SYN_COUNT: u64 = 2;
 
+/// Opens a TCP connection to `destination`, and closes it at once.
 pub fn probe_tcp_port(destination: SocketAddr) -> TcpProbeResult {
     match TcpStream::connect_timeout(&destination, REPLY_TIMEOUT * 3) {
         Ok(_) => TcpProbeResult::Accepted,
@@ -554,8 +608,8 @@ pub fn probe_tcp_port(destination: SocketAddr) -> TcpProbeResult {
 #[cfg(test)]
 mod tests {
     use super::{
-        TcpProbeResult, build_echo_request, is_matching_echo_reply, probe_tcp_port,
-        wrap_echo_id_and_seq,
+        EchoIdAndSeq, ICMP_UNREACHABLE, IPV4_HEADER_BYTES, TcpProbeResult, build_echo_request,
+        is_matching_echo_reply, probe_tcp_port,
     };
     use std::net::{Ipv4Addr, TcpListener};
 
@@ -574,7 +628,7 @@ mod tests {
         let packet = build_echo_request(
             Ipv4Addr::LOCALHOST.into(),
             2,
-            wrap_echo_id_and_seq(0xfff0, 0x1234),
+            EchoIdAndSeq::new(0xfff0, 0x1234),
         );
 
         let words = packet
@@ -588,18 +642,20 @@ mod tests {
     #[test]
     fn only_the_answer_counts() {
         let source = Ipv4Addr::LOCALHOST.into();
-        let mut packet = vec![0x45; 20];
+        let echo = EchoIdAndSeq::new(7, 1);
+        let next_echo = EchoIdAndSeq::new(7, 2);
+        // An IPv4 header, and an echo reply with id 7 and sequence number 1.
+        let mut packet = vec![0x45; IPV4_HEADER_BYTES];
         packet.extend([0, 0, 0, 0, 0, 7, 0, 1]);
         assert!(
-            is_matching_echo_reply(source, &packet, wrap_echo_id_and_seq(7, 1))
-                && !is_matching_echo_reply(source, &packet, wrap_echo_id_and_seq(7, 2))
+            is_matching_echo_reply(source, &packet, echo)
+                && !is_matching_echo_reply(source, &packet, next_echo)
         );
 
-        // Turn the echo reply into a "destination unreachable" error.
-        packet[20] = 3;
+        packet[IPV4_HEADER_BYTES] = ICMP_UNREACHABLE;
         assert!(
-            !is_matching_echo_reply(source, &packet, wrap_echo_id_and_seq(7, 1))
-                && !is_matching_echo_reply(source, &[], wrap_echo_id_and_seq(7, 1))
+            !is_matching_echo_reply(source, &packet, echo)
+                && !is_matching_echo_reply(source, &[], echo)
         );
     }
 
@@ -624,7 +680,7 @@ mod tests {
         assert!((0..error.len()).all(|length| parse(&error[..length]).is_none()));
 
         // Change the quoted GRE key.
-        error[55] = 8;
+        *error.last_mut().unwrap() = 8;
         assert_eq!(parse(&error), None);
     }
 

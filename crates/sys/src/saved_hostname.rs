@@ -1,6 +1,6 @@
-//! Saves the name under which this host appears in the store. The name is the target of the
-//! symbolic link `host` in the state directory, so it stays the same when the kernel's hostname
-//! changes.
+//! Saves the name under which this host appears in the store, netpipe's database. The name is the
+//! target of the symbolic link `host` in the state directory, so it stays the same when the
+//! kernel's hostname changes. A symbolic link is created atomically, and only by the first process.
 
 use std::io::{ErrorKind, Result};
 use std::os::unix::fs::symlink;
@@ -10,10 +10,13 @@ const SYMLINK_NAME: &str = "host";
 
 /// Returns the saved hostname, or `None` if it is missing or invalid.
 pub fn read(state_dir: &Path) -> Option<String> {
-    let text = std::fs::read_link(state_dir.join(SYMLINK_NAME)).ok()?;
-    let is_allowed = |c: char| c.is_ascii_graphic() && c != '/';
-    let text = text.to_str().filter(|text| text.chars().all(is_allowed));
-    text.map(str::to_owned)
+    let target = std::fs::read_link(state_dir.join(SYMLINK_NAME)).ok()?;
+    let name = target.to_str()?;
+    is_valid_hostname(name).then(|| name.to_owned())
+}
+
+fn is_valid_hostname(name: &str) -> bool {
+    name.chars().all(|c| c.is_ascii_graphic() && c != '/')
 }
 
 /// Saves the hostname, unless a name is already saved.
@@ -38,7 +41,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_name_is_not_taken_for_one() {
+    fn a_link_to_a_path_is_not_a_hostname() {
         let dir = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("/etc", dir.path().join(SYMLINK_NAME)).unwrap();
         assert_eq!(read(dir.path()), None);

@@ -1,6 +1,8 @@
-//! Tests a layer 2 segment by sending frames from its bridge ports: checks for broadcast loops, and
-//! whether any host replies to ARP. An outlet is a link and VLAN tag on which a probe is sent, and
-//! a tap is a socket that watches a link's other broadcasts.
+//! Tests a layer 2 segment by sending frames from its bridge ports: `probe_for_broadcast_loop`
+//! checks for loops, and `probe_for_arp_reply` whether any host replies to ARP.
+//!
+//! An *outlet* is a link and VLAN tag on which a probe is sent. A *tap* is a socket that watches a
+//! link's other broadcasts for a *storm*, the flood of circulating frames that a loop causes.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +20,7 @@ use crate::link::Link;
 use crate::process::close_sockets_in_background;
 use crate::signal::Interrupt;
 use crate::socket::bpf_instruction;
-use netpipe_spec::{VlanId, VlanProtocol};
+use netpipe_spec::{Mac, VlanId, VlanProtocol};
 
 /// The EtherType for local experiments (IEEE 802-2014, section 9.2.3), which every receiver
 /// ignores.
@@ -43,8 +45,23 @@ const NEAREST_BRIDGE_GROUP_MAC: [u8; 6] = [1, 0x80, 0xc2, 0, 0, 0x0e];
 const MACS_BYTES: usize = 12;
 const VLAN_TAG_BYTES: usize = 4;
 const MIN_FRAME_BYTES: usize = 60;
+const BROADCAST_MAC: [u8; 6] = [0xff; 6];
 
-/// The link on which a probe frame is sent, and the frame's VLAN tag.
+/// How much of each frame the sockets receive: a minimal frame with a VLAN tag.
+const CAPTURE_BYTES: usize = MIN_FRAME_BYTES + VLAN_TAG_BYTES;
+
+/// The interface index with which a packet socket receives on every link.
+const EVERY_LINK: u32 = 0;
+
+type Outlet<'a> = ProbeLinkAndVlanTag<'a>;
+
+/// A position in the list of outlets.
+type OutletIndex = usize;
+
+/// A link's interface index, as a packet socket reports it.
+type LinkIndex = usize;
+
+/// An outlet: the link on which a probe frame is sent, and the frame's VLAN tag.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ProbeLinkAndVlanTag<'a> {
     pub link: &'a Link,
@@ -67,23 +84,25 @@ impl ProbeLinkAndVlanTag<'_> {
     }
 }
 
-/// Checks for a layer 2 loop by sending a broadcast from each of `outlets` (a link and VLAN tag).
-/// Returns the index of an outlet whose frame comes back twice, or whose link is in a broadcast
-/// storm. One return is not a loop, because two VLANs may be bridged somewhere. `expects_storm`
-/// allows a longer wait on a busy segment. Returns `None` if no loop is found or the sockets cannot
-/// be opened.
+/// Checks for a layer 2 loop by sending a broadcast from each of `outlets`. Finds an outlet whose
+/// frame comes back twice, or whose link is in a broadcast storm. One return is not a loop, because
+/// two VLANs may be bridged somewhere. `expects_storm` allows a longer wait on a busy segment.
+/// Returns `None` if no loop is found or the sockets cannot be opened.
 pub fn probe_for_broadcast_loop(
-    outlets: &[ProbeLinkAndVlanTag<'_>],
+    outlets: &[Outlet<'_>],
     expects_storm: bool,
     interrupt: &Interrupt,
-) -> Option<usize> {
+) -> Option<OutletIndex> {
     let mut taps = open_storm_taps(outlets)?;
     let probe = LoopProbe {
         outlets,
-        // Link 0 receives on every link.
-        socket: open_filtered_packet_socket(0, EXPERIMENTAL_ETHERTYPE, FrameFilter::Ethertype)?,
+        socket: open_filtered_packet_socket(
+            EVERY_LINK,
+            EXPERIMENTAL_ETHERTYPE,
+            FrameFilter::Ethertype,
+        )?,
         token: crate::dhcp::random_xid().to_be_bytes(),
-        seen: RefCell::default(),
+        returned_frames: RefCell::default(),
         interrupt,
     };
 
@@ -96,10 +115,11 @@ pub fn probe_for_broadcast_loop(
     looping_outlet
 }
 
-/// Opens sockets that watch the four links with the highest indexes for a storm: the newest links
-/// are the most likely to have closed a loop. Returns `None` if there are no outlets, or a socket
-/// cannot be opened.
-fn open_storm_taps(outlets: &[ProbeLinkAndVlanTag<'_>]) -> Option<Vec<OwnedFd>> {
+/// Opens taps on the links with the highest indexes: the newest links are the most likely to have
+/// closed a loop. Returns `None` if there are no outlets, or a socket cannot be opened.
+fn open_storm_taps(outlets: &[Outlet<'_>]) -> Option<Vec<OwnedFd>> {
+    const MAX_TAPS: usize = 4;
+
     let links = BTreeSet::from_iter(outlets.iter().map(|outlet| outlet.link.index));
     if links.is_empty() {
         return None;
@@ -108,135 +128,183 @@ fn open_storm_taps(outlets: &[ProbeLinkAndVlanTag<'_>]) -> Option<Vec<OwnedFd>> 
     let open_tap = |link: &u32| {
         open_filtered_packet_socket(*link, EXPERIMENTAL_ETHERTYPE, FrameFilter::OtherMulticast)
     };
-    links.iter().rev().take(4).map(open_tap).collect()
+    links.iter().rev().take(MAX_TAPS).map(open_tap).collect()
 }
 
-/// The state of one check for a layer 2 loop, which sends broadcasts from each outlet (a link and
-/// VLAN tag) and watches for their return. Each frame carries `token`, its round number and its
-/// outlet's index. The methods that find a loop return that index.
+/// What distinguishes the frames of one `LoopProbe`. In a frame, it follows the probe's token.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct FrameId {
+    round: u8,
+    outlet_index: u16,
+}
+
+impl FrameId {
+    fn to_bytes(self) -> [u8; 3] {
+        let [high, low] = self.outlet_index.to_be_bytes();
+        [self.round, high, low]
+    }
+
+    fn from_bytes([round, high, low]: [u8; 3]) -> Self {
+        Self {
+            round,
+            outlet_index: u16::from_be_bytes([high, low]),
+        }
+    }
+}
+
+/// One check for a layer 2 loop, which sends broadcasts from each outlet and watches for their
+/// return. The methods that find a loop return the looping outlet.
 struct LoopProbe<'a> {
-    outlets: &'a [ProbeLinkAndVlanTag<'a>],
+    outlets: &'a [Outlet<'a>],
     socket: OwnedFd,
     /// Random bytes that identify this probe's frames.
     token: [u8; 4],
-    /// The probe frames that have come back on the link that sent them, each as its round number
-    /// and its index in `outlets`.
-    seen: RefCell<BTreeSet<(u8, usize)>>,
+    /// The frames that have come back on the link that sent them.
+    returned_frames: RefCell<BTreeSet<FrameId>>,
     interrupt: &'a Interrupt,
 }
 
 impl LoopProbe<'_> {
-    fn run_rounds(&self) -> Option<usize> {
-        (0..)
-            .zip(PROBE_ROUND_TIMEOUTS)
-            .find_map(|(round, timeout)| {
-                self.send_broadcasts(round)?;
-                self.wait_for_loop(timeout)
-            })
+    fn run_rounds(&self) -> Option<OutletIndex> {
+        for (round, timeout) in (0..).zip(PROBE_ROUND_TIMEOUTS) {
+            let has_sent_all = self.send_broadcasts(round);
+            if has_sent_all && let Some(outlet_index) = self.wait_for_loop(timeout) {
+                return Some(outlet_index);
+            }
+        }
+        None
     }
 
-    /// Sends one probe broadcast on each link and VLAN in `outlets`. Stops and returns `None` at a
-    /// link that has no MAC.
-    fn send_broadcasts(&self, round: u8) -> Option<()> {
+    /// Sends one broadcast from each outlet. Stops and returns `false` at a link that has no MAC.
+    fn send_broadcasts(&self, round: u8) -> bool {
         for (outlet_index, outlet) in (0..=u16::MAX).zip(self.outlets) {
-            let source_mac = outlet.link.mac?.0;
-            let ethertype = EXPERIMENTAL_ETHERTYPE.to_be_bytes();
-            let mut frame = [
-                &[0xff; 6][..],
-                &source_mac,
-                &ethertype,
-                &self.token,
-                &[round],
-            ]
-            .concat();
-            frame.extend(outlet_index.to_be_bytes());
-            frame.resize(MIN_FRAME_BYTES, 0);
+            let Some(Mac(source_mac)) = outlet.link.mac else {
+                return false;
+            };
+            let frame = self.build_frame(
+                source_mac,
+                FrameId {
+                    round,
+                    outlet_index,
+                },
+            );
             outlet.send_frame(&self.socket, frame);
         }
-        Some(())
+        true
     }
 
-    fn wait_for_loop(&self, timeout: Duration) -> Option<usize> {
+    fn build_frame(&self, source_mac: [u8; 6], id: FrameId) -> Vec<u8> {
+        let mut frame = BROADCAST_MAC.to_vec();
+        frame.extend(source_mac);
+        frame.extend(EXPERIMENTAL_ETHERTYPE.to_be_bytes());
+        frame.extend(self.token);
+        frame.extend(id.to_bytes());
+        frame.resize(MIN_FRAME_BYTES, 0);
+        frame
+    }
+
+    /// Returns the id of `frame` if it is one of this probe's.
+    fn parse_frame_id(&self, frame: &[u8]) -> Option<FrameId> {
+        let token_offset = frame
+            .windows(self.token.len())
+            .position(|bytes| bytes == self.token)?;
+        let after_token = &frame[token_offset + self.token.len()..];
+        Some(FrameId::from_bytes(*after_token.first_chunk()?))
+    }
+
+    fn wait_for_loop(&self, timeout: Duration) -> Option<OutletIndex> {
         wait_for_matching_frame(&self.socket, timeout, self.interrupt, |frame, link| {
             self.record_frame(frame, link)
         })
     }
 
     /// Records a probe frame that has come back on the link that sent it. A second return of the
-    /// same frame means a loop, and the result is then the sender's index in `outlets`.
-    fn record_frame(&self, frame: &[u8], link: usize) -> Option<usize> {
-        let token_offset = frame
-            .windows(self.token.len())
-            .position(|bytes| bytes == self.token)?;
-        let [round, high, low] = *frame[token_offset + self.token.len()..].first_chunk()?;
-        let outlet_index = usize::from(u16::from_be_bytes([high, low]));
-        if self.outlets.get(outlet_index)?.link.index as usize != link {
+    /// same frame means a loop.
+    fn record_frame(&self, frame: &[u8], link: LinkIndex) -> Option<OutletIndex> {
+        let id = self.parse_frame_id(frame)?;
+        let outlet_index = OutletIndex::from(id.outlet_index);
+        if self.outlets.get(outlet_index)?.link.index as LinkIndex != link {
             return None;
         }
 
-        let is_first_sighting = self.seen.borrow_mut().insert((round, outlet_index));
-        (!is_first_sighting).then_some(outlet_index)
+        let is_first_return = self.returned_frames.borrow_mut().insert(id);
+        (!is_first_return).then_some(outlet_index)
     }
 
     /// Looks for a loop whose broadcast storm has delayed or dropped the probe's frames.
-    fn find_loop_hidden_by_storm(&self, taps: &[OwnedFd], expects_storm: bool) -> Option<usize> {
-        let is_busy =
-            |tap| (0..STORM_THRESHOLD_FRAMES).all(|_| nix::unistd::read(tap, &mut [0]).is_ok());
-        let was_seen = !self.seen.borrow().is_empty();
-        let should_wait = was_seen || (expects_storm && taps.iter().any(is_busy));
-        let late_outlet = if should_wait {
-            self.wait_for_loop(LATE_PROBE_TIMEOUT)
-        } else {
-            None
-        };
-
-        // A storm counts as a loop only if none of the probe's frames returned during the rounds.
-        let storm_link = taps.iter().find_map(sniff_for_link_with_broadcast_storm);
-        if was_seen || late_outlet.is_some() {
-            return late_outlet;
+    fn find_loop_hidden_by_storm(
+        &self,
+        taps: &[OwnedFd],
+        expects_storm: bool,
+    ) -> Option<OutletIndex> {
+        // If frames do come back, only a second return counts as a loop, and a storm does not.
+        let has_any_frame_returned = !self.returned_frames.borrow().is_empty();
+        if has_any_frame_returned {
+            return self.wait_for_loop(LATE_PROBE_TIMEOUT);
         }
+
+        // On a busy segment, the frames may still be in the queues.
+        let may_be_delayed = expects_storm && taps.iter().any(try_read_storm_threshold);
+        if may_be_delayed && let Some(outlet_index) = self.wait_for_loop(LATE_PROBE_TIMEOUT) {
+            return Some(outlet_index);
+        }
+
+        let storm_link = taps.iter().find_map(sniff_for_link_with_broadcast_storm)?;
         self.outlets
             .iter()
-            .position(|outlet| Some(outlet.link.index as usize) == storm_link)
+            .position(|outlet| outlet.link.index as LinkIndex == storm_link)
     }
 }
 
-/// Returns the index of a link on which the same broadcast has passed in both directions. This
-/// reveals a storm even if its full queues drop the probes.
-fn sniff_for_link_with_broadcast_storm(tap: &OwnedFd) -> Option<usize> {
-    let mut seen = BTreeMap::new();
-    let mut frame = [0; 64];
-    for _ in 0..1000 {
-        frame.fill(0);
+/// Consumes up to `STORM_THRESHOLD_FRAMES` queued frames, and returns whether there were that many.
+fn try_read_storm_threshold(tap: &OwnedFd) -> bool {
+    (0..STORM_THRESHOLD_FRAMES).all(|_| nix::unistd::read(tap, &mut [0]).is_ok())
+}
+
+/// Returns the tap's link if the same broadcast has passed it in both directions. This reveals a
+/// storm even if its full queues drop the probes.
+fn sniff_for_link_with_broadcast_storm(tap: &OwnedFd) -> Option<LinkIndex> {
+    const MAX_SNIFFED_FRAMES: usize = 1000;
+
+    let mut was_outgoing_by_frame = BTreeMap::new();
+    for _ in 0..MAX_SNIFFED_FRAMES {
+        let mut frame = [0; CAPTURE_BYTES];
         let (_, link_address) = recvfrom::<LinkAddr>(tap.as_raw_fd(), &mut frame).ok()?;
         let link_address = link_address?;
 
         // Compare frames without their VLAN tag, which only an outgoing frame may still have.
-        let ethertype = u16::from_be_bytes([frame[MACS_BYTES], frame[MACS_BYTES + 1]]);
-        let tag_bytes = VlanProtocol::from_ethertype(ethertype).map_or(0, |_| VLAN_TAG_BYTES);
-        let untagged = [
-            &frame[..MACS_BYTES],
-            &frame[MACS_BYTES + tag_bytes..MIN_FRAME_BYTES + tag_bytes],
-        ]
-        .concat();
-
         let is_outgoing = link_address.pkttype() == libc::PACKET_OUTGOING;
-        let was_outgoing = seen.insert(untagged, is_outgoing);
-        if was_outgoing == Some(!is_outgoing) {
+        if let Some(was_outgoing) =
+            was_outgoing_by_frame.insert(strip_vlan_tag(&frame), is_outgoing)
+            && was_outgoing != is_outgoing
+        {
             return Some(link_address.ifindex());
         }
     }
     None
 }
 
+/// Returns the first `MIN_FRAME_BYTES` of the frame as it would be without a VLAN tag.
+fn strip_vlan_tag(frame: &[u8; CAPTURE_BYTES]) -> Vec<u8> {
+    let mut untagged = frame.to_vec();
+    let ethertype = u16::from_be_bytes([frame[MACS_BYTES], frame[MACS_BYTES + 1]]);
+    if VlanProtocol::from_ethertype(ethertype).is_some() {
+        untagged.drain(MACS_BYTES..MACS_BYTES + VLAN_TAG_BYTES);
+    }
+    untagged.truncate(MIN_FRAME_BYTES);
+    untagged
+}
+
 /// Sends an ARP probe for each address in `probes`, which must all use the same link, and returns
-/// whether any gets a reply. The probe for `host` goes to a MAC that bridges do not forward, so it
-/// reaches only the directly connected machine. Linux there replies by default for any of its
-/// addresses. Returns `None` if there are no probes, the link has no MAC, or the socket cannot be
-/// opened.
+/// whether any gets a reply. Returns `None` if there are no probes, the link has no MAC, or the
+/// socket cannot be opened.
+///
+/// `peer_host_ip` marks the address in `probes` that belongs to the machine at the link's other end.
+/// Its probe goes to a MAC that bridges do not forward, so it reaches only that machine. Linux
+/// there replies by default for any of its addresses.
 pub fn probe_for_arp_reply(
-    probes: &[(ProbeLinkAndVlanTag<'_>, Ipv4Addr)],
-    host: Option<Ipv4Addr>,
+    probes: &[(Outlet<'_>, Ipv4Addr)],
+    peer_host_ip: Option<Ipv4Addr>,
     interrupt: &Interrupt,
 ) -> Option<bool> {
     let (first_outlet, _) = probes.first()?;
@@ -252,7 +320,7 @@ pub fn probe_for_arp_reply(
     let has_reply = PROBE_ROUND_TIMEOUTS.into_iter().any(|timeout| {
         for (outlet, ip) in probes {
             let mut frame = build_arp_request(source_mac, *ip, Ipv4Addr::UNSPECIFIED);
-            if host == Some(*ip) {
+            if peer_host_ip == Some(*ip) {
                 frame[..6].copy_from_slice(&NEAREST_BRIDGE_GROUP_MAC);
             }
             outlet.send_frame(&socket, frame);
@@ -273,25 +341,31 @@ enum FrameFilter {
     OtherMulticast,
 }
 
-/// Opens a packet socket with a BPF filter. Depending on `frames`, it receives either the frames of
-/// `ethertype`, or the broadcasts and multicasts of other types. Link 0 means every link. The
-/// socket uses `ETH_P_ALL`, because only then does it see a port's frames before the bridge
-/// consumes them.
+/// Opens a packet socket that receives the `frames` of `link`. The socket uses `ETH_P_ALL`, because
+/// only then does it see a port's frames before the bridge consumes them.
 fn open_filtered_packet_socket(link: u32, ethertype: u16, frames: FrameFilter) -> Option<OwnedFd> {
-    let wants_ethertype = frames == FrameFilter::Ethertype;
-    let capture_length = |is_accepted| if is_accepted { 64 } else { 0 };
+    // A filter returns how many bytes of the frame to keep.
+    const ACCEPT: u32 = CAPTURE_BYTES as u32;
+    const DROP: u32 = 0;
+    const UNTAGGED_ETHERTYPE_OFFSET: u32 = MACS_BYTES as u32;
+    const TAGGED_ETHERTYPE_OFFSET: u32 = (MACS_BYTES + VLAN_TAG_BYTES) as u32;
+
+    let (ethertype_verdict, other_multicast_verdict) = match frames {
+        FrameFilter::Ethertype => (ACCEPT, DROP),
+        FrameFilter::OtherMulticast => (DROP, ACCEPT),
+    };
     let mut filter = [
         // Compare the EtherType of an untagged frame, and then that of a tagged frame.
-        bpf_instruction(BPF_LD | BPF_H | BPF_ABS, 12, 0, 0),
+        bpf_instruction(BPF_LD | BPF_H | BPF_ABS, UNTAGGED_ETHERTYPE_OFFSET, 0, 0),
         bpf_instruction(BPF_JMP | BPF_JEQ, ethertype.into(), 2, 0),
-        bpf_instruction(BPF_LD | BPF_H | BPF_ABS, 16, 0, 0),
+        bpf_instruction(BPF_LD | BPF_H | BPF_ABS, TAGGED_ETHERTYPE_OFFSET, 0, 0),
         bpf_instruction(BPF_JMP | BPF_JEQ, ethertype.into(), 0, 1),
-        bpf_instruction(BPF_RET, capture_length(wants_ethertype), 0, 0),
+        bpf_instruction(BPF_RET, ethertype_verdict, 0, 0),
         // For other EtherTypes, test the multicast bit of the destination MAC.
         bpf_instruction(BPF_LD | BPF_B | BPF_ABS, 0, 0, 0),
         bpf_instruction(BPF_JMP | BPF_JSET, 1, 0, 1),
-        bpf_instruction(BPF_RET, capture_length(!wants_ethertype), 0, 0),
-        bpf_instruction(BPF_RET, 0, 0, 0),
+        bpf_instruction(BPF_RET, other_multicast_verdict, 0, 0),
+        bpf_instruction(BPF_RET, DROP, 0, 0),
     ];
     open_packet_socket(link, ETH_P_ALL, Some(&mut filter)).ok()
 }
@@ -302,10 +376,10 @@ fn wait_for_matching_frame<T>(
     socket: &OwnedFd,
     timeout: Duration,
     interrupt: &Interrupt,
-    matcher: impl Fn(&[u8], usize) -> Option<T>,
+    matcher: impl Fn(&[u8], LinkIndex) -> Option<T>,
 ) -> Option<T> {
     let deadline = Instant::now() + timeout;
-    let mut frame = [0; 64];
+    let mut frame = [0; CAPTURE_BYTES];
     while Instant::now() < deadline && interrupt.fail_if_interrupted().is_ok() {
         match recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut frame) {
             Ok((length, Some(source)))

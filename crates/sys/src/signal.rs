@@ -19,7 +19,10 @@ use netpipe_base::{Error, Result, ResultExt};
 
 const TERMINATION_SIGNALS: [Signal; 3] = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP];
 
-static RECEIVED_SIGNAL: AtomicI32 = AtomicI32::new(0);
+/// The number of the last signal that has arrived, or `NO_SIGNAL`.
+static RECEIVED_SIGNAL: AtomicI32 = AtomicI32::new(NO_SIGNAL);
+
+const NO_SIGNAL: c_int = 0;
 
 /// The socket that the signal handler writes to, to wake threads that wait on
 /// [`Interrupt::wakeup_socket`]. It is never closed.
@@ -30,41 +33,8 @@ static WAKEUP_FD: AtomicI32 = AtomicI32::new(-1);
 /// `Interrupt::default()` never reports a signal.
 #[derive(Debug, Clone, Default)]
 pub struct Interrupt {
+    /// The wakeup socket; `None` if this `Interrupt` has no signal handlers.
     stream: Option<Arc<UnixStream>>,
-}
-
-/// Paces a polling loop, for conditions that no event reports:
-/// `while !is_done() && timer.sleep_before_retry()? {}`.
-#[derive(Debug)]
-pub struct InterruptibleRetryTimer {
-    interrupt: Interrupt,
-    deadline: Instant,
-    interval: Duration,
-}
-
-impl InterruptibleRetryTimer {
-    /// Sleeps until the next attempt is due, and returns true. Returns false immediately if the
-    /// deadline has passed. Fails if a signal arrives before or during the sleep.
-    pub fn sleep_before_retry(&self) -> Result<bool> {
-        match self.deadline.checked_duration_since(Instant::now()) {
-            Some(remaining) => self
-                .interrupt
-                .sleep_for(self.interval.min(remaining))
-                .map(|()| true),
-            None => Ok(false),
-        }
-    }
-}
-
-/// Installs [`record_signal_and_wake`] as the handler for `signal`.
-fn install_signal_handler(signal: Signal) -> Result<()> {
-    let handler = SigHandler::Handler(record_signal_and_wake);
-    let action = SigAction::new(handler, SaFlags::SA_RESTART, SigSet::empty());
-    // SAFETY: the handler calls only async-signal-safe functions (signal-safety(7)).
-    #[allow(unsafe_code)]
-    unsafe { sigaction(signal, &action) }
-        .or_fail_with(|| format!("cannot handle signal {signal}"))?;
-    Ok(())
 }
 
 impl Interrupt {
@@ -102,16 +72,16 @@ impl Interrupt {
         Ok(())
     }
 
-    fn received_signal(&self) -> c_int {
-        self.stream
-            .as_ref()
-            .map_or(0, |_| RECEIVED_SIGNAL.load(Ordering::SeqCst))
+    fn received_signal(&self) -> Option<c_int> {
+        let has_handlers = self.stream.is_some();
+        let signal = RECEIVED_SIGNAL.load(Ordering::SeqCst);
+        (has_handlers && signal != NO_SIGNAL).then_some(signal)
     }
 
     pub fn fail_if_interrupted(&self) -> Result<()> {
         match self.received_signal() {
-            0 => Ok(()),
-            signal => Err(Error::interrupted(signal)),
+            None => Ok(()),
+            Some(signal) => Err(Error::interrupted(signal)),
         }
     }
 
@@ -149,14 +119,22 @@ impl Interrupt {
             }
 
             let timeout = PollTimeout::try_from(remaining).unwrap_or(PollTimeout::MAX);
-            match poll(&mut fds, timeout) {
-                Ok(0) if remaining.is_zero() => return Ok(false),
-                Ok(_) if fds[0].any().unwrap_or(false) => return Ok(true),
-                // The wakeup byte may be left over from a signal that has been cleared, so discard
-                // it.
-                Ok(1..) if self.fail_if_interrupted().is_ok() => self.drain_wakeup_socket(),
-                Ok(_) | Err(Errno::EINTR) => {}
+            let ready_count = match poll(&mut fds, timeout) {
+                Ok(count) => count,
+                Err(Errno::EINTR) => continue,
                 Err(errno) => return Err(Error::failed("cannot wait").with_cause(errno)),
+            };
+            if ready_count == 0 && remaining.is_zero() {
+                return Ok(false);
+            }
+            let is_fd_ready = fds[0].any().unwrap_or(false);
+            if is_fd_ready {
+                return Ok(true);
+            }
+
+            // A wakeup byte without a signal is left over from a signal that has been cleared.
+            if ready_count > 0 && self.received_signal().is_none() {
+                self.drain_wakeup_socket();
             }
         }
     }
@@ -200,9 +178,9 @@ impl Interrupt {
     /// interrupted.
     pub fn clear_received_signal(&self) {
         if self.wakeup_socket().is_some() {
-            RECEIVED_SIGNAL.store(0, Ordering::SeqCst);
+            RECEIVED_SIGNAL.store(NO_SIGNAL, Ordering::SeqCst);
             self.drain_wakeup_socket();
-            if RECEIVED_SIGNAL.load(Ordering::SeqCst) != 0 {
+            if RECEIVED_SIGNAL.load(Ordering::SeqCst) != NO_SIGNAL {
                 // A new signal arrived while the socket was being drained. Send its wakeup byte
                 // again, in case that was drained too.
                 send_wakeup_byte();
@@ -216,6 +194,40 @@ impl Interrupt {
             while matches!(stream.read(&mut buffer), Ok(1..)) {}
         }
     }
+}
+
+/// Paces a polling loop, for conditions that no event reports:
+/// `while !is_done() && timer.sleep_before_retry()? {}`.
+#[derive(Debug)]
+pub struct InterruptibleRetryTimer {
+    interrupt: Interrupt,
+    deadline: Instant,
+    interval: Duration,
+}
+
+impl InterruptibleRetryTimer {
+    /// Sleeps until the next attempt is due, and returns true. Returns false immediately if the
+    /// deadline has passed. Fails if a signal arrives before or during the sleep.
+    pub fn sleep_before_retry(&self) -> Result<bool> {
+        match self.deadline.checked_duration_since(Instant::now()) {
+            Some(remaining) => self
+                .interrupt
+                .sleep_for(self.interval.min(remaining))
+                .map(|()| true),
+            None => Ok(false),
+        }
+    }
+}
+
+/// Installs [`record_signal_and_wake`] as the handler for `signal`.
+fn install_signal_handler(signal: Signal) -> Result<()> {
+    let handler = SigHandler::Handler(record_signal_and_wake);
+    let action = SigAction::new(handler, SaFlags::SA_RESTART, SigSet::empty());
+    // SAFETY: the handler calls only async-signal-safe functions (signal-safety(7)).
+    #[allow(unsafe_code)]
+    unsafe { sigaction(signal, &action) }
+        .or_fail_with(|| format!("cannot handle signal {signal}"))?;
+    Ok(())
 }
 
 /// Converts a deadline to a poll timeout, rounded up to whole milliseconds. Rounding down would

@@ -1,7 +1,11 @@
 //! Waits for the IPv6 addresses that a link configures from router advertisements (SLAAC, RFC
-//! 4862), and solicits those advertisements (RFC 4861 section 6.3.7).
+//! 4862), and solicits those advertisements (RFC 4861 section 6.3.7). Start at
+//! `solicit_and_await_addresses`.
+//!
+//! An address is *usable* once it is no longer tentative, that is, after duplicate address
+//! detection. The *target* is the container or namespace that has the link.
 
-use std::net::{Ipv6Addr, SocketAddrV6};
+use std::net::{IpAddr, Ipv6Addr, SocketAddrV6};
 use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
@@ -21,6 +25,7 @@ use netpipe_base::{Error, Result, ResultExt};
 /// How long to wait for an advertisement before soliciting again (RFC 4861 section 10).
 const RTR_SOLICITATION_INTERVAL: Duration = Duration::from_secs(4);
 
+/// An address that a link has configured from a router advertisement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlaacAddress {
     pub ip: IpNetwork,
@@ -34,19 +39,16 @@ fn address_read_error_text() -> String {
     "cannot read the addresses of the namespace".into()
 }
 
+/// Waits until the link has a usable link-local address. Fails if it has none by `deadline`.
 pub fn wait_for_link_local_address(
     link: u32,
     deadline: Instant,
     interrupt: &Interrupt,
 ) -> Result<Ipv6Addr> {
-    let select_link_local = |address: &InterfaceAddress| match address.ip.ip() {
-        std::net::IpAddr::V6(v6) if address.is_ipv6_link_local() => Some(v6),
-        _ => None,
-    };
-
-    let mut addresses =
-        wait_for_usable_addresses(link, deadline, interrupt, None, &select_link_local)?.into_iter();
-    addresses.next().ok_or_else(|| {
+    let usable =
+        wait_for_usable_addresses(link, deadline, interrupt, Solicit::Never, is_link_local)?;
+    let first = usable.first().and_then(|address| as_ipv6(address.ip.ip()));
+    first.ok_or_else(|| {
         Error::failed("the link has no link-local IPv6 address that can be used")
             .with_hint("check that the kernel supports IPv6, and see `ip -6 address` in the target")
     })
@@ -64,45 +66,68 @@ pub fn solicit_and_await_addresses(
     deadline: Instant,
     interrupt: &Interrupt,
 ) -> Result<Vec<SlaacAddress>> {
-    let select_slaac = |address: &InterfaceAddress| {
-        let is_dynamic_ipv6 = address.temporary && address.ip.is_ipv6() && !address.link_scope;
-        // Exclude DHCPv6 addresses, which netpipe adds with prefix length 128.
-        let is_slaac = is_dynamic_ipv6 && address.ip.prefix() < 128 && !address.duplicate;
-        is_slaac.then_some((address.ip, address.lifetimes))
-    };
-    let addresses =
-        wait_for_usable_addresses(link, deadline, interrupt, Some(source), &select_slaac)?;
-
-    let mut netlink = NetlinkSocket::open().or_fail_with(address_read_error_text)?;
-    let routes = route::list_main_table(&mut netlink).or_fail_with(address_read_error_text)?;
-    let default_route = routes
+    let usable = wait_for_usable_addresses(
+        link,
+        deadline,
+        interrupt,
+        Solicit::From(source),
+        is_from_slaac,
+    )?;
+    let router = find_default_router(link)?;
+    Ok(usable
         .iter()
-        .find(|route| route.link == link && route.is_default() && route.destination.is_ipv6());
-    let router = match default_route.and_then(|route| route.gateway) {
-        Some(std::net::IpAddr::V6(v6)) => Some(v6),
-        _ => None,
-    };
-
-    Ok(addresses
-        .into_iter()
-        .map(|(ip, lifetimes)| SlaacAddress {
-            ip,
-            lifetimes,
+        .map(|address| SlaacAddress {
+            ip: address.ip,
+            lifetimes: address.lifetimes,
             router,
         })
         .collect())
 }
 
-/// Waits until the link has addresses that `select` accepts, and none of them is tentative. Returns
-/// the usable addresses, possibly none, when `deadline` passes. With `solicit_from`, sends router
-/// solicitations from that address meanwhile.
-fn wait_for_usable_addresses<T>(
+fn is_link_local(address: &InterfaceAddress) -> bool {
+    address.ip.is_ipv6() && address.is_ipv6_link_local()
+}
+
+fn is_from_slaac(address: &InterfaceAddress) -> bool {
+    let expires = address.temporary;
+    // netpipe adds DHCPv6 addresses, which also expire, with prefix length 128.
+    let is_from_dhcp = address.ip.prefix() >= 128;
+    expires && address.ip.is_ipv6() && !address.link_scope && !is_from_dhcp && !address.duplicate
+}
+
+fn as_ipv6(ip: IpAddr) -> Option<Ipv6Addr> {
+    match ip {
+        IpAddr::V6(v6) => Some(v6),
+        IpAddr::V4(_) => None,
+    }
+}
+
+/// Returns the gateway of the link's IPv6 default route.
+fn find_default_router(link: u32) -> Result<Option<Ipv6Addr>> {
+    let mut netlink = NetlinkSocket::open().or_fail_with(address_read_error_text)?;
+    let routes = route::list_main_table(&mut netlink).or_fail_with(address_read_error_text)?;
+    let default_route = routes
+        .iter()
+        .find(|route| route.link == link && route.is_default() && route.destination.is_ipv6());
+    Ok(default_route.and_then(|route| as_ipv6(route.gateway?)))
+}
+
+/// Whether to send router solicitations while waiting, and from which address.
+#[derive(Clone, Copy)]
+enum Solicit {
+    Never,
+    From(Ipv6Addr),
+}
+
+/// Waits until the link has addresses that `is_wanted` accepts, and all of them are usable. Returns
+/// the usable ones, possibly none, when `deadline` passes.
+fn wait_for_usable_addresses(
     link: u32,
     deadline: Instant,
     interrupt: &Interrupt,
-    solicit_from: Option<Ipv6Addr>,
-    select: &dyn Fn(&InterfaceAddress) -> Option<T>,
-) -> Result<Vec<T>> {
+    solicit: Solicit,
+    is_wanted: fn(&InterfaceAddress) -> bool,
+) -> Result<Vec<InterfaceAddress>> {
     let monitor =
         LinkMonitor::subscribe_with_ipv6_addresses().or_fail_with(address_read_error_text)?;
     let mut netlink = NetlinkSocket::open().or_fail_with(address_read_error_text)?;
@@ -110,34 +135,25 @@ fn wait_for_usable_addresses<T>(
     let mut next_solicitation = Instant::now();
     loop {
         interrupt.fail_if_interrupted()?;
-        let addresses = addr::list(&mut netlink).or_fail_with(address_read_error_text)?;
-        let mut usable = Vec::new();
-        let mut has_tentative = false;
-        for address in addresses.iter().filter(|address| address.link == link) {
-            match select(address) {
-                Some(_) if address.tentative => has_tentative = true,
-                Some(selected) => usable.push(selected),
-                None => {}
-            }
-        }
+        let mut wanted = addr::list(&mut netlink).or_fail_with(address_read_error_text)?;
+        wanted.retain(|address| address.link == link && is_wanted(address));
 
         let now = Instant::now();
-        let is_ready = !usable.is_empty() && !has_tentative;
+        let is_ready = !wanted.is_empty() && wanted.iter().all(|address| !address.tentative);
         if is_ready || now >= deadline {
-            return Ok(usable);
+            wanted.retain(|address| !address.tentative);
+            return Ok(wanted);
         }
 
-        if let Some(source) = solicit_from
-            && now >= next_solicitation
-        {
-            self::solicit_routers_best_effort(link, source);
-            next_solicitation = now + RTR_SOLICITATION_INTERVAL;
-        }
-
-        let wake_at = if solicit_from.is_some() {
-            next_solicitation.min(deadline)
-        } else {
-            deadline
+        let wake_at = match solicit {
+            Solicit::Never => deadline,
+            Solicit::From(source) => {
+                if now >= next_solicitation {
+                    solicit_routers_best_effort(link, source);
+                    next_solicitation = now + RTR_SOLICITATION_INTERVAL;
+                }
+                next_solicitation.min(deadline)
+            }
         };
         monitor
             .wait_for_change(interrupt, Some(wake_at))
@@ -161,7 +177,8 @@ fn send_router_solicitation(link: u32, source: Ipv6Addr) -> nix::Result<()> {
     let kind = SockType::Raw;
     let flags = SockFlag::SOCK_CLOEXEC;
     let socket = socket(AddressFamily::Inet6, kind, flags, SockProtocol::IcmpV6)?;
-    // A hop limit of 255 proves to receivers that no router forwarded the packet.
+    // A hop limit of 255 proves to receivers that no router forwarded the packet. Sending is
+    // attempted even if setting it, or binding to `source`, fails.
     let _ = setsockopt(&socket, sockopt::Ipv6MulticastHops, &255);
     let _ = bind(socket.as_raw_fd(), &address(source));
 

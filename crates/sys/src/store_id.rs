@@ -1,6 +1,7 @@
-//! Stores the id of a state directory's store as the target of the symbolic link `id`. A symbolic
-//! link is created atomically and only by the first process (symlink(2)), is read with one system
-//! call, and survives moving or copying the directory (`cp -a`).
+//! Saves the id of the store, netpipe's database, as the target of the symbolic link `id` in the
+//! state directory. A symbolic link is created atomically and only by the first process
+//! (symlink(2)), is read with one system call, and survives moving or copying the directory
+//! (`cp -a`).
 
 use std::io::{Error, ErrorKind, Result};
 use std::os::unix::fs::symlink;
@@ -10,14 +11,20 @@ use netpipe_spec::StoreId;
 
 pub const SYMLINK_NAME: &str = "id";
 
+/// Returns the saved id, or `None` if there is none. Fails if the link's target is not an id.
 pub fn read(state_dir: &Path) -> Result<Option<StoreId>> {
-    let text = match std::fs::read_link(state_dir.join(SYMLINK_NAME)) {
+    let target = match std::fs::read_link(state_dir.join(SYMLINK_NAME)) {
+        Ok(target) => target,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        text => text?,
+        Err(error) => return Err(error),
     };
-    let id = text.to_str().and_then(|text| text.parse().ok());
-    id.map(Some)
-        .ok_or_else(|| Error::new(ErrorKind::InvalidData, "its target is not an id"))
+    match target.to_str().and_then(|text| text.parse().ok()) {
+        Some(id) => Ok(Some(id)),
+        None => Err(Error::new(
+            ErrorKind::InvalidData,
+            "its target is not an id",
+        )),
+    }
 }
 
 /// Saves `id`, unless the directory already has an id. Returns the id that the directory has
@@ -38,7 +45,7 @@ mod tests {
     use super::{SYMLINK_NAME, StoreId, read, write_if_absent};
 
     #[test]
-    fn it_is_made_once_and_stays() {
+    fn the_first_id_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path()).unwrap(), None);
         let id = write_if_absent(dir.path(), StoreId::random()).unwrap();
@@ -47,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_id_is_not_taken_for_one() {
+    fn a_link_that_is_not_an_id_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("../etc", dir.path().join(SYMLINK_NAME)).unwrap();
         assert!(read(dir.path()).is_err());

@@ -1,4 +1,5 @@
-//! Runs a program as the user who invoked netpipe through sudo.
+//! Runs a program, such as ssh, as the user who invoked netpipe through sudo, and shields it from
+//! Ctrl-C.
 
 use std::ffi::{CString, OsStr};
 use std::fs;
@@ -11,6 +12,57 @@ use nix::unistd::{Gid, Uid, getgrouplist, setgid, setgroups, setuid};
 
 use netpipe_base::{Result, ResultExt as _};
 
+/// The ids that the child process assumes.
+struct Identity {
+    user: Uid,
+    group: Gid,
+    supplementary_groups: Vec<Gid>,
+}
+
+impl Identity {
+    /// Changes the user last, because changing the groups needs root.
+    fn assume(&self) -> nix::Result<()> {
+        setgroups(&self.supplementary_groups)?;
+        setgid(self.group)?;
+        setuid(self.user)
+    }
+}
+
+/// Configures `command` to start with SIGINT (Ctrl-C) blocked. Under sudo, also restores the
+/// invoking user's identity and environment, which includes the SSH agent's socket.
+pub fn set_command_to_run_as_invoker(command: &mut Command) -> Result<()> {
+    let identity = match find_sudo_invoker() {
+        Some(invoker) => {
+            copy_environment_of_sudo(command, invoker.sudo_pid)?;
+            Some(Identity {
+                user: invoker.user,
+                group: invoker.group,
+                supplementary_groups: supplementary_groups(&invoker),
+            })
+        }
+        None => None,
+    };
+
+    // SAFETY: between fork and exec, the closure only makes system calls, and does not allocate.
+    #[allow(unsafe_code)]
+    unsafe {
+        command.pre_exec(move || {
+            // Block SIGINT rather than ignoring it: ssh installs a handler anyway when it shares a
+            // connection (ControlMaster).
+            sigprocmask(
+                SigmaskHow::SIG_BLOCK,
+                Some(&SigSet::from(Signal::SIGINT)),
+                None,
+            )?;
+            if let Some(identity) = &identity {
+                identity.assume()?;
+            }
+            Ok(())
+        });
+    }
+    Ok(())
+}
+
 /// Returns the numbers on the line of /proc/PID/status that starts with `key` (proc_pid_status(5)).
 fn read_proc_status_numbers(pid: u32, key: &str) -> Vec<u32> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
@@ -19,6 +71,10 @@ fn read_proc_status_numbers(pid: u32, key: &str) -> Vec<u32> {
         .split_whitespace()
         .filter_map(|word| word.parse().ok())
         .collect()
+}
+
+fn parent_of(pid: u32) -> Option<u32> {
+    read_proc_status_numbers(pid, "PPid:").first().copied()
 }
 
 fn is_sudo_process(pid: u32) -> bool {
@@ -42,8 +98,7 @@ fn find_sudo_invoker() -> Option<SudoInvoker> {
     let group = env_number("SUDO_GID")?;
 
     // sudo runs as two processes when it allocates a pseudo-terminal, so find the outermost.
-    let parent_of = |pid: &u32| read_proc_status_numbers(*pid, "PPid:").first().copied();
-    let ancestors = std::iter::successors(Some(parent_id()), parent_of);
+    let ancestors = std::iter::successors(Some(parent_id()), |pid| parent_of(*pid));
     let outermost = ancestors.take_while(|pid| is_sudo_process(*pid)).last()?;
     Some(SudoInvoker {
         user: user.into(),
@@ -54,12 +109,9 @@ fn find_sudo_invoker() -> Option<SudoInvoker> {
 
 /// Returns the user's supplementary groups. They are read from the process that called sudo if
 /// possible, because a static program cannot look up groups in a directory service.
-fn supplementary_groups(user: Uid, group: Gid, sudo_pid: u32) -> Vec<Gid> {
-    let belongs_to_user =
-        |pid: &u32| read_proc_status_numbers(*pid, "Uid:").first() == Some(&user.as_raw());
-    if let Some(shell) = read_proc_status_numbers(sudo_pid, "PPid:")
-        .into_iter()
-        .find(belongs_to_user)
+fn supplementary_groups(invoker: &SudoInvoker) -> Vec<Gid> {
+    if let Some(shell) = parent_of(invoker.sudo_pid)
+        && read_proc_status_numbers(shell, "Uid:").first() == Some(&invoker.user.as_raw())
     {
         return read_proc_status_numbers(shell, "Groups:")
             .into_iter()
@@ -70,7 +122,7 @@ fn supplementary_groups(user: Uid, group: Gid, sudo_pid: u32) -> Vec<Gid> {
     let name = std::env::var("SUDO_USER")
         .ok()
         .and_then(|name| CString::new(name).ok());
-    name.and_then(|name| getgrouplist(&name, group).ok())
+    name.and_then(|name| getgrouplist(&name, invoker.group).ok())
         .unwrap_or_default()
 }
 
@@ -81,47 +133,13 @@ fn copy_environment_of_sudo(command: &mut Command, sudo_pid: u32) -> Result<()> 
 
     command.env_clear();
     for pair in variables.split(|byte| *byte == 0) {
-        if let Some(equals @ 1..) = pair.iter().position(|byte| *byte == b'=') {
+        if let Some(equals) = pair.iter().position(|byte| *byte == b'=')
+            && equals > 0
+        {
             let name = OsStr::from_bytes(&pair[..equals]);
             let value = OsStr::from_bytes(&pair[equals + 1..]);
             command.env(name, value);
         }
-    }
-    Ok(())
-}
-
-/// Configures `command` to ignore Ctrl-C. Under sudo, also restores the invoking user's identity
-/// and environment, which includes the SSH agent's socket.
-pub fn set_command_to_run_as_invoker(command: &mut Command) -> Result<()> {
-    let mut identity = None;
-    if let Some(SudoInvoker {
-        user,
-        group,
-        sudo_pid,
-    }) = find_sudo_invoker()
-    {
-        copy_environment_of_sudo(command, sudo_pid)?;
-        identity = Some((user, group, supplementary_groups(user, group, sudo_pid)));
-    }
-
-    // SAFETY: between fork and exec, the closure only makes system calls, and does not allocate.
-    #[allow(unsafe_code)]
-    unsafe {
-        command.pre_exec(move || {
-            // Block SIGINT rather than ignoring it: ssh installs a handler anyway when it shares a
-            // connection (ControlMaster).
-            sigprocmask(
-                SigmaskHow::SIG_BLOCK,
-                Some(&SigSet::from(Signal::SIGINT)),
-                None,
-            )?;
-            if let Some((user, group, groups)) = &identity {
-                setgroups(groups)?;
-                setgid(*group)?;
-                setuid(*user)?;
-            }
-            Ok(())
-        });
     }
     Ok(())
 }

@@ -12,6 +12,7 @@ fn key_to_proc_path(key: &str) -> PathBuf {
     Path::new("/proc/sys").join(key)
 }
 
+/// Reads a sysctl, or returns `None` if that fails. `key` has slashes, as in `net/ipv4/ip_forward`.
 pub fn get(key: &str) -> Option<String> {
     procfile::read(key_to_proc_path(key))
         .ok()
@@ -48,8 +49,8 @@ const NETCONFMSG_BYTES: usize = 4;
 /// Returns `None` for any other key, or if the kernel does not report the value; the caller then
 /// reads the file.
 pub fn get_global_rp_filter_by_netlink(netlink: &mut NetlinkSocket, key: &str) -> Option<String> {
-    let (link, name) = key.strip_prefix("net/ipv4/conf/")?.split_once('/')?;
-    let link = match link {
+    let (scope, name) = key.strip_prefix("net/ipv4/conf/")?.split_once('/')?;
+    let ifindex = match scope {
         "all" => NETCONFA_IFINDEX_ALL,
         "default" => NETCONFA_IFINDEX_DEFAULT,
         _ => return None,
@@ -59,7 +60,7 @@ pub fn get_global_rp_filter_by_netlink(netlink: &mut NetlinkSocket, key: &str) -
     }
 
     let mut request = AttributeWriter::with_header(&[libc::AF_INET as u8, 0, 0, 0]);
-    request.put(NETCONFA_IFINDEX, &link.to_ne_bytes());
+    request.put(NETCONFA_IFINDEX, &ifindex.to_ne_bytes());
     let replies = netlink.send_request(
         NetlinkRequest::new(RTM_GETNETCONF, 0, &request.0),
         |reply| {
@@ -76,7 +77,7 @@ mod tests {
     use crate::sysctl;
 
     #[test]
-    fn the_kernel_tells_what_the_files_say() {
+    fn netlink_reads_only_the_global_rp_filters_and_agrees_with_proc() {
         let mut netlink = NetlinkSocket::open().unwrap();
         for link in ["all", "default"] {
             let key = format!("net/ipv4/conf/{link}/rp_filter");

@@ -1,9 +1,14 @@
 //! Lists and resets the TCP connections that servers in the calling thread's network namespace have
-//! accepted.
+//! accepted. Start at `list_accepted`. It also estimates whether each client awaits an answer, so
+//! that the caller can tell open requests from idle connections.
+//!
+//! A socket is in *ping-pong mode* if TCP delays its acknowledgements, to send them with the
+//! response.
 //!
 //! Source: sock_diag(7), linux/inet_diag.h, and `struct tcp_info` in linux/tcp.h.
 
 use std::cell::LazyCell;
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::Range;
@@ -23,6 +28,10 @@ use crate::netlink::{KernelResult, NetlinkRequest, NetlinkSocket, false_if_not_f
 const SOCK_DESTROY: u16 = 21;
 const INET_DIAG_INFO: u16 = 2;
 const TCP_ESTABLISHED: u32 = 1;
+const ANY_TCP_STATE: u32 = u32::MAX;
+
+/// The bit of `idiag_ext` that requests the attribute `INET_DIAG_INFO`.
+const REQUEST_TCP_INFO: u8 = 1 << (INET_DIAG_INFO - 1);
 
 /// The byte offset of `tcpi_last_data_sent` in `struct tcp_info`. The constants below are the
 /// offsets of other fields in that struct.
@@ -34,6 +43,8 @@ const DATA_SEGS_IN_OFFSET: usize = 152;
 const DATA_SEGS_OUT_OFFSET: usize = 156;
 
 // The positions of fields in `struct inet_diag_msg`.
+const FAMILY_OFFSET: usize = 0;
+const LOCAL_PORT_OFFSET: usize = 4;
 const SOCKET_ID_FIELD: Range<usize> = 4..52;
 const LOCAL_ADDRESS_OFFSET: usize = 8;
 const REMOTE_ADDRESS_OFFSET: usize = 24;
@@ -48,6 +59,7 @@ const REQUEST_SOCKET_ID_OFFSET: usize = 8;
 /// TCP delayed acknowledgement.
 const DELAYED_ACK_MS: Range<u32> = 20..500;
 
+/// An established connection of a local server.
 #[derive(Debug, Clone)]
 pub struct AcceptedConnection {
     pub server: IpAddr,
@@ -65,71 +77,6 @@ pub struct AcceptedConnection {
     id: Vec<u8>,
 }
 
-impl AcceptedConnection {
-    /// Parses one socket of an inet_diag dump. `is_interactive` takes a socket's inode number, and
-    /// returns whether the socket is in ping-pong mode. In that mode, TCP delays acknowledgements
-    /// to send them with the response.
-    fn parse_inet_diag(body: &[u8], is_interactive: impl Fn(u32) -> bool) -> Option<Self> {
-        let (header, rest) = body.split_first_chunk::<INET_DIAG_MSG_BYTES>()?;
-        let info = find_attribute(rest, INET_DIAG_INFO)?;
-        let field = |offset: usize| parse_u32(info.get(offset..offset + 4)?);
-
-        let last_sent_ms = field(LAST_DATA_SENT_OFFSET)?;
-        let last_received_ms = field(LAST_DATA_RECV_OFFSET)?;
-        let data_in = field(DATA_SEGS_IN_OFFSET)?;
-        let data_out = field(DATA_SEGS_OUT_OFFSET)?;
-        let ack_delay_ms = last_sent_ms.saturating_sub(field(LAST_ACK_RECV_OFFSET)?);
-        let has_delayed_ack = DELAYED_ACK_MS.contains(&ack_delay_ms);
-        let has_unacknowledged_data = parse_u32(&header[SEND_QUEUE_FIELD])? > 0;
-
-        // Decide whether the client or the server sent data last. The timestamps have tick
-        // resolution: if both fall in the same tick, only the acknowledgements reveal the order;
-        // see docs/design/discovery.md.
-        let awaits_answer = if has_unacknowledged_data {
-            Some(true)
-        } else if data_in == 0 || data_out == 0 {
-            Some(data_in > 0)
-        } else if last_received_ms != last_sent_ms || has_delayed_ack {
-            Some(last_received_ms < last_sent_ms)
-        } else if is_interactive(parse_u32(&header[INODE_FIELD])?) {
-            let segments_without_data = field(SEGS_OUT_OFFSET)?.wrapping_sub(data_out);
-            let is_answered = segments_without_data <= 1 || data_in == data_out;
-            if is_answered { Some(false) } else { None }
-        } else {
-            Some(true)
-        };
-
-        Some(Self {
-            server: parse_inet_diag_address(header, LOCAL_ADDRESS_OFFSET)?,
-            client: parse_inet_diag_address(header, REMOTE_ADDRESS_OFFSET)?,
-            idle_time: Duration::from_millis(last_sent_ms.min(last_received_ms).into()),
-            awaits_answer,
-            port: u16::from_be_bytes([header[4], header[5]]),
-            family: header[0],
-            id: header[SOCKET_ID_FIELD].to_vec(),
-        })
-    }
-}
-
-/// Returns the inodes of the TCP sockets in ping-pong (interactive) mode. Reads /proc, because
-/// netlink does not report this mode (`get_tcp4_sock` in net/ipv4/tcp_ipv4.c).
-fn read_pingpong_mode_socket_inodes(table: &str) -> BTreeSet<u32> {
-    const INODE_COLUMN: usize = 9;
-    /// The column whose lowest bit is the ping-pong flag.
-    const ACK_MODE_COLUMN: usize = 14;
-
-    let text = std::fs::read_to_string(format!("/proc/thread-self/net/{table}"));
-    let inode_if_pingpong = |line: &str| {
-        let column = |nth| line.split_whitespace().nth(nth)?.parse::<u32>().ok();
-        let is_pingpong = column(ACK_MODE_COLUMN)? & 1 == 1;
-        is_pingpong.then_some(column(INODE_COLUMN)?)
-    };
-    text.unwrap_or_default()
-        .lines()
-        .filter_map(inode_if_pingpong)
-        .collect()
-}
-
 /// Lists the established TCP connections whose local port also has a listening or merely bound
 /// socket.
 pub fn list_accepted() -> KernelResult<Vec<AcceptedConnection>> {
@@ -138,7 +85,7 @@ pub fn list_accepted() -> KernelResult<Vec<AcceptedConnection>> {
     for (family, table) in [(libc::AF_INET, "tcp"), (libc::AF_INET6, "tcp6")] {
         let inodes = LazyCell::new(|| read_pingpong_mode_socket_inodes(table));
         let mut body = build_inet_diag_request(family as u8, L4Protocol::Tcp, 1 << TCP_ESTABLISHED);
-        body[REQUEST_EXTENSIONS_OFFSET] = 1 << (INET_DIAG_INFO - 1);
+        body[REQUEST_EXTENSIONS_OFFSET] = REQUEST_TCP_INFO;
         let request = NetlinkRequest::new(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body);
         connections.extend(socket.send_request(request, |message| {
             AcceptedConnection::parse_inet_diag(message, |inode| inodes.contains(&inode))
@@ -156,10 +103,11 @@ pub fn reset(connections: &[AcceptedConnection]) -> KernelResult<usize> {
     let mut socket = NetlinkSocket::open_protocol(NETLINK_SOCK_DIAG)?;
     let mut count = 0;
     for connection in connections {
-        let mut body = build_inet_diag_request(connection.family, L4Protocol::Tcp, u32::MAX);
+        let mut body = build_inet_diag_request(connection.family, L4Protocol::Tcp, ANY_TCP_STATE);
         body[REQUEST_SOCKET_ID_OFFSET..].copy_from_slice(&connection.id);
         let request = NetlinkRequest::new(SOCK_DESTROY, NLM_F_ACK, &body);
-        match socket.send_request(request, |_| None::<()>) {
+        let discard_reply = |_: &[u8]| None::<()>;
+        match socket.send_request(request, discard_reply) {
             // The connection has already closed: the kernel found the listening socket instead,
             // whose cookie differs.
             Err(error) if error.errno == libc::ESTALE => {}
@@ -167,4 +115,131 @@ pub fn reset(connections: &[AcceptedConnection]) -> KernelResult<usize> {
         }
     }
     Ok(count)
+}
+
+impl AcceptedConnection {
+    /// Parses one socket of an inet_diag dump. `is_in_pingpong_mode` takes a socket's inode number.
+    fn parse_inet_diag(body: &[u8], is_in_pingpong_mode: impl Fn(u32) -> bool) -> Option<Self> {
+        let (header, rest) = body.split_first_chunk::<INET_DIAG_MSG_BYTES>()?;
+        let activity = TcpActivity::parse(header, find_attribute(rest, INET_DIAG_INFO)?)?;
+        let inode = parse_u32(&header[INODE_FIELD])?;
+
+        let awaits_answer = match activity.estimate_request_state(|| is_in_pingpong_mode(inode)) {
+            RequestState::Open => Some(true),
+            RequestState::NoneOpen => Some(false),
+            RequestState::Ambiguous => None,
+        };
+        let idle_ms = activity.sent_ms_ago.min(activity.received_ms_ago);
+        Some(Self {
+            server: parse_inet_diag_address(header, LOCAL_ADDRESS_OFFSET)?,
+            client: parse_inet_diag_address(header, REMOTE_ADDRESS_OFFSET)?,
+            idle_time: Duration::from_millis(idle_ms.into()),
+            awaits_answer,
+            port: u16::from_be_bytes([header[LOCAL_PORT_OFFSET], header[LOCAL_PORT_OFFSET + 1]]),
+            family: header[FAMILY_OFFSET],
+            id: header[SOCKET_ID_FIELD].to_vec(),
+        })
+    }
+}
+
+/// Whether a client has a request whose answer it has not fully received.
+enum RequestState {
+    Open,
+    NoneOpen,
+    Ambiguous,
+}
+
+/// A connection's recent traffic, from the server's point of view.
+struct TcpActivity {
+    /// How long ago the server last sent data.
+    sent_ms_ago: u32,
+    /// How long ago the server last received data.
+    received_ms_ago: u32,
+    /// How long ago the server last received an acknowledgement.
+    acknowledged_ms_ago: u32,
+    data_segments_in: u32,
+    data_segments_out: u32,
+    /// The segments sent, including bare acknowledgements.
+    segments_out: u32,
+    unacknowledged_bytes: u32,
+}
+
+impl TcpActivity {
+    fn parse(header: &[u8; INET_DIAG_MSG_BYTES], tcp_info: &[u8]) -> Option<Self> {
+        let field = |offset: usize| parse_u32(tcp_info.get(offset..offset + 4)?);
+        Some(Self {
+            sent_ms_ago: field(LAST_DATA_SENT_OFFSET)?,
+            received_ms_ago: field(LAST_DATA_RECV_OFFSET)?,
+            acknowledged_ms_ago: field(LAST_ACK_RECV_OFFSET)?,
+            data_segments_in: field(DATA_SEGS_IN_OFFSET)?,
+            data_segments_out: field(DATA_SEGS_OUT_OFFSET)?,
+            segments_out: field(SEGS_OUT_OFFSET)?,
+            unacknowledged_bytes: parse_u32(&header[SEND_QUEUE_FIELD])?,
+        })
+    }
+
+    /// A request is open if the client has sent the last data. See docs/design/discovery.md.
+    fn estimate_request_state(&self, is_in_pingpong_mode: impl Fn() -> bool) -> RequestState {
+        // The answer is still on its way.
+        if self.unacknowledged_bytes > 0 {
+            return RequestState::Open;
+        }
+
+        // The timestamps mean nothing for a direction that has carried no data.
+        if self.data_segments_in == 0 {
+            return RequestState::NoneOpen;
+        }
+        if self.data_segments_out == 0 {
+            return RequestState::Open;
+        }
+
+        match self.received_ms_ago.cmp(&self.sent_ms_ago) {
+            Ordering::Less => RequestState::Open,
+            Ordering::Greater => RequestState::NoneOpen,
+            Ordering::Equal => self.estimate_within_one_tick(is_in_pingpong_mode),
+        }
+    }
+
+    /// The timestamps have the resolution of a tick. If the last data of both directions falls in
+    /// the same tick, only the acknowledgements reveal the order.
+    fn estimate_within_one_tick(&self, is_in_pingpong_mode: impl Fn() -> bool) -> RequestState {
+        // The client delayed its acknowledgement, so it had nothing more to send.
+        let ack_delay_ms = self.sent_ms_ago.saturating_sub(self.acknowledged_ms_ago);
+        if DELAYED_ACK_MS.contains(&ack_delay_ms) {
+            return RequestState::NoneOpen;
+        }
+
+        // A quick answer starts ping-pong mode, and a delayed acknowledgement of a request ends it.
+        if !is_in_pingpong_mode() {
+            return RequestState::Open;
+        }
+
+        // Each request seems to have its answer.
+        let bare_acks_sent = self.segments_out.wrapping_sub(self.data_segments_out);
+        if bare_acks_sent <= 1 || self.data_segments_in == self.data_segments_out {
+            return RequestState::NoneOpen;
+        }
+
+        // A request of several segments may be open, because it is acknowledged at once.
+        RequestState::Ambiguous
+    }
+}
+
+/// Returns the inodes of the TCP sockets in ping-pong mode. Reads /proc, because
+/// netlink does not report this mode (`get_tcp4_sock` in net/ipv4/tcp_ipv4.c).
+fn read_pingpong_mode_socket_inodes(table: &str) -> BTreeSet<u32> {
+    const INODE_COLUMN: usize = 9;
+    /// The column whose lowest bit is the ping-pong flag.
+    const ACK_MODE_COLUMN: usize = 14;
+
+    let text = std::fs::read_to_string(format!("/proc/thread-self/net/{table}"));
+    let inode_if_pingpong = |line: &str| {
+        let column = |nth| line.split_whitespace().nth(nth)?.parse::<u32>().ok();
+        let is_pingpong = column(ACK_MODE_COLUMN)? & 1 == 1;
+        is_pingpong.then_some(column(INODE_COLUMN)?)
+    };
+    text.unwrap_or_default()
+        .lines()
+        .filter_map(inode_if_pingpong)
+        .collect()
 }

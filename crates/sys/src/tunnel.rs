@@ -85,8 +85,8 @@ pub struct NewTunnelParams<'a> {
     pub mtu: u32,
     /// Whether a GRE tunnel over IPv4 fragments large packets (`nopmtudisc ignore-df`).
     pub fragments: bool,
-    /// The interface group in which the link is created. It stays in this group until netpipe marks
-    /// the link as its own.
+    /// The interface group in which the link is created. It stays in this group until netpipe gives
+    /// it an owner mark, the text by which netpipe recognises its own links.
     pub group: u32,
     /// The namespace in which to create the link, if it differs from the namespace that carries the
     /// encapsulated packets.
@@ -176,18 +176,6 @@ pub fn set_remote_ip(
     netlink.send_change(&RouteNetlinkMessage::NewLink(message), 0)
 }
 
-fn put_ignore_df_attributes(attrs: &mut AttributeWriter) {
-    attrs.put(ifla_gre::PMTUDISC, &[0]);
-    attrs.put(ifla_gre::IGNORE_DF, &[1]);
-}
-
-fn build_link_info(encap: &TunnelEncapParams, attrs: AttributeWriter) -> LinkAttribute {
-    LinkAttribute::LinkInfo(vec![
-        LinkInfo::Kind(InfoKind::Other(encap.link_kind().into())),
-        LinkInfo::Data(InfoData::Other(attrs.0)),
-    ])
-}
-
 pub fn find(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<Option<KernelTunnel>> {
     let message = LinkUnspec::new_with_name(name).build();
     netlink.find_object(&RouteNetlinkMessage::GetLink(message), parse_tunnel_message)
@@ -214,6 +202,18 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<KernelTunnel>> {
     Ok(tunnels)
 }
 
+fn put_ignore_df_attributes(attrs: &mut AttributeWriter) {
+    attrs.put(ifla_gre::PMTUDISC, &[0]);
+    attrs.put(ifla_gre::IGNORE_DF, &[1]);
+}
+
+fn build_link_info(encap: &TunnelEncapParams, attrs: AttributeWriter) -> LinkAttribute {
+    LinkAttribute::LinkInfo(vec![
+        LinkInfo::Kind(InfoKind::Other(encap.link_kind().into())),
+        LinkInfo::Data(InfoData::Other(attrs.0)),
+    ])
+}
+
 /// Writes `ip`, if there is one, with the attribute type `v4` or `v6`, according to its family.
 fn put_ip_attribute(attrs: &mut AttributeWriter, v4: u16, v6: u16, ip: Option<IpAddr>) {
     if let Some(ip) = ip {
@@ -226,6 +226,7 @@ pub(super) fn encode_info_data(encap: &TunnelEncapParams, dev: Option<u32>) -> A
     match encap.kind {
         TunnelKind::Vxlan => put_vxlan_attributes(&mut data, encap, dev),
         TunnelKind::Geneve => put_geneve_attributes(&mut data, encap),
+        // All other kinds are variants of GRE.
         _ => put_gre_attributes(&mut data, encap, dev),
     }
     data
@@ -235,6 +236,7 @@ fn put_gre_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams, de
     if let Some(dev) = dev {
         attrs.put(ifla_gre::LINK, &dev.to_ne_bytes());
     }
+    // GRE uses the same attribute types for IPv4 and IPv6 addresses.
     put_ip_attribute(attrs, ifla_gre::LOCAL, ifla_gre::LOCAL, encap.local);
     put_ip_attribute(attrs, ifla_gre::REMOTE, ifla_gre::REMOTE, encap.remote);
     attrs.put(ifla_gre::TTL, &[encap.ttl]);
@@ -358,8 +360,8 @@ fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (TunnelEncapParams, Op
     let mut flow_info = None;
     let mut flags = 0;
 
-    for (kind, value) in AttributeReader(data) {
-        match kind {
+    for (attribute_type, value) in AttributeReader(data) {
+        match attribute_type {
             ifla_gre::LINK => dev = parse_u32(value),
             ifla_gre::LOCAL => encap.local = parse_nonzero_ip(value),
             ifla_gre::REMOTE => encap.remote = parse_nonzero_ip(value),
@@ -390,6 +392,7 @@ fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (TunnelEncapParams, Op
     (encap, dev)
 }
 
+/// Parses a VXLAN link's settings, and the index of the link that it is bound to.
 fn parse_vxlan_attributes(data: &[u8]) -> (TunnelEncapParams, Option<u32>) {
     let mut encap = empty_encap_params(TunnelKind::Vxlan);
     let mut dev = None;
@@ -410,6 +413,8 @@ fn parse_vxlan_attributes(data: &[u8]) -> (TunnelEncapParams, Option<u32>) {
     (encap, dev)
 }
 
+/// Parses a Geneve link's settings. The link index is always `None`, since Geneve has no such
+/// binding.
 fn parse_geneve_attributes(data: &[u8]) -> (TunnelEncapParams, Option<u32>) {
     let mut encap = empty_encap_params(TunnelKind::Geneve);
     for (kind, value) in AttributeReader(data) {
@@ -462,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_reads_back() {
+    fn encoded_attributes_parse_to_the_same_settings() {
         for (local, remote) in [("10.0.0.1", "10.0.0.2"), ("fd00::1", "fd00::2")] {
             for kind in [TunnelKind::Gre, TunnelKind::Vxlan, TunnelKind::Geneve] {
                 let encap = sample_encap(kind, local, remote).to_kernel_form();
@@ -485,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_never_panics() {
+    fn truncated_attributes_never_panic() {
         let encoded = encode_info_data(
             &sample_encap(TunnelKind::Vxlan, "fd00::1", "fd00::2"),
             Some(7),

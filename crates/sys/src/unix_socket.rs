@@ -15,15 +15,10 @@ use netpipe_base::Result;
 const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Connects to the listener at `path`, and returns a non-blocking stream. Retries while the
-/// listener's queue is full; after `deadline`, the inner error is `WouldBlock`. The outer error
-/// reports a signal or a failed wait.
+/// listener's queue is full.
 ///
-/// A blocking connect(2) would sleep in `unix_wait_for_peer` (net/unix/af_unix.c) until the
-/// listener accepts a connection. A signal would not end the wait, because the handlers use
-/// SA_RESTART. SO_SNDTIMEO would bound the wait and prevent the restart (signal(7)), but would miss
-/// a signal that arrives just before the call. A non-blocking connect to a full queue fails with
-/// EAGAIN rather than EINPROGRESS (`unix_stream_connect`), so there is nothing to poll for, and
-/// this function retries after an interruptible sleep.
+/// The outer error reports a signal or a failed wait. The inner error is that of connect(2), and is
+/// `WouldBlock` if the queue is still full at `deadline`.
 pub fn connect_with_deadline(
     path: &Path,
     deadline: Instant,
@@ -34,6 +29,10 @@ pub fn connect_with_deadline(
         CONNECT_RETRY_INTERVAL,
     );
 
+    // A blocking connect(2) could not be interrupted: the signal handlers use SA_RESTART.
+    // SO_SNDTIMEO would prevent the restart (signal(7)), but would miss a signal that arrives just
+    // before the call. So connect without blocking. A full queue then gives EAGAIN rather than
+    // EINPROGRESS (`unix_stream_connect`), which leaves nothing to poll for, so sleep and retry.
     loop {
         interrupt.fail_if_interrupted()?;
         match connect_nonblocking(path) {
@@ -92,6 +91,7 @@ mod tests {
                 .unwrap()
                 .is_ok()
         });
+        // Accepting the first connection makes room in the queue for the waiting thread.
         drop((listener.accept().unwrap(), first));
         assert!(waiting.join().unwrap());
     }

@@ -5,7 +5,8 @@
 //! running, or waiting for a CPU or a disk (proc_pid_status(5)).
 
 use std::fs::{File, read_dir};
-use std::{io::Seek as _, os::fd::OwnedFd, sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::{io::Seek as _, os::fd::OwnedFd, time::Duration};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, gettid};
@@ -23,12 +24,15 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// suspending the machine does not kill the process.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long a watched thread may go without a heartbeat before its process is killed, in hundredths
-/// of a second. Each missed check normally counts as its full interval. From the third missed check
-/// on, it counts very little if the process is busy. The CPU time that the thread has used since
-/// its last heartbeat counts too.
+/// The hang score at which a process is killed. The score restarts at each heartbeat. It is the
+/// sum of a penalty for each missed check, and of the CPU time that the thread has used. Both are
+/// in hundredths of a second, the kernel's CPU tick.
 const HANG_LIMIT_CENTISECS: u64 = 1600;
+
+/// The normal penalty of a missed check: its full interval.
 const IDLE_CHECK_PENALTY_CENTISECS: u64 = 200;
+
+/// The penalty of a missed check while the process is busy, from the third missed check on.
 const BUSY_CHECK_PENALTY_CENTISECS: u64 = 5;
 
 /// How long each notification extends systemd's start timeout while the process is starting, in
@@ -52,7 +56,10 @@ pub fn watch_process_and_kill_if_hung(pid: u32, pidfd: &OwnedFd) {
 /// for this process. Returns the heartbeat future, which the thread's runtime must poll. Until the
 /// first poll, systemd's start timeout is extended.
 pub fn start_systemd_pings_and_hang_killer() -> impl Future<Output = ()> {
-    start_hang_killer_if_supervised(sd_notify::watchdog_enabled(false, &mut 0))
+    let unset_environment = false;
+    let mut interval_micros = 0;
+    let is_supervised = sd_notify::watchdog_enabled(unset_environment, &mut interval_micros);
+    start_hang_killer_if_supervised(is_supervised)
 }
 
 /// If `is_supervised`, starts a watchdog thread that kills this process when the calling thread
@@ -60,25 +67,21 @@ pub fn start_systemd_pings_and_hang_killer() -> impl Future<Output = ()> {
 /// Returns the heartbeat future, which the calling thread's runtime must poll.
 pub fn start_hang_killer_if_supervised(is_supervised: bool) -> impl Future<Output = ()> {
     let thread = gettid();
-    // This `Arc` is dropped when the heartbeat future is first polled. The watchdog thread checks a
-    // weak reference to learn that startup has finished.
+    // This `Arc` is dropped when the heartbeat future is first polled, or dropped itself. The
+    // watchdog thread checks a weak reference to learn that startup has finished.
     let starting = Arc::new(());
     let starting_weak = Arc::downgrade(&starting);
-    let ping_systemd = move || {
+    let ping_and_wait_for_next_check = move || {
         let is_starting = starting_weak.strong_count() > 0;
-        let notification = if is_starting {
-            ExtendTimeoutUsec(START_TIMEOUT_EXTENSION_MICROS)
-        } else {
-            Watchdog
-        };
-        let _ = sd_notify::notify(false, &[notification]);
+        ping_systemd(is_starting);
         std::thread::sleep(CHECK_INTERVAL);
+        // Keep watching for as long as the process lives.
         true
     };
 
     if is_supervised {
         std::thread::spawn(move || {
-            watch_thread_and_kill_if_hung(Pid::this(), thread, ping_systemd);
+            watch_thread_and_kill_if_hung(Pid::this(), thread, ping_and_wait_for_next_check);
         });
     }
 
@@ -93,48 +96,91 @@ pub fn start_hang_killer_if_supervised(is_supervised: bool) -> impl Future<Outpu
     }
 }
 
+/// Extends systemd's start timeout during startup, and pings its watchdog afterwards.
+fn ping_systemd(is_starting: bool) {
+    let notification = if is_starting {
+        ExtendTimeoutUsec(START_TIMEOUT_EXTENSION_MICROS)
+    } else {
+        Watchdog
+    };
+    let unset_environment = false;
+    let _ = sd_notify::notify(unset_environment, &[notification]);
+}
+
 /// Kills process `pid` when its `thread` hangs. `wait_for_next_check` sleeps between checks, and
 /// returns `false` to stop watching.
 fn watch_thread_and_kill_if_hung(pid: Pid, thread: Pid, wait_for_next_check: impl Fn() -> bool) {
     let _ = nix::sys::prctl::set_name(c"watchdog");
 
-    let mut last_sleep_count = None;
-    let mut penalty = 0;
-    let mut ticks_at_heartbeat = 0;
-    let open = |name: &str| File::open(format!("/proc/{pid}/task/{thread}/{name}")).ok();
-    let mut status_file = open("status");
-    let mut stat_file = open("stat");
-
+    let mut detector = HangDetector::open(pid, thread);
     while wait_for_next_check() {
-        let status = reread(status_file.as_mut()).unwrap_or_default();
-        let ticks = parse_cpu_ticks(&reread(stat_file.as_mut()).unwrap_or_default());
-        let sleep_count = status
+        if detector.check_for_hang() {
+            // Log to syslog, because the hung thread may hold the lock of the process's own log.
+            crate::syslog::send_warning(&format!("process {pid} hangs, and is killed"));
+            let _ = kill(pid, Signal::SIGKILL);
+            detector.last_switches_line = None;
+        }
+    }
+}
+
+/// Keeps the hang score of one thread.
+struct HangDetector {
+    pid: Pid,
+    status_file: Option<File>,
+    stat_file: Option<File>,
+    /// The line of the status file that counts voluntary context switches, at the last heartbeat.
+    last_switches_line: Option<String>,
+    /// The thread's total CPU time at the last heartbeat.
+    cpu_centisecs_at_heartbeat: u64,
+    /// The penalties of the checks missed since the last heartbeat.
+    penalty_centisecs: u64,
+}
+
+impl HangDetector {
+    fn open(pid: Pid, thread: Pid) -> Self {
+        let open = |name: &str| File::open(format!("/proc/{pid}/task/{thread}/{name}")).ok();
+        Self {
+            pid,
+            status_file: open("status"),
+            stat_file: open("stat"),
+            last_switches_line: None,
+            cpu_centisecs_at_heartbeat: 0,
+            penalty_centisecs: 0,
+        }
+    }
+
+    /// Updates the hang score, and returns whether it has reached the limit.
+    fn check_for_hang(&mut self) -> bool {
+        let status = reread(self.status_file.as_mut()).unwrap_or_default();
+        let cpu_centisecs = parse_cpu_ticks(&reread(self.stat_file.as_mut()).unwrap_or_default());
+        let switches_line = status
             .lines()
             .find(|line| line.starts_with("voluntary_ctxt"));
 
         // A new voluntary context switch shows that the thread is alive, and counts as a heartbeat.
         // An unreadable status file counts too, because it is no evidence of a hang.
-        let has_heartbeat = sleep_count.is_none() || sleep_count != last_sleep_count.as_deref();
+        let has_heartbeat =
+            switches_line.is_none() || switches_line != self.last_switches_line.as_deref();
         if has_heartbeat {
-            last_sleep_count = sleep_count.map(str::to_owned);
-            penalty = 0;
-            ticks_at_heartbeat = ticks;
-            continue;
+            self.last_switches_line = switches_line.map(str::to_owned);
+            self.penalty_centisecs = 0;
+            self.cpu_centisecs_at_heartbeat = cpu_centisecs;
+            return false;
         }
 
-        // Count this check towards the hang limit. It counts much less if a thread of the process
-        // is busy. Two checks without a heartbeat are normal, so look for busy threads only from
-        // the third.
-        penalty += if penalty >= 2 * IDLE_CHECK_PENALTY_CENTISECS && has_busy_thread(pid) {
+        self.penalty_centisecs += self.missed_check_penalty();
+        let score = (self.penalty_centisecs + cpu_centisecs)
+            .saturating_sub(self.cpu_centisecs_at_heartbeat);
+        score >= HANG_LIMIT_CENTISECS
+    }
+
+    fn missed_check_penalty(&self) -> u64 {
+        // Two checks without a heartbeat are normal, so look for busy threads only from the third.
+        let has_missed_two_checks = self.penalty_centisecs >= 2 * IDLE_CHECK_PENALTY_CENTISECS;
+        if has_missed_two_checks && has_busy_thread(self.pid) {
             BUSY_CHECK_PENALTY_CENTISECS
         } else {
             IDLE_CHECK_PENALTY_CENTISECS
-        };
-        if penalty + ticks >= HANG_LIMIT_CENTISECS + ticks_at_heartbeat {
-            // Log to syslog, because the hung thread may hold the lock of the process's own log.
-            crate::syslog::send_warning(&format!("process {pid} hangs, and is killed"));
-            let _ = kill(pid, Signal::SIGKILL);
-            last_sleep_count = None;
         }
     }
 }
@@ -157,13 +203,20 @@ fn parse_cpu_ticks(stat: &str) -> u64 {
 
 /// Returns whether a thread other than the watchdog is running (`R`) or waiting for a disk (`D`).
 fn has_busy_thread(pid: Pid) -> bool {
-    read_dir(format!("/proc/{pid}/task"))
-        .into_iter()
+    let Ok(threads) = read_dir(format!("/proc/{pid}/task")) else {
+        return false;
+    };
+    threads
         .flatten()
-        .flat_map(|entry| read(entry?.path().join("stat")))
-        .any(|stat| {
-            !stat.contains("(watchdog)") && (stat.contains(") R ") || stat.contains(") D "))
-        })
+        .filter_map(|thread| read(thread.path().join("stat")).ok())
+        .any(|stat| is_busy_worker(&stat))
+}
+
+/// Tests a thread's stat file, which starts with `TID (NAME) STATE`.
+fn is_busy_worker(stat: &str) -> bool {
+    let is_watchdog = stat.contains("(watchdog)");
+    let is_busy = stat.contains(") R ") || stat.contains(") D ");
+    is_busy && !is_watchdog
 }
 
 #[cfg(test)]
@@ -180,9 +233,14 @@ mod tests {
         let mut child = command.args(["-c", script]).spawn().unwrap();
         let pid = Pid::from_raw(child.id().cast_signed());
 
-        let count = Cell::new(0);
+        // Let a sleeping script finish its startup, during which it is busy.
         while script.contains("sleep") && has_busy_thread(pid) {}
-        watch_thread_and_kill_if_hung(pid, pid, || count.replace(count.get() + 1) < checks);
+
+        let checks_started = Cell::new(0);
+        watch_thread_and_kill_if_hung(pid, pid, || {
+            checks_started.set(checks_started.get() + 1);
+            checks_started.get() <= checks
+        });
 
         kill(pid, Signal::SIGTERM).unwrap();
         child.wait().unwrap().signal() == Some(libc::SIGKILL)

@@ -25,6 +25,7 @@ const MAX_PEERS_PER_MESSAGE: usize = 256;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KernelWireguardPeer {
+    /// The peer's public key.
     pub key: HexBytes32,
     /// The peer's allowed IPs: the subnets that it may send from, and that are routed to it. A
     /// subnet belongs to only one peer.
@@ -64,6 +65,62 @@ pub fn add_link_in_other_netns(
     netlink.create_object(&RouteNetlinkMessage::NewLink(message))
 }
 
+/// Reads the configuration of a WireGuard link in the calling thread's namespace.
+pub fn get_device(name: &IfName) -> KernelResult<WireguardDevice> {
+    let (mut netlink, family) =
+        open_socket_and_resolve_family("wireguard")?.ok_or(Errno::EOPNOTSUPP)?;
+    let name = [Attribute::IfName(name.to_string())];
+    let request = build_genl_request(family, NLM_F_DUMP, WireguardCmd::GetDevice, &name);
+    let messages = netlink.send_request(request, parse_attributes)?;
+
+    let mut device = WireguardDevice::default();
+    for attribute in messages.into_iter().flatten() {
+        match attribute {
+            Attribute::PrivateKey(key) => device.private_key = Some(HexBytes32(key)),
+            Attribute::PublicKey(key) => device.public_key = Some(HexBytes32(key)),
+            Attribute::ListenPort(port) => device.port = port,
+            Attribute::Peers(peers) => {
+                for raw_peer in peers {
+                    merge_peer(&mut device.peers, parse_peer(raw_peer));
+                }
+            }
+            _ => {}
+        }
+    }
+    Ok(device)
+}
+
+/// Sets the key and port of a WireGuard link in the calling thread's namespace, and removes or
+/// updates the given peers. Other peers keep their sessions.
+pub fn configure_device(
+    name: &IfName,
+    private_key: HexBytes32,
+    port: u16,
+    removed_keys: &[HexBytes32],
+    updated_peers: &[KernelWireguardPeer],
+) -> KernelResult<()> {
+    let (mut netlink, family) =
+        open_socket_and_resolve_family("wireguard")?.ok_or(Errno::EOPNOTSUPP)?;
+    let current_peers = get_device(name)?.peers;
+    let mut peers: Vec<_> = removed_keys.iter().map(encode_peer_removal).collect();
+    peers.extend(encode_peer_updates(&current_peers, updated_peers));
+
+    // Send the key and port first, and then the peers in as many messages as they need.
+    let device_attributes = vec![
+        Attribute::PrivateKey(private_key.0),
+        Attribute::ListenPort(port),
+    ];
+    let peer_messages = peers
+        .chunks(MAX_PEERS_PER_MESSAGE)
+        .map(|chunk| vec![Attribute::Peers(chunk.to_vec())]);
+    for mut attributes in [device_attributes].into_iter().chain(peer_messages) {
+        attributes.push(Attribute::IfName(name.to_string()));
+        let request = build_genl_request(family, NLM_F_ACK, WireguardCmd::SetDevice, &attributes);
+        netlink.send_batch(vec![request])?;
+    }
+    Ok(())
+}
+
 fn build_genl_request(
     family: u16,
     flags: u16,
@@ -77,35 +134,19 @@ fn build_genl_request(
     NetlinkRequest::new(family, flags, &body)
 }
 
-/// Reads the configuration of a WireGuard link in the calling thread's namespace.
-pub fn get_device(name: &IfName) -> KernelResult<WireguardDevice> {
-    let (mut netlink, family) =
-        open_socket_and_resolve_family("wireguard")?.ok_or(Errno::EOPNOTSUPP)?;
-    let name = [Attribute::IfName(name.to_string())];
-    let request = build_genl_request(family, NLM_F_DUMP, WireguardCmd::GetDevice, &name);
-    let messages = netlink.send_request(request, |reply| {
-        let nlas = NlasIterator::new(reply.get(GENLMSGHDR_BYTES..)?).flatten();
-        Some(Vec::from_iter(nlas.flat_map(|nla| Attribute::parse(&nla))))
-    })?;
+/// Parses the attributes of one reply, and skips those that are malformed.
+fn parse_attributes(reply: &[u8]) -> Option<Vec<Attribute>> {
+    let nlas = NlasIterator::new(reply.get(GENLMSGHDR_BYTES..)?).flatten();
+    Some(Vec::from_iter(nlas.flat_map(|nla| Attribute::parse(&nla))))
+}
 
-    let mut device = WireguardDevice::default();
-    for attribute in messages.into_iter().flatten() {
-        match attribute {
-            Attribute::PrivateKey(key) => device.private_key = Some(HexBytes32(key)),
-            Attribute::PublicKey(key) => device.public_key = Some(HexBytes32(key)),
-            Attribute::ListenPort(port) => device.port = port,
-            Attribute::Peers(peers) => {
-                for part in peers.into_iter().map(parse_peer) {
-                    // A peer may be split across messages. Its later parts contain only allowed
-                    // IPs.
-                    let peer = device.peers.entry(part.key).or_insert_with(|| part.clone());
-                    peer.allowed.extend(part.allowed);
-                }
-            }
-            _ => {}
-        }
+/// Adds a peer, which may be split across messages. Its later parts contain only allowed IPs.
+fn merge_peer(peers: &mut BTreeMap<HexBytes32, KernelWireguardPeer>, part: KernelWireguardPeer) {
+    if let Some(peer) = peers.get_mut(&part.key) {
+        peer.allowed.extend(part.allowed);
+    } else {
+        peers.insert(part.key, part);
     }
-    Ok(device)
 }
 
 fn parse_peer(raw_peer: WireguardPeer) -> KernelWireguardPeer {
@@ -156,6 +197,27 @@ fn encode_allowed_ip(subnet: &IpNetwork) -> WireguardAllowedIp {
     ])
 }
 
+/// Encodes `updated_peers`. Replaces a peer's allowed IPs only if one must be dropped, because the
+/// peer has none for a moment during the replacement. Moving an address to another peer is atomic,
+/// and needs no replacement.
+fn encode_peer_updates(
+    current_peers: &BTreeMap<HexBytes32, KernelWireguardPeer>,
+    updated_peers: &[KernelWireguardPeer],
+) -> Vec<WireguardPeer> {
+    let desired_ips = BTreeSet::from_iter(updated_peers.iter().flat_map(|peer| &peer.allowed));
+    let mut encoded = Vec::new();
+    for peer in updated_peers {
+        let loses_an_ip = current_peers.get(&peer.key).is_some_and(|current| {
+            current
+                .allowed
+                .iter()
+                .any(|subnet| !desired_ips.contains(subnet))
+        });
+        encoded.push(encode_peer(peer, loses_an_ip));
+    }
+    encoded
+}
+
 fn encode_peer_removal(key: &HexBytes32) -> WireguardPeer {
     let flags = PeerAttribute::Flags(WireguardPeerFlags::RemoveMe);
     WireguardPeer(vec![PeerAttribute::PublicKey(key.0), flags])
@@ -174,48 +236,4 @@ fn encode_peer(peer: &KernelWireguardPeer, replace_allowed_ips: bool) -> Wiregua
         attributes.push(PeerAttribute::Endpoint(endpoint));
     }
     WireguardPeer(attributes)
-}
-
-/// Sets the key and port of a WireGuard link in the calling thread's namespace, and removes or
-/// updates the given peers. Other peers keep their sessions.
-pub fn configure_device(
-    name: &IfName,
-    private_key: HexBytes32,
-    port: u16,
-    removed_keys: &[HexBytes32],
-    updated_peers: &[KernelWireguardPeer],
-) -> KernelResult<()> {
-    let (mut netlink, family) =
-        open_socket_and_resolve_family("wireguard")?.ok_or(Errno::EOPNOTSUPP)?;
-    let mut peers: Vec<_> = removed_keys.iter().map(encode_peer_removal).collect();
-
-    // Replace a peer's allowed IPs only if one must be dropped, because the peer has none for a
-    // moment during the replacement. Moving an address to another peer is atomic, and needs no
-    // replacement.
-    let current_peers = get_device(name)?.peers;
-    let desired_ips = BTreeSet::from_iter(updated_peers.iter().flat_map(|peer| &peer.allowed));
-    for peer in updated_peers {
-        let loses_an_ip = current_peers.get(&peer.key).is_some_and(|current| {
-            current
-                .allowed
-                .iter()
-                .any(|subnet| !desired_ips.contains(subnet))
-        });
-        peers.push(encode_peer(peer, loses_an_ip));
-    }
-
-    // Send the key and port first, and then the peers in as many messages as they need.
-    let device_attributes = vec![
-        Attribute::PrivateKey(private_key.0),
-        Attribute::ListenPort(port),
-    ];
-    let peer_messages = peers
-        .chunks(MAX_PEERS_PER_MESSAGE)
-        .map(|chunk| vec![Attribute::Peers(chunk.to_vec())]);
-    for mut attributes in [device_attributes].into_iter().chain(peer_messages) {
-        attributes.push(Attribute::IfName(name.to_string()));
-        let request = build_genl_request(family, NLM_F_ACK, WireguardCmd::SetDevice, &attributes);
-        netlink.send_batch(vec![request])?;
-    }
-    Ok(())
 }

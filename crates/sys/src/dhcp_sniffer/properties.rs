@@ -1,6 +1,7 @@
 //! Property tests for both DHCP message parsers: the sniffer's and the lease parser.
 
 use std::net::Ipv4Addr;
+use std::ops::Range;
 
 use super::{parse_dhcp_message, udp_payload};
 use crate::dhcp::{Dhcp4ClientConfig, Dhcp4Lease};
@@ -10,149 +11,6 @@ use crate::dhcp_message::{
 };
 use netpipe_fuzz::{ValueGenerator, assert_printable};
 use netpipe_spec::{DhcpClientId, IfName, Mac};
-
-fn gen_lease(generator: &mut ValueGenerator<'_>) -> Dhcp4Lease {
-    let seconds = generator.gen_u32().max(3);
-    let rebind = 2 + generator.gen_u32() % (seconds - 2);
-    let gen_domain = |generator: &mut ValueGenerator<'_>| {
-        let mut labels = generator.gen_vec(3, |generator| generator.gen_string(2, "ab"));
-        labels.push("test".into());
-        labels.join(".")
-    };
-    let gen_route = |generator: &mut ValueGenerator<'_>| {
-        let length = generator.gen_below(33);
-        let mut destination = generator.gen_byte_array::<4>();
-        destination[length.div_ceil(8)..].fill(0);
-        (destination.into(), length as u8, generator.gen_ipv4())
-    };
-
-    Dhcp4Lease {
-        address: generator.gen_ipv4(),
-        mask: generator.gen_ipv4(),
-        server: generator.gen_ipv4(),
-        seconds,
-        renew: 1 + generator.gen_u32() % (rebind - 1),
-        rebind,
-        routers: generator.gen_vec(3, ValueGenerator::gen_ipv4),
-        mtu: generator.gen_option(|generator| generator.gen_u32() as u16),
-        dns: generator.gen_vec(3, ValueGenerator::gen_ipv4),
-        search: generator.gen_vec(4, gen_domain),
-        domain: generator.gen_option(gen_domain),
-        routes: generator.gen_option(|generator| generator.gen_vec(40, gen_route)),
-    }
-}
-
-/// Encodes a domain search list, using compression pointers for repeated suffixes (RFC 3397 section
-/// 2).
-fn encode_domain_search_list(names: &[String]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    let mut suffix_offsets = Vec::<(&str, u16)>::new();
-    for name in names {
-        let mut rest = name.as_str();
-        loop {
-            if let Some((_, offset)) = suffix_offsets.iter().find(|(suffix, _)| *suffix == rest) {
-                bytes.extend((0xc000 | *offset).to_be_bytes());
-                break;
-            }
-            if rest.is_empty() {
-                bytes.push(0);
-                break;
-            }
-            suffix_offsets.push((rest, bytes.len() as u16));
-            let (label, tail) = rest.split_once('.').unwrap_or((rest, ""));
-            bytes.push(label.len() as u8);
-            bytes.extend(label.bytes());
-            rest = tail;
-        }
-    }
-    bytes
-}
-
-/// Returns the code and value of each option of a DHCPACK for `lease`. The codes are literals, so
-/// that the test also checks the parser's constants.
-fn lease_to_options(lease: &Dhcp4Lease, generator: &mut ValueGenerator<'_>) -> Vec<(u8, Vec<u8>)> {
-    let octets = |addresses: &[Ipv4Addr]| addresses.iter().flat_map(Ipv4Addr::octets).collect();
-    let mut options: Vec<(u8, Vec<u8>)> = vec![
-        (53, vec![DHCPACK]),
-        (1, octets(&[lease.mask])),
-        (54, octets(&[lease.server])),
-        (51, lease.seconds.to_be_bytes().into()),
-        (58, lease.renew.to_be_bytes().into()),
-        (59, lease.rebind.to_be_bytes().into()),
-        (3, octets(&lease.routers)),
-        (6, octets(&lease.dns)),
-        (119, encode_domain_search_list(&lease.search)),
-    ];
-    options.extend(lease.mtu.map(|mtu| (26, mtu.to_be_bytes().into())));
-    options.extend(lease.domain.clone().map(|domain| (15, domain.into())));
-    if let Some(routes) = &lease.routes {
-        let encoded_routes = routes.iter().flat_map(|(destination, length, router)| {
-            let significant_octets = usize::from(length.div_ceil(8));
-            [
-                &[*length][..],
-                &destination.octets()[..significant_octets],
-                &router.octets()[..],
-            ]
-            .concat()
-        });
-        options.push((generator.pick_one(&[121, 249]), encoded_routes.collect()));
-    }
-
-    options
-}
-
-/// Encodes `options`, starting at a random one. Each is randomly split (RFC 3396) and padded.
-fn encode_options_in_parts(
-    mut options: Vec<(u8, Vec<u8>)>,
-    generator: &mut ValueGenerator<'_>,
-) -> Vec<Vec<u8>> {
-    let first = generator.gen_below(options.len());
-    options.rotate_left(first);
-
-    let mut parts = Vec::new();
-    for (code, value) in options {
-        let size = generator.pick_one(&[255, 255, 3, 100]);
-        let empty = value.is_empty().then_some(&[][..]);
-        for part in value.chunks(size).chain(empty) {
-            let padding = vec![0; generator.gen_below(2)];
-            parts.push([&[code, part.len() as u8][..], part, &padding[..]].concat());
-        }
-    }
-
-    parts
-}
-
-/// Encodes a lease as a DHCPACK, whose options may overflow into the `file` and `sname` fields.
-fn encode_lease_as_ack(lease: &Dhcp4Lease, generator: &mut ValueGenerator<'_>) -> Vec<u8> {
-    let options = lease_to_options(lease, generator);
-    let mut parts = encode_options_in_parts(options, generator);
-
-    // The fixed fields: BOOTREPLY for Ethernet, `yiaddr`, and the magic cookie.
-    let mut message = vec![0; 236];
-    message[..3].copy_from_slice(&[2, 1, 6]);
-    message[16..20].copy_from_slice(&lease.address.octets());
-    message.extend([99, 130, 83, 99]);
-
-    // Move some of the last parts into `sname` and `file`, and announce that in option 52.
-    let mut overload = 0;
-    for (bit, start, capacity) in [(2, 44, 64), (1, 108, 128)] {
-        let mut field = vec![255];
-        while let Some(part) =
-            parts.pop_if(|last| field.len() + last.len() <= capacity && generator.gen_bool())
-        {
-            field.splice(..0, part);
-            overload |= bit;
-        }
-        message[start..start + field.len()].copy_from_slice(&field);
-    }
-    if overload != 0 {
-        message.extend([52, 1, overload]);
-    }
-
-    message.extend(parts.concat());
-    message.push(255);
-    message
-}
 
 #[test]
 fn leases_round_trip_through_an_ack() {
@@ -167,7 +25,10 @@ fn leases_round_trip_through_an_ack() {
             (DHCPACK, Some(lease.server))
         );
         assert_eq!(sniffed.lease, Some(lease.seconds));
-        assert_eq!(sniffed.times, (Some(lease.renew), Some(lease.rebind)));
+        assert_eq!(
+            (sniffed.renew, sniffed.rebind),
+            (Some(lease.renew), Some(lease.rebind))
+        );
     });
 }
 
@@ -179,8 +40,8 @@ fn damaged_messages_yield_only_valid_leases() {
         encode_lease_as_ack(&gen_lease(generator), generator)
     });
     netpipe_fuzz::fuzz_bytes(2000, &samples, &|message| {
-        let sniffed = parse_dhcp_message(message)
-            .inspect(|sniffed| assert_printable(&sniffed.describe_why_unusable()));
+        let sniffed =
+            parse_dhcp_message(message).inspect(|sniffed| assert_printable(&sniffed.summarize()));
         let Some(lease) = parse_lease(message) else {
             return;
         };
@@ -193,6 +54,7 @@ fn damaged_messages_yield_only_valid_leases() {
                 .iter()
                 .all(|(_, prefix_length, _)| *prefix_length <= 32)
         );
+        // A route takes at least 5 bytes, a name server 4, and a search domain 2.
         let min_encoded_bytes = 5 * routes.len() + 4 * lease.dns.len() + 2 * lease.search.len();
         assert!(min_encoded_bytes <= message.len());
     });
@@ -234,14 +96,231 @@ fn client_requests_round_trip() {
             (false, xid, DHCPREQUEST)
         );
         let value = |code| {
-            let (_, value) = iter_options(&message[240..]).find(|(option, _)| *option == code)?;
+            let (_, value) = iter_options(&message[240..]).find(|(found, _)| *found == code)?;
             Some(value)
         };
         assert_eq!(value(OPTION_REQUESTED_IP), Some(&requested_ip.octets()[..]));
         assert_eq!(
-            value(12),
+            value(option::HOSTNAME),
             client_config.hostname.as_deref().map(str::as_bytes)
         );
-        assert_eq!(value(61).unwrap()[1..], *client_config.id.value());
+        assert_eq!(
+            value(option::CLIENT_ID).unwrap()[1..],
+            *client_config.id.value()
+        );
     });
+}
+
+/// The option codes. They repeat the parser's constants, so that the tests also check those.
+mod option {
+    pub const SUBNET_MASK: u8 = 1;
+    pub const ROUTERS: u8 = 3;
+    pub const NAME_SERVERS: u8 = 6;
+    pub const HOSTNAME: u8 = 12;
+    pub const DOMAIN: u8 = 15;
+    pub const MTU: u8 = 26;
+    pub const LEASE_TIME: u8 = 51;
+    pub const OVERLOAD: u8 = 52;
+    pub const MESSAGE_TYPE: u8 = 53;
+    pub const SERVER_ID: u8 = 54;
+    pub const RENEWAL_TIME: u8 = 58;
+    pub const REBINDING_TIME: u8 = 59;
+    pub const CLIENT_ID: u8 = 61;
+    pub const SEARCH_LIST: u8 = 119;
+    pub const CLASSLESS_ROUTES: u8 = 121;
+    pub const MICROSOFT_CLASSLESS_ROUTES: u8 = 249;
+    pub const END: u8 = 255;
+}
+
+/// Generates a valid lease, whose times satisfy 0 < `renew` < `rebind` < `seconds`.
+fn gen_lease(generator: &mut ValueGenerator<'_>) -> Dhcp4Lease {
+    let seconds = generator.gen_u32().max(3);
+    let rebind = gen_in_range(generator, 2..seconds);
+    let gen_domain = |generator: &mut ValueGenerator<'_>| {
+        let mut labels = generator.gen_vec(3, |generator| generator.gen_string(2, "ab"));
+        labels.push("test".into());
+        labels.join(".")
+    };
+    let gen_route = |generator: &mut ValueGenerator<'_>| {
+        let length = generator.gen_below(33);
+        let mut destination = generator.gen_byte_array::<4>();
+        destination[length.div_ceil(8)..].fill(0);
+        (destination.into(), length as u8, generator.gen_ipv4())
+    };
+
+    Dhcp4Lease {
+        address: generator.gen_ipv4(),
+        mask: generator.gen_ipv4(),
+        server: generator.gen_ipv4(),
+        seconds,
+        renew: gen_in_range(generator, 1..rebind),
+        rebind,
+        routers: generator.gen_vec(3, ValueGenerator::gen_ipv4),
+        mtu: generator.gen_option(|generator| generator.gen_u32() as u16),
+        dns: generator.gen_vec(3, ValueGenerator::gen_ipv4),
+        search: generator.gen_vec(4, gen_domain),
+        domain: generator.gen_option(gen_domain),
+        routes: generator.gen_option(|generator| generator.gen_vec(40, gen_route)),
+    }
+}
+
+fn gen_in_range(generator: &mut ValueGenerator<'_>, range: Range<u32>) -> u32 {
+    range.start + generator.gen_u32() % (range.end - range.start)
+}
+
+/// Encodes a domain search list, using compression pointers for repeated suffixes (RFC 3397 section
+/// 2).
+fn encode_domain_search_list(names: &[String]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let mut suffix_offsets = Vec::<(&str, u16)>::new();
+    for name in names {
+        let mut rest = name.as_str();
+        loop {
+            if let Some((_, offset)) = suffix_offsets.iter().find(|(suffix, _)| *suffix == rest) {
+                bytes.extend((0xc000 | *offset).to_be_bytes());
+                break;
+            }
+            if rest.is_empty() {
+                bytes.push(0);
+                break;
+            }
+            suffix_offsets.push((rest, bytes.len() as u16));
+            let (label, tail) = rest.split_once('.').unwrap_or((rest, ""));
+            bytes.push(label.len() as u8);
+            bytes.extend(label.bytes());
+            rest = tail;
+        }
+    }
+    bytes
+}
+
+/// Returns the code and value of each option of a DHCPACK for `lease`.
+fn lease_to_options(lease: &Dhcp4Lease, generator: &mut ValueGenerator<'_>) -> Vec<(u8, Vec<u8>)> {
+    let octets = |addresses: &[Ipv4Addr]| addresses.iter().flat_map(Ipv4Addr::octets).collect();
+    let mut options: Vec<(u8, Vec<u8>)> = vec![
+        (option::MESSAGE_TYPE, vec![DHCPACK]),
+        (option::SUBNET_MASK, octets(&[lease.mask])),
+        (option::SERVER_ID, octets(&[lease.server])),
+        (option::LEASE_TIME, lease.seconds.to_be_bytes().into()),
+        (option::RENEWAL_TIME, lease.renew.to_be_bytes().into()),
+        (option::REBINDING_TIME, lease.rebind.to_be_bytes().into()),
+        (option::ROUTERS, octets(&lease.routers)),
+        (option::NAME_SERVERS, octets(&lease.dns)),
+        (
+            option::SEARCH_LIST,
+            encode_domain_search_list(&lease.search),
+        ),
+    ];
+    if let Some(mtu) = lease.mtu {
+        options.push((option::MTU, mtu.to_be_bytes().into()));
+    }
+    if let Some(domain) = &lease.domain {
+        options.push((option::DOMAIN, domain.clone().into()));
+    }
+    if let Some(routes) = &lease.routes {
+        let encoded_routes = routes.iter().flat_map(|(destination, length, router)| {
+            let significant_octets = usize::from(length.div_ceil(8));
+            [
+                &[*length][..],
+                &destination.octets()[..significant_octets],
+                &router.octets()[..],
+            ]
+            .concat()
+        });
+        let code =
+            generator.pick_one(&[option::CLASSLESS_ROUTES, option::MICROSOFT_CLASSLESS_ROUTES]);
+        options.push((code, encoded_routes.collect()));
+    }
+
+    options
+}
+
+/// Encodes `options`, starting at a random one. Each is randomly split (RFC 3396) and padded.
+fn encode_options_in_parts(
+    mut options: Vec<(u8, Vec<u8>)>,
+    generator: &mut ValueGenerator<'_>,
+) -> Vec<Vec<u8>> {
+    let first = generator.gen_below(options.len());
+    options.rotate_left(first);
+
+    let mut parts = Vec::new();
+    for (code, value) in options {
+        // Half of the options are split only where their length byte requires it.
+        let part_bytes = generator.pick_one(&[255, 255, 3, 100]);
+        let value_parts: Vec<&[u8]> = if value.is_empty() {
+            vec![value.as_slice()]
+        } else {
+            value.chunks(part_bytes).collect()
+        };
+        for part in value_parts {
+            let padding = vec![0; generator.gen_below(2)];
+            parts.push([&[code, part.len() as u8][..], part, &padding[..]].concat());
+        }
+    }
+
+    parts
+}
+
+/// A fixed field of a message that may hold options (RFC 2132 section 9.3).
+struct OverflowField {
+    /// The bit of `option::OVERLOAD` that announces the field's use.
+    overload_bit: u8,
+    offset: usize,
+    capacity: usize,
+}
+
+const SNAME_FIELD: OverflowField = OverflowField {
+    overload_bit: 2,
+    offset: 44,
+    capacity: 64,
+};
+const FILE_FIELD: OverflowField = OverflowField {
+    overload_bit: 1,
+    offset: 108,
+    capacity: 128,
+};
+
+/// Removes a random number of the last `parts`, as far as they fit into a field of `capacity` bytes
+/// together with an end option. Returns them concatenated, in their order.
+fn take_last_parts(
+    parts: &mut Vec<Vec<u8>>,
+    capacity: usize,
+    generator: &mut ValueGenerator<'_>,
+) -> Vec<u8> {
+    let mut taken: Vec<u8> = Vec::new();
+    while let Some(part) =
+        parts.pop_if(|last| taken.len() + last.len() < capacity && generator.gen_bool())
+    {
+        taken = [part, taken].concat();
+    }
+    taken
+}
+
+/// Encodes a lease as a DHCPACK, whose options may overflow into the `file` and `sname` fields.
+fn encode_lease_as_ack(lease: &Dhcp4Lease, generator: &mut ValueGenerator<'_>) -> Vec<u8> {
+    let options = lease_to_options(lease, generator);
+    let mut parts = encode_options_in_parts(options, generator);
+
+    // The fixed fields: BOOTREPLY for Ethernet, `yiaddr`, and the magic cookie.
+    let mut message = vec![0; 236];
+    message[..3].copy_from_slice(&[2, 1, 6]);
+    message[16..20].copy_from_slice(&lease.address.octets());
+    message.extend([99, 130, 83, 99]);
+
+    let mut overload = 0;
+    for field in [SNAME_FIELD, FILE_FIELD] {
+        let mut contents = take_last_parts(&mut parts, field.capacity, generator);
+        if !contents.is_empty() {
+            overload |= field.overload_bit;
+        }
+        contents.push(option::END);
+        message[field.offset..field.offset + contents.len()].copy_from_slice(&contents);
+    }
+    if overload != 0 {
+        message.extend([option::OVERLOAD, 1, overload]);
+    }
+
+    message.extend(parts.concat());
+    message.push(option::END);
+    message
 }

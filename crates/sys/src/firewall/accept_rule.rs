@@ -1,5 +1,8 @@
 //! Types that describe netpipe's FORWARD accept rules: their location, the traffic that they match,
-//! and their owner marks.
+//! and their owner marks. Start at `ForwardAcceptRule`.
+//!
+//! An owner mark is the rule's comment, such as `netpipe:br0`, by which netpipe recognises its own
+//! rules. A record is an entry in netpipe's database.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -11,6 +14,152 @@ use super::nat_subnet_accept::LinkAndSubnetMatch;
 use super::route_accept::{MatchDirection, RouteAcceptRule, RuleSubnet};
 use super::uapi::{NFPROTO_IPV4, NFPROTO_IPV6};
 use crate::link::BridgeNfCallFlags;
+
+/// Any of netpipe's accept rules: for a bridge, a route or a NAT subnet.
+///
+/// `Display` writes the `iptables` command that adds the same rule.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ForwardAcceptRule {
+    pub family: IpFamily,
+    pub backend: FirewallBackend,
+    pub table: IptablesFilterTable,
+    pub chain: IptablesChainName,
+    /// The traffic that the rule accepts.
+    pub subject: AcceptRuleMatch,
+}
+
+impl ForwardAcceptRule {
+    pub(super) fn new(
+        family: IpFamily,
+        backend: FirewallBackend,
+        chain: IptablesChainName,
+        subject: AcceptRuleMatch,
+    ) -> Self {
+        Self {
+            family,
+            backend,
+            table: IptablesFilterTable::Filter,
+            chain,
+            subject,
+        }
+    }
+
+    pub(super) fn accepts_same_traffic(&self, other: &Self) -> bool {
+        self.family == other.family
+            && self.backend == other.backend
+            && self.subject == other.subject
+    }
+
+    /// Returns the iptables arguments that follow `-I CHAIN`, `-D CHAIN` or `-A CHAIN`, in the
+    /// order in which `iptables -S` prints them. `mark` is used verbatim as the comment.
+    pub(super) fn iptables_args(&self, mark: &str) -> Vec<String> {
+        let mut args = self.subject.iptables_match_args();
+        args.extend(["-m", "comment", "--comment", mark, "-j", "ACCEPT"].map(str::to_owned));
+        args
+    }
+}
+
+impl ForwardAcceptRule {
+    pub(super) fn into_bridge_rule(self) -> Option<BridgeAcceptRule> {
+        let AcceptRuleMatch::Bridge(bridge) = self.subject else {
+            return None;
+        };
+        Some(BridgeAcceptRule {
+            family: self.family,
+            backend: self.backend,
+            table: self.table,
+            chain: self.chain,
+            bridge,
+        })
+    }
+
+    pub(super) fn into_route_rule(self) -> Option<RouteAcceptRule> {
+        let AcceptRuleMatch::Route(subnet, direction) = self.subject else {
+            return None;
+        };
+        Some(RouteAcceptRule {
+            family: self.family,
+            backend: self.backend,
+            table: self.table,
+            chain: self.chain,
+            subnet,
+            direction,
+        })
+    }
+}
+
+/// Lets functions that convert a reference to any kind of rule accept this kind too.
+impl From<&Self> for ForwardAcceptRule {
+    fn from(rule: &Self) -> Self {
+        rule.clone()
+    }
+}
+
+impl From<&BridgeAcceptRule> for ForwardAcceptRule {
+    fn from(rule: &BridgeAcceptRule) -> Self {
+        let subject = AcceptRuleMatch::Bridge(rule.bridge.clone());
+        Self::new(rule.family, rule.backend, rule.chain, subject)
+    }
+}
+
+impl From<&RouteAcceptRule> for ForwardAcceptRule {
+    fn from(rule: &RouteAcceptRule) -> Self {
+        let subject = AcceptRuleMatch::Route(rule.subnet, rule.direction);
+        Self::new(rule.family, rule.backend, rule.chain, subject)
+    }
+}
+
+impl fmt::Display for ForwardAcceptRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let flavour = match self.backend {
+            FirewallBackend::Nft => "",
+            FirewallBackend::Legacy => "-legacy",
+        };
+        let program = self.family.iptables_program();
+        let chain = self.chain.as_str();
+        let matches = self.iptables_args(&self.subject.owner_comment()).join(" ");
+        write!(f, "{program}{flavour} -A {chain} {matches}")
+    }
+}
+
+/// The traffic that an accept rule matches.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AcceptRuleMatch {
+    /// Traffic between two ports of the bridge.
+    Bridge(IptablesSafeBridgeName),
+    /// Traffic from or to a route's subnet.
+    Route(RuleSubnet, MatchDirection),
+    /// Traffic from or to a NAT subnet, through its link.
+    Nat(LinkAndSubnetMatch),
+}
+
+impl AcceptRuleMatch {
+    pub(super) fn owner_comment(&self) -> String {
+        match self {
+            Self::Bridge(bridge) => bridge.owner_comment(),
+            Self::Route(subnet, _) => subnet.owner_comment(),
+            Self::Nat(flow) => flow.owner_comment(),
+        }
+    }
+
+    /// Returns the iptables arguments that match this traffic, in the order in which `iptables -S`
+    /// prints them.
+    fn iptables_match_args(&self) -> Vec<String> {
+        match self {
+            Self::Bridge(bridge) => {
+                let bridge = bridge.as_str();
+                ["-i", bridge, "-o", bridge].map(str::to_owned).to_vec()
+            }
+            Self::Route(subnet, direction) => {
+                vec![
+                    direction.iptables_address_flag().to_owned(),
+                    subnet.to_string(),
+                ]
+            }
+            Self::Nat(flow) => flow.iptables_match_args(),
+        }
+    }
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -132,7 +281,7 @@ impl IptablesChainName {
 }
 
 /// A rule that accepts traffic between the ports of one bridge, for one IP family and firewall
-/// backend.
+/// backend. Unlike `ForwardAcceptRule`, it can be serialised into a record.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BridgeAcceptRule {
     pub family: IpFamily,
@@ -145,151 +294,6 @@ pub struct BridgeAcceptRule {
 impl fmt::Display for BridgeAcceptRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         ForwardAcceptRule::from(self).fmt(f)
-    }
-}
-
-/// The traffic that an accept rule matches.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum AcceptRuleMatch {
-    /// Traffic between two ports of the bridge.
-    Bridge(IptablesSafeBridgeName),
-    /// Traffic from or to a route's subnet.
-    Route(RuleSubnet, MatchDirection),
-    /// Traffic from or to a NAT subnet, through its link.
-    Nat(LinkAndSubnetMatch),
-}
-
-impl AcceptRuleMatch {
-    pub(super) fn owner_comment(&self) -> String {
-        match self {
-            Self::Bridge(bridge) => bridge.owner_comment(),
-            Self::Route(subnet, _) => subnet.owner_comment(),
-            Self::Nat(flow) => flow.owner_comment(),
-        }
-    }
-
-    /// Returns the iptables arguments that match this traffic, in the order in which `iptables -S`
-    /// prints them.
-    fn iptables_match_args(&self) -> Vec<String> {
-        match self {
-            Self::Bridge(bridge) => {
-                let bridge = bridge.as_str();
-                ["-i", bridge, "-o", bridge].map(str::to_owned).to_vec()
-            }
-            Self::Route(subnet, direction) => {
-                vec![
-                    direction.iptables_address_flag().to_owned(),
-                    subnet.to_string(),
-                ]
-            }
-            Self::Nat(flow) => flow.iptables_match_args(),
-        }
-    }
-}
-
-/// Any of netpipe's accept rules: for a bridge, a route or a NAT subnet.
-///
-/// `Display` writes the `iptables` command that adds the same rule.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ForwardAcceptRule {
-    pub family: IpFamily,
-    pub backend: FirewallBackend,
-    pub table: IptablesFilterTable,
-    pub chain: IptablesChainName,
-    /// The traffic that the rule accepts.
-    pub subject: AcceptRuleMatch,
-}
-
-impl ForwardAcceptRule {
-    pub(super) fn new(
-        family: IpFamily,
-        backend: FirewallBackend,
-        chain: IptablesChainName,
-        subject: AcceptRuleMatch,
-    ) -> Self {
-        Self {
-            family,
-            backend,
-            table: IptablesFilterTable::Filter,
-            chain,
-            subject,
-        }
-    }
-
-    pub(super) fn accepts_same_traffic(&self, other: &Self) -> bool {
-        self.family == other.family
-            && self.backend == other.backend
-            && self.subject == other.subject
-    }
-
-    /// Returns the iptables arguments that follow `-I CHAIN`, `-D CHAIN` or `-A CHAIN`, in the
-    /// order in which `iptables -S` prints them. `mark` is used verbatim as the comment.
-    pub(super) fn iptables_args(&self, mark: &str) -> Vec<String> {
-        let mut args = self.subject.iptables_match_args();
-        args.extend(["-m", "comment", "--comment", mark, "-j", "ACCEPT"].map(str::to_owned));
-        args
-    }
-}
-
-impl From<&Self> for ForwardAcceptRule {
-    fn from(rule: &Self) -> Self {
-        rule.clone()
-    }
-}
-
-impl From<&BridgeAcceptRule> for ForwardAcceptRule {
-    fn from(rule: &BridgeAcceptRule) -> Self {
-        let subject = AcceptRuleMatch::Bridge(rule.bridge.clone());
-        Self::new(rule.family, rule.backend, rule.chain, subject)
-    }
-}
-
-impl From<&RouteAcceptRule> for ForwardAcceptRule {
-    fn from(rule: &RouteAcceptRule) -> Self {
-        let subject = AcceptRuleMatch::Route(rule.subnet, rule.direction);
-        Self::new(rule.family, rule.backend, rule.chain, subject)
-    }
-}
-
-impl ForwardAcceptRule {
-    pub(super) fn into_bridge_rule(self) -> Option<BridgeAcceptRule> {
-        let AcceptRuleMatch::Bridge(bridge) = self.subject else {
-            return None;
-        };
-        Some(BridgeAcceptRule {
-            family: self.family,
-            backend: self.backend,
-            table: self.table,
-            chain: self.chain,
-            bridge,
-        })
-    }
-
-    pub(super) fn into_route_rule(self) -> Option<RouteAcceptRule> {
-        let AcceptRuleMatch::Route(subnet, direction) = self.subject else {
-            return None;
-        };
-        Some(RouteAcceptRule {
-            family: self.family,
-            backend: self.backend,
-            table: self.table,
-            chain: self.chain,
-            subnet,
-            direction,
-        })
-    }
-}
-
-impl fmt::Display for ForwardAcceptRule {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let flavour = match self.backend {
-            FirewallBackend::Nft => "",
-            FirewallBackend::Legacy => "-legacy",
-        };
-        let program = self.family.iptables_program();
-        let chain = self.chain.as_str();
-        let matches = self.iptables_args(&self.subject.owner_comment()).join(" ");
-        write!(f, "{program}{flavour} -A {chain} {matches}")
     }
 }
 

@@ -47,21 +47,12 @@ pub(super) fn encode_nft_accept_rule(body: &mut AttributeWriter, subject: &Accep
 }
 
 fn encode_ifname_match(attrs: &mut AttributeWriter, direction: MatchDirection, name: &str) {
-    nft_expr::emit_ifname_load(attrs, direction.packet_side(), 0);
+    let first_register = 0;
+    nft_expr::emit_ifname_load(attrs, direction.packet_side(), first_register);
     // With a trailing NUL, the kernel compares the whole name; without it, only a prefix.
     let terminated = format!("{name}\0");
     let bytes = name.strip_suffix('*').unwrap_or(&terminated).as_bytes();
     nft_expr::emit_cmp(attrs, NFT_CMP_EQ, bytes);
-}
-
-/// The length of an IPv6 address, which is the most that an accept rule loads from a packet.
-const MAX_ADDRESS_BYTES: u32 = 16;
-
-fn prefix_to_netmask(prefix: usize, length: usize) -> Vec<u8> {
-    let bits_in_byte = |index: usize| prefix.saturating_sub(index * 8).min(8);
-    (0..length)
-        .map(|index| !(0xffu16 >> bits_in_byte(index)) as u8)
-        .collect()
 }
 
 /// Encodes a rule comment as nft stores it: type, length including the NUL, text, NUL.
@@ -118,7 +109,7 @@ enum LoadedRegister {
 }
 
 /// Collects a rule's conditions, one expression at a time. Each `consume_*` method returns `None`
-/// if the expression shows that the rule is not netpipe's.
+/// if the expression shows that the rule is not netpipe's, and the parser is then discarded.
 #[derive(Default)]
 struct AcceptRuleParser<'a> {
     loaded: Option<LoadedRegister>,
@@ -127,7 +118,7 @@ struct AcceptRuleParser<'a> {
     /// The output link name that the rule matches. A trailing `*` means a prefix match.
     output: Option<String>,
     /// The subnet that the rule matches, as source or destination.
-    route: Option<(RuleSubnet, MatchDirection)>,
+    subnet: Option<(RuleSubnet, MatchDirection)>,
     comment: Option<&'a str>,
     accepts: bool,
 }
@@ -136,23 +127,31 @@ impl<'a> AcceptRuleParser<'a> {
     /// Returns the traffic that the parsed conditions match, or `None` if no netpipe rule has such
     /// conditions.
     fn matched_traffic(&self) -> Option<AcceptRuleMatch> {
-        match (&self.input, &self.output, self.route) {
-            (Some(input), Some(output), None) if input == output => {
-                IptablesSafeBridgeName::new(input)
-                    .ok()
-                    .map(AcceptRuleMatch::Bridge)
+        let input = self.input.as_deref();
+        let output = self.output.as_deref();
+        let Some((subnet, direction)) = self.subnet else {
+            // Without a subnet, the rule must lead from a bridge to itself.
+            if input != output {
+                return None;
             }
-            (None, None, Some((subnet, direction))) => {
-                Some(AcceptRuleMatch::Route(subnet, direction))
-            }
-            (Some(link), None, Some((subnet, direction @ MatchDirection::From)))
-            | (None, Some(link), Some((subnet, direction @ MatchDirection::To))) => {
-                LinkAndSubnetMatch::try_new(link, subnet.get(), direction)
-                    .ok()
-                    .map(AcceptRuleMatch::Nat)
-            }
-            _ => None,
+            return Some(AcceptRuleMatch::Bridge(
+                IptablesSafeBridgeName::new(input?).ok()?,
+            ));
+        };
+
+        // A rule for a subnet may also match a link, but only on the subnet's side.
+        let (link_on_subnet_side, link_on_other_side) = match direction {
+            MatchDirection::From => (input, output),
+            MatchDirection::To => (output, input),
+        };
+        if link_on_other_side.is_some() {
+            return None;
         }
+        let Some(link) = link_on_subnet_side else {
+            return Some(AcceptRuleMatch::Route(subnet, direction));
+        };
+        let nat_match = LinkAndSubnetMatch::try_new(link, subnet.get(), direction).ok()?;
+        Some(AcceptRuleMatch::Nat(nat_match))
     }
 
     /// Parses the rule's next expression. Returns `None` for an expression that netpipe's rules
@@ -185,17 +184,17 @@ impl<'a> AcceptRuleParser<'a> {
 
     fn consume_payload_load(&mut self, attrs: AttributeReader<'a>) -> Option<()> {
         let length = attrs.find_be32(NFTA_PAYLOAD_LEN)?;
-        if length > MAX_ADDRESS_BYTES {
+        let is_network_header = attrs.find_be32(NFTA_PAYLOAD_BASE)? == NFT_PAYLOAD_NETWORK_HEADER;
+        if length > MAX_ADDRESS_BYTES || !is_network_header {
             return None;
         }
 
-        let is_network_header = attrs.find_be32(NFTA_PAYLOAD_BASE)? == NFT_PAYLOAD_NETWORK_HEADER;
         self.loaded = Some(LoadedRegister::Header {
             offset: attrs.find_be32(NFTA_PAYLOAD_OFFSET)?,
             length,
             bits: length.checked_mul(8)?,
         });
-        is_network_header.then_some(())
+        Some(())
     }
 
     /// Parses a bitwise expression on the loaded address. Returns `None` unless it applies a
@@ -208,9 +207,14 @@ impl<'a> AcceptRuleParser<'a> {
         let value = |kind| attrs.find_nested(kind)?.find(NFTA_DATA_VALUE);
         let mask = value(NFTA_BITWISE_MASK)?;
         let xor = value(NFTA_BITWISE_XOR)?;
-        *bits = mask.iter().map(|byte| byte.count_ones()).sum();
-        let is_netmask = mask == prefix_to_netmask(*bits as usize, *length as usize);
-        (is_netmask && xor.iter().all(|byte| *byte == 0)).then_some(())
+        let prefix_bits: u32 = mask.iter().map(|byte| byte.count_ones()).sum();
+        let is_netmask = mask == prefix_to_netmask(prefix_bits as usize, *length as usize);
+        if !is_netmask || xor.iter().any(|byte| *byte != 0) {
+            return None;
+        }
+
+        *bits = prefix_bits;
+        Some(())
     }
 
     fn consume_cmp(&mut self, attrs: AttributeReader<'a>) -> Option<()> {
@@ -230,21 +234,13 @@ impl<'a> AcceptRuleParser<'a> {
                     return None;
                 }
                 let subnet_match = parse_subnet_match(offset, value, bits)?;
-                set_once(&mut self.route, subnet_match)
+                set_once(&mut self.subnet, subnet_match)
             }
         }
     }
 
     fn consume_ifname_cmp(&mut self, key: u32, value: &'a [u8]) -> Option<()> {
-        let name =
-            parse_c_string(value).filter(|name| !name.ends_with('*') && value.len() <= IFNAMSIZ)?;
-        // With a trailing NUL, the kernel compares the whole name; without it, only a prefix.
-        let name = match value.last()? {
-            0 => name.to_owned(),
-            _ if name.len() == value.len() => format!("{name}*"),
-            _ => return None,
-        };
-
+        let name = parse_compared_ifname(value)?;
         let slot = match key {
             NFT_META_IIFNAME => &mut self.input,
             NFT_META_OIFNAME => &mut self.output,
@@ -254,10 +250,40 @@ impl<'a> AcceptRuleParser<'a> {
     }
 }
 
+/// Parses the interface name that a `cmp` expression compares. A prefix gets a trailing `*`.
+fn parse_compared_ifname(value: &[u8]) -> Option<String> {
+    let name = parse_c_string(value)?;
+    if value.len() > IFNAMSIZ || name.ends_with('*') {
+        return None;
+    }
+
+    // With a trailing NUL, the kernel compares the whole name; without it, only a prefix.
+    if *value.last()? == 0 {
+        return Some(name.to_owned());
+    }
+    let has_inner_nul = name.len() != value.len();
+    if has_inner_nul {
+        return None;
+    }
+    Some(format!("{name}*"))
+}
+
 /// Fills `slot`. Returns `None` if it was already filled: netpipe's rules repeat no condition.
 fn set_once<T>(slot: &mut Option<T>, value: T) -> Option<()> {
     let previous = slot.replace(value);
     previous.is_none().then_some(())
+}
+
+/// The length of an IPv6 address, which is the most that an accept rule loads from a packet.
+const MAX_ADDRESS_BYTES: u32 = 16;
+
+/// Returns a netmask of `mask_bytes` bytes, whose first `prefix_bits` bits are set.
+fn prefix_to_netmask(prefix_bits: usize, mask_bytes: usize) -> Vec<u8> {
+    let mut mask = vec![0; mask_bytes];
+    for bit in 0..prefix_bits.min(mask_bytes * 8) {
+        mask[bit / 8] |= 0x80 >> (bit % 8);
+    }
+    mask
 }
 
 /// Reconstructs the subnet, and whether it is matched as source or destination, from a header
@@ -305,15 +331,19 @@ mod tests {
         AcceptRuleMatch::Route(RuleSubnet::new(subnet.parse().unwrap()).unwrap(), direction)
     }
 
+    fn encode_rule_with_handle(subject: &AcceptRuleMatch) -> Vec<u8> {
+        let mut writer = AttributeWriter::default();
+        writer.put(NFTA_RULE_HANDLE, &9u64.to_be_bytes());
+        encode_nft_accept_rule(&mut writer, subject);
+        writer.0
+    }
+
+    /// Encodes a rule, lets `edit` change its bytes, and parses it again.
     fn round_trip_rule(
         subject: &AcceptRuleMatch,
         edit: impl FnOnce(&mut Vec<u8>),
     ) -> Option<AcceptRuleMatch> {
-        let mut writer = AttributeWriter::default();
-        writer.put(NFTA_RULE_HANDLE, &9u64.to_be_bytes());
-        encode_nft_accept_rule(&mut writer, subject);
-
-        let mut bytes = writer.0;
+        let mut bytes = encode_rule_with_handle(subject);
         edit(&mut bytes);
         parse_own_rule(AttributeReader(&bytes)).map(|(_, subject)| subject)
     }
@@ -344,10 +374,7 @@ mod tests {
     #[test]
     fn damaged_bytes_never_name_another_route() {
         let subject = route_traffic("10.2.0.0/22", MatchDirection::To);
-        let mut len = 0;
-        round_trip_rule(&subject, |bytes| len = bytes.len());
-
-        for offset in 0..len {
+        for offset in 0..encode_rule_with_handle(&subject).len() {
             for value in 0..=u8::MAX {
                 let parsed = round_trip_rule(&subject, |bytes| bytes[offset] = value);
                 // The mark names only the subnet, so a rule for the opposite direction is also
@@ -361,10 +388,8 @@ mod tests {
 
     #[test]
     fn damaged_bytes_never_panic_and_never_name_another_bridge() {
-        let mut len = 0;
-        round_trip_bridge_rule("br0", |bytes| len = bytes.len());
-
-        for offset in 0..len {
+        let subject = AcceptRuleMatch::Bridge(IptablesSafeBridgeName::new("br0").unwrap());
+        for offset in 0..encode_rule_with_handle(&subject).len() {
             for value in 0..=u8::MAX {
                 let parsed = round_trip_bridge_rule("br0", |bytes| bytes[offset] = value);
                 assert!(

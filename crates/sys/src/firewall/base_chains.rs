@@ -23,14 +23,19 @@ pub(super) fn read_filter_forward_policy(
 ) -> KernelResult<Option<FilterTableForwardPolicy>> {
     let forward = query_chain_policy(nf, family, IptablesChainName::Forward)?;
     let docker_user = query_chain_policy(nf, family, IptablesChainName::DockerUser)?;
-    if forward.is_none() && docker_user.is_none() {
+    let has_docker_user = docker_user != ChainState::Missing;
+    if forward == ChainState::Missing && !has_docker_user {
         return Ok(None);
     }
 
+    let forward_policy = match forward {
+        ChainState::OnForwardHook(policy) => Some(policy),
+        ChainState::Missing | ChainState::NotOnForwardHook => None,
+    };
     Ok(Some(FilterTableForwardPolicy {
         backend: FirewallBackend::Nft,
-        forward_policy: forward.flatten(),
-        docker_user: docker_user.is_some(),
+        forward_policy,
+        docker_user: has_docker_user,
     }))
 }
 
@@ -40,18 +45,28 @@ pub(super) fn is_forward_policy_drop(
     family: IpFamily,
 ) -> KernelResult<bool> {
     let forward = query_chain_policy(nf, family, IptablesChainName::Forward)?;
-    Ok(forward.flatten() == Some(ChainPolicy::Drop))
+    Ok(forward == ChainState::OnForwardHook(ChainPolicy::Drop))
 }
 
-/// Reads the policy of a chain in the `filter` table. Returns `None` if the chain does not exist,
-/// and `Some(None)` if it is not on the forward hook.
+#[derive(PartialEq)]
+enum ChainState {
+    Missing,
+    NotOnForwardHook,
+    OnForwardHook(ChainPolicy),
+}
+
+/// Looks up a chain in the `filter` table, and reads its policy.
 fn query_chain_policy(
     nf: &mut NfnetlinkSocket,
     family: IpFamily,
     chain: IptablesChainName,
-) -> KernelResult<Option<Option<ChainPolicy>>> {
+) -> KernelResult<ChainState> {
     let mut table = nf.table_reader(family.nfproto(), IptablesFilterTable::Filter.as_str());
-    table.get_chain(chain.as_str(), &|chain| Some(parse_forward_policy(chain)))
+    let state = table.get_chain(chain.as_str(), &|chain| match parse_forward_policy(chain) {
+        Some(policy) => Some(ChainState::OnForwardHook(policy)),
+        None => Some(ChainState::NotOnForwardHook),
+    })?;
+    Ok(state.unwrap_or(ChainState::Missing))
 }
 
 /// Returns a chain's policy, or `None` unless it is a base chain on the forward hook.
@@ -104,8 +119,8 @@ pub(super) fn list_foreign_tables(
             family,
             NFPROTO_INET | NFPROTO_BRIDGE | NFPROTO_IPV4 | NFPROTO_IPV6
         );
-        let is_foreign = is_active && sees_ip && !name.starts_with(TABLE_NAME_PREFIX);
-        is_foreign.then(|| (nfproto_to_nft_family_name(family), name.to_owned()))
+        let is_listed = is_active && sees_ip && !name.starts_with(TABLE_NAME_PREFIX);
+        is_listed.then(|| (nfproto_to_nft_family_name(family), name.to_owned()))
     };
 
     nf.dump(NFT_MSG_GETTABLE, 0, |_| {}, parse)

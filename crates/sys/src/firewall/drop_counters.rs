@@ -1,7 +1,7 @@
 //! Reads the counters of drop and reject rules. A counter that grows while test packets are sent
 //! identifies the rule that blocks them.
 
-use super::nfnetlink::{NfnetlinkSocket, is_nftables_unsupported};
+use super::nfnetlink::{ALL_FAMILIES, NfnetlinkSocket, is_nftables_unsupported, no_attributes};
 use super::table::nfproto_to_nft_family_name;
 use super::uapi::*;
 use crate::netlink::attribute::AttributeReader;
@@ -41,8 +41,14 @@ impl DropRule {
 /// Lists the drop and reject rules that have a counter, in the calling thread's network namespace.
 pub fn list_counted_drop_rules() -> Result<Vec<DropRule>> {
     let error_context = || "cannot list the nf_tables rules".to_owned();
-    let result = NfnetlinkSocket::open()
-        .and_then(|mut nf| nf.dump(NFT_MSG_GETRULE, 0, |_| {}, parse_drop_rule));
+    let result = NfnetlinkSocket::open().and_then(|mut nf| {
+        nf.dump(
+            NFT_MSG_GETRULE,
+            ALL_FAMILIES,
+            no_attributes,
+            parse_drop_rule,
+        )
+    });
     match result {
         Err(error) if is_nftables_unsupported(&error) => Ok(Vec::new()),
         result => result.or_fail_with(error_context),
@@ -88,10 +94,15 @@ pub(super) fn parse_drop_rule(family: u8, rule: AttributeReader<'_>) -> Option<D
     let mut drops_packets = false;
     let mut packets = None;
     for (kind, element) in rule.find_nested(NFTA_RULE_EXPRESSIONS)? {
+        if kind != NFTA_LIST_ELEM {
+            continue;
+        }
         let element = AttributeReader(element);
-        let (NFTA_LIST_ELEM, Some(name)) = (kind, element.find_str(NFTA_EXPR_NAME)) else {
+        let Some(name) = element.find_str(NFTA_EXPR_NAME) else {
             continue;
         };
+
+        // A malformed expression makes the whole rule unreadable.
         let data = element.find_nested(NFTA_EXPR_DATA);
         if name == "counter" {
             packets = data?.find_be64(NFTA_COUNTER_PACKETS);

@@ -1,5 +1,9 @@
-//! Decides whether other programs' firewall rules may block the packets that a netpipe rule
-//! accepts.
+//! Decides whether other programs' (*foreign*) firewall rules may block the packets that a netpipe
+//! rule accepts, its *subject*. Both backends parse their rules into `ForwardChainEntry`, and
+//! `is_own_rule_after_blockers` decides from those.
+//!
+//! An interface wildcard is `+` in a foreign rule's pattern, as in iptables, and `*` in netpipe's
+//! link names, as in nftables.
 
 use super::accept_rule::{
     AcceptRuleMatch, FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChainName,
@@ -117,21 +121,22 @@ impl ForeignBlockingRule {
                     MatchDirection::From => input,
                     MatchDirection::To => output,
                 };
-                pattern_may_match_link(pattern, &flow.link)
+                patterns_overlap(pattern, &flow.link)
             }
         }
     }
 }
 
-/// Returns whether an iptables interface `pattern` and netpipe's `link` have a name in common.
-/// `link` may end in the wildcard `*`.
-fn pattern_may_match_link(pattern: Option<&str>, link: &str) -> bool {
-    let Some(prefix) = link.strip_suffix('*') else {
-        return matches_ifname_pattern(pattern, link);
+/// Returns whether some interface name matches both an iptables `pattern` and netpipe's
+/// `link_pattern`, which may end in `*`.
+fn patterns_overlap(pattern: Option<&str>, link_pattern: &str) -> bool {
+    let Some(prefix) = link_pattern.strip_suffix('*') else {
+        return matches_ifname_pattern(pattern, link_pattern);
     };
     matches_ifname_pattern(pattern, prefix) || pattern.is_some_and(|name| name.starts_with(prefix))
 }
 
+/// Returns whether the interface `name` matches an iptables `pattern`. `None` matches any name.
 pub(super) fn matches_ifname_pattern(pattern: Option<&str>, name: &str) -> bool {
     pattern.is_none_or(|pattern| match pattern.strip_suffix('+') {
         Some(prefix) => name.starts_with(prefix),
@@ -146,72 +151,93 @@ pub(super) fn is_own_rule_after_blockers(
     rules: &[ForwardChainEntry],
     subject: &AcceptRuleMatch,
 ) -> bool {
-    // Advance to netpipe's first rule for `subject`, so that `rules` keeps only the later rules.
-    let mut rules = rules.iter();
-    let own_chain = rules.find_map(|rule| match rule {
-        ForwardChainEntry::Own {
+    for (position, rule) in rules.iter().enumerate() {
+        if let ForwardChainEntry::Own {
             chain,
             subject: own_subject,
             ..
-        } if own_subject == subject => Some(*chain),
-        _ => None,
-    });
+        } = rule
+            && own_subject == subject
+        {
+            let later_rules = &rules[position + 1..];
+            return !later_rules
+                .iter()
+                .any(|later| is_bypassed_blocker(later, *chain, subject));
+        }
+    }
+    false
+}
 
-    let may_block = |rule: &ForwardChainEntry| match rule {
+/// Returns whether `later` might block `subject`, but is bypassed by netpipe's earlier rule in
+/// `own_chain`.
+fn is_bypassed_blocker(
+    later: &ForwardChainEntry,
+    own_chain: IptablesChainName,
+    subject: &AcceptRuleMatch,
+) -> bool {
+    match later {
         ForwardChainEntry::Own { .. } => false,
-        ForwardChainEntry::ToDockerUser => own_chain == Some(IptablesChainName::Forward),
+        // A rule in FORWARD that precedes the jump bypasses all of DOCKER-USER. A rule in DOCKER-USER
+        // is only listed before the jump, and is reached through it.
+        ForwardChainEntry::ToDockerUser => own_chain == IptablesChainName::Forward,
         ForwardChainEntry::Foreign(foreign_rule) => foreign_rule.may_match_traffic(subject),
-    };
-    own_chain.is_some() && !rules.any(may_block)
+    }
 }
 
 /// Parses another program's nf_tables rule. Returns `None` if the rule blocks nothing, or only
 /// packets of a container engine's networks.
 pub(super) fn parse_rule_if_it_may_block(rule: AttributeReader<'_>) -> Option<ForwardChainEntry> {
-    let mut blocking_rule = ForeignBlockingRule::default();
-    let mut loaded_meta_key = None;
-    let mut target = None;
-    // A rule that only counts, logs or marks packets has no verdict.
-    let mut has_verdict = false;
-
+    let mut parser = ForeignRuleParser::default();
     for (kind, element) in rule.find_nested(NFTA_RULE_EXPRESSIONS)? {
-        if kind != NFTA_LIST_ELEM {
-            continue;
-        }
         let element = AttributeReader(element);
-        let (Some(name), Some(data)) = (
-            element.find_str(NFTA_EXPR_NAME),
-            element.find_nested(NFTA_EXPR_DATA),
-        ) else {
-            continue;
-        };
+        if kind == NFTA_LIST_ELEM
+            && let Some(name) = element.find_str(NFTA_EXPR_NAME)
+            && let Some(data) = element.find_nested(NFTA_EXPR_DATA)
+        {
+            parser.consume_expression(name, data);
+        }
+    }
+
+    if !parser.has_verdict {
+        return None;
+    }
+    ForwardChainEntry::from_foreign_target(parser.iptables_target, parser.interfaces)
+}
+
+/// Collects the interfaces and the verdict of a foreign nf_tables rule.
+#[derive(Default)]
+struct ForeignRuleParser<'a> {
+    interfaces: ForeignBlockingRule,
+    /// What a `meta` expression has loaded for the next comparison.
+    loaded_meta_key: Option<u32>,
+    /// False for a rule that only counts, logs or marks packets.
+    has_verdict: bool,
+    /// The verdict as an iptables target. A verdict without one, such as drop, counts as blocking.
+    iptables_target: Option<&'a str>,
+}
+
+impl<'a> ForeignRuleParser<'a> {
+    fn consume_expression(&mut self, name: &str, data: AttributeReader<'a>) {
         match name {
-            "meta" => loaded_meta_key = data.find_be32(NFTA_META_KEY),
-            "cmp" => match loaded_meta_key.take() {
-                Some(NFT_META_IIFNAME) => blocking_rule.input = parse_ifname_match(data),
-                Some(NFT_META_OIFNAME) => blocking_rule.output = parse_ifname_match(data),
+            "meta" => self.loaded_meta_key = data.find_be32(NFTA_META_KEY),
+            "cmp" => match self.loaded_meta_key.take() {
+                Some(NFT_META_IIFNAME) => self.interfaces.input = parse_ifname_match(data),
+                Some(NFT_META_OIFNAME) => self.interfaces.output = parse_ifname_match(data),
                 _ => {}
             },
             "immediate" => {
-                if find_verdict_attribute(data).is_some() {
-                    has_verdict = true;
-                }
-                target = verdict_to_iptables_target(data);
+                self.has_verdict |= find_verdict_attribute(data).is_some();
+                self.iptables_target = verdict_to_iptables_target(data);
             }
             "target" => {
-                has_verdict = true;
-                target = data.find_str(NFTA_TARGET_NAME);
+                self.has_verdict = true;
+                self.iptables_target = data.find_str(NFTA_TARGET_NAME);
             }
             // A lookup may be a verdict map, so assume that it can block.
-            "reject" | "queue" | "lookup" => has_verdict = true,
-            _ => loaded_meta_key = None,
+            "reject" | "queue" | "lookup" => self.has_verdict = true,
+            _ => self.loaded_meta_key = None,
         }
     }
-
-    if !has_verdict {
-        return None;
-    }
-    ForwardChainEntry::from_foreign_target(target, blocking_rule)
 }
 
 /// Returns the verdict of an `immediate` expression, or `None` if the expression only loads a
@@ -271,13 +297,14 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_is_settled_behind_all_that_may_stop_its_packets() {
+    fn own_rule_is_well_placed_only_after_every_possible_blocker() {
         let subject = AcceptRuleMatch::Bridge(IptablesSafeBridgeName::new("br0").unwrap());
         let own_rule = || ForwardChainEntry::Own {
             chain: IptablesChainName::Forward,
             handle: 1,
             subject: subject.clone(),
         };
+        let any_input = "";
         let foreign_rule = |input: &str| {
             let input = (!input.is_empty()).then(|| input.to_owned());
             let output = None;
@@ -286,10 +313,10 @@ mod tests {
 
         for (rules, expected) in [
             (vec![], false),
-            (vec![foreign_rule("")], false),
+            (vec![foreign_rule(any_input)], false),
             (vec![own_rule()], true),
-            (vec![foreign_rule(""), own_rule()], true),
-            (vec![own_rule(), foreign_rule("")], false),
+            (vec![foreign_rule(any_input), own_rule()], true),
+            (vec![own_rule(), foreign_rule(any_input)], false),
             (vec![own_rule(), foreign_rule("br+")], false),
             (vec![own_rule(), foreign_rule("br0")], false),
             (
@@ -297,7 +324,7 @@ mod tests {
                 true,
             ),
             // Only the position of netpipe's first rule counts.
-            (vec![own_rule(), foreign_rule(""), own_rule()], false),
+            (vec![own_rule(), foreign_rule(any_input), own_rule()], false),
         ] {
             assert_eq!(
                 is_own_rule_after_blockers(&rules, &subject),

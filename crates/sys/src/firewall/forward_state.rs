@@ -15,57 +15,7 @@ use crate::netlink::NetlinkSocket;
 use crate::procfile;
 use netpipe_base::{Error, Result, ResultExt};
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum ChainPolicy {
-    Accept,
-    Drop,
-}
-
-impl fmt::Display for ChainPolicy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Accept => "ACCEPT",
-            Self::Drop => "DROP",
-        })
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct FilterTableForwardPolicy {
-    pub backend: FirewallBackend,
-    /// The policy of FORWARD; `None` if the table has no such base chain.
-    pub forward_policy: Option<ChainPolicy>,
-    /// Whether the table has a DOCKER-USER chain.
-    pub docker_user: bool,
-}
-
-impl FilterTableForwardPolicy {
-    pub(super) fn is_forward_policy_drop(&self) -> bool {
-        self.forward_policy == Some(ChainPolicy::Drop)
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct IpFamilyFilterState {
-    pub family: IpFamily,
-    /// Whether br_netfilter passes bridged packets to this family's firewall
-    /// (`net.bridge.bridge-nf-call-iptables`, `-ip6tables`).
-    pub bridge_netfilter: bool,
-    /// The bridges whose own `nf_call_*` option passes their packets to the firewall, regardless of
-    /// the global sysctl.
-    pub bridges: Vec<String>,
-    pub filters: Vec<FilterTableForwardPolicy>,
-    /// Why the legacy table could not be read; `None` if it was read, or is not in use.
-    pub unread: Option<UnreadableTableWarning>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct UnreadableTableWarning {
-    pub detail: String,
-    pub fix: Option<String>,
-}
-
+/// How this network namespace filters forwarded packets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ForwardFilterState {
     /// The state for IPv4, followed by the state for IPv6.
@@ -91,6 +41,62 @@ impl ForwardFilterState {
     }
 }
 
+/// How forwarded packets of one IP family are filtered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct IpFamilyFilterState {
+    pub family: IpFamily,
+    /// Whether br_netfilter passes bridged packets to this family's firewall
+    /// (`net.bridge.bridge-nf-call-iptables`, `-ip6tables`).
+    pub bridge_netfilter: bool,
+    /// The bridges whose own `nf_call_*` option passes their packets to the firewall, regardless of
+    /// the global sysctl.
+    pub bridges: Vec<String>,
+    /// The `filter` table of each backend that has one.
+    pub filters: Vec<FilterTableForwardPolicy>,
+    /// Why the legacy table could not be read; `None` if it was read, or is not in use.
+    pub unread: Option<UnreadableTableWarning>,
+}
+
+/// How one backend's `filter` table treats forwarded packets.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct FilterTableForwardPolicy {
+    pub backend: FirewallBackend,
+    /// The policy of FORWARD; `None` if the table has no such base chain.
+    pub forward_policy: Option<ChainPolicy>,
+    /// Whether the table has a DOCKER-USER chain.
+    pub docker_user: bool,
+}
+
+impl FilterTableForwardPolicy {
+    pub(super) fn is_forward_policy_drop(&self) -> bool {
+        self.forward_policy == Some(ChainPolicy::Drop)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ChainPolicy {
+    Accept,
+    Drop,
+}
+
+impl fmt::Display for ChainPolicy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Accept => "ACCEPT",
+            Self::Drop => "DROP",
+        })
+    }
+}
+
+/// Why a firewall table could not be read, and how the user can fix that.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct UnreadableTableWarning {
+    pub detail: String,
+    pub fix: Option<String>,
+}
+
+/// Reads one family's FORWARD policies, and which bridges pass their packets to the firewall.
 fn read_policy_and_br_netfilter(
     family: IpFamily,
     links: &[Link],
@@ -113,9 +119,10 @@ fn read_policy_and_br_netfilter(
     }
 
     let global_setting = read_bridge_nf_call_sysctl(family)?;
+    let is_br_netfilter_loaded = global_setting.is_some();
     let filtered_bridges = links
         .iter()
-        .filter(|link| global_setting.is_some() && family.is_bridge_nf_call_enabled(link.nf_call));
+        .filter(|link| is_br_netfilter_loaded && family.is_bridge_nf_call_enabled(link.nf_call));
     Ok(IpFamilyFilterState {
         family,
         bridge_netfilter: global_setting.unwrap_or(false),

@@ -1,4 +1,6 @@
-//! The legacy firewall backend: manages ip_tables and ip6_tables by running `iptables-legacy`.
+//! The legacy firewall backend: manages ip_tables and ip6_tables by running `iptables-legacy`. The
+//! file has three parts, in this order: reading and editing rules, parsing listings, and running
+//! the program.
 //!
 //! The kernel's interface to these tables (`IPT_SO_SET_REPLACE` in
 //! linux/netfilter_ipv4/ip_tables.h) replaces a whole table at a time, and has no transactions. A
@@ -78,9 +80,15 @@ pub(super) fn dump_filter_table(family: IpFamily) -> Result<Option<String>> {
     let program = require_iptables_binary(family)?;
     let save = PathBuf::from(format!("{}-save", program.display()));
     let listing = if save.exists() {
-        run_iptables(&save, None, &[])
+        run_iptables(&save, &[], TableChoice::Filter, LockFile::Default)
     } else {
-        run_iptables(&program, Some("/proc/self/comm".into()), &["-S".to_owned()])
+        let private_lock = LockFile::At("/proc/self/comm".into());
+        run_iptables(
+            &program,
+            &["-S".to_owned()],
+            TableChoice::Filter,
+            private_lock,
+        )
     };
     listing.map(Some)
 }
@@ -96,7 +104,14 @@ pub(super) fn dump_ipv4_nat_table() -> Option<String> {
     }
 
     let save = format!("{}-save", find_iptables_binary(IpFamily::V4)?.display());
-    run_iptables(save.as_ref(), None, &[NAT_TABLE_ARG.into()]).ok()
+    let args = [NAT_TABLE_ARG.into()];
+    run_iptables(
+        save.as_ref(),
+        &args,
+        TableChoice::NamedInArgs,
+        LockFile::Default,
+    )
+    .ok()
 }
 
 /// Lists netpipe's own legacy rules. Without `iptables-legacy` the list is empty, because netpipe
@@ -119,25 +134,26 @@ pub(super) fn list_own_accept_rules(family: IpFamily) -> Result<Vec<ForwardAccep
 /// nothing if such a rule is already in the right position.
 pub(super) fn ensure_accept_rule_appended(rule: &ForwardAcceptRule) -> Result<()> {
     let Some(snapshot) = read_forward_policy_and_rules(rule.family)? else {
-        return append_or_delete_rule("-A", rule);
+        return append_rule(rule);
     };
     if is_own_rule_after_blockers(&snapshot.entries, &rule.subject) {
         return Ok(());
     }
 
-    append_or_delete_rule("-A", rule)?;
+    append_rule(rule)?;
     // Delete netpipe's earlier rules for the same traffic. `iptables -D` deletes the first of
     // several equal rules, so the rule that was just appended remains.
     let earlier_rules =
         foreign_rules::select_own_rules(snapshot.entries, rule.family, FirewallBackend::Legacy);
     for earlier in earlier_rules {
         if earlier.subject == rule.subject {
-            append_or_delete_rule("-D", &earlier)?;
+            delete_rule(&earlier)?;
         }
     }
     Ok(())
 }
 
+/// Deletes every copy of the rule.
 pub(super) fn remove_own_accept_rule(rule: &ForwardAcceptRule) -> Result<()> {
     let copies = list_own_accept_rules(rule.family)?
         .into_iter()
@@ -145,29 +161,42 @@ pub(super) fn remove_own_accept_rule(rule: &ForwardAcceptRule) -> Result<()> {
         .count();
 
     for _ in 0..copies {
-        let Err(error) = append_or_delete_rule("-D", rule) else {
-            continue;
-        };
-        // Ignore the error if another process has deleted the rule since it was listed.
-        if list_own_accept_rules(rule.family)?.contains(rule) {
-            return Err(error);
+        if let Err(error) = delete_rule(rule) {
+            // Ignore the error if another process has deleted the rule since it was listed.
+            let is_still_installed = list_own_accept_rules(rule.family)?.contains(rule);
+            return if is_still_installed {
+                Err(error)
+            } else {
+                Ok(())
+            };
         }
-        break;
     }
     Ok(())
 }
 
-/// Runs iptables with the `action` `-A` (append) or `-D` (delete) for the rule.
-fn append_or_delete_rule(action: &str, rule: &ForwardAcceptRule) -> Result<()> {
+fn append_rule(rule: &ForwardAcceptRule) -> Result<()> {
+    run_rule_command("-A", rule)
+}
+
+fn delete_rule(rule: &ForwardAcceptRule) -> Result<()> {
+    run_rule_command("-D", rule)
+}
+
+/// Runs iptables with the option `action` for the rule, under the host's xtables lock.
+fn run_rule_command(action: &str, rule: &ForwardAcceptRule) -> Result<()> {
     let mut args =
         Vec::from(["-w", LOCK_WAIT_SECS, action, rule.chain.as_str()].map(str::to_owned));
     args.extend(rule.iptables_args(&rule.subject.owner_comment()));
 
-    let lock = match env::var_os(LOCK_FILE_ENV_VAR) {
-        Some(_) => None,
-        None => host_xtables_lock_path(Path::new("/proc/1/root/run")),
+    let lock = if env::var_os(LOCK_FILE_ENV_VAR).is_none()
+        && let Some(host_lock) = host_xtables_lock_path(Path::new("/proc/1/root/run"))
+    {
+        LockFile::At(host_lock)
+    } else {
+        LockFile::Default
     };
-    run_iptables(&require_iptables_binary(rule.family)?, lock, &args).map(drop)
+    let program = require_iptables_binary(rule.family)?;
+    run_iptables(&program, &args, TableChoice::Filter, lock).map(drop)
 }
 
 /// Parses the output of `iptables -S` (`-P FORWARD DROP`, `-N DOCKER-USER`, `-A …`), or of
@@ -195,10 +224,11 @@ pub(super) fn parse_forward_policy_and_rules(
 
     let mut entries = Vec::new();
     for chain in IptablesChainName::ALL {
-        entries.extend(listing.lines().filter_map(|line| {
-            let rest = strip_append_command(line, chain)?;
-            parse_own_or_blocking_rule(family, line, rest)
-        }));
+        entries.extend(
+            listing
+                .lines()
+                .filter_map(|line| parse_chain_entry(family, chain, line)),
+        );
     }
 
     ForwardRulesSnapshot { filter, entries }
@@ -218,74 +248,92 @@ fn strip_append_command(line: &str, chain: IptablesChainName) -> Option<&str> {
     rest.starts_with(' ').then_some(rest)
 }
 
-/// Parses one line of an iptables listing. Returns `None` unless the rule is netpipe's, may block
-/// packets, or jumps to DOCKER-USER. `rest` is the part of `line` after the chain name.
-fn parse_own_or_blocking_rule(
+/// Parses one line of an iptables listing. Returns `None` unless it is a rule of `chain` that is
+/// netpipe's, may block packets, or jumps to DOCKER-USER.
+fn parse_chain_entry(
     family: IpFamily,
+    chain: IptablesChainName,
     line: &str,
-    rest: &str,
 ) -> Option<ForwardChainEntry> {
-    if let Some(ForwardAcceptRule { chain, subject, .. }) = parse_own_rule(family, line) {
-        return Some(ForwardChainEntry::Own {
-            chain,
+    let options = strip_append_command(line, chain)?;
+    match parse_own_rule(family, line) {
+        // Legacy rules have no handles.
+        Some(rule) => Some(ForwardChainEntry::Own {
+            chain: rule.chain,
             handle: 0,
-            subject,
-        });
+            subject: rule.subject,
+        }),
+        None => parse_foreign_rule(options),
     }
+}
 
-    let (_, after_jump) = rest
+/// Classifies another program's rule by its `options`, the text after the chain name.
+fn parse_foreign_rule(options: &str) -> Option<ForwardChainEntry> {
+    let (_, after_jump) = options
         .rsplit_once(" -j ")
-        .or_else(|| rest.rsplit_once(" -g "))?;
+        .or_else(|| options.rsplit_once(" -g "))?;
     let target = after_jump.split(' ').next();
 
     // iptables lists the interfaces before any `-m` module match.
-    let words: Vec<_> = rest.split(" -m ").next()?.split(' ').collect();
-    let interface_after = |option: &str| {
-        words.windows(3).find_map(|window| match *window {
-            [before, flag, interface] if flag == option && before != "!" => {
-                Some(interface.to_owned())
-            }
-            _ => None,
-        })
-    };
-
+    let words: Vec<_> = options.split(" -m ").next()?.split(' ').collect();
     let blocking_rule = ForeignBlockingRule {
-        input: interface_after("-i"),
-        output: interface_after("-o"),
+        input: find_unnegated_value(&words, "-i"),
+        output: find_unnegated_value(&words, "-o"),
     };
     ForwardChainEntry::from_foreign_target(target, blocking_rule)
+}
+
+/// Returns the word after `option`, unless the option is negated by a preceding `!`.
+fn find_unnegated_value(words: &[&str], option: &str) -> Option<String> {
+    let mut is_negated = false;
+    for (position, word) in words.iter().enumerate() {
+        if *word == option && !is_negated {
+            return words.get(position + 1).map(|value| (*value).to_owned());
+        }
+        is_negated = *word == "!";
+    }
+    None
 }
 
 /// Parses an iptables listing line as one of netpipe's accept rules. Builds a candidate rule from
 /// the line's first options, and returns it only if formatting it gives exactly `line` again.
 fn parse_own_rule(family: IpFamily, line: &str) -> Option<ForwardAcceptRule> {
-    let mut words = line.strip_prefix("-A ")?.splitn(6, ' ');
+    let mut words = line.strip_prefix("-A ")?.split(' ');
     let chain = IptablesChainName::from_name(words.next()?)?;
     let option = words.next()?;
     let value = words.next()?;
 
     let subject = match option {
         "-i" => AcceptRuleMatch::Bridge(IptablesSafeBridgeName::new(value).ok()?),
-        _ => {
-            let direction = MatchDirection::BOTH
-                .into_iter()
-                .find(|direction| direction.iptables_address_flag() == option)?;
-            let subnet = RuleSubnet::new(value.parse().ok()?).ok()?;
-            if words.next()? == direction.iptables_interface_flag() {
-                let link = words.next()?;
-                let prefix = link.strip_suffix('+').map(|prefix| format!("{prefix}*"));
-                let link = prefix.as_deref().unwrap_or(link);
-                AcceptRuleMatch::Nat(
-                    LinkAndSubnetMatch::try_new(link, subnet.get(), direction).ok()?,
-                )
-            } else {
-                AcceptRuleMatch::Route(subnet, direction)
-            }
-        }
+        _ => parse_subnet_subject(option, value, words)?,
     };
-
     let rule = ForwardAcceptRule::new(family, FirewallBackend::Legacy, chain, subject);
     (format_rule_line(&rule) == line).then_some(rule)
+}
+
+/// Parses `-s SUBNET` or `-d SUBNET`. That is a NAT subnet's rule if the link on the same side
+/// follows in `later_words`, and otherwise a route's rule.
+fn parse_subnet_subject<'a>(
+    address_flag: &str,
+    subnet: &str,
+    mut later_words: impl Iterator<Item = &'a str>,
+) -> Option<AcceptRuleMatch> {
+    let direction = MatchDirection::BOTH
+        .into_iter()
+        .find(|direction| direction.iptables_address_flag() == address_flag)?;
+    let subnet = RuleSubnet::new(subnet.parse().ok()?).ok()?;
+    if later_words.next()? != direction.iptables_interface_flag() {
+        return Some(AcceptRuleMatch::Route(subnet, direction));
+    }
+
+    // netpipe writes the wildcard as `*`, and iptables as `+`.
+    let interface = later_words.next()?;
+    let link = match interface.strip_suffix('+') {
+        Some(prefix) => format!("{prefix}*"),
+        None => interface.to_owned(),
+    };
+    let nat_match = LinkAndSubnetMatch::try_new(&link, subnet.get(), direction).ok()?;
+    Some(AcceptRuleMatch::Nat(nat_match))
 }
 
 /// Formats the rule as iptables lists it. The mark is quoted because it contains a colon, and
@@ -316,17 +364,35 @@ fn require_iptables_binary(family: IpFamily) -> Result<PathBuf> {
     })
 }
 
-/// Runs an iptables program and returns its output. Selects the `filter` table, unless `args` is
-/// just `NAT_TABLE_ARG`. `lock` overrides the path of the xtables lock file.
-fn run_iptables(program: &Path, lock: Option<PathBuf>, args: &[String]) -> Result<String> {
+/// The table on which an iptables program works.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TableChoice {
+    Filter,
+    NamedInArgs,
+}
+
+/// The xtables lock file that an iptables program uses.
+enum LockFile {
+    /// The program's own default, or the one that this process's environment names.
+    Default,
+    At(PathBuf),
+}
+
+/// Runs an iptables program and returns its output.
+fn run_iptables(
+    program: &Path,
+    args: &[String],
+    table: TableChoice,
+    lock: LockFile,
+) -> Result<String> {
     let command_line = format!("{} {}", program.display(), args.join(" "));
     let mut command = Command::new(program);
-    if let Some(lock) = lock {
+    if let LockFile::At(lock) = lock {
         command.env(LOCK_FILE_ENV_VAR, lock);
     }
 
     command.args(args);
-    if args != [NAT_TABLE_ARG] {
+    if table == TableChoice::Filter {
         command.args(["-t", IptablesFilterTable::Filter.as_str()]);
     }
 
@@ -442,6 +508,8 @@ mod tests {
 
     #[test]
     fn reads_a_listing() {
+        // Three of these rules are netpipe's. The others are decoys: their mark is missing or names
+        // another subject, or their conditions differ.
         let snapshot = parse_forward_policy_and_rules(
             IpFamily::V4,
             "-P INPUT ACCEPT\n-P FORWARD DROP\n-N DOCKER-USER\n\

@@ -1,4 +1,6 @@
 //! Tests the nf_tables features that tenants and NAT need, and that a kernel may be built without.
+//! A *tenant* is an isolated group of networks with its own router, and a *fabric* is a set of
+//! hosts that tenants span.
 
 use super::accept_rule::IpFamily;
 use super::nft_expr::{ConnlimitGrouping, NftExpr, PacketSide, SetKeyField};
@@ -6,19 +8,64 @@ use super::set::{NftDataType, NftSet};
 use super::table::{NfHook, NftChain, NftFamily, NftTable};
 use crate::netlink::KernelResult;
 
+/// A part of nf_tables that a kernel may lack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NftFeature {
+    /// nf_tables itself, with the `inet` family.
     Tables,
+    /// Matching a connection's state.
     Conntrack,
+    /// Route lookups in rules, for the reverse path check.
     FibLookup,
     Dnat,
     Masquerade,
+    /// Limiting the number of open connections.
     ConnLimit,
+    /// Limiting how often a rule matches.
     RateLimit,
+    /// Changing header fields, such as the TTL.
     PayloadRewrite,
+    /// The `arp` table family.
     Arp,
+    /// The `bridge` table family.
     Bridge,
 }
+
+/// The one rule that tests a feature, and the kind of chain and table that it needs.
+struct TestRule {
+    expression: NftExpr,
+    family: NftFamily,
+    hook: NfHook,
+    is_nat: bool,
+}
+
+impl TestRule {
+    fn filter(family: NftFamily, hook: NfHook, expression: NftExpr) -> Self {
+        Self {
+            expression,
+            family,
+            hook,
+            is_nat: false,
+        }
+    }
+
+    fn inet_input(expression: NftExpr) -> Self {
+        Self::filter(NftFamily::Inet, NfHook::Input, expression)
+    }
+
+    fn nat(hook: NfHook, expression: NftExpr) -> Self {
+        Self {
+            expression,
+            family: NftFamily::Inet,
+            hook,
+            is_nat: true,
+        }
+    }
+}
+
+// The sets of every test table. `Dnat` uses the first, and `ConnLimit` the second.
+const PORT_MAP: &str = "ports";
+const CONNECTION_GROUPS: &str = "groups";
 
 impl NftFeature {
     /// The features that netpipe requires. All the others depend on the first, `Tables`.
@@ -30,8 +77,9 @@ impl NftFeature {
         Self::Masquerade,
     ];
 
-    /// The optional nftables features. Each is paired with a description of what stops working if
-    /// the kernel lacks it.
+    /// The optional nftables features. Each is paired with the message that tells the user what
+    /// stops working if the kernel lacks it. "A route by a container" is one whose gateway is a
+    /// container.
     pub const OPTIONAL: [(Self, &'static str); 5] = [
         (Self::ConnLimit, "connections are not limited"),
         (Self::RateLimit, "a tenant's connections are not limited"),
@@ -66,47 +114,65 @@ impl NftFeature {
     /// Creates a table that uses this feature. The table is not deleted, so the calling thread must
     /// be in a scratch namespace.
     pub fn create_test_table(self) -> KernelResult<()> {
-        let value = [NftDataType::Address(IpFamily::V4), NftDataType::Port];
-        let map = NftSet::new("ports", &[NftDataType::Port], &value);
-        let key = vec![SetKeyField::Port(PacketSide::Destination)];
-        let dnat = NftExpr::DnatMap(IpFamily::V4, map.name.clone(), key);
-        let groups = NftSet::new_dynamic("groups", NftDataType::Number);
-        let too_many =
-            NftExpr::OverConnLimit(groups.name.clone(), ConnlimitGrouping::RoundRobin(1), 1);
-        let per_minute = 1;
-        let burst = 1;
-
-        let expression = match self {
-            Self::Tables | Self::Arp | Self::Bridge => NftExpr::Accept,
-            Self::ConnLimit => too_many,
-            Self::RateLimit => NftExpr::OverRateLimit { per_minute, burst },
-            Self::PayloadRewrite => NftExpr::SetHops(IpFamily::V4, 1),
-            Self::Conntrack => NftExpr::Established,
-            Self::FibLookup => NftExpr::FailsReversePath,
-            Self::Dnat => dnat,
-            Self::Masquerade => NftExpr::Masquerade,
-        };
-        let hook = match self {
-            Self::FibLookup | Self::Dnat => NfHook::Prerouting,
-            Self::Masquerade => NfHook::Postrouting,
-            _ => NfHook::Input,
-        };
-        let is_nat = matches!(self, Self::Dnat | Self::Masquerade);
-
         let (name, _) = self.module_and_kconfig();
+        let test = self.test_rule();
+        let priority = 0;
+        let rule = vec![test.expression];
         let chain = NftChain {
-            is_nat,
-            ..NftChain::new_base(name, hook, 0, vec![vec![expression]])
+            is_nat: test.is_nat,
+            ..NftChain::new_base(name, test.hook, priority, vec![rule])
         };
+
+        let address_and_port = [NftDataType::Address(IpFamily::V4), NftDataType::Port];
+        let no_mark = String::new();
         let table = NftTable {
-            family: match self {
-                Self::Arp => NftFamily::Arp,
-                Self::Bridge => NftFamily::Bridge,
-                _ => NftFamily::Inet,
-            },
-            sets: vec![map, groups],
-            ..NftTable::new(name, String::new(), vec![chain])
+            family: test.family,
+            sets: vec![
+                NftSet::new(PORT_MAP, &[NftDataType::Port], &address_and_port),
+                NftSet::new_dynamic(CONNECTION_GROUPS, NftDataType::Number),
+            ],
+            ..NftTable::new(name, no_mark, vec![chain])
         };
         table.write_requiring_all_features()
+    }
+
+    /// The numbers in the rules are arbitrary, because no packet ever passes them.
+    fn test_rule(self) -> TestRule {
+        match self {
+            Self::Tables => TestRule::inet_input(NftExpr::Accept),
+            Self::Conntrack => TestRule::inet_input(NftExpr::Established),
+            Self::FibLookup => TestRule::filter(
+                NftFamily::Inet,
+                NfHook::Prerouting,
+                NftExpr::FailsReversePath,
+            ),
+            Self::Dnat => {
+                let key = vec![SetKeyField::Port(PacketSide::Destination)];
+                TestRule::nat(
+                    NfHook::Prerouting,
+                    NftExpr::DnatMap(IpFamily::V4, PORT_MAP.into(), key),
+                )
+            }
+            Self::Masquerade => TestRule::nat(NfHook::Postrouting, NftExpr::Masquerade),
+            Self::ConnLimit => {
+                let one_group = ConnlimitGrouping::RoundRobin(1);
+                let limit = 1;
+                TestRule::inet_input(NftExpr::OverConnLimit(
+                    CONNECTION_GROUPS.into(),
+                    one_group,
+                    limit,
+                ))
+            }
+            Self::RateLimit => TestRule::inet_input(NftExpr::OverRateLimit {
+                per_minute: 1,
+                burst: 1,
+            }),
+            Self::PayloadRewrite => {
+                let ttl = 1;
+                TestRule::inet_input(NftExpr::SetHops(IpFamily::V4, ttl))
+            }
+            Self::Arp => TestRule::filter(NftFamily::Arp, NfHook::Input, NftExpr::Accept),
+            Self::Bridge => TestRule::filter(NftFamily::Bridge, NfHook::Input, NftExpr::Accept),
+        }
     }
 }

@@ -19,8 +19,14 @@ const MAX_DEBOUNCE_DELAY: Duration = Duration::from_secs(30);
 
 pub struct XtablesLockWatcher {
     inotify: Inotify,
-    /// The times of the first and last unreported use of the xtables lock.
-    unreported_uses: Option<(Instant, Instant)>,
+    unreported_uses: Option<LockUses>,
+}
+
+/// The times of the first and last of a series of uses of the xtables lock.
+#[derive(Clone, Copy)]
+struct LockUses {
+    first: Instant,
+    last: Instant,
 }
 
 impl XtablesLockWatcher {
@@ -44,13 +50,26 @@ impl XtablesLockWatcher {
             .add_watch(lock.as_str(), AddWatchFlags::IN_CLOSE);
     }
 
+    /// Reads the pending events, and returns whether the lock file was used or created.
+    fn read_lock_events(&self) -> bool {
+        let events = self.inotify.read_events().unwrap_or_default();
+        // An event without a name comes from the watch on the lock file; an event with a name comes
+        // from the watch on /run.
+        events.iter().any(|event| {
+            event
+                .name
+                .as_ref()
+                .is_none_or(|name| name == XTABLES_LOCK_FILE)
+        })
+    }
+
     pub fn as_fd(&self) -> BorrowedFd<'_> {
         self.inotify.as_fd()
     }
 
     /// Returns when [`XtablesLockWatcher::poll_changed`] must be called even if no event arrives.
     pub fn debounce_deadline(&self) -> Option<Instant> {
-        let (first, last) = self.unreported_uses?;
+        let LockUses { first, last } = self.unreported_uses?;
         Some((last + DEBOUNCE_DELAY).min(first + MAX_DEBOUNCE_DELAY))
     }
 
@@ -58,19 +77,11 @@ impl XtablesLockWatcher {
     /// Reports a change only once `debounce_deadline` has passed. Does not block.
     pub fn poll_changed(&mut self) -> bool {
         let now = Instant::now();
-        let events = self.inotify.read_events().unwrap_or_default();
-        // Check whether the xtables lock file was used or created. An inotify event without a name
-        // comes from the watch on that file; an event with a name comes from the watch on /run.
-        let was_lock_used = events.iter().any(|event| {
-            event
-                .name
-                .as_ref()
-                .is_none_or(|name| name == XTABLES_LOCK_FILE)
-        });
-        if was_lock_used {
+        if self.read_lock_events() {
+            // The event may have been the file's creation, so that it is not watched yet.
             self.add_lock_file_watch();
-            let first_use = self.unreported_uses.map_or(now, |(first, _)| first);
-            self.unreported_uses = Some((first_use, now));
+            let first = self.unreported_uses.map_or(now, |uses| uses.first);
+            self.unreported_uses = Some(LockUses { first, last: now });
         }
 
         let is_due = self

@@ -1,26 +1,32 @@
-//! Adds FORWARD accept rules so that Docker's firewall does not block netpipe's traffic: one rule
-//! per bridge and family for traffic between the bridge's ports, two rules for each route to
-//! another host's containers, and rules for NAT subnets. A rule is foreign if it is not netpipe's.
+//! The host's firewall. This file manages netpipe's *accept rules*, which keep a FORWARD policy of
+//! DROP, as Docker sets it, from blocking netpipe's traffic. The `missing_*` functions plan the
+//! rules, and [`ensure_forward_accept_rules`] installs them. All functions block, and act on the
+//! calling thread's network namespace.
 //!
-//! With br_netfilter, frames between two ports of a bridge pass through the FORWARD chain, whose
-//! policy Docker sets to DROP. netpipe overrides only that policy: it appends a rule that accepts
-//! traffic from the bridge to itself, so explicit rules of the administrator or Docker still apply
-//! first. The rule's comment is the owner mark `netpipe:<bridge>`, and netpipe only ever removes
-//! rules that have exactly this form and mark. A route's rules accept traffic from or to its
-//! subnet, and are marked `netpipe:route:<subnet>`. The rules for a NAT subnet also match its link,
-//! and are marked `netpipe:nat:<subnet>`.
+//! # The rules
 //!
-//! Other programs may append rules after netpipe's, and older netpipe releases inserted their rules
-//! at the top of DOCKER-USER or FORWARD. If netpipe's rule comes before a foreign rule that might
-//! block the same packets, it counts as missing, and [`ensure_forward_accept_rules`] moves it to
-//! the end.
+//! A rule's *subject* is the traffic that it accepts, and its comment is its *owner mark*. netpipe
+//! only ever removes rules that have exactly its own form and mark. All other rules are *foreign*.
 //!
-//! All functions in this module block, and act on the calling thread's network namespace.
+//! | Subject | Owner mark |
+//! |---|---|
+//! | from a bridge to itself, which br_netfilter sends through FORWARD | `netpipe:<bridge>` |
+//! | from or to the subnet of another host's containers | `netpipe:route:<subnet>` |
+//! | from or to a NAT subnet, on its link | `netpipe:nat:<subnet>` |
+//!
+//! # Their position
+//!
+//! netpipe overrides only the policy. It appends its rules, so explicit rules of the administrator
+//! or Docker still apply first. Other programs may append rules later, and older netpipe releases
+//! inserted theirs at the top of DOCKER-USER or FORWARD. A rule that comes before a foreign rule
+//! that might block the same packets is *misplaced*: it counts as missing, and is moved to the end.
+//!
+//! # Special cases
 //!
 //! - nf_tables and legacy iptables may both be active ([`FirewallBackend`]); each then needs the
 //!   rule.
-//! - Another program's rule that accepts the same traffic does not count, because its owner may
-//!   delete it at any time.
+//! - A foreign rule that accepts the same traffic does not count, because its owner may delete it
+//!   at any time.
 //! - A drop policy outside the `filter` tables cannot be overridden by a rule in them, so netpipe
 //!   adds no rule for it. A [`FirewallSimulator`] finds such policies, and anything else that
 //!   blocks netpipe's traffic.
@@ -51,7 +57,7 @@ mod uapi;
 use std::collections::BTreeSet;
 
 use crate::link::BridgeNfCallFlags;
-use foreign_rules::is_own_rule_after_blockers;
+use foreign_rules::{ForwardChainEntry, is_own_rule_after_blockers};
 use netpipe_base::Result;
 use nft_backend::NftBackend;
 
@@ -151,8 +157,9 @@ pub fn has_tables_besides_iptables_and_engines() -> Result<bool> {
     )?;
 
     let is_iptables_or_engine_table = |(family, name): &(&str, String)| {
-        IPTABLES_AND_ENGINE_TABLES.contains(&name.as_str())
-            && (family.starts_with("ip") || name == "netavark")
+        // iptables and Docker use only the families `ip` and `ip6`. Podman's table has any family.
+        let has_expected_family = family.starts_with("ip") || name == "netavark";
+        IPTABLES_AND_ENGINE_TABLES.contains(&name.as_str()) && has_expected_family
     };
     Ok(!tables.iter().all(is_iptables_or_engine_table))
 }
@@ -180,56 +187,68 @@ fn plan_route_accept_rules(
         .collect())
 }
 
-/// Returns the accept rules for these NAT flows that are missing or misplaced.
+/// Returns the accept rules for the traffic of these NAT subnets that are missing or misplaced.
 pub fn missing_nat_subnet_accept_rules(
-    flows: &[LinkAndSubnetMatch],
+    matches: &[LinkAndSubnetMatch],
 ) -> Result<Vec<ForwardAcceptRule>> {
-    let family_of = |flow: &LinkAndSubnetMatch| IpFamily::from_ip(flow.subnet.ip());
-    let to_subject = |flow: &LinkAndSubnetMatch| {
-        LinkAndSubnetMatch::try_new(&flow.link, flow.subnet, flow.direction)
-            .map(AcceptRuleMatch::Nat)
-    };
-
+    let families: BTreeSet<IpFamily> = matches.iter().map(nat_match_family).collect();
     let mut missing = BTreeSet::new();
-    for family in BTreeSet::from_iter(flows.iter().map(family_of)) {
-        let family_flows = || flows.iter().filter(|flow| family_of(flow) == family);
+    for family in families {
+        let subjects = || validate_nat_subjects(matches, family);
         missing.extend(plan_forward_accept_rules(
             family,
-            || family_flows().map(to_subject).collect(),
+            subjects,
             RuleSelection::MissingOrMisplaced,
         )?);
     }
     Ok(missing.into_iter().collect())
 }
 
-/// Plans accept rules for each firewall backend whose FORWARD policy is DROP. `subjects` returns
-/// the kinds of traffic to accept, and each gets one rule. It is called only if such a backend
-/// exists, so a name that is invalid in a rule causes no error on other hosts.
+fn nat_match_family(nat_match: &LinkAndSubnetMatch) -> IpFamily {
+    IpFamily::from_ip(nat_match.subnet.ip())
+}
+
+/// Converts the `matches` of `family` to subjects. Fails if a rule cannot express one of them.
+fn validate_nat_subjects(
+    matches: &[LinkAndSubnetMatch],
+    family: IpFamily,
+) -> Result<Vec<AcceptRuleMatch>> {
+    let mut subjects = Vec::new();
+    for nat_match in matches {
+        if nat_match_family(nat_match) == family {
+            let validated = LinkAndSubnetMatch::try_new(
+                &nat_match.link,
+                nat_match.subnet,
+                nat_match.direction,
+            )?;
+            subjects.push(AcceptRuleMatch::Nat(validated));
+        }
+    }
+    Ok(subjects)
+}
+
+/// Plans one accept rule for each subject and each backend whose FORWARD policy is DROP. `subjects`
+/// is called only if such a backend exists, so a name that is invalid in a rule causes no error on
+/// other hosts.
 fn plan_forward_accept_rules(
     family: IpFamily,
     subjects: impl Fn() -> Result<Vec<AcceptRuleMatch>>,
     selection: RuleSelection,
 ) -> Result<Vec<ForwardAcceptRule>> {
     let mut nft = NftBackend::open()?;
-    let mut dropping_filters = Vec::new();
-    if nft.is_forward_policy_drop(family)? {
-        dropping_filters.push((FirewallBackend::Nft, nft.list_forward_rules(family)?));
-    }
-    if let Some(legacy) = iptables_legacy::read_forward_policy_and_rules(family)?
-        && legacy.filter.is_forward_policy_drop()
-    {
-        dropping_filters.push((FirewallBackend::Legacy, legacy.entries));
-    }
-
     let mut rules = Vec::new();
-    for (backend, chain_entries) in dropping_filters {
+    for chain in read_dropping_chains(&mut nft, family)? {
         for subject in subjects()? {
-            let is_left_out = selection == RuleSelection::MissingOrMisplaced
-                && is_own_rule_after_blockers(&chain_entries, &subject);
-            if !is_left_out {
+            let is_selected = match selection {
+                RuleSelection::All => true,
+                RuleSelection::MissingOrMisplaced => {
+                    !is_own_rule_after_blockers(&chain.entries, &subject)
+                }
+            };
+            if is_selected {
                 rules.push(ForwardAcceptRule::new(
                     family,
-                    backend,
+                    chain.backend,
                     IptablesChainName::Forward,
                     subject,
                 ));
@@ -239,8 +258,34 @@ fn plan_forward_accept_rules(
     Ok(rules)
 }
 
-/// Returns the entries of `rules` that are not installed at any position in the firewall.
-/// [`ensure_forward_accept_rules`] would add these rules, whereas it at most moves the others.
+/// The rules of one backend whose FORWARD policy is DROP.
+struct DroppingChain {
+    backend: FirewallBackend,
+    entries: Vec<ForwardChainEntry>,
+}
+
+fn read_dropping_chains(nft: &mut NftBackend, family: IpFamily) -> Result<Vec<DroppingChain>> {
+    let mut chains = Vec::new();
+    if nft.is_forward_policy_drop(family)? {
+        chains.push(DroppingChain {
+            backend: FirewallBackend::Nft,
+            entries: nft.list_forward_rules(family)?,
+        });
+    }
+    if let Some(legacy) = iptables_legacy::read_forward_policy_and_rules(family)?
+        && legacy.filter.is_forward_policy_drop()
+    {
+        chains.push(DroppingChain {
+            backend: FirewallBackend::Legacy,
+            entries: legacy.entries,
+        });
+    }
+    Ok(chains)
+}
+
+/// Returns the entries of `rules` that are not installed at any position in the firewall. Unlike
+/// the `missing_*` functions, this omits misplaced rules. `R` is a rule of any kind, such as a
+/// `BridgeAcceptRule` or a `RouteAcceptRule`.
 pub fn accept_rules_not_yet_installed<R: Clone>(rules: &[R]) -> Result<Vec<R>>
 where
     for<'r> ForwardAcceptRule: From<&'r R>,

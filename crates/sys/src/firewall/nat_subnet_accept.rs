@@ -1,5 +1,6 @@
-//! Accept rules for a NAT subnet, which belongs to a bridge or to the uplinks: the veth pairs
-//! between the tenants' routers and the host.
+//! Accept rules for a NAT subnet. The subnet belongs either to a bridge or to the uplinks. An
+//! uplink is the veth pair between the host and the router of a tenant, which is an isolated group
+//! of networks.
 
 use ipnetwork::IpNetwork;
 
@@ -25,6 +26,7 @@ impl LinkAndSubnetMatch {
         subnet: IpNetwork,
         direction: MatchDirection,
     ) -> Result<Self> {
+        // The rules for a bridge's name apply to any link, so borrow that check.
         IptablesSafeBridgeName::new(link.strip_suffix('*').unwrap_or(link))?;
         Ok(Self {
             link: link.to_owned(),
@@ -38,6 +40,7 @@ impl LinkAndSubnetMatch {
     }
 
     pub(super) fn iptables_match_args(&self) -> Vec<String> {
+        // iptables writes the wildcard as `+`.
         let link = match self.link.strip_suffix('*') {
             Some(prefix) => format!("{prefix}+"),
             None => self.link.clone(),

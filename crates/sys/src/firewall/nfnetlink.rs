@@ -21,6 +21,16 @@ const NFNL_BATCH_GENID: u16 = 1;
 /// The size of `struct nfgenmsg`: family, version, and a resource id in network byte order.
 const NFGENMSG_BYTES: usize = 4;
 
+/// The `family` that makes a request apply to all families (`NFPROTO_UNSPEC`).
+pub(super) const ALL_FAMILIES: u8 = 0;
+
+/// The generation that disables a batch's generation check.
+pub(super) const ANY_GENERATION: u32 = 0;
+
+/// The attribute writer for a request that has no attributes.
+pub(super) fn no_attributes(_: &mut AttributeWriter) {}
+
+/// Builds a change for a batch, which the kernel will acknowledge. `body` writes its attributes.
 pub(super) fn build_acked_nft_request(
     kind: u16,
     flags: u16,
@@ -50,7 +60,7 @@ pub(super) fn is_nftables_unsupported(error: &KernelError) -> bool {
     )
 }
 
-/// Whether a change to the ruleset makes netpipe's agent recheck the firewall.
+/// Whether a change to the ruleset makes the agent, netpipe's daemon, recheck the firewall.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AgentRecheck {
     Trigger,
@@ -94,22 +104,23 @@ impl NfnetlinkSocket {
         let _ = thread.spawn(move || drop(self));
     }
 
-    /// Dumps nf_tables objects of `family`; 0 means all families. `body` writes the request's
-    /// attributes. `parse` gets each object's family and attributes, and returns `None` to skip it.
-    /// A missing table, chain or set gives an empty list, because another process may delete it at
-    /// any time.
+    /// Dumps nf_tables objects of `family`, which may be `ALL_FAMILIES`. `parse` gets each object's
+    /// family and attributes, and returns `None` to skip it. A missing table, chain or set gives an
+    /// empty list, because another process may delete it at any time.
     pub(super) fn dump<T>(
         &mut self,
         kind: u16,
         family: u8,
-        body: impl FnOnce(&mut AttributeWriter),
+        write_attributes: impl FnOnce(&mut AttributeWriter),
         parse: impl Fn(u8, AttributeReader<'_>) -> Option<T>,
     ) -> KernelResult<Vec<T>> {
-        let result = self
-            .0
-            .send_request(build_nft_request(kind, NLM_F_DUMP, family, body), |body| {
-                parse(*body.first()?, AttributeReader(body.get(NFGENMSG_BYTES..)?))
-            });
+        let request = build_nft_request(kind, NLM_F_DUMP, family, write_attributes);
+        let result = self.0.send_request(request, |reply| {
+            parse(
+                *reply.first()?,
+                AttributeReader(reply.get(NFGENMSG_BYTES..)?),
+            )
+        });
         match result {
             Err(error) if error.errno == libc::ENOENT => Ok(Vec::new()),
             result => result,
@@ -121,14 +132,13 @@ impl NfnetlinkSocket {
         &mut self,
         kind: u16,
         family: u8,
-        body: impl FnOnce(&mut AttributeWriter),
+        write_attributes: impl FnOnce(&mut AttributeWriter),
         parse: impl Fn(AttributeReader<'_>) -> Option<T>,
     ) -> KernelResult<Option<T>> {
-        let result = self
-            .0
-            .send_request(build_nft_request(kind, 0, family, body), |body| {
-                parse(AttributeReader(body.get(NFGENMSG_BYTES..)?))
-            });
+        let request = build_nft_request(kind, 0, family, write_attributes);
+        let result = self.0.send_request(request, |reply| {
+            parse(AttributeReader(reply.get(NFGENMSG_BYTES..)?))
+        });
         match result {
             Err(error) if error.errno == libc::ENOENT => Ok(None),
             result => Ok(result?.pop()),
@@ -137,12 +147,10 @@ impl NfnetlinkSocket {
 
     /// Returns the ruleset's current generation number, which increases with every change.
     pub(super) fn get_ruleset_generation(&mut self) -> KernelResult<u32> {
-        let generation = self.get_object(
-            NFT_MSG_GETGEN,
-            0,
-            |_| {},
-            |attributes| attributes.find_be32(NFTA_GEN_ID),
-        )?;
+        let generation =
+            self.get_object(NFT_MSG_GETGEN, ALL_FAMILIES, no_attributes, |attributes| {
+                attributes.find_be32(NFTA_GEN_ID)
+            })?;
         generation.ok_or_else(|| Errno::EPROTO.into())
     }
 
@@ -162,8 +170,7 @@ impl NfnetlinkSocket {
         &mut self,
         changes: impl Iterator<Item = NetlinkRequest>,
     ) -> KernelResult<()> {
-        // Generation 0 disables the generation check.
-        self.send_batch(0, changes, BatchMode::DryRun)
+        self.send_batch(ANY_GENERATION, changes, BatchMode::DryRun)
     }
 
     fn send_batch(

@@ -1,5 +1,8 @@
 //! The nf_tables backend: manages netpipe's rules in the tables `ip filter` and `ip6 filter` over
 //! netlink.
+//!
+//! In this file, `rules` are the rules to add or remove, and `entries` are the rules that the
+//! kernel's chains have now. A foreign rule is one that another program added.
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 use nix::errno::Errno;
@@ -56,7 +59,7 @@ impl NftBackend {
         family: IpFamily,
     ) -> Result<Vec<ForwardChainEntry>> {
         self.query_or_default("cannot list the nf_tables rules", |nf| {
-            list_forward_rules(nf, family)
+            list_chain_entries(nf, family)
         })
     }
 
@@ -143,14 +146,7 @@ impl NftBackend {
         let mut last_error = KernelError::from(Errno::EBUSY);
         for _ in 0..MAX_REQUEST_ATTEMPTS {
             let generation = nf.get_ruleset_generation()?;
-            let mut batch = Vec::new();
-            for family in IpFamily::ALL {
-                let mut rules = rules.iter().filter(|rule| rule.family == family).peekable();
-                if rules.peek().is_some() {
-                    let entries = list_forward_rules(nf, family)?;
-                    batch.extend(rules.flat_map(|&rule| plan_edits(rule, &entries)));
-                }
-            }
+            let batch = plan_batch(nf, rules, &plan_edits)?;
             if batch.is_empty() {
                 return Ok(());
             }
@@ -164,9 +160,30 @@ impl NftBackend {
     }
 }
 
+/// Returns the edits that `plan_edits` wants for each rule. Lists only the families that have rules.
+fn plan_batch(
+    nf: &mut NfnetlinkSocket,
+    rules: &[&ForwardAcceptRule],
+    plan_edits: impl Fn(&ForwardAcceptRule, &[ForwardChainEntry]) -> Vec<NetlinkRequest>,
+) -> KernelResult<Vec<NetlinkRequest>> {
+    let mut batch = Vec::new();
+    for family in IpFamily::ALL {
+        let family_rules =
+            Vec::from_iter(rules.iter().copied().filter(|rule| rule.family == family));
+        if family_rules.is_empty() {
+            continue;
+        }
+        let entries = list_chain_entries(nf, family)?;
+        for rule in family_rules {
+            batch.extend(plan_edits(rule, &entries));
+        }
+    }
+    Ok(batch)
+}
+
 /// Lists the rules of DOCKER-USER and FORWARD in traversal order, omitting foreign rules that block
 /// nothing. The list is empty if the chains or their table are missing.
-fn list_forward_rules(
+fn list_chain_entries(
     nf: &mut NfnetlinkSocket,
     family: IpFamily,
 ) -> KernelResult<Vec<ForwardChainEntry>> {

@@ -1,4 +1,5 @@
-//! Finds the addresses and ports that other programs' firewall rules refer to.
+//! Two heuristic scans of other programs' firewall rules: `addresses_in_foreign_rules` finds the
+//! addresses that they mention, and `list_dnat_ports` the ports that they forward.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,8 +14,11 @@ use netpipe_base::Result;
 use netpipe_spec::OWNER_MARK_PREFIX;
 
 /// Returns the addresses that other programs' rules compare a packet's source or destination with;
-/// for a subnet, its first address. Sets are not searched, and IPv6 subnets may be missed. For
-/// IPv4, other compared values of up to four bytes, such as ports, are also returned as addresses.
+/// for a subnet, its first address.
+///
+/// The result is approximate. It lacks addresses in sets, and may lack IPv6 subnets. For IPv4 it
+/// has false entries, because any compared value of up to four bytes, such as a port, is read as an
+/// address.
 pub fn addresses_in_foreign_rules(family: IpFamily) -> Result<Vec<(PacketSide, IpAddr)>> {
     let nft_addresses = scan_all_nft_rules(|rule| addresses_in_nft_rule(rule, family))?;
 
@@ -32,7 +36,13 @@ pub fn addresses_in_foreign_rules(family: IpFamily) -> Result<Vec<(PacketSide, I
 /// Parses the rules of all nf_tables tables, and skips those for which `parse` returns `None`.
 fn scan_all_nft_rules<T>(parse: impl Fn(AttributeReader<'_>) -> Option<T>) -> Result<Vec<T>> {
     NftBackend::open()?.query_or_default("cannot list the nf_tables rules", |nf| {
-        nf.dump(NFT_MSG_GETRULE, 0, |_| {}, |_, rule| parse(rule))
+        let any_family = 0;
+        nf.dump(
+            NFT_MSG_GETRULE,
+            any_family,
+            |_no_filter| {},
+            |_, rule| parse(rule),
+        )
     })
 }
 
@@ -41,15 +51,11 @@ fn addresses_in_nft_rule(
     rule: AttributeReader<'_>,
     family: IpFamily,
 ) -> Option<Vec<(PacketSide, IpAddr)>> {
-    let is_marked = rule
-        .0
-        .windows(OWNER_MARK_PREFIX.len())
-        .any(|window| window == OWNER_MARK_PREFIX.as_bytes());
-    if is_marked
+    let is_netpipes = contains_owner_mark(rule)
         || rule
             .find_str(NFTA_TABLE)?
-            .starts_with(table::TABLE_NAME_PREFIX)
-    {
+            .starts_with(table::TABLE_NAME_PREFIX);
+    if is_netpipes {
         return None;
     }
 
@@ -72,6 +78,13 @@ fn addresses_in_nft_rule(
         }
     }
     Some(addresses)
+}
+
+/// Returns whether a rule has netpipe's owner mark, a comment. Searches all its bytes, because the
+/// comment may be in the user data or in a `comment` match.
+fn contains_owner_mark(AttributeReader(bytes): AttributeReader<'_>) -> bool {
+    let mark = OWNER_MARK_PREFIX.as_bytes();
+    bytes.windows(mark.len()).any(|window| window == mark)
 }
 
 /// Returns `Source` if the `payload` expression loads the source address. Any other field counts as
@@ -115,9 +128,12 @@ fn addresses_in_iptables_line(line: &str) -> impl Iterator<Item = (PacketSide, I
         })
 }
 
-/// Lists the ports that DNAT or redirect rules match, such as those that container engines publish,
-/// as IP protocol, first port and last port. Of the legacy tables, only IPv4 DNAT rules are read.
-pub fn list_dnat_ports() -> Result<BTreeSet<(u8, u16, u16)>> {
+/// An IP protocol number, a first port and a last port.
+type ProtocolAndPorts = (u8, u16, u16);
+
+/// Lists the ports that DNAT or redirect rules match, such as those that container engines publish.
+/// Of the legacy tables, only IPv4 DNAT rules are read.
+pub fn list_dnat_ports() -> Result<BTreeSet<ProtocolAndPorts>> {
     let mut ranges = scan_all_nft_rules(parse_dnat_port_range)?;
     if let Some(listing) = iptables_legacy::dump_ipv4_nat_table() {
         ranges.extend(listing.lines().filter_map(parse_legacy_dnat_port_range));
@@ -125,8 +141,8 @@ pub fn list_dnat_ports() -> Result<BTreeSet<(u8, u16, u16)>> {
     Ok(ranges.into_iter().collect())
 }
 
-/// Parses a listed iptables DNAT rule into protocol, first port and last port.
-fn parse_legacy_dnat_port_range(line: &str) -> Option<(u8, u16, u16)> {
+/// Returns the ports of a listed iptables rule, if it is a DNAT rule.
+fn parse_legacy_dnat_port_range(line: &str) -> Option<ProtocolAndPorts> {
     let (matches, _) = line.split_once(" -j DNAT")?;
     let (_, after_option) = matches.split_once(" --dport ")?;
     let ports = after_option.split(' ').next()?;
@@ -139,29 +155,19 @@ fn parse_legacy_dnat_port_range(line: &str) -> Option<(u8, u16, u16)> {
     Some((protocol as u8, first.parse().ok()?, last.parse().ok()?))
 }
 
-/// Parses a container engine's DNAT rule into protocol, first port and last port. In such rules,
-/// the last one-byte comparison is the protocol, and the two-byte comparisons after it are ports.
-fn parse_dnat_port_range(rule: AttributeReader<'_>) -> Option<(u8, u16, u16)> {
-    let mut protocol = 0;
-    let mut ports = Vec::new();
+/// Returns the ports of an nf_tables rule, if it is a DNAT or redirect rule.
+fn parse_dnat_port_range(rule: AttributeReader<'_>) -> Option<ProtocolAndPorts> {
+    let mut matched = MatchedPorts::default();
     let mut is_dnat = false;
-
     for (_, element) in rule.find_nested(NFTA_RULE_EXPRESSIONS)? {
-        let data = AttributeReader(element).find_nested(NFTA_EXPR_DATA)?;
-        match AttributeReader(element).find_str(NFTA_EXPR_NAME)? {
-            "cmp" => match *data.find_nested(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)? {
-                [number] => {
-                    protocol = number;
-                    ports.clear();
-                }
-                [high, low] => ports.push(u16::from_be_bytes([high, low])),
-                _ => {}
-            },
-            // Bytes 4 to 7 of the match are the destination port range (`dpts` in
-            // linux/netfilter/xt_tcpudp.h).
+        let element = AttributeReader(element);
+        let data = element.find_nested(NFTA_EXPR_DATA)?;
+        match element.find_str(NFTA_EXPR_NAME)? {
+            "cmp" => {
+                matched.record_comparison(data.find_nested(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)?);
+            }
             "match" if matches!(data.find_str(NFTA_MATCH_NAME)?, "tcp" | "udp") => {
-                let port_range = data.find(NFTA_MATCH_INFO)?.get(4..8)?.chunks(2);
-                ports.extend(port_range.map(|bytes| u16::from_ne_bytes([bytes[0], bytes[1]])));
+                matched.ports.extend(parse_xt_destination_ports(data)?);
             }
             "target" => is_dnat = matches!(data.find_str(NFTA_TARGET_NAME)?, "DNAT" | "REDIRECT"),
             "redir" => is_dnat = true,
@@ -170,5 +176,46 @@ fn parse_dnat_port_range(rule: AttributeReader<'_>) -> Option<(u8, u16, u16)> {
         }
     }
 
-    is_dnat.then_some((protocol, *ports.first()?, *ports.last()?))
+    if !is_dnat {
+        return None;
+    }
+    Some((
+        matched.protocol,
+        *matched.ports.first()?,
+        *matched.ports.last()?,
+    ))
+}
+
+/// The protocol and the ports that a rule has compared so far.
+#[derive(Default)]
+struct MatchedPorts {
+    protocol: u8,
+    ports: Vec<u16>,
+}
+
+impl MatchedPorts {
+    /// Guesses the field from the length of `value`. In a container engine's DNAT rule, the last
+    /// one-byte comparison is the protocol, and the two-byte comparisons after it are ports.
+    fn record_comparison(&mut self, value: &[u8]) {
+        match *value {
+            [protocol] => {
+                *self = Self {
+                    protocol,
+                    ports: Vec::new(),
+                }
+            }
+            [high, low] => self.ports.push(u16::from_be_bytes([high, low])),
+            _ => {}
+        }
+    }
+}
+
+/// Returns the first and last destination port of an iptables `tcp` or `udp` match. They follow the
+/// two source ports (`dpts` in linux/netfilter/xt_tcpudp.h).
+fn parse_xt_destination_ports(xt_match: AttributeReader<'_>) -> Option<[u16; 2]> {
+    let (ports, _) = xt_match.find(NFTA_MATCH_INFO)?.as_chunks::<2>();
+    let [_, _, first, last, ..] = *ports else {
+        return None;
+    };
+    Some([first, last].map(u16::from_ne_bytes))
 }

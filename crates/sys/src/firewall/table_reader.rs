@@ -28,25 +28,25 @@ impl NfnetlinkSocket {
     }
 }
 
-/// Returns a function that writes the table's name, followed by a chain or set name as attribute
-/// `kind`.
+/// Returns a function that writes the table's name, followed by a chain or set name as the
+/// attribute `name_attribute`.
 fn table_and_object_name_writer(
     table: &str,
-    kind: u16,
+    name_attribute: u16,
     name: &str,
 ) -> impl Fn(&mut AttributeWriter) {
     move |body| {
         body.put_str(NFTA_TABLE, table);
-        body.put_str(kind, name);
+        body.put_str(name_attribute, name);
     }
 }
 
 impl NftTableReader<'_> {
     /// Queries the table object itself, and decodes its attributes.
     pub(super) fn get_table<T>(&mut self, decode: DecodeFn<'_, T>) -> KernelResult<Option<T>> {
-        let table = |body: &mut AttributeWriter| body.put_str(NFTA_TABLE, self.name);
+        let write_request = |body: &mut AttributeWriter| body.put_str(NFTA_TABLE, self.name);
         self.nf
-            .get_object(NFT_MSG_GETTABLE, self.family, table, decode)
+            .get_object(NFT_MSG_GETTABLE, self.family, write_request, decode)
     }
 
     /// Lists all of the table's chains, rules or sets. `kind` is the `NFT_MSG_GET*` message type.
@@ -55,13 +55,13 @@ impl NftTableReader<'_> {
         kind: u16,
         decode: DecodeFn<'_, T>,
     ) -> KernelResult<Vec<T>> {
-        let table = |body: &mut AttributeWriter| body.put_str(NFTA_TABLE, self.name);
+        let write_request = |body: &mut AttributeWriter| body.put_str(NFTA_TABLE, self.name);
         // Filter by table name, because the kernel dumps the chains of all tables.
-        let decode = |_, object: AttributeReader<'_>| {
+        let decode_reply = |_, object: AttributeReader<'_>| {
             let is_in_table = object.find_str(NFTA_TABLE) == Some(self.name);
             if is_in_table { decode(object) } else { None }
         };
-        self.nf.dump(kind, self.family, table, decode)
+        self.nf.dump(kind, self.family, write_request, decode_reply)
     }
 
     pub(super) fn get_chain<T>(
@@ -69,9 +69,9 @@ impl NftTableReader<'_> {
         name: &str,
         decode: DecodeFn<'_, T>,
     ) -> KernelResult<Option<T>> {
-        let chain = table_and_object_name_writer(self.name, NFTA_CHAIN_NAME, name);
+        let write_request = table_and_object_name_writer(self.name, NFTA_CHAIN_NAME, name);
         self.nf
-            .get_object(NFT_MSG_GETCHAIN, self.family, chain, decode)
+            .get_object(NFT_MSG_GETCHAIN, self.family, write_request, decode)
     }
 
     pub(super) fn list_rules<T>(
@@ -79,9 +79,10 @@ impl NftTableReader<'_> {
         chain: &str,
         decode: DecodeFn<'_, T>,
     ) -> KernelResult<Vec<T>> {
-        let chain = table_and_object_name_writer(self.name, NFTA_RULE_CHAIN, chain);
-        let decode = |_, rule: AttributeReader<'_>| decode(rule);
-        self.nf.dump(NFT_MSG_GETRULE, self.family, chain, decode)
+        let write_request = table_and_object_name_writer(self.name, NFTA_RULE_CHAIN, chain);
+        let decode_reply = |_, rule: AttributeReader<'_>| decode(rule);
+        self.nf
+            .dump(NFT_MSG_GETRULE, self.family, write_request, decode_reply)
     }
 
     pub(super) fn get_set<T>(
@@ -89,8 +90,9 @@ impl NftTableReader<'_> {
         name: &str,
         decode: DecodeFn<'_, T>,
     ) -> KernelResult<Option<T>> {
-        let set = table_and_object_name_writer(self.name, NFTA_SET_NAME, name);
-        self.nf.get_object(NFT_MSG_GETSET, self.family, set, decode)
+        let write_request = table_and_object_name_writer(self.name, NFTA_SET_NAME, name);
+        self.nf
+            .get_object(NFT_MSG_GETSET, self.family, write_request, decode)
     }
 
     pub(super) fn list_set_elements<T>(
@@ -98,13 +100,15 @@ impl NftTableReader<'_> {
         set: &str,
         decode: DecodeFn<'_, T>,
     ) -> KernelResult<Vec<T>> {
-        let set = table_and_object_name_writer(self.name, NFTA_SET_NAME, set);
-        let decode = |_, message: AttributeReader<'_>| {
+        let write_request = table_and_object_name_writer(self.name, NFTA_SET_NAME, set);
+        let decode_reply = |_, message: AttributeReader<'_>| {
             let list = message.find_nested(NFTA_SET_ELEM_LIST_ELEMENTS)?;
             let elements = list.filter_map(|(_, element)| decode(AttributeReader(element)));
             Some(Vec::from_iter(elements))
         };
-        let messages = self.nf.dump(NFT_MSG_GETSETELEM, self.family, set, decode)?;
+        let messages =
+            self.nf
+                .dump(NFT_MSG_GETSETELEM, self.family, write_request, decode_reply)?;
         Ok(messages.into_iter().flatten().collect())
     }
 
@@ -117,7 +121,8 @@ impl NftTableReader<'_> {
         decode: DecodeFn<'_, T>,
     ) -> KernelResult<Option<T>> {
         let write_request = |body: &mut AttributeWriter| {
-            table_and_object_name_writer(self.name, NFTA_SET_NAME, set)(body);
+            body.put_str(NFTA_TABLE, self.name);
+            body.put_str(NFTA_SET_NAME, set);
             body.put_nested(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
                 list.put_nested(NFTA_LIST_ELEM, |element| {
                     element.put_nested(NFTA_SET_ELEM_KEY, key);

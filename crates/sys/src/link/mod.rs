@@ -1,4 +1,5 @@
-//! Reads, creates, changes and deletes network interfaces (rtnetlink(7), ip-link(8)).
+//! Reads, creates, changes and deletes network interfaces (rtnetlink(7), ip-link(8)). The functions
+//! follow the `Link` type in that order.
 //!
 //! netpipe recognises its own links by an owner mark, a text in the link's alias. Until the mark is
 //! set, a new link may be in a creation group: an interface group whose number is derived from the
@@ -25,8 +26,10 @@ use netpipe_spec::{
 
 pub(crate) use parse::{IFINFOMSG_BYTES, parse_link_message};
 
+/// A network interface, as the kernel reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Link {
+    // ---- Every link ----
     pub index: u32,
     pub name: String,
     /// The link's alternative names (`altname` in ip-link(8)), by which it can also be looked up.
@@ -54,6 +57,9 @@ pub struct Link {
     pub peer_netns: Option<i32>,
     /// The interface group (IFLA_GROUP); 0 is the default group.
     pub group: u32,
+
+    // ---- Bridges ----
+    /// Whether the spanning tree protocol is on.
     pub stp: bool,
     pub snooping: MulticastSnooping,
     pub nf_call: BridgeNfCallFlags,
@@ -63,12 +69,16 @@ pub struct Link {
     pub vlan_protocol: VlanProtocol,
     /// For a bridge, the VLAN that new ports are put in.
     pub default_pvid: Option<VlanId>,
+
+    // ---- Macvlan, ipvlan and VLAN links ----
     /// The mode of a macvlan or ipvlan; `None` for other links.
     pub nic_mode: Option<NicSubinterfaceMode>,
     /// The sorted source MACs that a macvlan in mode `source` accepts.
     pub sources: Vec<Mac>,
     /// For a VLAN link, its id and protocol.
     pub vlan: Option<(VlanId, VlanProtocol)>,
+
+    // ---- Queueing, port state and flags ----
     /// Whether the link's outgoing packets pass through a queueing discipline, default or not.
     pub has_qdisc: bool,
     /// A bridge port's spanning tree state, such as [`BR_STATE_FORWARDING`]; `None` for other
@@ -117,20 +127,23 @@ impl Link {
         self.up && self.master.is_none()
     }
 
-    /// Returns whether this link is the one that netpipe created with `mac` or with the owner mark
-    /// `mark`, which is kept in the link's alias. A link that has no alias yet matches if it is in
-    /// the interface group derived from `mark`. A matching MAC does not count if the alias has
-    /// another netpipe store's id, because that store may derive the same MAC.
+    /// Returns whether netpipe created this link, with `mac` or with the owner mark `mark`.
     pub fn matches_mac_or_owner_mark(&self, mac: Option<Mac>, mark: Option<&str>) -> bool {
-        let same_mac = mac.is_some() && self.mac == mac;
-        let same_mark = mark.is_some() && self.alias.as_deref() == mark;
+        let has_mark = mark.is_some() && self.alias.as_deref() == mark;
+        if has_mark || self.is_unmarked_in_creation_group(mark) {
+            return true;
+        }
 
-        let store_id_of = |text: Option<&str>| text.and_then(StoreId::from_owner_mark);
-        let actual_store = store_id_of(self.alias.as_deref());
-        let expected_store = store_id_of(mark);
-        let belongs_to_other_store =
-            actual_store.is_some() && expected_store.is_some() && actual_store != expected_store;
-        same_mark || same_mac && !belongs_to_other_store || self.is_unmarked_in_creation_group(mark)
+        // Another netpipe store, that is, another database of records, may derive the same MAC.
+        let has_mac = mac.is_some() && self.mac == mac;
+        has_mac && !self.is_marked_by_other_store(mark)
+    }
+
+    /// Returns whether the link's alias and `mark` both name a store, and not the same one.
+    fn is_marked_by_other_store(&self, mark: Option<&str>) -> bool {
+        let actual_store = self.alias.as_deref().and_then(StoreId::from_owner_mark);
+        let expected_store = mark.and_then(StoreId::from_owner_mark);
+        actual_store.is_some() && expected_store.is_some() && actual_store != expected_store
     }
 
     /// Returns whether this link was created for the owner `mark`, but has not yet got the mark as
@@ -157,14 +170,48 @@ impl Link {
     }
 }
 
-/// Asks the kernel to omit statistics, because summing them over all CPUs takes longer than
-/// building the rest of the reply (RTEXT_FILTER_SKIP_STATS in linux/rtnetlink.h).
-fn with_skip_stats_flag(builder: LinkMessageBuilder<LinkUnspec>) -> LinkMessageBuilder<LinkUnspec> {
-    builder.append_extra_attribute(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]))
-}
-
+/// Looks up a link by its name or an alternative name. Returns `None` if it does not exist.
 pub fn find(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<Option<Link>> {
     query_link(netlink, LinkUnspec::new_with_name(name))
+}
+
+/// Looks up a link by its index. Returns `None` if it does not exist.
+pub fn get_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<Option<Link>> {
+    query_link(netlink, LinkUnspec::new_with_index(index))
+}
+
+/// Returns the index of the named interface, or ENODEV if it does not exist.
+pub fn require_index_by_name(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<u32> {
+    find(netlink, name)?
+        .map(|link| link.index)
+        .ok_or_else(|| Errno::ENODEV.into())
+}
+
+pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Link>> {
+    let message = with_skip_stats_flag(LinkMessageBuilder::<LinkUnspec>::new()).build();
+    netlink.dump_with_parser(&RouteNetlinkMessage::GetLink(message), parse_link_message)
+}
+
+/// Lists the namespace's bridges. The kernel filters by kind only if the bridge module is loaded,
+/// so the result is filtered again.
+pub fn list_bridges(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Link>> {
+    let kind = InfoKind::Bridge;
+    let message = with_skip_stats_flag(LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind));
+    let links = netlink.dump_with_parser(
+        &RouteNetlinkMessage::GetLink(message.build()),
+        parse_link_message,
+    )?;
+    Ok(links.into_iter().filter(Link::is_bridge).collect())
+}
+
+pub fn list_bridge_ports(netlink: &mut NetlinkSocket, bridge: u32) -> KernelResult<Vec<Link>> {
+    let message = with_skip_stats_flag(LinkMessageBuilder::<LinkUnspec>::new())
+        .controller(bridge)
+        .build();
+    let mut links =
+        netlink.dump_with_parser(&RouteNetlinkMessage::GetLink(message), parse_link_message)?;
+    links.retain(|link| link.master == Some(bridge));
+    Ok(links)
 }
 
 fn query_link(
@@ -175,13 +222,10 @@ fn query_link(
     netlink.find_object(&RouteNetlinkMessage::GetLink(message), parse_link_message)
 }
 
-pub fn get_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<Option<Link>> {
-    query_link(netlink, LinkUnspec::new_with_index(index))
-}
-
-pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Link>> {
-    let message = with_skip_stats_flag(LinkMessageBuilder::<LinkUnspec>::new()).build();
-    netlink.dump_with_parser(&RouteNetlinkMessage::GetLink(message), parse_link_message)
+/// Asks the kernel to omit statistics, because summing them over all CPUs takes longer than
+/// building the rest of the reply (RTEXT_FILTER_SKIP_STATS in linux/rtnetlink.h).
+fn with_skip_stats_flag(builder: LinkMessageBuilder<LinkUnspec>) -> LinkMessageBuilder<LinkUnspec> {
+    builder.append_extra_attribute(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]))
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -267,17 +311,16 @@ pub fn add_veth(
     message.attributes.extend(one_queue());
 
     let mut peer_index = None;
-    netlink.create_object_with_echo(
-        &RouteNetlinkMessage::NewLink(message),
-        // Read the peer's index from the echoed link: a veth's IFLA_LINK is its peer
-        // (`veth_get_iflink` in drivers/net/veth.c). An unparsable echo is not an error, because
-        // the pair has been created anyway.
-        |echo| {
-            peer_index =
-                parse_link_message(echo).and_then(|link| link.peer.filter(|index| *index != 0));
-        },
-    )?;
+    netlink.create_object_with_echo(&RouteNetlinkMessage::NewLink(message), |echo| {
+        peer_index = parse_echoed_peer_index(echo);
+    })?;
     Ok(peer_index)
+}
+
+/// Reads the peer's index from an echoed veth, whose IFLA_LINK is its peer (`veth_get_iflink` in
+/// drivers/net/veth.c). An unparsable echo is not an error, because the pair has been created anyway.
+fn parse_echoed_peer_index(echo: &[u8]) -> Option<u32> {
+    parse_link_message(echo)?.peer.filter(|index| *index != 0)
 }
 
 fn send_setlink(
@@ -360,6 +403,7 @@ pub fn rename_keeping_altname(
     netlink.create_object(&RouteNetlinkMessage::NewLinkProp(altname_message(old)))
 }
 
+/// Turns one flag of the bridge or bridge port with this index on or off.
 pub fn set_hairpin_isolated_or_promisc(
     netlink: &mut NetlinkSocket,
     index: u32,
@@ -438,12 +482,14 @@ pub fn move_to_netns_and_rename(
     send_setlink(netlink, message)
 }
 
+/// Deletes the named link. Returns whether it existed.
 pub fn delete(netlink: &mut NetlinkSocket, name: &IfName) -> KernelResult<bool> {
     netlink.delete_object(&RouteNetlinkMessage::DelLink(
         message_builder_for_name(name).build(),
     ))
 }
 
+/// Deletes the link with this index. Returns whether it existed.
 pub fn delete_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<bool> {
     let message = LinkUnspec::new_with_index(index).build();
     netlink.delete_object(&RouteNetlinkMessage::DelLink(message))
@@ -451,10 +497,12 @@ pub fn delete_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<
 
 /// Returns an interface group that no link in the namespace is in, for `delete_batch`.
 pub fn find_unused_group(netlink: &mut NetlinkSocket) -> KernelResult<u32> {
+    /// This is above the group numbers that administrators put in /etc/iproute2/group, and is not
+    /// the default group 0.
+    const FIRST_CANDIDATE_GROUP: u32 = 0x6e70_0000;
+
     let used: Vec<u32> = list(netlink)?.into_iter().map(|link| link.group).collect();
-    // Start above the group numbers that administrators put in /etc/iproute2/group, and never use
-    // the default group 0.
-    let free = (0x6e70_0000..u32::MAX).find(|group| !used.contains(group));
+    let free = (FIRST_CANDIDATE_GROUP..u32::MAX).find(|group| !used.contains(group));
     free.ok_or_else(|| Errno::ENOSPC.into())
 }
 
@@ -480,33 +528,4 @@ pub fn delete_batch(netlink: &mut NetlinkSocket, names: &[IfName], group: u32) -
     netlink
         .delete_object(&RouteNetlinkMessage::DelLink(message))
         .map(drop)
-}
-
-pub fn list_bridge_ports(netlink: &mut NetlinkSocket, bridge: u32) -> KernelResult<Vec<Link>> {
-    let message = with_skip_stats_flag(LinkMessageBuilder::<LinkUnspec>::new())
-        .controller(bridge)
-        .build();
-    let mut links =
-        netlink.dump_with_parser(&RouteNetlinkMessage::GetLink(message), parse_link_message)?;
-    links.retain(|link| link.master == Some(bridge));
-    Ok(links)
-}
-
-/// Lists the namespace's bridges. The kernel filters by kind only if the bridge module is loaded,
-/// so the result is filtered again.
-pub fn list_bridges(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Link>> {
-    let kind = InfoKind::Bridge;
-    let message = with_skip_stats_flag(LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind));
-    let links = netlink.dump_with_parser(
-        &RouteNetlinkMessage::GetLink(message.build()),
-        parse_link_message,
-    )?;
-    Ok(links.into_iter().filter(Link::is_bridge).collect())
-}
-
-/// Returns the index of the named interface, or ENODEV if it does not exist.
-pub fn require_index_by_name(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<u32> {
-    find(netlink, name)?
-        .map(|link| link.index)
-        .ok_or_else(|| Errno::ENODEV.into())
 }

@@ -1,9 +1,12 @@
 //! Creates links on top of a host NIC (macvlan, ipvlan, VLAN, IPoIB), and dummy links.
 //!
-//! A link for a target is created directly in the target's namespace under its final name, with one
-//! message to the host's netlink socket that carries IFLA_NET_NS_FD. The kernel looks up the parent
-//! in the socket's namespace, and checks the name in the target's (`rtnl_newlink_create` in
-//! net/core/rtnetlink.c), so nothing needs moving or renaming.
+//! A target is the container or namespace that gets the link. Its link is created directly in its
+//! namespace under the final name, with one message to the host's netlink socket that carries
+//! IFLA_NET_NS_FD. The kernel looks up the parent in the socket's namespace, and checks the name in
+//! the target's (`rtnl_newlink_create` in net/core/rtnetlink.c), so nothing needs moving or
+//! renaming.
+//!
+//! An owner mark is the text in a link's alias by which netpipe recognises the link as its own.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
@@ -73,7 +76,10 @@ pub fn add_macvlan_or_ipvlan(
     sources: &[Mac],
 ) -> KernelResult<()> {
     match nic_mode_to_ipvlan_mode(mode) {
-        Some(mode) => link.create_link(netlink, LinkIpVlan::new(link.name.as_str(), parent, mode)),
+        Some(ipvlan_mode) => link.create_link(
+            netlink,
+            LinkIpVlan::new(link.name.as_str(), parent, ipvlan_mode),
+        ),
         None => {
             let builder = LinkMessageBuilder::<LinkMacVlan>::new(link.name.as_str()).link(parent);
             link.create_link(netlink, builder_with_macvlan_mode(builder, mode, sources))
@@ -81,6 +87,7 @@ pub fn add_macvlan_or_ipvlan(
     }
 }
 
+/// Returns the ipvlan mode that `mode` stands for, or `None` if it is a macvlan mode.
 fn nic_mode_to_ipvlan_mode(mode: NicSubinterfaceMode) -> Option<IpVlanMode> {
     match mode {
         NicSubinterfaceMode::L2 => Some(IpVlanMode::L2),
@@ -90,6 +97,7 @@ fn nic_mode_to_ipvlan_mode(mode: NicSubinterfaceMode) -> Option<IpVlanMode> {
     }
 }
 
+/// Sets a macvlan's mode. Callers never pass an ipvlan mode; those only complete the match.
 fn builder_with_macvlan_mode(
     builder: LinkMessageBuilder<LinkMacVlan>,
     mode: NicSubinterfaceMode,
@@ -129,8 +137,8 @@ pub fn change_existing_macvlan_or_ipvlan_mode(
     sources: &[Mac],
 ) -> KernelResult<()> {
     let message = match nic_mode_to_ipvlan_mode(mode) {
-        Some(mode) => LinkMessageBuilder::<LinkIpVlan>::new(name.as_str())
-            .mode(mode)
+        Some(ipvlan_mode) => LinkMessageBuilder::<LinkIpVlan>::new(name.as_str())
+            .mode(ipvlan_mode)
             .build(),
         None => {
             let builder = LinkMessageBuilder::<LinkMacVlan>::new(name.as_str());

@@ -47,6 +47,7 @@ const MACVLAN_MODE_BRIDGE: u32 = 4;
 const MACVLAN_MODE_PASSTHRU: u32 = 8;
 const MACVLAN_MODE_SOURCE: u32 = 16;
 
+/// Parses the body of a link message. Returns `None` if it is malformed.
 pub(crate) fn parse_link_message(body: &[u8]) -> Option<Link> {
     // Read `ifi_type`, `ifi_index` and `ifi_flags` from `struct ifinfomsg`.
     let hardware = u16::from_ne_bytes([*body.get(2)?, *body.get(3)?]);
@@ -94,8 +95,8 @@ pub(crate) fn parse_link_message(body: &[u8]) -> Option<Link> {
     // A veth whose operational state is still unknown does not count as running: it reports a state
     // shortly after creation (`rfc2863_policy` in net/core/link_watch.c). Some other link kinds
     // never report a state, so this check is only for veths.
-    let is_state_known = oper_state != IF_OPER_UNKNOWN || link.kind.as_deref() != Some("veth");
-    link.running = has_flag(libc::IFF_RUNNING) && is_state_known;
+    let is_unsettled_veth = oper_state == IF_OPER_UNKNOWN && link.kind.as_deref() == Some("veth");
+    link.running = has_flag(libc::IFF_RUNNING) && !is_unsettled_veth;
     Some(link)
 }
 
@@ -131,61 +132,16 @@ fn fill_from_linkinfo(link: &mut Link, info: &[u8]) {
     }
 }
 
-fn parse_ipvlan_mode(attrs: AttributeReader<'_>) -> Option<NicSubinterfaceMode> {
-    match u16::from_ne_bytes(find_two_byte_attribute(attrs, IFLA_IPVLAN_MODE)?) {
-        IPVLAN_MODE_L2 => Some(NicSubinterfaceMode::L2),
-        IPVLAN_MODE_L3 => Some(NicSubinterfaceMode::L3),
-        IPVLAN_MODE_L3S => Some(NicSubinterfaceMode::L3s),
-        _ => None,
-    }
-}
-
-fn fill_bridge_port_fields(link: &mut Link, attrs: AttributeReader<'_>) {
-    let state = attrs.find(IFLA_BRPORT_STATE);
-    link.port_state = state.and_then(|state| state.first().copied());
-    for (kind, value) in attrs {
-        match (kind, value) {
-            (IFLA_BRPORT_MODE, [1]) => link.flags.push(BridgeOrPortFlag::Hairpin),
-            (IFLA_BRPORT_ISOLATED, [1]) => link.flags.push(BridgeOrPortFlag::Isolated),
-            _ => {}
-        }
-    }
-}
-
-fn find_two_byte_attribute(attrs: AttributeReader<'_>, kind: u16) -> Option<[u8; 2]> {
-    attrs.find(kind)?.try_into().ok()
-}
-
-fn parse_vlan_protocol(value: Option<[u8; 2]>) -> VlanProtocol {
-    value
-        .map(u16::from_be_bytes)
-        .and_then(VlanProtocol::from_ethertype)
-        .unwrap_or_default()
-}
-
 fn fill_bridge_fields(link: &mut Link, attrs: AttributeReader<'_>) {
     let state = attrs.find(IFLA_BR_STP_STATE).and_then(parse_u32);
     link.stp = state.is_some_and(|state| state != 0);
 
-    let is_set = |kind| attrs.find(kind) == Some(&[1]);
-    let options = attrs
-        .find(IFLA_BR_MULTI_BOOLOPT)
-        .and_then(|value| parse_u32(value.get(..4)?));
-    link.snooping = if !is_set(IFLA_BR_MCAST_SNOOPING) {
-        MulticastSnooping::Off
-    } else if options.is_some_and(|bits| bits >> BR_BOOLOPT_MCAST_VLAN_SNOOPING & 1 == 1) {
-        MulticastSnooping::PerVlan
-    } else if is_set(IFLA_BR_MCAST_QUERIER) {
-        MulticastSnooping::Querying
-    } else {
-        MulticastSnooping::Passive
-    };
-
+    link.snooping = parse_snooping(attrs);
     link.nf_call = BridgeNfCallFlags {
-        v4: is_set(IFLA_BR_NF_CALL_IPTABLES),
-        v6: is_set(IFLA_BR_NF_CALL_IP6TABLES),
+        v4: is_option_on(attrs, IFLA_BR_NF_CALL_IPTABLES),
+        v6: is_option_on(attrs, IFLA_BR_NF_CALL_IP6TABLES),
     };
-    link.vlan_filtering = is_set(IFLA_BR_VLAN_FILTERING);
+    link.vlan_filtering = is_option_on(attrs, IFLA_BR_VLAN_FILTERING);
 
     // A kernel without VLAN filtering omits the VLAN protocol and default PVID (`br_fill_info` in
     // net/bridge/br_netlink.c).
@@ -194,6 +150,30 @@ fn fill_bridge_fields(link: &mut Link, attrs: AttributeReader<'_>) {
     link.vlan_protocol = parse_vlan_protocol(protocol);
     let pvid = find_two_byte_attribute(attrs, IFLA_BR_VLAN_DEFAULT_PVID).map(u16::from_ne_bytes);
     link.default_pvid = pvid.and_then(VlanId::new);
+}
+
+fn parse_snooping(attrs: AttributeReader<'_>) -> MulticastSnooping {
+    if !is_option_on(attrs, IFLA_BR_MCAST_SNOOPING) {
+        return MulticastSnooping::Off;
+    }
+
+    // `struct br_boolopt_multi` starts with one bit for the value of each boolean option.
+    let option_bits = attrs
+        .find(IFLA_BR_MULTI_BOOLOPT)
+        .and_then(|value| parse_u32(value.get(..4)?))
+        .unwrap_or(0);
+    let per_vlan_bit = 1 << BR_BOOLOPT_MCAST_VLAN_SNOOPING;
+    if option_bits & per_vlan_bit != 0 {
+        MulticastSnooping::PerVlan
+    } else if is_option_on(attrs, IFLA_BR_MCAST_QUERIER) {
+        MulticastSnooping::Querying
+    } else {
+        MulticastSnooping::Passive
+    }
+}
+
+fn is_option_on(attrs: AttributeReader<'_>, kind: u16) -> bool {
+    attrs.find(kind) == Some(&[1])
 }
 
 fn fill_macvlan_fields(link: &mut Link, attrs: AttributeReader<'_>) {
@@ -216,15 +196,65 @@ fn fill_macvlan_fields(link: &mut Link, attrs: AttributeReader<'_>) {
     link.sources.sort_unstable();
 }
 
+fn fill_bridge_port_fields(link: &mut Link, attrs: AttributeReader<'_>) {
+    let state = attrs.find(IFLA_BRPORT_STATE);
+    link.port_state = state.and_then(|state| state.first().copied());
+    for (kind, value) in attrs {
+        match (kind, value) {
+            (IFLA_BRPORT_MODE, [1]) => link.flags.push(BridgeOrPortFlag::Hairpin),
+            (IFLA_BRPORT_ISOLATED, [1]) => link.flags.push(BridgeOrPortFlag::Isolated),
+            _ => {}
+        }
+    }
+}
+
+fn parse_ipvlan_mode(attrs: AttributeReader<'_>) -> Option<NicSubinterfaceMode> {
+    match u16::from_ne_bytes(find_two_byte_attribute(attrs, IFLA_IPVLAN_MODE)?) {
+        IPVLAN_MODE_L2 => Some(NicSubinterfaceMode::L2),
+        IPVLAN_MODE_L3 => Some(NicSubinterfaceMode::L3),
+        IPVLAN_MODE_L3S => Some(NicSubinterfaceMode::L3s),
+        _ => None,
+    }
+}
+
+fn find_two_byte_attribute(attrs: AttributeReader<'_>, kind: u16) -> Option<[u8; 2]> {
+    attrs.find(kind)?.try_into().ok()
+}
+
+fn parse_vlan_protocol(value: Option<[u8; 2]>) -> VlanProtocol {
+    value
+        .map(u16::from_be_bytes)
+        .and_then(VlanProtocol::from_ethertype)
+        .unwrap_or_default()
+}
+
 #[cfg(test)]
 mod tests {
-    use super::{Link, parse_link_message};
+    use libc::{
+        IFLA_ADDRESS, IFLA_AF_SPEC, IFLA_ALT_IFNAME, IFLA_IFALIAS, IFLA_IFNAME, IFLA_INFO_DATA,
+        IFLA_INFO_KIND, IFLA_INFO_SLAVE_DATA, IFLA_INFO_SLAVE_KIND, IFLA_LINK, IFLA_LINK_NETNSID,
+        IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU, IFLA_OPERSTATE, IFLA_PROP_LIST,
+    };
+
+    use super::{AF_INET6, IF_OPER_UNKNOWN, Link, parse_link_message};
     use crate::netlink::attribute::encode_attribute;
 
+    // These repeat the parser's constants, so that the tests also check those.
+    const BR_STP_STATE: u16 = 5;
+    const BR_VLAN_FILTERING: u16 = 7;
+    const BR_VLAN_PROTOCOL: u16 = 8;
+    const BR_VLAN_DEFAULT_PVID: u16 = 39;
+    const BRPORT_STATE: u16 = 1;
+
+    const NESTED: u16 = 1 << 15;
+    const IF_OPER_UP: u8 = 6;
+    const UP_WITH_CARRIER: i32 = libc::IFF_UP | libc::IFF_LOWER_UP;
+
+    /// Builds the message of an Ethernet link with index 7, which is up and has a carrier.
     fn build_link_message(parts: &[Vec<u8>]) -> Vec<u8> {
         let mut body = vec![0, 0, 1, 0];
         body.extend(7u32.to_ne_bytes());
-        body.extend(0x1_0001u32.to_ne_bytes());
+        body.extend(UP_WITH_CARRIER.to_ne_bytes());
         body.extend([0; 4]);
         body.extend(parts.concat());
         body
@@ -232,21 +262,21 @@ mod tests {
 
     #[test]
     fn a_bridge_is_read() {
-        let stp = encode_attribute(5, &1u32.to_ne_bytes());
+        let stp = encode_attribute(BR_STP_STATE, &1u32.to_ne_bytes());
         let info = [
-            encode_attribute(1, b"bridge\0"),
-            encode_attribute(2 | 1 << 15, &stp),
+            encode_attribute(IFLA_INFO_KIND, b"bridge\0"),
+            encode_attribute(IFLA_INFO_DATA | NESTED, &stp),
         ]
         .concat();
 
         let link = parse_link_message(&build_link_message(&[
-            encode_attribute(3, b"br0\0"),
+            encode_attribute(IFLA_IFNAME, b"br0\0"),
             encode_attribute(99, b"what is not known"),
-            encode_attribute(4, &1400u32.to_ne_bytes()),
-            encode_attribute(1, &[2, 0, 0, 0, 0, 1]),
-            encode_attribute(20, b"a\xffb\0"),
-            encode_attribute(18 | 1 << 15, &info),
-            encode_attribute(26 | 1 << 15, &encode_attribute(10, &[])),
+            encode_attribute(IFLA_MTU, &1400u32.to_ne_bytes()),
+            encode_attribute(IFLA_ADDRESS, &[2, 0, 0, 0, 0, 1]),
+            encode_attribute(IFLA_IFALIAS, b"a\xffb\0"),
+            encode_attribute(IFLA_LINKINFO | NESTED, &info),
+            encode_attribute(IFLA_AF_SPEC | NESTED, &encode_attribute(AF_INET6, &[])),
         ]));
 
         let expected = Link {
@@ -269,17 +299,20 @@ mod tests {
     #[test]
     fn a_bridge_that_tells_vlans_apart_is_read() {
         let data = [
-            encode_attribute(7, &[1]),
-            encode_attribute(8, &[0x88, 0xa8]),
-            encode_attribute(39, &7u16.to_ne_bytes()),
+            encode_attribute(BR_VLAN_FILTERING, &[1]),
+            encode_attribute(BR_VLAN_PROTOCOL, &[0x88, 0xa8]),
+            encode_attribute(BR_VLAN_DEFAULT_PVID, &7u16.to_ne_bytes()),
         ];
         let info = [
-            encode_attribute(1, b"bridge\0"),
-            encode_attribute(2, &data.concat()),
+            encode_attribute(IFLA_INFO_KIND, b"bridge\0"),
+            encode_attribute(IFLA_INFO_DATA, &data.concat()),
         ];
 
-        let link = parse_link_message(&build_link_message(&[encode_attribute(18, &info.concat())]))
-            .unwrap();
+        let link = parse_link_message(&build_link_message(&[encode_attribute(
+            IFLA_LINKINFO,
+            &info.concat(),
+        )]))
+        .unwrap();
 
         assert!(link.vlan_filtering && link.supports_vlan_filtering);
         assert_eq!(link.vlan_protocol, netpipe_spec::VlanProtocol::Dot1ad);
@@ -289,12 +322,12 @@ mod tests {
     #[test]
     fn alternative_names_are_read() {
         let names = [
-            encode_attribute(53, b"brlan\0"),
-            encode_attribute(53, b"uplink\0"),
+            encode_attribute(IFLA_ALT_IFNAME, b"brlan\0"),
+            encode_attribute(IFLA_ALT_IFNAME, b"uplink\0"),
         ];
         let link = parse_link_message(&build_link_message(&[
-            encode_attribute(3, b"br0\0"),
-            encode_attribute(52 | 1 << 15, &names.concat()),
+            encode_attribute(IFLA_IFNAME, b"br0\0"),
+            encode_attribute(IFLA_PROP_LIST | NESTED, &names.concat()),
         ]));
         let link = link.unwrap();
 
@@ -303,10 +336,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_on_no_link_has_none_below() {
+    fn parent_index_zero_means_no_parent() {
         let link_with_parent = |index: u32| {
             parse_link_message(&build_link_message(&[encode_attribute(
-                5,
+                IFLA_LINK,
                 &index.to_ne_bytes(),
             )]))
             .unwrap()
@@ -318,31 +351,35 @@ mod tests {
     }
 
     #[test]
-    fn an_end_of_a_pair_runs_when_it_says_so() {
-        let info = |kind: &[u8]| encode_attribute(18, &encode_attribute(1, kind));
+    fn a_veth_counts_as_running_only_with_a_known_state() {
+        let info =
+            |kind: &[u8]| encode_attribute(IFLA_LINKINFO, &encode_attribute(IFLA_INFO_KIND, kind));
         let is_running = |kind: &[u8], state: u8| {
-            let mut body = build_link_message(&[info(kind), encode_attribute(16, &[state])]);
-            // Set the flags IFF_UP, IFF_RUNNING and IFF_LOWER_UP.
-            body[8..12].copy_from_slice(&0x1_0041u32.to_ne_bytes());
+            let mut body =
+                build_link_message(&[info(kind), encode_attribute(IFLA_OPERSTATE, &[state])]);
+            let flags = UP_WITH_CARRIER | libc::IFF_RUNNING;
+            body[8..12].copy_from_slice(&flags.to_ne_bytes());
             parse_link_message(&body).unwrap().running
         };
-        assert!(!is_running(b"veth\0", 0) && is_running(b"veth\0", 6) && is_running(b"dummy\0", 0));
+        assert!(!is_running(b"veth\0", IF_OPER_UNKNOWN));
+        assert!(is_running(b"veth\0", IF_OPER_UP));
+        assert!(is_running(b"dummy\0", IF_OPER_UNKNOWN));
     }
 
     #[test]
     fn a_port_is_read() {
-        let port = encode_attribute(1, &[3]);
+        let port = encode_attribute(BRPORT_STATE, &[3]);
         let info = [
-            encode_attribute(1, b"veth\0"),
-            encode_attribute(4, b"bridge\0"),
-            encode_attribute(5, &port),
+            encode_attribute(IFLA_INFO_KIND, b"veth\0"),
+            encode_attribute(IFLA_INFO_SLAVE_KIND, b"bridge\0"),
+            encode_attribute(IFLA_INFO_SLAVE_DATA, &port),
         ];
 
         let link = parse_link_message(&build_link_message(&[
-            encode_attribute(10, &9u32.to_ne_bytes()),
-            encode_attribute(5, &2u32.to_ne_bytes()),
-            encode_attribute(37, &0u32.to_ne_bytes()),
-            encode_attribute(18, &info.concat()),
+            encode_attribute(IFLA_MASTER, &9u32.to_ne_bytes()),
+            encode_attribute(IFLA_LINK, &2u32.to_ne_bytes()),
+            encode_attribute(IFLA_LINK_NETNSID, &0u32.to_ne_bytes()),
+            encode_attribute(IFLA_LINKINFO, &info.concat()),
         ]))
         .unwrap();
 
@@ -353,8 +390,10 @@ mod tests {
 
     #[test]
     fn what_is_cut_off_never_panics() {
-        let message =
-            build_link_message(&[encode_attribute(18, &encode_attribute(1, b"bridge\0"))]);
+        let message = build_link_message(&[encode_attribute(
+            IFLA_LINKINFO,
+            &encode_attribute(IFLA_INFO_KIND, b"bridge\0"),
+        )]);
         for end in 0..message.len() {
             let _ = parse_link_message(&message[..end]);
         }

@@ -83,13 +83,17 @@ pub fn copy_with_ascii_ifnames(message: u16, body: &[u8]) -> Vec<u8> {
     let (header, rest) = body.split_at(header_bytes.min(body.len()));
     let mut copy = AttributeWriter::with_header(header);
     for (kind, value) in AttributeReader(rest) {
-        let is_kept = |byte: u8| byte.is_ascii() || !name_attributes.contains(&kind);
-        let to_ascii = |byte: &u8| if is_kept(*byte) { *byte } else { b'?' };
-        copy.put(kind, &value.iter().map(to_ascii).collect::<Vec<_>>());
+        if name_attributes.contains(&kind) {
+            let to_ascii = |byte: &u8| if byte.is_ascii() { *byte } else { b'?' };
+            copy.put(kind, &Vec::from_iter(value.iter().map(to_ascii)));
+        } else {
+            copy.put(kind, value);
+        }
     }
     copy.0
 }
 
+/// Parses a 32-bit number in native byte order.
 pub fn parse_u32(value: &[u8]) -> Option<u32> {
     Some(u32::from_ne_bytes(value.try_into().ok()?))
 }
@@ -107,15 +111,9 @@ pub fn ip_to_bytes(ip: IpAddr) -> Vec<u8> {
     }
 }
 
+/// Encodes netlink attributes. Its field is the bytes written so far.
 #[derive(Default)]
 pub struct AttributeWriter(pub Vec<u8>);
-
-#[cfg(test)]
-pub fn encode_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
-    let mut writer = AttributeWriter::default();
-    writer.put(kind, value);
-    writer.0
-}
 
 impl AttributeWriter {
     /// Creates a writer that starts with `header`, the fixed structure that precedes the
@@ -153,6 +151,13 @@ impl AttributeWriter {
         self.0[start..start + 2].copy_from_slice(&length.to_ne_bytes());
         self.0.resize(self.0.len().next_multiple_of(4), 0);
     }
+}
+
+#[cfg(test)]
+pub fn encode_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+    let mut writer = AttributeWriter::default();
+    writer.put(kind, value);
+    writer.0
 }
 
 #[cfg(test)]

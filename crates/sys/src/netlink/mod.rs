@@ -1,8 +1,13 @@
 //! A netlink socket for all netlink families: rtnetlink, nfnetlink and generic netlink.
 //!
 //! The socket is synchronous. A change is one send and one receive on a socket that no other task
-//! shares, so an async executor would only add wake-ups. Source: linux/netlink.h,
-//! net/netlink/af_netlink.c.
+//! shares, so an async executor would only add wake-ups.
+//!
+//! The public methods rest on three layers. `collect_with_retries` repeats a query if the kernel's
+//! tables change meanwhile. `exchange_once` sends one request and recognises its last reply.
+//! `receive_responses` reads datagrams and skips the replies to earlier requests.
+//!
+//! Source: linux/netlink.h, net/netlink/af_netlink.c.
 
 pub mod attribute;
 pub(super) mod generic;
@@ -36,12 +41,79 @@ const RESPONSE_TIMEOUT_MILLIS: u16 = 10_000;
 /// The size of the largest datagram that the kernel sends for most dumps (`netlink_recvmsg`).
 const RECEIVE_BUFFER_BYTES: usize = 32 * 1024;
 
+/// The size above which a batch might not fit into the socket's send buffer.
+const LARGE_BATCH_BYTES: usize = 32 * 1024;
+
 /// The length of `struct nlmsghdr`.
 const NLMSGHDR_BYTES: usize = 16;
+// The positions of its fields.
+const LENGTH_FIELD: Range<usize> = 0..4;
+const TYPE_FIELD: Range<usize> = 4..6;
+const FLAGS_FIELD: Range<usize> = 6..8;
+const SEQUENCE_FIELD: Range<usize> = 8..12;
+
+/// The error with which the lower layers ask `collect_with_retries` to repeat a request.
+const REPEAT_REQUEST: Errno = Errno::EINTR;
+
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
 /// The lowest message type that is not a netlink control message.
 const NLMSG_MIN_TYPE: u16 = 16;
+
+/// An error from the kernel: its errno, and its explanatory text if it sent one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KernelError {
+    /// The errno, as a positive number.
+    pub errno: i32,
+    /// The extended-ack message (NLMSGERR_ATTR_MSG in linux/netlink.h).
+    pub text: Option<String>,
+}
+
+impl KernelError {
+    /// Returns whether the error means that the object does not exist.
+    pub fn is_not_found(&self) -> bool {
+        [libc::ENODEV, libc::ENOENT, libc::ESRCH, libc::EADDRNOTAVAIL].contains(&self.errno)
+    }
+
+    pub fn is_already_exists(&self) -> bool {
+        self.errno == libc::EEXIST
+    }
+
+    /// Returns whether the error may be due to a concurrent change, so that repeating the request
+    /// can succeed.
+    pub(crate) fn is_retryable(&self) -> bool {
+        [libc::ERESTART, libc::EINTR, libc::EBUSY, libc::EAGAIN].contains(&self.errno)
+    }
+}
+
+impl fmt::Display for KernelError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", Errno::from_raw(self.errno).desc())?;
+        match &self.text {
+            Some(text) => write!(f, " (kernel: {text})"),
+            None => Ok(()),
+        }
+    }
+}
+
+impl std::error::Error for KernelError {}
+
+impl From<io::Error> for KernelError {
+    fn from(error: io::Error) -> Self {
+        Errno::from_raw(error.raw_os_error().unwrap_or(libc::EIO)).into()
+    }
+}
+
+impl From<Errno> for KernelError {
+    fn from(error: Errno) -> Self {
+        Self {
+            errno: error as i32,
+            text: None,
+        }
+    }
+}
+
+pub type KernelResult<T> = Result<T, KernelError>;
 
 /// A netlink request, with space reserved for the header that is filled in when it is sent.
 pub(super) struct NetlinkRequest {
@@ -148,7 +220,7 @@ impl NetlinkSocket {
     /// acknowledgement.
     pub fn send_change(&mut self, message: &RouteNetlinkMessage, flags: u16) -> KernelResult<()> {
         let mut request = NetlinkRequest::from_rtnetlink(message, NLM_F_ACK | flags);
-        self.send_and_receive(&mut request, |_| Ok(()))
+        self.exchange_once(&mut request, |_| Ok(()))
     }
 
     /// Creates an object. Fails with EEXIST if it already exists.
@@ -170,7 +242,7 @@ impl NetlinkSocket {
         mut on_echo: impl FnMut(&[u8]),
     ) -> KernelResult<()> {
         let flags = NLM_F_ACK | NLM_F_ECHO | NLM_F_CREATE | NLM_F_EXCL;
-        self.send_and_receive(
+        self.exchange_once(
             &mut NetlinkRequest::from_rtnetlink(message, flags),
             |reply| {
                 on_echo(reply.body);
@@ -179,12 +251,13 @@ impl NetlinkSocket {
         )
     }
 
-    /// Queries one object. Fails with the kernel's error if the object does not exist.
+    /// Queries one object, and returns the kernel's fully parsed reply messages. Unlike
+    /// `find_object`, it fails with the kernel's error if the object does not exist.
     pub fn get_object(
         &mut self,
         message: &RouteNetlinkMessage,
     ) -> KernelResult<Vec<RouteNetlinkMessage>> {
-        self.exchange_with_retries(NetlinkRequest::from_rtnetlink(message, 0), |reply| {
+        self.collect_with_retries(NetlinkRequest::from_rtnetlink(message, 0), |reply| {
             reply.parse_rtnetlink().map(Some)
         })
     }
@@ -202,12 +275,13 @@ impl NetlinkSocket {
         }
     }
 
+    /// Lists all objects of the kind that `message` asks for, as fully parsed messages.
     pub fn dump(
         &mut self,
         message: &RouteNetlinkMessage,
     ) -> KernelResult<Vec<RouteNetlinkMessage>> {
         let request = NetlinkRequest::from_rtnetlink(message, NLM_F_DUMP);
-        self.exchange_with_retries(request, |reply| reply.parse_rtnetlink().map(Some))
+        self.collect_with_retries(request, |reply| reply.parse_rtnetlink().map(Some))
     }
 
     /// Turns strict checking on or off. While it is on, a kernel that supports it filters dumps by
@@ -216,6 +290,7 @@ impl NetlinkSocket {
         let _ = self.socket.set_netlink_get_strict_chk(strict);
     }
 
+    /// Lists objects like `dump`, but parses each body with `parse`, and skips it on `None`.
     pub fn dump_with_parser<T>(
         &mut self,
         message: &RouteNetlinkMessage,
@@ -231,21 +306,21 @@ impl NetlinkSocket {
         request: NetlinkRequest,
         parse: impl Fn(&[u8]) -> Option<T>,
     ) -> KernelResult<Vec<T>> {
-        self.exchange_with_retries(request, |reply| Ok(parse(reply.body)))
+        self.collect_with_retries(request, |reply| Ok(parse(reply.body)))
     }
 
     /// Sends a request and collects the parsed replies. Repeats the request after a retryable
     /// error. That includes a dump that the kernel marks as interrupted by a concurrent change
     /// (NLM_F_DUMP_INTR), because it may miss or duplicate objects.
-    fn exchange_with_retries<T>(
+    fn collect_with_retries<T>(
         &mut self,
         mut request: NetlinkRequest,
         parse: impl Fn(&RawMessage<'_>) -> KernelResult<Option<T>>,
     ) -> KernelResult<Vec<T>> {
-        let mut last_error = KernelError::from(Errno::EINTR);
+        let mut last_error = KernelError::from(REPEAT_REQUEST);
         for _ in 0..MAX_REQUEST_ATTEMPTS {
             let mut replies = Vec::new();
-            let outcome = self.send_and_receive(&mut request, |reply| {
+            let outcome = self.exchange_once(&mut request, |reply| {
                 if let Some(parsed) = parse(reply)? {
                     replies.push(parsed);
                 }
@@ -264,8 +339,8 @@ impl NetlinkSocket {
     }
 
     /// Sends a request once, and passes each reply that is not a control message to `on_message`.
-    /// Fails with EINTR if a dump was interrupted.
-    fn send_and_receive(
+    /// Fails with `REPEAT_REQUEST` if a dump was interrupted.
+    fn exchange_once(
         &mut self,
         request: &mut NetlinkRequest,
         mut on_message: impl FnMut(&RawMessage<'_>) -> KernelResult<()>,
@@ -275,26 +350,30 @@ impl NetlinkSocket {
 
         // Without an ack or a dump, the kernel sends only the requested object, and no end marker.
         let expects_single_reply = request.flags & (NLM_F_ACK | NLM_F_DUMP) == 0;
-        let mut interrupted = false;
+        let mut was_dump_interrupted = false;
         self.receive_responses(self.sequence, |reply| {
-            if reply.flags & NLM_F_DUMP_INTR != 0 {
-                interrupted = true;
+            was_dump_interrupted |= reply.flags & NLM_F_DUMP_INTR != 0;
+            if matches!(reply.kind, NLMSG_ERROR | NLMSG_DONE) {
+                reply.parse_ack_or_error()?;
+                return Ok(Replies::Complete);
             }
-            match reply.kind {
-                NLMSG_ERROR | NLMSG_DONE => reply.parse_ack_or_error().map(|()| Replies::Complete),
-                NLMSG_MIN_TYPE.. if expects_single_reply => {
-                    on_message(reply).map(|()| Replies::Complete)
-                }
-                NLMSG_MIN_TYPE.. => on_message(reply).map(|()| Replies::Incomplete),
-                _ => Ok(Replies::Incomplete),
+
+            let is_control_message = reply.kind < NLMSG_MIN_TYPE;
+            if is_control_message {
+                return Ok(Replies::Incomplete);
             }
+            on_message(reply)?;
+            Ok(if expects_single_reply {
+                Replies::Complete
+            } else {
+                Replies::Incomplete
+            })
         })?;
 
-        if interrupted {
-            Err(Errno::EINTR.into())
-        } else {
-            Ok(())
+        if was_dump_interrupted {
+            return Err(REPEAT_REQUEST.into());
         }
+        Ok(())
     }
 
     /// Sends `requests` in one datagram, and waits for the acknowledgement of the last request that
@@ -305,25 +384,16 @@ impl NetlinkSocket {
         // It holds about two hundred replies, and the first errors are enough to report a failed
         // batch.
         let _ = self.socket.set_no_enobufs(true);
-        // Keep the acknowledgement only for the last request that asks for one.
-        let acked_requests = requests
-            .iter_mut()
-            .filter(|request| request.flags & NLM_F_ACK != 0);
-        for request in acked_requests.rev().skip(1) {
-            request.flags &= !NLM_F_ACK;
-        }
+        keep_only_last_ack(&mut requests);
 
         let first_sequence = self.sequence.wrapping_add(1);
+        let mut bytes = Vec::new();
         for request in &mut requests {
             self.assign_sequence_and_header(request);
+            bytes.extend_from_slice(&request.bytes);
         }
-        let bytes = requests
-            .iter()
-            .map(|request| request.bytes.as_slice())
-            .collect::<Vec<_>>()
-            .concat();
 
-        if bytes.len() > RECEIVE_BUFFER_BYTES {
+        if bytes.len() > LARGE_BATCH_BYTES {
             self.enlarge_send_buffer(bytes.len());
         }
         self.socket.send(&bytes, 0)?;
@@ -363,11 +433,11 @@ impl NetlinkSocket {
     fn assign_sequence_and_header(&mut self, request: &mut NetlinkRequest) {
         self.sequence = self.sequence.wrapping_add(1);
         let length = request.bytes.len() as u32;
-        request.bytes[..4].copy_from_slice(&length.to_ne_bytes());
-        request.bytes[4..6].copy_from_slice(&request.kind.to_ne_bytes());
+        request.bytes[LENGTH_FIELD].copy_from_slice(&length.to_ne_bytes());
+        request.bytes[TYPE_FIELD].copy_from_slice(&request.kind.to_ne_bytes());
         let flags = request.flags | NLM_F_REQUEST;
-        request.bytes[6..8].copy_from_slice(&flags.to_ne_bytes());
-        request.bytes[8..12].copy_from_slice(&self.sequence.to_ne_bytes());
+        request.bytes[FLAGS_FIELD].copy_from_slice(&flags.to_ne_bytes());
+        request.bytes[SEQUENCE_FIELD].copy_from_slice(&self.sequence.to_ne_bytes());
     }
 
     /// Passes replies to `on_message` until it reports that they are complete. Only replies with a
@@ -394,8 +464,7 @@ impl NetlinkSocket {
     }
 
     /// Reads one datagram, retrying after a signal. A datagram that exceeds the buffer is lost; the
-    /// buffer is then enlarged, and EINTR is returned, which makes `exchange_with_retries` repeat
-    /// the request.
+    /// buffer is then enlarged, and the error is `REPEAT_REQUEST`.
     fn read_datagram(&mut self) -> KernelResult<()> {
         loop {
             self.buffer.clear();
@@ -406,7 +475,7 @@ impl NetlinkSocket {
                 Err(error) => return Err(error.into()),
                 Ok(size) if size > self.buffer.capacity() => {
                     self.buffer.reserve(size);
-                    return Err(Errno::EINTR.into());
+                    return Err(REPEAT_REQUEST.into());
                 }
                 Ok(_) => return Ok(()),
             }
@@ -420,6 +489,16 @@ impl NetlinkSocket {
             Ok(_) | Err(Errno::EINTR) => Ok(()),
             Err(errno) => Err(errno.into()),
         }
+    }
+}
+
+/// Clears `NLM_F_ACK` in all requests but the last that has it.
+fn keep_only_last_ack(requests: &mut [NetlinkRequest]) {
+    let acked_requests = requests
+        .iter_mut()
+        .filter(|request| request.flags & NLM_F_ACK != 0);
+    for request in acked_requests.rev().skip(1) {
+        request.flags &= !NLM_F_ACK;
     }
 }
 
@@ -496,69 +575,14 @@ impl<'a> Iterator for RawMessageIter<'a> {
         let length = u32::from_ne_bytes(*bytes.first_chunk()?) as usize;
         let message = RawMessage {
             body: bytes.get(NLMSGHDR_BYTES..length)?,
-            kind: u16::from_ne_bytes(*bytes.get(4..)?.first_chunk()?),
-            flags: u16::from_ne_bytes(*bytes.get(6..)?.first_chunk()?),
-            sequence: u32::from_ne_bytes(*bytes.get(8..)?.first_chunk()?),
+            kind: u16::from_ne_bytes(*bytes.get(TYPE_FIELD)?.first_chunk()?),
+            flags: u16::from_ne_bytes(*bytes.get(FLAGS_FIELD)?.first_chunk()?),
+            sequence: u32::from_ne_bytes(*bytes.get(SEQUENCE_FIELD)?.first_chunk()?),
         };
         self.0 = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
         Some(message)
     }
 }
-
-/// An error from the kernel: its errno, and its explanatory text if it sent one.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KernelError {
-    /// The errno, as a positive number.
-    pub errno: i32,
-    /// The extended-ack message (NLMSGERR_ATTR_MSG in linux/netlink.h).
-    pub text: Option<String>,
-}
-
-impl KernelError {
-    /// Returns whether the error means that the object does not exist.
-    pub fn is_not_found(&self) -> bool {
-        [libc::ENODEV, libc::ENOENT, libc::ESRCH, libc::EADDRNOTAVAIL].contains(&self.errno)
-    }
-
-    pub fn is_already_exists(&self) -> bool {
-        self.errno == libc::EEXIST
-    }
-
-    /// Returns whether the error may be due to a concurrent change, so that repeating the request
-    /// can succeed.
-    pub(crate) fn is_retryable(&self) -> bool {
-        [libc::ERESTART, libc::EINTR, libc::EBUSY, libc::EAGAIN].contains(&self.errno)
-    }
-}
-
-impl fmt::Display for KernelError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", Errno::from_raw(self.errno).desc())?;
-        match &self.text {
-            Some(text) => write!(f, " (kernel: {text})"),
-            None => Ok(()),
-        }
-    }
-}
-
-impl std::error::Error for KernelError {}
-
-impl From<io::Error> for KernelError {
-    fn from(error: io::Error) -> Self {
-        Errno::from_raw(error.raw_os_error().unwrap_or(libc::EIO)).into()
-    }
-}
-
-impl From<Errno> for KernelError {
-    fn from(error: Errno) -> Self {
-        Self {
-            errno: error as i32,
-            text: None,
-        }
-    }
-}
-
-pub type KernelResult<T> = Result<T, KernelError>;
 
 #[cfg(test)]
 mod properties;
@@ -572,7 +596,7 @@ mod tests {
     use netlink_packet_route::link::{LinkAttribute, LinkMessage};
 
     #[test]
-    fn a_socket_leads_to_where_it_was_opened() {
+    fn a_socket_has_the_cookie_of_its_namespace() {
         assert_eq!(
             NetlinkSocket::open().unwrap().netns_cookie(),
             current_netns_cookie()
@@ -610,7 +634,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernels_words_are_found_where_they_are() {
+    fn extended_ack_text_is_parsed_from_error_and_done_messages() {
         let text_attribute = [8, 0, 1, 0, b'n', b'o', b'!', 0];
         let error_body = [&(-1i32).to_ne_bytes()[..], &[0; 16], &text_attribute].concat();
         let done_body = [&(-1i32).to_ne_bytes()[..], &text_attribute].concat();

@@ -1,5 +1,6 @@
 //! Property tests: netpipe's netlink parsers agree with the `netlink-packet-*` crates, and with
-//! netpipe's own encoders.
+//! netpipe's own encoders. Each `gen_and_round_trip_*` function generates a message, asserts that
+//! it parses back to the same values, and returns it as a seed for the fuzzer.
 
 use netlink_packet_core::{NLM_F_ACK_TLVS, NLM_F_CAPPED, NetlinkBuffer, NlasIterator};
 use netlink_packet_route::RouteNetlinkMessage;
@@ -11,10 +12,14 @@ use rtnetlink::LinkBridgeVlan;
 
 use super::attribute::{AttributeReader, AttributeWriter};
 use super::{NLMSG_DONE, NLMSG_ERROR, NLMSGHDR_BYTES, NetlinkRequest, RawMessageIter};
+use crate::link::{self, IFINFOMSG_BYTES};
 use crate::qdisc::{self, Netem, RootQdiscOwnership, ShapingQdiscs, Tbf};
-use crate::{bridge_vlan, link, tunnel};
+use crate::{bridge_vlan, tunnel};
 use netpipe_fuzz::ValueGenerator;
 use netpipe_spec::{Mac, PortVlans, TunnelEncapParams, TunnelKind, VlanId, VlanSet};
+
+/// The index of the link that the generated messages are about.
+const SAMPLE_LINK: u32 = 7;
 
 fn encode_link_message(link: LinkMessage) -> Vec<u8> {
     let mut request = NetlinkRequest::from_rtnetlink(&RouteNetlinkMessage::NewLink(link), 0);
@@ -24,19 +29,38 @@ fn encode_link_message(link: LinkMessage) -> Vec<u8> {
 /// Generates an NLMSG_ERROR or NLMSG_DONE message with error text (`NETLINK_EXT_ACK` in
 /// netlink(7)).
 fn gen_error_message(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
+    const NLMSGERR_ATTR_MSG: u16 = 1;
+    /// The length of the failed request, which an NLMSG_ERROR echoes after the errno.
+    const REQUEST_BYTES: usize = 24;
+
     let kind = generator.pick_one(&[NLMSG_ERROR, NLMSG_DONE]);
     let is_capped = generator.gen_bool();
     let mut body = AttributeWriter::with_header(&(-libc::EINVAL).to_ne_bytes());
     if kind == NLMSG_ERROR {
-        body.0.extend(24u32.to_ne_bytes());
-        body.0.resize(if is_capped { 20 } else { 28 }, 0);
+        let mut echo = (REQUEST_BYTES as u32).to_ne_bytes().to_vec();
+        echo.resize(
+            if is_capped {
+                NLMSGHDR_BYTES
+            } else {
+                REQUEST_BYTES
+            },
+            0,
+        );
+        body.0.extend(echo);
     }
-    body.put_str(1, "no");
+    body.put_str(NLMSGERR_ATTR_MSG, "no");
 
     let flags = NLM_F_ACK_TLVS | if is_capped { NLM_F_CAPPED } else { 0 };
     let length = (NLMSGHDR_BYTES + body.0.len()) as u32;
-    let header = [kind, flags].map(u16::to_ne_bytes).concat();
-    [length.to_ne_bytes().into(), header, vec![0; 8], body.0].concat()
+    let kind_and_flags = [kind, flags].map(u16::to_ne_bytes).concat();
+    let sequence_and_port_id = vec![0; 8];
+    [
+        length.to_ne_bytes().into(),
+        kind_and_flags,
+        sequence_and_port_id,
+        body.0,
+    ]
+    .concat()
 }
 
 #[test]
@@ -79,7 +103,7 @@ fn message_framing_agrees_with_netlink_crate() {
 #[test]
 fn attribute_reader_agrees_with_netlink_crate() {
     let samples = netpipe_fuzz::generate_samples(8, &|generator| {
-        gen_and_round_trip_vlan_link(generator).split_off(16)
+        gen_and_round_trip_vlan_link(generator).split_off(IFINFOMSG_BYTES)
     });
     netpipe_fuzz::fuzz_bytes(1000, &samples, &|bytes| {
         let nlas: Vec<_> = NlasIterator::new(bytes).map_while(Result::ok).collect();
@@ -94,8 +118,6 @@ fn attribute_reader_agrees_with_netlink_crate() {
     });
 }
 
-/// Generates the message of a VLAN link, asserts that it parses back to the same values, and
-/// returns it.
 fn gen_and_round_trip_vlan_link(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let name = generator.gen_string(15, "eth0.é");
     let alias = generator.gen_string(40, "ab :/\n");
@@ -131,22 +153,33 @@ fn gen_and_round_trip_vlan_link(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
 
 fn gen_and_round_trip_tunnel(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let kind = generator.pick_one(&TunnelKind::ALL);
-    let is_v4 = kind == TunnelKind::Gretap || kind != TunnelKind::Ip6gretap && generator.gen_bool();
+    let is_v4 = match kind {
+        TunnelKind::Gretap => true,
+        TunnelKind::Ip6gretap => false,
+        _ => generator.gen_bool(),
+    };
     let mut gen_endpoint = || Some(generator.gen_ip(is_v4)).filter(|ip| !ip.is_unspecified());
     let local = gen_endpoint();
     let remote = gen_endpoint();
+    let id = generator.gen_u32();
+    // Only a GRE key is optional.
+    let has_id = !kind.is_gre() || generator.gen_bool();
     let encap = TunnelEncapParams {
         kind,
-        local: local.filter(|_| kind != TunnelKind::Geneve),
+        local: if kind == TunnelKind::Geneve {
+            None
+        } else {
+            local
+        },
         remote,
-        id: Some(generator.gen_u32()).filter(|_| !kind.is_gre() || generator.gen_bool()),
+        id: has_id.then_some(id),
         ttl: generator.gen_byte(),
         tos: generator.gen_byte(),
         port: (!kind.is_gre()).then(|| generator.gen_u32() as u16),
         learning: kind == TunnelKind::Vxlan && generator.gen_bool(),
     };
 
-    let mut body = AttributeWriter::with_header(&[0; 16]);
+    let mut body = AttributeWriter::with_header(&[0; IFINFOMSG_BYTES]);
     body.put_nested(libc::IFLA_LINKINFO, |info| {
         info.put_str(libc::IFLA_INFO_KIND, encap.link_kind());
         info.put(
@@ -170,7 +203,7 @@ fn gen_and_round_trip_port_vlans(generator: &mut ValueGenerator<'_>) -> Vec<u8> 
         .filter_map(VlanId::new)
         .collect();
 
-    let mut builder = LinkBridgeVlan::new(7);
+    let mut builder = LinkBridgeVlan::new(SAMPLE_LINK);
     let flags = BridgeVlanInfoFlags::empty();
     for (first, last) in tagged.ranges() {
         builder = builder.vlan_range_start(first.get(), flags);
@@ -194,6 +227,7 @@ fn gen_and_round_trip_port_vlans(generator: &mut ValueGenerator<'_>) -> Vec<u8> 
 fn gen_and_round_trip_qdisc(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let netem = Netem {
         limit: generator.gen_u32(),
+        // Scale the delay beyond 32 bits of ticks, so that it needs the 64-bit attribute.
         delay: u64::from(generator.gen_u32()) * 800,
         jitter: generator.gen_u32().into(),
         loss: generator.gen_u32(),
@@ -203,6 +237,7 @@ fn gen_and_round_trip_qdisc(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
         gap: generator.gen_u32(),
         has_foreign_options: false,
     };
+    // Cover rates from 1 kbit/s to about 1 Tbit/s, in bytes per second.
     let rate = 125 + u64::from(generator.gen_u32()) * 29;
     let tbf = Tbf {
         rate,
@@ -211,31 +246,37 @@ fn gen_and_round_trip_qdisc(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     };
 
     let mut expected = ShapingQdiscs::default();
-    let (kind, handle, options) = if generator.gen_bool() {
-        (
-            "tbf",
-            qdisc::TBF_HANDLE,
-            qdisc::encode_tbf_options(expected.tbf.insert(tbf)),
-        )
+    let body = if generator.gen_bool() {
+        expected.tbf = Some(tbf);
+        encode_root_qdisc("tbf", qdisc::TBF_HANDLE, &qdisc::encode_tbf_options(&tbf))
     } else {
-        (
+        expected.netem = Some(netem);
+        encode_root_qdisc(
             "netem",
             qdisc::NETEM_HANDLE,
-            qdisc::encode_netem_options(expected.netem.insert(netem)),
+            &qdisc::encode_netem_options(&netem),
         )
     };
 
-    let mut body = AttributeWriter([0, 7, handle, u32::MAX, 0].map(u32::to_ne_bytes).concat());
-    body.put_str(libc::TCA_KIND, kind);
-    body.put(libc::TCA_OPTIONS, &options);
-
-    let actual =
-        qdisc::classify_root_qdisc_ownership(&[qdisc::parse_qdisc_message(&body.0).unwrap()], 7)
-            .netpipe_shaping();
+    let parsed = qdisc::parse_qdisc_message(&body).unwrap();
+    let actual = qdisc::classify_root_qdisc_ownership(&[parsed], SAMPLE_LINK).netpipe_shaping();
     assert!(
         expected.matches_within_rounding(&actual),
         "{expected:?} {actual:?}"
     );
+    body
+}
+
+fn encode_root_qdisc(kind: &str, handle: u32, options: &[u8]) -> Vec<u8> {
+    const TC_H_ROOT: u32 = u32::MAX;
+
+    // `struct tcmsg`: family, link, handle, parent and info.
+    let header = [0, SAMPLE_LINK, handle, TC_H_ROOT, 0]
+        .map(u32::to_ne_bytes)
+        .concat();
+    let mut body = AttributeWriter(header);
+    body.put_str(libc::TCA_KIND, kind);
+    body.put(libc::TCA_OPTIONS, options);
     body.0
 }
 
@@ -252,24 +293,35 @@ fn gen_and_round_trip_any_message(generator: &mut ValueGenerator<'_>) -> Vec<u8>
 #[test]
 fn generated_messages_round_trip() {
     netpipe_fuzz::fuzz_generated(400, &|generator| {
+        // The generator makes the assertions, and its message is not needed here.
         drop(gen_and_round_trip_any_message(generator));
     });
+}
+
+/// Encodes a link of this `kind` with a macvlan's attributes, which other kinds read differently.
+fn encode_link_with_macvlan_data(kind: &str) -> Vec<u8> {
+    const IFLA_MACVLAN_MODE: u16 = 1;
+    const IFLA_MACVLAN_MACADDR: u16 = 4;
+    const IFLA_MACVLAN_MACADDR_DATA: u16 = 5;
+    const MACVLAN_MODE_BRIDGE: u32 = 4;
+
+    let mut body = AttributeWriter::with_header(&[0; IFINFOMSG_BYTES]);
+    body.put_nested(libc::IFLA_LINKINFO, |info| {
+        info.put_str(libc::IFLA_INFO_KIND, kind);
+        info.put_nested(libc::IFLA_INFO_DATA, |data| {
+            data.put(IFLA_MACVLAN_MODE, &MACVLAN_MODE_BRIDGE.to_ne_bytes());
+            data.put_nested(IFLA_MACVLAN_MACADDR_DATA, |sources| {
+                sources.put(IFLA_MACVLAN_MACADDR, &[2; 6]);
+            });
+        });
+    });
+    body.0
 }
 
 #[test]
 fn fuzz_rtnetlink_parsers() {
     let mut samples = netpipe_fuzz::generate_samples(24, &gen_and_round_trip_any_message);
-    for kind in ["bridge", "macvlan", "ipvlan"] {
-        let mut body = AttributeWriter::with_header(&[0; 16]);
-        body.put_nested(libc::IFLA_LINKINFO, |info| {
-            info.put_str(libc::IFLA_INFO_KIND, kind);
-            info.put_nested(libc::IFLA_INFO_DATA, |data| {
-                data.put(1, &4u32.to_ne_bytes());
-                data.put_nested(5, |sources| sources.put(4, &[2; 6]));
-            });
-        });
-        samples.push(body.0);
-    }
+    samples.extend(["bridge", "macvlan", "ipvlan"].map(encode_link_with_macvlan_data));
 
     netpipe_fuzz::fuzz_bytes(1500, &samples, &|body| {
         let link = link::parse_link_message(body);
@@ -280,6 +332,7 @@ fn fuzz_rtnetlink_parsers() {
         if let Some(port) = bridge_vlan::parse_port_with_vlans(body) {
             let tagged = &port.vlans.tagged;
             let untagged = &port.vlans.untagged;
+            // No VLAN is both tagged and untagged.
             assert_eq!(tagged.without(untagged), *tagged);
         }
         if let Some(parsed_qdisc) = qdisc::parse_qdisc_message(body) {

@@ -1,4 +1,5 @@
-//! Opens, compares and enters network namespaces (setns(2), namespaces(7), nsfs).
+//! Opens, compares and enters network namespaces (setns(2), namespaces(7), nsfs). Start at `Netns`.
+//! `PinnedProcDir` opens the namespace of a process safely.
 
 pub mod named_netns;
 pub mod netns_exec;
@@ -110,6 +111,7 @@ impl Netns {
     pub fn run_inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
         let mut value = None;
         self.run_inside_boxed(Box::new(|| value = Some(work())))?;
+        // `work` has always run by now, so this error is only a fallback.
         value.ok_or_else(|| enter_failed_error(nix::errno::Errno::ECANCELED))
     }
 
@@ -127,24 +129,20 @@ impl Netns {
                 .spawn_scoped(scope, enter)
                 .map(|handle| handle.join())
         });
-        match thread_result {
-            Ok(Ok(entered)) => entered.map_err(enter_failed_error),
-            Ok(Err(panic)) => std::panic::resume_unwind(panic),
-            Err(error) => Err(Error::failed("cannot start a thread").with_cause(error)),
+        let joined = thread_result
+            .map_err(|error| Error::failed("cannot start a thread").with_cause(error))?;
+        match joined {
+            Ok(entered) => entered.map_err(enter_failed_error),
+            Err(panic) => std::panic::resume_unwind(panic),
         }
     }
 
     /// Returns the namespace's cookie, which is unique for this boot (SO_NETNS_COOKIE in socket(7),
-    /// Linux 5.14), or 0 if the kernel has no cookies. Records use it to distinguish a namespace
+    /// Linux 5.14), or 0 if the kernel has no cookies. netpipe stores it to distinguish a namespace
     /// from a later one that reuses its inode.
     pub fn cookie(&self) -> Result<u64> {
         self.run_inside(current_netns_cookie)
     }
-}
-
-fn not_a_netns_error(name: &str) -> Error {
-    Error::usage(format!("`{name}` is not a network namespace"))
-        .with_hint("specify a file such as /run/netns/NAME or /proc/PID/ns/net")
 }
 
 /// Returns whether the file is on a file system that holds namespaces: nsfs, or proc before Linux
@@ -171,7 +169,7 @@ thread_local! {
 struct OriginalThreadNetns {
     netns: Netns,
     /// Whether the thread has proved that it has the privilege to enter this namespace.
-    entered: bool,
+    may_return: bool,
 }
 
 impl OriginalThreadNetns {
@@ -183,7 +181,7 @@ impl OriginalThreadNetns {
         }
         Ok(Self {
             netns: Netns::from_fd_unchecked(open_current()?)?,
-            entered: false,
+            may_return: false,
         })
     }
 
@@ -201,11 +199,11 @@ impl NetnsRestoreGuard {
     /// because it has no privileges in the user namespace that owns its network namespace.
     fn for_current_thread() -> Option<Self> {
         let mut original = OriginalThreadNetns::take_cached_or_open().ok()?;
-        if !original.entered {
+        if !original.may_return {
             // Test whether the thread will be allowed to switch back, by entering the namespace
             // that it is already in. This changes nothing, but requires the same privileges.
             setns(&original.netns, CloneFlags::CLONE_NEWNET).ok()?;
-            original.entered = true;
+            original.may_return = true;
         }
         Some(Self(Some(original)))
     }
@@ -225,6 +223,17 @@ impl Drop for NetnsRestoreGuard {
     }
 }
 
+impl AsFd for Netns {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
+    }
+}
+
+fn not_a_netns_error(name: &str) -> Error {
+    Error::usage(format!("`{name}` is not a network namespace"))
+        .with_hint("specify a file such as /run/netns/NAME or /proc/PID/ns/net")
+}
+
 fn enter_failed_error(errno: nix::errno::Errno) -> Error {
     match errno {
         nix::errno::Errno::EPERM => {
@@ -232,12 +241,6 @@ fn enter_failed_error(errno: nix::errno::Errno) -> Error {
                 .with_hint("run as root, or with CAP_SYS_ADMIN and CAP_NET_ADMIN")
         }
         errno => Error::failed("cannot enter the network namespace").with_cause(errno),
-    }
-}
-
-impl AsFd for Netns {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.fd.as_fd()
     }
 }
 

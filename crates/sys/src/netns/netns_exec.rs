@@ -1,4 +1,4 @@
-//! Moves this process into a network namespace, as `ip netns exec` does (`netns_switch` in
+//! Moves the calling thread into a network namespace, as `ip netns exec` does (`netns_switch` in
 //! iproute2's lib/namespace.c). The host is not affected, because all mounts are made in a private
 //! mount namespace.
 
@@ -42,8 +42,9 @@ fn remount_sysfs() -> Result<Vec<String>> {
     let mut warnings = Vec::new();
     let mut cloned_mounts = Vec::new();
     for point in mounts::topmost_mount_points_below(&mount_table, Path::new(SYSFS_DIR)) {
-        // Skip a mount that is hidden under another mount.
-        if !matches!(mounts::find_mount_at(&mount_table, point), Ok(Some(_))) {
+        let is_visible = matches!(mounts::find_mount_at(&mount_table, point), Ok(Some(_)));
+        if !is_visible {
+            // The mount is hidden under another mount.
             continue;
         }
         match clone_mount_tree(point) {
@@ -52,6 +53,18 @@ fn remount_sysfs() -> Result<Vec<String>> {
         }
     }
 
+    replace_sysfs()?;
+
+    for (point, tree) in cloned_mounts {
+        if let Err(errno) = attach_mount_tree(&tree, point) {
+            warnings.push(sysfs_submount_lost_warning(point, errno));
+        }
+    }
+    Ok(warnings)
+}
+
+/// Unmounts /sys with everything below it, and mounts a sysfs for the current network namespace.
+fn replace_sysfs() -> Result<()> {
     // If /sys is read-only, as it is in a container, the replacement must be too.
     let read_only = statvfs(SYSFS_DIR).is_ok_and(|fs| fs.flags().contains(FsFlags::ST_RDONLY));
     let flags = if read_only {
@@ -59,6 +72,7 @@ fn remount_sysfs() -> Result<Vec<String>> {
     } else {
         MsFlags::empty()
     };
+
     // Ignore failure: /sys may not be mounted.
     let _ = umount2(SYSFS_DIR, MntFlags::MNT_DETACH);
     mount(
@@ -68,14 +82,7 @@ fn remount_sysfs() -> Result<Vec<String>> {
         flags,
         None::<&str>,
     )
-    .map_err(|errno| error_with_root_hint("cannot mount the namespace's /sys", errno))?;
-
-    for (point, tree) in cloned_mounts {
-        if let Err(errno) = attach_mount_tree(&tree, point) {
-            warnings.push(sysfs_submount_lost_warning(point, errno));
-        }
-    }
-    Ok(warnings)
+    .map_err(|errno| error_with_root_hint("cannot mount the namespace's /sys", errno))
 }
 
 fn sysfs_submount_lost_warning(point: &Path, errno: Errno) -> String {

@@ -27,9 +27,9 @@ const NETNSA_FD: u16 = 3;
 /// The size of `struct rtgenmsg`, padded to attribute alignment.
 const RTGENMSG_BYTES: usize = 4;
 
-/// Returns one path for each other network namespace that has a name or a process, up to
-/// `MAX_NAMESPACES`.
-pub fn list_netns_paths_except_current() -> Vec<PathBuf> {
+/// Lists the files of the named network namespaces, and then those of all processes. A namespace
+/// may appear many times. Whatever cannot be read is omitted.
+fn list_netns_files() -> impl Iterator<Item = PathBuf> {
     let list_directory = |directory: &str| {
         let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
         entries.map(|entry| entry.path())
@@ -40,7 +40,13 @@ pub fn list_netns_paths_except_current() -> Vec<PathBuf> {
     };
 
     let processes = list_directory("/proc").filter(is_process);
-    let paths = list_directory(NETNS_DIR).chain(processes.map(|process| process.join("ns/net")));
+    list_directory(NETNS_DIR).chain(processes.map(|process| process.join("ns/net")))
+}
+
+/// Returns one path for each other network namespace that has a name or a process, up to
+/// `MAX_NAMESPACES`.
+pub fn list_netns_paths_except_current() -> Vec<PathBuf> {
+    let paths = list_netns_files();
 
     let current_inode = netns::inode_at_path(Path::new("/proc/thread-self/ns/net"));
     let mut seen: HashSet<u64> = current_inode.into_iter().collect();
@@ -68,9 +74,11 @@ pub fn run_on_helper_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 }
 
 /// Returns the path of the network namespace that has this cookie (SO_NETNS_COOKIE), ignoring the
-/// current namespace. The search has to enter every namespace, so its result is cached for all
-/// threads. The cache is used if that search began after `since`, or if the cached path still has
-/// this cookie.
+/// current namespace.
+///
+/// A scan has to enter every namespace, so its result is cached for all threads. A scan that began
+/// after `since` is trusted completely. An older one is used only if the path that it found still
+/// has this cookie.
 pub fn find_path_by_cookie(cookie: u64, since: Instant) -> Option<PathBuf> {
     static LAST_SCAN: Mutex<Option<CookieScan>> = Mutex::new(None);
 
@@ -122,11 +130,9 @@ pub fn find_upper_links(index: u32) -> Result<Vec<Link>> {
     let current_netns = current_netns.as_fd();
     // Skip namespaces that have been deleted meanwhile, or that this process may not enter.
     let visit = |path: PathBuf| {
-        Netns::open(&path)
-            .ok()?
-            .run_inside(|| list_links_with_parent(current_netns, index))
-            .ok()?
-            .ok()
+        let other_netns = Netns::open(&path).ok()?;
+        let listed = other_netns.run_inside(|| list_links_with_parent(current_netns, index));
+        listed.ok()?.ok()
     };
 
     let paths = list_netns_paths_except_current().into_iter();
@@ -135,11 +141,12 @@ pub fn find_upper_links(index: u32) -> Result<Vec<Link>> {
     }))
 }
 
-fn list_links_with_parent(netns: BorrowedFd<'_>, index: u32) -> KernelResult<Vec<Link>> {
+/// Lists the current namespace's links whose parent is the link `index` in `parent_netns`.
+fn list_links_with_parent(parent_netns: BorrowedFd<'_>, index: u32) -> KernelResult<Vec<Link>> {
     let mut netlink = NetlinkSocket::open()?;
     let mut links = link::list(&mut netlink)?;
     links.retain(|link| {
-        link.peer == Some(index) && is_peer_or_parent_in_netns(&mut netlink, link, netns)
+        link.peer == Some(index) && is_peer_or_parent_in_netns(&mut netlink, link, parent_netns)
     });
     Ok(links)
 }

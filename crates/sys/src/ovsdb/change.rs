@@ -1,6 +1,9 @@
 //! Changes the configuration of Open vSwitch. Each change is one transaction. Except for setting an
 //! owner mark, it is followed by a wait for ovs-vswitchd to apply it: the database accepts a port
-//! whose link does not exist, and only the daemon detects that.
+//! whose link does not exist, and only the daemon detects that. `add_bridge` shows the pattern:
+//! commit, wait, and undo on failure.
+//!
+//! An *owner mark* is a text in a row's `external_ids` by which netpipe recognises its own rows.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -59,129 +62,29 @@ pub enum OvsBridgeSetting {
     Mtu(Option<u32>),
 }
 
-impl OvsBridgeSetting {
-    /// Builds the OVSDB operation that gives the bridge `name` this setting.
-    fn build_op(self, name: &str) -> Value {
-        match self {
-            Self::Stp(on) => build_update_op("Bridge", name, &json!({ "stp_enable": on })),
-            Self::Mtu(mtu) => {
-                let mtu = value::encode_set(mtu.map(Value::from));
-                build_update_op("Interface", name, &json!({ "mtu_request": mtu }))
-            }
-            Self::Mac(mac) => {
-                let hwaddr = BTreeMap::from([("hwaddr".to_owned(), mac.to_string())]);
-                let old_keys = value::encode_set([json!("hwaddr")]);
-                let delete = json!(["other_config", "delete", old_keys]);
-                let insert = json!(["other_config", "insert", value::encode_map(&hwaddr)]);
-                let by_name = json!([["name", "==", name]]);
-                build_mutate_op("Bridge", &by_name, &json!([delete, insert]))
-            }
-        }
-    }
-}
-
-impl OvsBridgeConfig {
-    /// Builds the OVSDB operations that create the bridge. The first operation fails if the bridge
-    /// already exists.
-    fn build_create_ops(&self) -> [Value; 5] {
-        let name = self.name.as_str();
-        let mut interface = json!({ "name": name, "type": "internal" });
-        if let Some(mtu) = self.mtu {
-            interface["mtu_request"] = json!(mtu);
-        }
-
-        let port = json!({ "name": name, "interfaces": value::encode_named_uuid("interface") });
-        let hwaddr = BTreeMap::from([("hwaddr".to_owned(), self.mac.to_string())]);
-        let row = json!({
-            "name": name,
-            "datapath_type": self.datapath_type.as_deref().unwrap_or_default(),
-            "external_ids": owner_mark_external_ids(&self.mark),
-            "stp_enable": self.stp,
-            "other_config": value::encode_map(&hwaddr),
-            "ports": value::encode_named_uuid("port"),
-        });
-
-        let bridges = value::encode_set([value::encode_named_uuid("bridge")]);
-        [
-            build_assert_absent_op("Bridge", name),
-            build_insert_op("Interface", "interface", &interface),
-            build_insert_op("Port", "port", &port),
-            build_insert_op("Bridge", "bridge", &row),
-            build_mutate_op(
-                "Open_vSwitch",
-                &json!([]),
-                &json!([["bridges", "insert", bridges]]),
-            ),
-        ]
-    }
-}
-
-impl OvsPortConfig {
-    /// Builds the OVSDB operations that create the port. The first operation fails if the bridge
-    /// does not exist, and the second if the port already does.
-    fn build_create_ops(&self) -> [Value; 5] {
-        let name = self.name.as_str();
-        let bridge = self.bridge.as_str();
-        let interface = json!({
-            "name": name,
-            "type": self.kind.as_deref().unwrap_or_default(),
-            "options": value::encode_map(&self.options),
-            "external_ids": owner_mark_external_ids(&self.mark),
-        });
-
-        let mut row = json!({
-            "name": name,
-            "interfaces": value::encode_named_uuid("interface"),
-            "external_ids": owner_mark_external_ids(&self.mark),
-        });
-        if self.protected {
-            row["protected"] = json!(true);
-        }
-        vlan::fill_port_row_vlan_columns(self.vlan.as_ref(), &mut row);
-
-        let by_name = json!([["name", "==", bridge]]);
-        let insert = json!([[
-            "ports",
-            "insert",
-            value::encode_set([value::encode_named_uuid("port")])
-        ]]);
-        [
-            // Make the transaction fail if the bridge does not exist. Otherwise adding the port to
-            // the bridge would silently do nothing, and OVSDB would discard the unreferenced port.
-            build_assert_rows_op("Bridge", &by_name, "name", &json!([{ "name": bridge }])),
-            build_assert_absent_op("Port", name),
-            build_insert_op("Interface", "interface", &interface),
-            build_insert_op("Port", "port", &row),
-            build_mutate_op("Bridge", &by_name, &insert),
-        ]
-    }
-}
-
 /// Creates a bridge, and waits until ovs-vswitchd has created the bridge's interface on the host.
 /// Deletes the bridge again if that fails.
 pub fn add_bridge(client: &mut OvsdbClient, bridge: &OvsBridgeConfig) -> Result<()> {
     let name = bridge.name.as_str();
     let error_context = format!("cannot create the Open vSwitch bridge `{name}`");
-    let cfg_number = commit_and_bump_next_cfg(client, &bridge.build_create_ops())?
-        // `operation` is the index of the failed operation in `build_create_ops`.
-        .cfg_number_or_else(|transaction_error| match transaction_error.operation {
-            0 => Error::conflict(format!("Open vSwitch bridge `{name}` already exists")),
-            _ => duplicate_name_or_failure_error(&error_context, transaction_error),
-        })?;
+    let outcome = commit_and_bump_next_cfg(client, &bridge.build_create_ops())?;
+    let cfg_number = outcome.cfg_number_or_else(|rejection| match rejection.operation {
+        OvsBridgeConfig::ASSERT_ABSENT_OP => {
+            Error::conflict(format!("Open vSwitch bridge `{name}` already exists"))
+        }
+        _ => duplicate_name_or_failure_error(&error_context, rejection),
+    })?;
 
     let hint = "see the log of ovs-vswitchd; if its datapath is missing: modprobe openvswitch, or \
-         switch in userspace: --datapath netdev";
-    wait_applied_and_check_interface(client, cfg_number, name, &error_context, hint).map_err(
-        |error| {
-            let deleted = delete_bridge_if_owned(
-                client,
-                &bridge.name,
-                &bridge.mark,
-                OvsBridgeDeletion::OnlyIfUnused,
-            );
-            with_failed_undo_hint(error, deleted)
-        },
-    )
+                    switch in userspace: --datapath netdev";
+    if let Err(error) =
+        wait_applied_and_check_interface(client, cfg_number, name, &error_context, hint)
+    {
+        let deletion = OvsBridgeDeletion::OnlyIfUnused;
+        let undo_result = delete_bridge_if_owned(client, &bridge.name, &bridge.mark, deletion);
+        return Err(with_failed_undo_hint(error, undo_result));
+    }
+    Ok(())
 }
 
 /// Creates a port, and waits until ovs-vswitchd has added it to the switch. Deletes the port again
@@ -190,19 +93,24 @@ pub fn add_port(client: &mut OvsdbClient, port: &OvsPortConfig) -> Result<()> {
     let name = port.name.as_str();
     let bridge = port.bridge.as_str();
     let error_context = format!("cannot add `{name}` to `{bridge}`");
-    let cfg_number = commit_and_bump_next_cfg(client, &port.build_create_ops())?
-        .cfg_number_or_else(|transaction_error| match transaction_error.operation {
-            0 => Error::failed(format!("{error_context}: the bridge no longer exists")).with_hint(
-                "another program deleted it while netpipe was working: repeat the command",
-            ),
-            1 => port_exists_error(client, name),
-            _ => duplicate_name_or_failure_error(&error_context, transaction_error),
-        })?;
+    let outcome = commit_and_bump_next_cfg(client, &port.build_create_ops())?;
+    let cfg_number = outcome.cfg_number_or_else(|rejection| match rejection.operation {
+        OvsPortConfig::ASSERT_BRIDGE_EXISTS_OP => Error::failed(format!(
+            "{error_context}: the bridge no longer exists"
+        ))
+        .with_hint("another program deleted it while netpipe was working: repeat the command"),
+        OvsPortConfig::ASSERT_ABSENT_OP => port_exists_error(client, name),
+        _ => duplicate_name_or_failure_error(&error_context, rejection),
+    })?;
 
     let hint = "see the log of ovs-vswitchd";
-    wait_applied_and_check_interface(client, cfg_number, name, &error_context, hint).map_err(
-        |error| with_failed_undo_hint(error, delete_port_if_owned(client, &port.name, &port.mark)),
-    )
+    if let Err(error) =
+        wait_applied_and_check_interface(client, cfg_number, name, &error_context, hint)
+    {
+        let undo_result = delete_port_if_owned(client, &port.name, &port.mark);
+        return Err(with_failed_undo_hint(error, undo_result));
+    }
+    Ok(())
 }
 
 /// Changes a setting of a bridge, and waits until the switch has applied it. Restores `previous` if
@@ -213,22 +121,11 @@ pub fn apply_bridge_setting(
     setting: OvsBridgeSetting,
     previous: OvsBridgeSetting,
 ) -> Result<()> {
-    let operation_for = |setting: OvsBridgeSetting| setting.build_op(name.as_str());
-
     let error_context = format!("cannot change the Open vSwitch bridge `{name}`");
-    let cfg_number = commit_and_bump_next_cfg(client, &[operation_for(setting)])?
-        .cfg_number_or_else(|transaction_error| {
-            duplicate_name_or_failure_error(&error_context, transaction_error)
-        })?;
-
-    wait_applied_and_check_interface(
-        client,
-        cfg_number,
-        name.as_str(),
-        &error_context,
-        "see the log of ovs-vswitchd",
-    )
-    .map_err(|error| with_failed_undo_hint(error, commit_undo(client, &[operation_for(previous)])))
+    let name = name.as_str();
+    let update = [setting.build_op(name)];
+    let undo = [previous.build_op(name)];
+    update_or_undo(client, name, &update, &undo, &error_context)
 }
 
 /// Updates a port in place, which preserves the settings that netpipe does not manage. Restores
@@ -239,37 +136,32 @@ pub fn update_port(
     previous: &OvsPortConfig,
 ) -> Result<()> {
     let name = port.name.as_str();
-    let updates_for = |target: &OvsPortConfig| {
-        let mut row = json!({});
-        if port.protected || previous.protected {
-            row["protected"] = json!(target.protected);
-        }
-        if port.vlan != previous.vlan {
-            for column in ["tag", "trunks", "vlan_mode"] {
-                row[column] = value::encode_set([]);
-            }
-            vlan::fill_port_row_vlan_columns(target.vlan.as_ref(), &mut row);
-        }
-        let interface =
-            json!({ "type": target.kind, "options": value::encode_map(&target.options) });
-        [
-            build_update_op("Port", name, &row),
-            build_update_op("Interface", name, &interface),
-        ]
-    };
-
     let error_context = format!("cannot change the port `{name}`");
-    let cfg_number = commit_and_bump_next_cfg(client, &updates_for(port))?.cfg_number_or_else(
-        |transaction_error| duplicate_name_or_failure_error(&error_context, transaction_error),
-    )?;
-    wait_applied_and_check_interface(
-        client,
-        cfg_number,
-        name,
-        &error_context,
-        "see the log of ovs-vswitchd",
-    )
-    .map_err(|error| with_failed_undo_hint(error, commit_undo(client, &updates_for(previous))))
+    let update = port.build_update_ops(name, previous);
+    let undo = previous.build_update_ops(name, port);
+    update_or_undo(client, name, &update, &undo, &error_context)
+}
+
+/// Commits `update`, and waits until the switch has applied it and can use the interface `name`.
+/// Commits `undo` if that wait fails.
+fn update_or_undo(
+    client: &mut OvsdbClient,
+    name: &str,
+    update: &[Value],
+    undo: &[Value],
+    error_context: &str,
+) -> Result<()> {
+    let cfg_number = commit_and_bump_next_cfg(client, update)?.cfg_number_or_else(|rejection| {
+        duplicate_name_or_failure_error(error_context, rejection)
+    })?;
+
+    let hint = "see the log of ovs-vswitchd";
+    if let Err(error) =
+        wait_applied_and_check_interface(client, cfg_number, name, error_context, hint)
+    {
+        return Err(with_failed_undo_hint(error, commit_undo(client, undo)));
+    }
+    Ok(())
 }
 
 /// Deletes the port if it has the owner `mark`, and returns whether it did. A port of the same name
@@ -287,11 +179,9 @@ pub fn delete_port_if_owned(client: &mut OvsdbClient, name: &IfName, mark: &str)
     let reference = value::encode_uuid(&port.uuid);
     let condition = json!([["ports", "includes", reference]]);
     let delete = json!([["ports", "delete", value::encode_set([reference])]]);
-    commit_deletion_and_wait(
-        client,
-        &[build_mutate_op("Bridge", &condition, &delete)],
-        name,
-    )
+    let operations = [build_mutate_op("Bridge", &condition, &delete)];
+    commit_deletion_and_wait(client, &operations, name)?;
+    Ok(true)
 }
 
 /// Whether a bridge's ports prevent its deletion.
@@ -314,7 +204,9 @@ pub fn delete_bridge_if_owned(
     let Some((bridge, ports)) = read::find_bridge_with_port_uuids(client, name.as_str())? else {
         return Ok(false);
     };
-    let is_kept_for_ports = deletion == OvsBridgeDeletion::OnlyIfUnused && ports.len() > 1;
+    let has_ports_besides_internal = ports.len() > 1;
+    let is_kept_for_ports =
+        deletion == OvsBridgeDeletion::OnlyIfUnused && has_ports_besides_internal;
     if bridge.owner_mark() != Some(mark) || is_kept_for_ports {
         tracing::info!(%name, "the bridge is in use or not managed by netpipe, so it was not deleted");
         return Ok(false);
@@ -327,9 +219,10 @@ pub fn delete_bridge_if_owned(
     let operations = [
         // Assert that no port has been added since the bridge was read.
         build_assert_rows_op("Bridge", &by_uuid, "ports", &json!([{ "ports": ports }])),
-        build_mutate_op("Open_vSwitch", &json!([]), &delete),
+        build_mutate_op("Open_vSwitch", &all_rows(), &delete),
     ];
-    commit_deletion_and_wait(client, &operations, name)
+    commit_deletion_and_wait(client, &operations, name)?;
+    Ok(true)
 }
 
 /// Sets a bridge's owner mark, or removes it if `mark` is empty.
@@ -388,7 +281,7 @@ fn commit_and_bump_next_cfg(
     let mut all_operations = operations.to_vec();
     all_operations.push(build_mutate_op(
         "Open_vSwitch",
-        &json!([]),
+        &all_rows(),
         &json!([["next_cfg", "+=", 1]]),
     ));
     all_operations.push(json!({
@@ -417,11 +310,11 @@ fn commit_and_bump_next_cfg(
 
 /// Commits the rollback of a change. A transaction error counts as a failure, although OVSDB
 /// reports it as a result (RFC 7047 section 4.1.3).
-fn commit_undo(client: &mut OvsdbClient, operations: &[Value]) -> Result<bool> {
+fn commit_undo(client: &mut OvsdbClient, operations: &[Value]) -> Result<()> {
     commit_and_bump_next_cfg(client, operations)?.cfg_number_or_else(|transaction_error| {
         Error::failed("cannot undo the change").with_cause(transaction_error)
     })?;
-    Ok(true)
+    Ok(())
 }
 
 /// Commits a deletion, and waits briefly for ovs-vswitchd. The deletion is final once it is in the
@@ -430,7 +323,7 @@ fn commit_deletion_and_wait(
     client: &mut OvsdbClient,
     operations: &[Value],
     name: &IfName,
-) -> Result<bool> {
+) -> Result<()> {
     let cfg_number =
         commit_and_bump_next_cfg(client, operations)?.cfg_number_or_else(|transaction_error| {
             Error::failed(format!("cannot delete `{name}` from Open vSwitch"))
@@ -441,7 +334,7 @@ fn commit_deletion_and_wait(
     if !client.wait_for_config_applied(cfg_number, DELETE_TIMEOUT)? {
         tracing::info!(%name, "deleted from the database, but ovs-vswitchd has not applied the change");
     }
-    Ok(true)
+    Ok(())
 }
 
 /// Waits until ovs-vswitchd has applied configuration `cfg_number`, and then checks the status of
@@ -475,7 +368,7 @@ fn wait_applied_and_check_interface(
 
 /// Returns the `error` of a failed change, with an added hint if rolling the change back also
 /// failed.
-fn with_failed_undo_hint(error: Error, undo_result: Result<bool>) -> Error {
+fn with_failed_undo_hint<T>(error: Error, undo_result: Result<T>) -> Error {
     match undo_result {
         Ok(_) => error,
         Err(undo_error) => error.with_hint(format!("it is still in the database: {undo_error}")),
@@ -509,11 +402,141 @@ fn duplicate_name_or_failure_error(
     }
 }
 
+impl OvsBridgeSetting {
+    /// Builds the OVSDB operation that gives the bridge `name` this setting.
+    fn build_op(self, name: &str) -> Value {
+        match self {
+            Self::Stp(on) => build_update_op("Bridge", name, &json!({ "stp_enable": on })),
+            Self::Mtu(mtu) => {
+                let mtu = value::encode_set(mtu.map(Value::from));
+                build_update_op("Interface", name, &json!({ "mtu_request": mtu }))
+            }
+            Self::Mac(mac) => {
+                let hwaddr = BTreeMap::from([("hwaddr".to_owned(), mac.to_string())]);
+                let old_keys = value::encode_set([json!("hwaddr")]);
+                let delete = json!(["other_config", "delete", old_keys]);
+                let insert = json!(["other_config", "insert", value::encode_map(&hwaddr)]);
+                let by_name = json!([["name", "==", name]]);
+                build_mutate_op("Bridge", &by_name, &json!([delete, insert]))
+            }
+        }
+    }
+}
+
+impl OvsBridgeConfig {
+    /// The index in `build_create_ops` of the operation that fails if the bridge already exists.
+    const ASSERT_ABSENT_OP: usize = 0;
+
+    /// Builds the OVSDB operations that create the bridge.
+    fn build_create_ops(&self) -> [Value; 5] {
+        let name = self.name.as_str();
+        let mut interface = json!({ "name": name, "type": "internal" });
+        if let Some(mtu) = self.mtu {
+            interface["mtu_request"] = json!(mtu);
+        }
+
+        let port = json!({ "name": name, "interfaces": value::encode_named_uuid("interface") });
+        let hwaddr = BTreeMap::from([("hwaddr".to_owned(), self.mac.to_string())]);
+        let row = json!({
+            "name": name,
+            "datapath_type": self.datapath_type.as_deref().unwrap_or_default(),
+            "external_ids": owner_mark_external_ids(&self.mark),
+            "stp_enable": self.stp,
+            "other_config": value::encode_map(&hwaddr),
+            "ports": value::encode_named_uuid("port"),
+        });
+
+        let bridges = value::encode_set([value::encode_named_uuid("bridge")]);
+        [
+            build_assert_absent_op("Bridge", name),
+            build_insert_op("Interface", "interface", &interface),
+            build_insert_op("Port", "port", &port),
+            build_insert_op("Bridge", "bridge", &row),
+            build_mutate_op(
+                "Open_vSwitch",
+                &all_rows(),
+                &json!([["bridges", "insert", bridges]]),
+            ),
+        ]
+    }
+}
+
+impl OvsPortConfig {
+    /// The index in `build_create_ops` of the operation that fails if the bridge does not exist.
+    const ASSERT_BRIDGE_EXISTS_OP: usize = 0;
+    /// The index of the operation that fails if the port already exists.
+    const ASSERT_ABSENT_OP: usize = 1;
+
+    /// Builds the operations that give the port this configuration in place of `other`. Columns
+    /// that neither needs to change are left out.
+    fn build_update_ops(&self, name: &str, other: &Self) -> [Value; 2] {
+        let mut row = json!({});
+        if self.protected || other.protected {
+            row["protected"] = json!(self.protected);
+        }
+        if self.vlan != other.vlan {
+            for column in ["tag", "trunks", "vlan_mode"] {
+                row[column] = value::encode_set([]);
+            }
+            vlan::fill_port_row_vlan_columns(self.vlan.as_ref(), &mut row);
+        }
+
+        let interface = json!({ "type": self.kind, "options": value::encode_map(&self.options) });
+        [
+            build_update_op("Port", name, &row),
+            build_update_op("Interface", name, &interface),
+        ]
+    }
+
+    /// Builds the OVSDB operations that create the port.
+    fn build_create_ops(&self) -> [Value; 5] {
+        let name = self.name.as_str();
+        let bridge = self.bridge.as_str();
+        let interface = json!({
+            "name": name,
+            "type": self.kind.as_deref().unwrap_or_default(),
+            "options": value::encode_map(&self.options),
+            "external_ids": owner_mark_external_ids(&self.mark),
+        });
+
+        let mut row = json!({
+            "name": name,
+            "interfaces": value::encode_named_uuid("interface"),
+            "external_ids": owner_mark_external_ids(&self.mark),
+        });
+        if self.protected {
+            row["protected"] = json!(true);
+        }
+        vlan::fill_port_row_vlan_columns(self.vlan.as_ref(), &mut row);
+
+        let by_name = json!([["name", "==", bridge]]);
+        let insert = json!([[
+            "ports",
+            "insert",
+            value::encode_set([value::encode_named_uuid("port")])
+        ]]);
+        [
+            // Make the transaction fail if the bridge does not exist. Otherwise adding the port to
+            // the bridge would silently do nothing, and OVSDB would discard the unreferenced port.
+            build_assert_rows_op("Bridge", &by_name, "name", &json!([{ "name": bridge }])),
+            build_assert_absent_op("Port", name),
+            build_insert_op("Interface", "interface", &interface),
+            build_insert_op("Port", "port", &row),
+            build_mutate_op("Bridge", &by_name, &insert),
+        ]
+    }
+}
+
 fn owner_mark_external_ids(mark: &str) -> Value {
     value::encode_map(&BTreeMap::from([(
         OWNER_MARK_EXTERNAL_ID.to_owned(),
         mark.to_owned(),
     )]))
+}
+
+/// Returns the empty condition, which selects all rows of a table.
+fn all_rows() -> Value {
+    json!([])
 }
 
 /// Builds an operation that fails the transaction immediately unless `condition` selects exactly

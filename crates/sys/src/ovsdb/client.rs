@@ -1,4 +1,8 @@
-//! Sends OVSDB requests and matches their responses (RFC 7047 section 4).
+//! Sends OVSDB requests and matches their responses (RFC 7047 section 4). Start at
+//! `OvsdbClient::transact`.
+//!
+//! A *monitor* is a subscription to a table's changes. Each change that netpipe commits gets a
+//! configuration number, and ovs-vswitchd writes that number to `cur_cfg` when it has applied it.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -22,14 +26,17 @@ pub const VSWITCHD_APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// configuration.
 const CUR_CFG_MONITOR_ID: &str = "netpipe-cfg";
 
+/// How long a watch waits for the next message. The transport needs a deadline, so this stands for
+/// "forever".
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_hours(365 * 24);
 
-/// Iterates over the values of a JSON object, such as the tables of an update, a table's rows, or a
-/// row's old and new versions.
-fn json_object_values(object: &Value) -> impl Iterator<Item = &Value> {
-    object.as_object().into_iter().flat_map(|map| map.values())
-}
+/// The id of the monitor in `watch_bridges_and_ports`, and of its request.
+const WATCH_ID: u8 = 0;
 
+/// The value of `OvsdbClient::cur_cfg` before the first report. It is below every real number.
+const UNKNOWN_CFG: i64 = -1;
+
+/// A connection to the database of Open vSwitch.
 #[derive(Debug)]
 pub struct OvsdbClient {
     transport: OvsdbConnection,
@@ -37,7 +44,7 @@ pub struct OvsdbClient {
     next_id: u64,
     /// Whether the monitor for `cur_cfg` has been requested.
     monitored: bool,
-    /// The number of the last configuration that ovs-vswitchd has applied, or -1 if not yet known.
+    /// The number of the last configuration that ovs-vswitchd has applied, or `UNKNOWN_CFG`.
     cur_cfg: i64,
 }
 
@@ -76,6 +83,12 @@ pub(super) enum TransactionOutcome {
     Rejected(OvsdbTransactionError),
 }
 
+/// The server's answer to the request with this id.
+struct Response {
+    id: Value,
+    result: Value,
+}
+
 impl OvsdbClient {
     pub fn connect(remote: &OvsdbRemote, interrupt: &Interrupt) -> Result<Self> {
         Ok(Self {
@@ -87,7 +100,7 @@ impl OvsdbClient {
             remote: remote.clone(),
             next_id: 0,
             monitored: false,
-            cur_cfg: -1,
+            cur_cfg: UNKNOWN_CFG,
         })
     }
 
@@ -114,10 +127,10 @@ impl OvsdbClient {
         self.transport.send(&request, deadline)?;
 
         let response = loop {
-            if let Some((response_id, response)) = self.receive_message(deadline)?
-                && response_id == id
+            if let Some(response) = self.receive_message(deadline)?
+                && response.id == id
             {
-                break response;
+                break response.result;
             }
         };
 
@@ -163,7 +176,7 @@ impl OvsdbClient {
             "Port": { "columns": port_columns },
             "Interface": { "columns": ["name", "error"] },
         });
-        let request = json!({ "method": "monitor", "params": [DATABASE_NAME, 0, tables], "id": 0 });
+        let request = json!({ "method": "monitor", "params": [DATABASE_NAME, WATCH_ID, tables], "id": WATCH_ID });
 
         let send_deadline = || Instant::now() + REQUEST_TIMEOUT;
         self.transport.send(&request, send_deadline())?;
@@ -173,13 +186,12 @@ impl OvsdbClient {
                 .receive(Instant::now() + WATCH_IDLE_TIMEOUT)?;
             let tables = match message["method"].as_str() {
                 Some("echo") => {
-                    let params = &message["params"];
-                    let id = &message["id"];
-                    let response = json!({ "result": params, "error": null, "id": id });
-                    self.transport.send(&response, send_deadline())?;
+                    self.answer_echo(&message, send_deadline())?;
                     continue;
                 }
+                // A notification's parameters are the monitor's id and the changed rows.
                 Some(_) => &message["params"][1],
+                // The response to the request has all existing rows.
                 None => &message["result"],
             };
             // Descend from the tables to their rows, and then to each row's old and new version.
@@ -201,51 +213,57 @@ impl OvsdbClient {
     ) -> Result<bool> {
         let deadline = Instant::now() + timeout;
         while self.cur_cfg < cfg_number {
-            let Err(error) = self.receive_message(deadline) else {
-                continue;
-            };
-            let is_timeout = Instant::now() >= deadline
-                && self.transport.interrupt.fail_if_interrupted().is_ok();
-            return if is_timeout { Ok(false) } else { Err(error) };
+            if let Err(error) = self.receive_message(deadline) {
+                // The transport has no distinct timeout error, so consult the clock.
+                let is_timeout = Instant::now() >= deadline
+                    && self.transport.interrupt.fail_if_interrupted().is_ok();
+                return if is_timeout { Ok(false) } else { Err(error) };
+            }
         }
         Ok(true)
     }
 
-    /// Receives one message. Returns the request id and result of a response, or `None` for an
-    /// echo, a notification, or the response to the `cur_cfg` monitor request.
-    fn receive_message(&mut self, deadline: Instant) -> Result<Option<(Value, Value)>> {
-        let mut message = self.transport.receive(deadline)?;
-        let mut take_field =
-            |field: &str| message.get_mut(field).map(Value::take).unwrap_or_default();
-        let id = take_field("id");
-        let params = take_field("params");
-
-        match message.get("method").and_then(Value::as_str) {
-            Some("echo") => {
-                let response = json!({ "result": params, "error": null, "id": id });
-                self.transport.send(&response, deadline)?;
-                return Ok(None);
-            }
-            Some("update") if params.get(0) == Some(&json!(CUR_CFG_MONITOR_ID)) => {
+    /// Receives one message. Returns `None` for a message that is handled here: an echo, a
+    /// notification, or the response to the `cur_cfg` monitor request.
+    fn receive_message(&mut self, deadline: Instant) -> Result<Option<Response>> {
+        let message = self.transport.receive(deadline)?;
+        let params = &message["params"];
+        match message["method"].as_str() {
+            None => return self.handle_response(message),
+            Some("echo") => self.answer_echo(&message, deadline)?,
+            Some("update") if params[0] == CUR_CFG_MONITOR_ID => {
                 self.track_cur_cfg_update(params.get(1));
-                return Ok(None);
             }
-            Some(_) => return Ok(None),
-            None => {}
+            Some(_) => {}
         }
+        Ok(None)
+    }
 
-        let error = message.get("error").unwrap_or(&Value::Null);
+    /// Answers the server's keep-alive request.
+    fn answer_echo(&mut self, echo: &Value, deadline: Instant) -> Result<()> {
+        let params = &echo["params"];
+        let id = &echo["id"];
+        let response = json!({ "result": params, "error": null, "id": id });
+        self.transport.send(&response, deadline)
+    }
+
+    /// Checks a response for an error. Consumes the response to the `cur_cfg` monitor request, and
+    /// returns any other.
+    fn handle_response(&mut self, mut message: Value) -> Result<Option<Response>> {
+        let error = &message["error"];
         if !error.is_null() {
             return Err(self.request_refused_error(error));
         }
         let Some(result) = message.get_mut("result").map(Value::take) else {
             return Err(self.transport.protocol_error());
         };
+
+        let id = message["id"].clone();
         if id == CUR_CFG_MONITOR_ID {
             self.track_cur_cfg_update(Some(&result));
             return Ok(None);
         }
-        Ok(Some((id, result)))
+        Ok(Some(Response { id, result }))
     }
 
     fn track_cur_cfg_update(&mut self, tables: Option<&Value>) {
@@ -272,6 +290,12 @@ impl OvsdbClient {
              vSwitch with --ovs-db unix:/PATH",
         )
     }
+}
+
+/// Iterates over the values of a JSON object, such as the tables of an update, a table's rows, or a
+/// row's old and new versions.
+fn json_object_values(object: &Value) -> impl Iterator<Item = &Value> {
+    object.as_object().into_iter().flat_map(|map| map.values())
 }
 
 /// Returns the first error among a transaction's results. Operations after a failed one have no

@@ -21,10 +21,12 @@ fn json_nesting_depth(value: &Value) -> usize {
     }
 }
 
-fn split_stream_into_messages(stream: &[u8], size: usize) -> Vec<Option<Value>> {
+/// Feeds `stream` to a splitter in chunks of `chunk_bytes`, until its first error. A message that is
+/// not valid JSON becomes `None`.
+fn split_stream_into_messages(stream: &[u8], chunk_bytes: usize) -> Vec<Option<Value>> {
     let mut splitter = JsonMessageSplitter::default();
     let mut messages = Vec::new();
-    for piece in stream.chunks(size) {
+    for piece in stream.chunks(chunk_bytes) {
         splitter.push(piece);
         loop {
             match splitter.take_next_message() {
@@ -40,31 +42,36 @@ fn split_stream_into_messages(stream: &[u8], size: usize) -> Vec<Option<Value>> 
 /// The splitter finds the same messages as serde_json, however the stream is divided into chunks.
 #[test]
 fn splitter_agrees_with_serde_for_any_chunking() {
-    netpipe_fuzz::fuzz_bytes(
-        500,
-        &[SAMPLE_JSON_RPC_STREAM.into(), b"{}\x0c{}".into()],
-        &|stream| {
-            let is_message = |value: &Value| value.is_object() && json_nesting_depth(value) <= 64;
-            let expected: Vec<_> = serde_json::Deserializer::from_slice(stream)
-                .into_iter::<Value>()
-                .map_while(Result::ok)
-                .take_while(is_message)
-                .map(Some)
-                .collect();
+    const MAX_NESTING_DEPTH: usize = 64;
 
-            let messages = split_stream_into_messages(stream, usize::MAX);
-            assert!(messages.starts_with(&expected), "{messages:?}");
-            assert_eq!(
-                split_stream_into_messages(stream, 1 + stream.len() % 7),
-                messages
-            );
-        },
-    );
+    // A form feed is whitespace in ASCII, but not in JSON.
+    let samples = [SAMPLE_JSON_RPC_STREAM.into(), b"{}\x0c{}".into()];
+    netpipe_fuzz::fuzz_bytes(500, &samples, &|stream| {
+        let is_message =
+            |value: &Value| value.is_object() && json_nesting_depth(value) <= MAX_NESTING_DEPTH;
+        let expected: Vec<_> = serde_json::Deserializer::from_slice(stream)
+            .into_iter::<Value>()
+            .map_while(Result::ok)
+            .take_while(is_message)
+            .map(Some)
+            .collect();
+
+        // The splitter does not validate, so it may go on after serde_json has given up.
+        let messages = split_stream_into_messages(stream, usize::MAX);
+        assert!(messages.starts_with(&expected), "{messages:?}");
+
+        let small_chunk_bytes = 1 + stream.len() % 7;
+        assert_eq!(
+            split_stream_into_messages(stream, small_chunk_bytes),
+            messages
+        );
+    });
 }
 
 /// A port's row parses back to the VLANs that netpipe wrote, whatever else the row contains.
 #[test]
 fn port_vlans_round_trip_through_any_row() {
+    // The fuzzer mutates one text, so a sample joins the VLAN mode and the row with `|`.
     let samples = ["10", "trunk:1,20-29", "trunk:10,native=5"]
         .map(|vlan| format!("{vlan}|{SAMPLE_PORT_ROW}"));
     netpipe_fuzz::fuzz_text(500, &samples.each_ref().map(String::as_str), &|text| {
@@ -76,9 +83,12 @@ fn port_vlans_round_trip_through_any_row() {
         let interface = read::parse_interface_row(&row);
         let mut interfaces = [(interface.uuid.clone(), interface)].into();
         let port = read::parse_port_row(&row, &mut interfaces);
+        // The interface has either moved into the port or stayed in the map, but not both.
         assert_eq!(port.interfaces.len() + interfaces.len(), 1);
 
-        if let (Ok(vlan), true) = (vlan.parse::<PortVlanMode>(), row.is_object()) {
+        if row.is_object()
+            && let Ok(vlan) = vlan.parse::<PortVlanMode>()
+        {
             for column in ["tag", "trunks", "vlan_mode"] {
                 row[column] = json!(["set", []]);
             }

@@ -1,4 +1,9 @@
 //! Reads the state of Open vSwitch from its database.
+//!
+//! A bridge has ports, and a port has interfaces. Each bridge has one *local* port with its own
+//! name, an interface of type `internal` on the host. A *system* port is an existing link of the
+//! host. An *owner mark* is a text in a row's `external_ids` by which netpipe recognises its own
+//! rows.
 
 use std::collections::BTreeMap;
 
@@ -66,7 +71,7 @@ impl OvsBridgeRow {
             .map(String::as_str)
     }
 
-    /// Returns the bridge's ports, except its internal port on the host.
+    /// Returns the bridge's ports, except its local port.
     pub fn ports_except_local(&self) -> impl Iterator<Item = &OvsPortRow> {
         self.ports.iter().filter(|port| port.name != self.name)
     }
@@ -85,12 +90,8 @@ impl OvsPortRow {
             return true;
         }
 
-        let Some((host, rest)) = port_mark.rsplit_once("/docker-") else {
-            return false;
-        };
-        let is_endpoint_id =
-            |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-        mark.starts_with(&format!("{host}/")) && rest.split('/').next().is_some_and(is_endpoint_id)
+        prefix_before_docker_placeholder(port_mark)
+            .is_some_and(|host| mark.starts_with(&format!("{host}/")))
     }
 
     pub fn owner_mark(&self) -> Option<&str> {
@@ -112,15 +113,31 @@ impl OvsPortRow {
     }
 }
 
+/// Returns `PREFIX` if `mark` is `PREFIX/docker-ID` or `PREFIX/docker-ID/...`, where `ID` is a short
+/// Docker endpoint id, such as `0123456789ab`.
+fn prefix_before_docker_placeholder(mark: &str) -> Option<&str> {
+    const ENDPOINT_ID_DIGITS: usize = 12;
+
+    let (prefix, rest) = mark.rsplit_once("/docker-")?;
+    let id = rest.split('/').next()?;
+    let is_endpoint_id =
+        id.len() == ENDPOINT_ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_endpoint_id.then_some(prefix)
+}
+
 impl OvsInterfaceRow {
+    /// Returns whether the interface leads to a remote address, whatever its type.
     pub fn is_tunnel(&self) -> bool {
         self.options.contains_key("remote_ip")
     }
 }
 
+/// The result of `query_bridge_and_datapaths`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OvsBridgeAndDatapathTypes {
+    /// The datapaths that the switch supports.
     pub datapath_types: Vec<String>,
+    /// The requested bridge, without its ports; `None` if it does not exist.
     pub bridge: Option<OvsBridgeRow>,
     /// Whether any bridge of the switch has a tunnel interface.
     pub tunnels: bool,
@@ -147,14 +164,14 @@ pub fn query_bridge_and_datapaths(
         TUNNEL_INTERFACE_TYPES
             .map(|kind| build_select_op("Interface", &json!([["type", "==", kind]]), "_uuid")),
     );
-    let results = run_selects(client, &selects)?;
+    let mut results = run_selects(client, &selects)?.into_iter();
 
     // The results are in the order of `selects`.
-    let switch_row = select_result_rows(&results[0]).next();
-    let bridge_row = select_result_rows(&results[1]).next();
-    let tunnels = results[2..]
-        .iter()
-        .any(|result| select_result_rows(result).next().is_some());
+    let switch_result = results.next().unwrap_or_default();
+    let bridge_result = results.next().unwrap_or_default();
+    let tunnels = results.any(|result| first_row(&result).is_some());
+    let switch_row = first_row(&switch_result);
+    let bridge_row = first_row(&bridge_result);
 
     let types = switch_row
         .map(|row| value::parse_set(&row["datapath_types"]))
@@ -172,7 +189,7 @@ pub fn query_bridge_and_datapaths(
 
 /// Lists all bridges with their ports, sorted by name, in one transaction.
 pub fn list_bridges(client: &mut OvsdbClient) -> Result<Vec<OvsBridgeRow>> {
-    let results = run_selects(
+    let [bridge_result, port_result, interface_result] = run_fixed_selects(
         client,
         &[
             build_select_op("Bridge", &json!([]), BRIDGE_COLUMNS_WITH_PORTS),
@@ -183,15 +200,15 @@ pub fn list_bridges(client: &mut OvsdbClient) -> Result<Vec<OvsBridgeRow>> {
 
     // Rows refer to each other by UUID. Move each interface into its port, and each port into its
     // bridge.
-    let mut interfaces: BTreeMap<String, OvsInterfaceRow> = select_result_rows(&results[2])
+    let mut interfaces: BTreeMap<String, OvsInterfaceRow> = select_result_rows(&interface_result)
         .map(|row| (row_uuid(row), parse_interface_row(row)))
         .collect();
-    let mut ports: BTreeMap<String, OvsPortRow> = select_result_rows(&results[1])
+    let mut ports: BTreeMap<String, OvsPortRow> = select_result_rows(&port_result)
         .map(|row| (row_uuid(row), parse_port_row(row, &mut interfaces)))
         .collect();
 
     let mut bridges = Vec::new();
-    for row in select_result_rows(&results[0]) {
+    for row in select_result_rows(&bridge_result) {
         let port_uuids = parse_uuid_set(&row["ports"]);
         let mut bridge_ports: Vec<_> = port_uuids
             .iter()
@@ -211,36 +228,36 @@ pub fn find_port_and_bridge(
     name: &str,
 ) -> Result<Option<(String, OvsPortRow)>> {
     let by_name = json!([["name", "==", name]]);
-    let results = run_selects(
+    let [port_result, interface_result] = run_fixed_selects(
         client,
         &[
             build_select_ports_op(&by_name),
             build_select_op("Interface", &by_name, INTERFACE_COLUMNS),
         ],
     )?;
-    let Some(row) = select_result_rows(&results[0]).next() else {
+    let Some(row) = first_row(&port_result) else {
         return Ok(None);
     };
 
-    let mut interfaces = select_result_rows(&results[1])
+    let mut interfaces = select_result_rows(&interface_result)
         .map(|row| (row_uuid(row), parse_interface_row(row)))
         .collect();
     let port = parse_port_row(row, &mut interfaces);
 
     let includes = json!([["ports", "includes", value::encode_uuid(&port.uuid)]]);
-    let results = run_selects(client, &[build_select_op("Bridge", &includes, "name")])?;
-    let bridge = select_result_rows(&results[0])
-        .next()
-        .map(|row| string_or_empty(&row["name"]));
+    let [bridge_result] =
+        run_fixed_selects(client, &[build_select_op("Bridge", &includes, "name")])?;
+    let bridge = first_row(&bridge_result).map(|row| string_or_empty(&row["name"]));
     Ok(bridge.map(|bridge| (bridge, port)))
 }
 
+/// Looks up the bridge `name`, and returns its row and the UUIDs of its ports.
 pub(super) fn find_bridge_with_port_uuids(
     client: &mut OvsdbClient,
     name: &str,
 ) -> Result<Option<(OvsBridgeRow, Vec<String>)>> {
     let by_name = json!([["name", "==", name]]);
-    let results = run_selects(
+    let [result] = run_fixed_selects(
         client,
         &[build_select_op(
             "Bridge",
@@ -248,7 +265,7 @@ pub(super) fn find_bridge_with_port_uuids(
             BRIDGE_COLUMNS_WITH_PORTS,
         )],
     )?;
-    let row = select_result_rows(&results[0]).next();
+    let row = first_row(&result);
     Ok(row.map(|row| {
         (
             parse_bridge_row(row, Vec::new()),
@@ -262,13 +279,11 @@ pub(super) fn find_interface(
     name: &str,
 ) -> Result<Option<OvsInterfaceRow>> {
     let by_name = json!([["name", "==", name]]);
-    let results = run_selects(
+    let [result] = run_fixed_selects(
         client,
         &[build_select_op("Interface", &by_name, INTERFACE_COLUMNS)],
     )?;
-    Ok(select_result_rows(&results[0])
-        .next()
-        .map(parse_interface_row))
+    Ok(first_row(&result).map(parse_interface_row))
 }
 
 fn build_select_op(table: &str, condition: &Value, columns: &str) -> Value {
@@ -292,6 +307,19 @@ fn run_selects(client: &mut OvsdbClient, operations: &[Value]) -> Result<Vec<Val
         .with_cause(transaction_error)
         .with_hint("it may be older than Open vSwitch 2.4, or belong to another program")),
     }
+}
+
+/// Runs a fixed number of selects, so that the caller can name each result.
+fn run_fixed_selects<const N: usize>(
+    client: &mut OvsdbClient,
+    operations: &[Value; N],
+) -> Result<[Value; N]> {
+    let mut results = run_selects(client, operations)?.into_iter();
+    Ok(std::array::from_fn(|_| results.next().unwrap_or_default()))
+}
+
+fn first_row(result: &Value) -> Option<&Value> {
+    select_result_rows(result).next()
 }
 
 fn select_result_rows(result: &Value) -> impl Iterator<Item = &Value> {
@@ -329,6 +357,7 @@ fn parse_bridge_row(row: &Value, ports: Vec<OvsPortRow>) -> OvsBridgeRow {
     }
 }
 
+/// Parses a port, and moves its interfaces out of `interfaces`, which is keyed by UUID.
 pub(super) fn parse_port_row(
     row: &Value,
     interfaces: &mut BTreeMap<String, OvsInterfaceRow>,

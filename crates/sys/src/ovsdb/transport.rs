@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
@@ -27,17 +27,7 @@ impl OvsdbConnection {
             OvsdbRemote::Unix(path) => {
                 connect_with_deadline(path, deadline, interrupt)?.map(OwnedFd::from)
             }
-            OvsdbRemote::Tcp(address) => {
-                // A blocking connect is fine here: a loopback connection succeeds or fails
-                // immediately.
-                let remaining = deadline.saturating_duration_since(Instant::now());
-                let remaining = remaining.max(Duration::from_millis(1));
-                TcpStream::connect_timeout(address, remaining).and_then(|stream| {
-                    stream.set_nonblocking(true)?;
-                    stream.set_nodelay(true)?;
-                    Ok(OwnedFd::from(stream))
-                })
-            }
+            OvsdbRemote::Tcp(address) => connect_tcp(address, deadline),
         };
 
         let socket = socket.map_err(|error| connect_failed_error(remote, error))?;
@@ -132,6 +122,16 @@ impl OvsdbConnection {
     }
 }
 
+/// Connects to a TCP server, and returns a non-blocking socket. A blocking connect is fine here: a
+/// loopback connection succeeds or fails immediately.
+fn connect_tcp(address: &SocketAddr, deadline: Instant) -> io::Result<OwnedFd> {
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    let stream = TcpStream::connect_timeout(address, remaining.max(Duration::from_millis(1)))?;
+    stream.set_nonblocking(true)?;
+    stream.set_nodelay(true)?;
+    Ok(stream.into())
+}
+
 fn connect_failed_error(remote: &OvsdbRemote, error: io::Error) -> Error {
     let kind = error.kind();
     let unreachable = Error::unreachable(format!("cannot reach the OVSDB server at `{remote}`"))
@@ -183,6 +183,7 @@ impl JsonMessageSplitter {
         self.bytes.extend_from_slice(bytes);
     }
 
+    /// Removes the next message from the buffer. Returns `None` if it is not complete yet.
     pub fn take_next_message(&mut self) -> Result<Option<Vec<u8>>, JsonFramingError> {
         while let Some(byte) = self.bytes.get(self.scanned_bytes).copied() {
             self.scanned_bytes += 1;
@@ -218,11 +219,13 @@ impl JsonMessageSplitter {
         }
 
         let is_between_messages = self.depth == 0;
+        let is_whitespace = b" \t\n\r".contains(&byte);
+        if is_between_messages && byte != b'{' && !is_whitespace {
+            return Err(JsonFramingError::NotJson);
+        }
+
         match byte {
-            b'{' => self.depth += 1,
-            _ if b" \t\n\r".contains(&byte) => {}
-            _ if is_between_messages => return Err(JsonFramingError::NotJson),
-            b'[' => self.depth += 1,
+            b'{' | b'[' => self.depth += 1,
             b'}' | b']' => {
                 self.depth -= 1;
                 return Ok(self.depth == 0);

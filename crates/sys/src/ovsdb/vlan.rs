@@ -1,5 +1,8 @@
 //! Converts between netpipe's VLAN modes and the VLAN columns of the Port table
 //! (ovs-vswitchd.conf.db(5), "VLAN Configuration").
+//!
+//! An *access* port has one untagged VLAN. A *trunk* has tagged VLANs, and may have an untagged
+//! *native* one. A `vlan` parameter of `None` means a port that carries all VLANs unchanged.
 
 use serde_json::{Value, json};
 
@@ -15,6 +18,7 @@ fn trunk_vlan_mode(native: Option<VlanId>) -> &'static str {
     }
 }
 
+/// Returns the name and value of each column that `ovs-vsctl` must set for `vlan`.
 pub fn vsctl_vlan_column_values(vlan: Option<&PortVlanMode>) -> Vec<(&'static str, String)> {
     match vlan {
         None => Vec::new(),
@@ -32,6 +36,7 @@ pub fn vsctl_vlan_column_values(vlan: Option<&PortVlanMode>) -> Vec<(&'static st
     }
 }
 
+/// Sets the columns of `row` that `vlan` needs, and leaves the others as they are.
 pub(super) fn fill_port_row_vlan_columns(vlan: Option<&PortVlanMode>, row: &mut Value) {
     match vlan {
         None => {}
@@ -47,38 +52,47 @@ pub(super) fn fill_port_row_vlan_columns(vlan: Option<&PortVlanMode>, row: &mut 
 }
 
 impl OvsPortRow {
-    /// Returns the port's access VLAN or trunk list, or `None` if it is neither an access port nor
-    /// has a list of tagged VLANs, as when it carries all VLANs.
+    /// Returns the port's access VLAN or its trunk. Returns `None` if its columns describe neither,
+    /// as when it carries all VLANs.
     pub fn access_or_trunk_vlan(&self) -> Option<PortVlanMode> {
-        let mode = self.vlan_mode.as_deref().unwrap_or_default();
-        // In mode `trunk`, Open vSwitch ignores the tag.
-        let tag = match mode {
-            "trunk" => None,
-            _ => self.tag.and_then(VlanId::new),
-        };
-        if tag.is_some() && !mode.starts_with("native") {
-            return tag.map(PortVlanMode::Access);
+        let tag = self.tag.and_then(VlanId::new);
+        match self.vlan_mode.as_deref().unwrap_or_default() {
+            // In this mode, Open vSwitch ignores the tag.
+            "trunk" => self.to_trunk(None),
+            mode if mode.starts_with("native") => self.to_trunk(tag),
+            // In any other mode, a tag makes the port an access port.
+            _ => match tag {
+                Some(id) => Some(PortVlanMode::Access(id)),
+                None => self.to_trunk(None),
+            },
         }
+    }
 
-        let mut vlans = PortVlans::from_default_pvid(tag);
-        vlans.tagged = self
-            .trunks
-            .iter()
-            .copied()
-            .filter_map(VlanId::new)
-            .filter(|id| Some(*id) != tag)
-            .collect();
+    /// Returns the trunk with this `native` VLAN, and the other VLANs of `trunks` as tagged.
+    fn to_trunk(&self, native: Option<VlanId>) -> Option<PortVlanMode> {
+        let mut vlans = PortVlans::from_default_pvid(native);
+        vlans.tagged = self.trunk_ids().filter(|id| Some(*id) != native).collect();
         vlans.as_trunk().map(PortVlanMode::Trunk)
     }
 
-    /// Converts the port's VLANs to Linux bridge terms. Returns `None` for a port that carries all
-    /// VLANs, and for a trunk without a native VLAN that includes VLAN 0 (untagged frames), which a
-    /// Linux bridge cannot express.
-    pub fn to_linux_bridge_vlans(&self) -> Option<PortVlans> {
-        let vlans = PortVlans::from(&self.access_or_trunk_vlan()?);
-        (vlans.pvid.is_some() || !self.trunks.contains(&0)).then_some(vlans)
+    fn trunk_ids(&self) -> impl Iterator<Item = VlanId> {
+        self.trunks.iter().copied().filter_map(VlanId::new)
     }
 
+    /// Converts the port's VLANs to Linux bridge terms. Returns `None` if a Linux bridge cannot
+    /// express them, as for a port that carries all VLANs.
+    pub fn to_linux_bridge_vlans(&self) -> Option<PortVlans> {
+        let vlans = PortVlans::from(&self.access_or_trunk_vlan()?);
+        // VLAN 0 in `trunks` stands for untagged frames, which a Linux bridge admits only to a PVID.
+        let passes_untagged_without_pvid = self.trunks.contains(&0) && vlans.pvid.is_none();
+        if passes_untagged_without_pvid {
+            return None;
+        }
+        Some(vlans)
+    }
+
+    /// Returns whether the port's columns have the same effect as those that netpipe writes for
+    /// `vlan`.
     pub fn matches_vlan_config(&self, vlan: Option<&PortVlanMode>) -> bool {
         let is_mode_unset_or = |allowed_modes: &[&str]| match self.vlan_mode.as_deref() {
             None => true,
@@ -92,12 +106,7 @@ impl OvsPortRow {
             }
             Some(PortVlanMode::Trunk(trunk)) => {
                 let native = trunk.native();
-                let trunks: VlanSet = self
-                    .trunks
-                    .iter()
-                    .copied()
-                    .filter_map(VlanId::new)
-                    .collect();
+                let trunks: VlanSet = self.trunk_ids().collect();
                 // A trunk with a native VLAN must have an explicit `vlan_mode`, because Open
                 // vSwitch treats a port with a `tag` and no mode as an access port.
                 let has_expected_mode = match native {
@@ -117,12 +126,24 @@ mod tests {
     use super::super::read::OvsPortRow;
     use netpipe_spec::PortVlanMode;
 
-    fn sample_port(tag: Option<u16>, trunks: &[u16], mode: Option<&str>) -> OvsPortRow {
+    fn tagged_port(tag: u16) -> OvsPortRow {
         OvsPortRow {
-            tag,
-            trunks: trunks.to_vec(),
-            vlan_mode: mode.map(str::to_owned),
+            tag: Some(tag),
             ..OvsPortRow::default()
+        }
+    }
+
+    fn trunk_port(trunks: &[u16]) -> OvsPortRow {
+        OvsPortRow {
+            trunks: trunks.to_vec(),
+            ..OvsPortRow::default()
+        }
+    }
+
+    fn with_mode(port: OvsPortRow, mode: &str) -> OvsPortRow {
+        OvsPortRow {
+            vlan_mode: Some(mode.to_owned()),
+            ..port
         }
     }
 
@@ -133,24 +154,21 @@ mod tests {
             port.matches_vlan_config(Some(&vlan))
         };
 
-        assert!(sample_port(None, &[], None).matches_vlan_config(None));
-        assert!(!sample_port(Some(1), &[], None).matches_vlan_config(None));
-        assert!(matches_spec(&sample_port(Some(10), &[], None), "10"));
+        assert!(OvsPortRow::default().matches_vlan_config(None));
+        assert!(!tagged_port(1).matches_vlan_config(None));
+        assert!(matches_spec(&tagged_port(10), "10"));
         assert!(!matches_spec(
-            &sample_port(Some(10), &[], Some("native-tagged")),
+            &with_mode(tagged_port(10), "native-tagged"),
             "10"
         ));
-        assert!(!matches_spec(&sample_port(Some(11), &[], None), "10"));
+        assert!(!matches_spec(&tagged_port(11), "10"));
 
-        assert!(matches_spec(
-            &sample_port(None, &[20, 10], None),
-            "trunk:10,20"
-        ));
-        assert!(!matches_spec(
-            &sample_port(None, &[20], None),
-            "trunk:10,20"
-        ));
-        let native = sample_port(Some(5), &[10], Some("native-untagged"));
+        assert!(matches_spec(&trunk_port(&[20, 10]), "trunk:10,20"));
+        assert!(!matches_spec(&trunk_port(&[20]), "trunk:10,20"));
+        let native = OvsPortRow {
+            tag: Some(5),
+            ..with_mode(trunk_port(&[10]), "native-untagged")
+        };
         assert!(matches_spec(&native, "trunk:10,native=5"));
         assert!(!matches_spec(&native, "trunk:10"));
     }

@@ -31,16 +31,24 @@ const PRESERVED_ATTRIBUTES: [u16; 3] = [IFA_BROADCAST, IFA_RT_PRIORITY, IFA_PROT
 
 /// The flag for a temporary IPv6 address. For IPv4, the same bit is IFA_F_SECONDARY.
 const IFA_F_TEMPORARY: u32 = 0x01;
-/// The flags that can be set when adding an IPv4 address, as opposed to status flags:
-/// IFA_F_NOPREFIXROUTE and IFA_F_MCAUTOJOIN.
-const SETTABLE_IPV4_FLAGS: u32 = 0x600;
-/// The flags that can be set when adding an IPv6 address: the IPv4 flags, plus IFA_F_NODAD,
-/// IFA_F_OPTIMISTIC, IFA_F_HOMEADDRESS and IFA_F_MANAGETEMPADDR.
-const SETTABLE_IPV6_FLAGS: u32 = 0x716;
+// Further address flags (linux/if_addr.h).
+const IFA_F_OPTIMISTIC: u32 = 0x04;
+const IFA_F_HOMEADDRESS: u32 = 0x10;
+const IFA_F_MANAGETEMPADDR: u32 = 0x100;
+const IFA_F_MCAUTOJOIN: u32 = 0x400;
+
+// The flags that can be set when adding an address, as opposed to status flags.
+const SETTABLE_IPV4_FLAGS: u32 = IFA_F_NOPREFIXROUTE | IFA_F_MCAUTOJOIN;
+const SETTABLE_IPV6_FLAGS: u32 =
+    SETTABLE_IPV4_FLAGS | IFA_F_NODAD | IFA_F_OPTIMISTIC | IFA_F_HOMEADDRESS | IFA_F_MANAGETEMPADDR;
 
 /// The lifetime value that means forever (`INFINITY_LIFE_TIME` in net/addrconf.h).
 const INFINITY_LIFE_TIME: u32 = u32::MAX;
 
+/// An interface index, and one address of that interface.
+type LinkAndAddress = (u32, RawAddress);
+
+/// An IP address with everything that is needed to add it again. It is saved as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RawAddress {
     pub ip: IpNetwork,
@@ -56,8 +64,8 @@ pub struct RawAddress {
     /// The remaining preferred and valid lifetimes in seconds; `None` if both are infinite.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub lifetime: Option<(u32, u32)>,
-    /// The attributes of `PRESERVED_ATTRIBUTES` that the address has, such as its broadcast
-    /// address.
+    /// The address's *preserved* attributes: those of `PRESERVED_ATTRIBUTES`, such as its broadcast
+    /// address, each as its type and its value in hexadecimal.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub kept: Vec<PreservedAttribute>,
     /// Whether this is a temporary privacy address that the kernel generated (RFC 8981).
@@ -94,13 +102,23 @@ impl RawAddress {
     pub fn prefix_route_left_on_delete(&self) -> Option<RawRoute> {
         /// The default metric of an IPv6 subnet route (net/ip6_route.h).
         const IP6_RT_PRIO_ADDRCONF: u32 = 256;
-        let is_left_behind = self.flags & IFA_F_NOPREFIXROUTE == 0 && self.lifetime.is_some();
-        let subnet = IpNetwork::new(self.ip.network(), self.ip.prefix()).ok()?;
+        let has_prefix_route = self.flags & IFA_F_NOPREFIXROUTE == 0;
+        let is_left_behind = self.ip.is_ipv6() && has_prefix_route && self.lifetime.is_some();
+        if !is_left_behind {
+            return None;
+        }
 
-        let metric = self.kept.iter().find(|(kind, _)| *kind == IFA_RT_PRIORITY);
-        let metric = metric.and_then(|(_, value)| parse_u32(&super::from_hex(value)?));
-        let route = RawRoute::new_connected(subnet, metric.unwrap_or(IP6_RT_PRIO_ADDRCONF));
-        (is_left_behind && self.ip.is_ipv6()).then_some(route)
+        let subnet = IpNetwork::new(self.ip.network(), self.ip.prefix()).ok()?;
+        let metric = self.prefix_route_metric().unwrap_or(IP6_RT_PRIO_ADDRCONF);
+        Some(RawRoute::new_connected(subnet, metric))
+    }
+
+    fn prefix_route_metric(&self) -> Option<u32> {
+        let (_, hex) = self
+            .kept
+            .iter()
+            .find(|(kind, _)| *kind == IFA_RT_PRIORITY)?;
+        parse_u32(&super::from_hex(hex)?)
     }
 
     /// Returns a copy of this address for another interface, with the interface name in its label
@@ -108,21 +126,22 @@ impl RawAddress {
     /// not start with `old_link`.
     #[must_use]
     pub fn with_label_for_link(&self, old_link: &str, new_link: &str) -> Self {
-        /// The maximum length of a label: IFNAMSIZ without the NUL.
-        const MAX_LABEL_BYTES: usize = 15;
-        let suffix = self
-            .label
-            .as_deref()
-            .and_then(|label| label.strip_prefix(old_link));
-        let label = suffix.map(|suffix| format!("{new_link}{suffix}"));
-
         Self {
-            label: label.map(|label| match label.len() {
-                ..=MAX_LABEL_BYTES => label,
-                _ => new_link.to_owned(),
-            }),
+            label: self.label_for_link(old_link, new_link),
             ..self.clone()
         }
+    }
+
+    fn label_for_link(&self, old_link: &str, new_link: &str) -> Option<String> {
+        /// The maximum length of a label: IFNAMSIZ without the NUL.
+        const MAX_LABEL_BYTES: usize = 15;
+
+        let suffix = self.label.as_deref()?.strip_prefix(old_link)?;
+        let label = format!("{new_link}{suffix}");
+        if label.len() > MAX_LABEL_BYTES {
+            return Some(new_link.to_owned());
+        }
+        Some(label)
     }
 }
 
@@ -135,10 +154,15 @@ impl fmt::Display for RawAddress {
         }
         for (kind, value) in &self.kept {
             let value = super::from_hex(value).unwrap_or_default();
-            match (*kind, parse_ip(&value), parse_u32(&value)) {
-                (IFA_BROADCAST, Some(broadcast), _) => write!(f, " brd {broadcast}")?,
-                (IFA_RT_PRIORITY, _, Some(metric)) => write!(f, " metric {metric}")?,
-                _ => {}
+            if *kind == IFA_BROADCAST
+                && let Some(broadcast) = parse_ip(&value)
+            {
+                write!(f, " brd {broadcast}")?;
+            }
+            if *kind == IFA_RT_PRIORITY
+                && let Some(metric) = parse_u32(&value)
+            {
+                write!(f, " metric {metric}")?;
             }
         }
         if let Some(label) = &self.label {
@@ -161,7 +185,7 @@ impl fmt::Display for RawAddress {
 /// so the first address of a subnet is the primary address.
 pub fn list_addresses_of_all_links(
     netlink: &mut NetlinkSocket,
-) -> KernelResult<Vec<(u32, RawAddress)>> {
+) -> KernelResult<Vec<LinkAndAddress>> {
     let request = AddressMessage::default();
     netlink.dump_with_parser(
         &RouteNetlinkMessage::GetAddress(request),
@@ -169,12 +193,13 @@ pub fn list_addresses_of_all_links(
     )
 }
 
-pub(super) fn parse_address_message(body: &[u8]) -> Option<(u32, RawAddress)> {
+pub(super) fn parse_address_message(body: &[u8]) -> Option<LinkAndAddress> {
     // The fields of `struct ifaddrmsg`.
     let [_family, prefix, header_flags, scope] = *body.first_chunk::<4>()?;
     let link = parse_u32(body.get(4..IFADDRMSG_BYTES)?)?;
 
-    let mut address = None;
+    // `IFA_ADDRESS` is the peer if `IFA_LOCAL` is present and differs, and else the local address.
+    let mut peer_or_local = None;
     let mut local = None;
     let mut flags = u32::from(header_flags);
     let mut label = None;
@@ -183,7 +208,7 @@ pub(super) fn parse_address_message(body: &[u8]) -> Option<(u32, RawAddress)> {
 
     for (kind, value) in AttributeReader(body.get(IFADDRMSG_BYTES..)?) {
         match kind {
-            IFA_ADDRESS => address = parse_ip(value),
+            IFA_ADDRESS => peer_or_local = parse_ip(value),
             IFA_LOCAL => local = parse_ip(value),
             IFA_FLAGS => flags = parse_u32(value)?,
             IFA_LABEL => label = Some(parse_string_lossy(value)),
@@ -198,7 +223,7 @@ pub(super) fn parse_address_message(body: &[u8]) -> Option<(u32, RawAddress)> {
         }
     }
 
-    let local_ip = local.or(address)?;
+    let local_ip = local.or(peer_or_local)?;
     let settable_flags = if local_ip.is_ipv4() {
         SETTABLE_IPV4_FLAGS
     } else {
@@ -206,7 +231,7 @@ pub(super) fn parse_address_message(body: &[u8]) -> Option<(u32, RawAddress)> {
     };
     let address = RawAddress {
         ip: IpNetwork::new(local_ip, prefix).ok()?,
-        peer: address.filter(|peer| *peer != local_ip),
+        peer: peer_or_local.filter(|peer| *peer != local_ip),
         scope,
         flags: flags & settable_flags,
         label,
@@ -277,6 +302,7 @@ pub fn replace_address(
     netlink.send_change(&message, NLM_F_CREATE | NLM_F_REPLACE)
 }
 
+/// Deletes an address. Returns whether it existed.
 pub fn delete_address(
     netlink: &mut NetlinkSocket,
     link: u32,
@@ -300,18 +326,30 @@ mod tests {
     use super::{RawAddress, build_address_message, parse_address_message};
     use netlink_packet_core::Emitable;
 
-    #[test]
-    fn what_was_read_is_sent_and_a_label_follows_its_interface() {
-        let text = r#"{"ip":"10.0.0.2/24","scope":0,"flags":512,"label":"eth0:1",
-            "lifetime":[60,120],"kept":[[4,"0a0000ff"],[9,"64000000"],[1,"00"]]}"#;
-        let address: RawAddress = serde_json::from_str(text).unwrap();
+    const SAMPLE_LINK: u32 = 7;
 
-        let message = build_address_message(7, &address);
+    /// Returns an address with IFA_F_NOPREFIXROUTE, a broadcast address (attribute 4), a metric (9),
+    /// and an attribute that is not preserved (1).
+    fn sample_ipv4_address() -> RawAddress {
+        let text = r#"{"ip":"10.0.0.2/24","scope":0,"flags":512,"label":"eth0:1",
+                "lifetime":[60,120],"kept":[[4,"0a0000ff"],[9,"64000000"],[1,"00"]]}"#;
+        serde_json::from_str(text).unwrap()
+    }
+
+    fn address_to_message_bytes(address: &RawAddress) -> Vec<u8> {
+        let message = build_address_message(SAMPLE_LINK, address);
         let mut bytes = vec![0; message.buffer_len()];
         message.emit(&mut bytes);
+        bytes
+    }
+
+    #[test]
+    fn an_address_round_trips_through_a_message() {
+        let address = sample_ipv4_address();
+        let bytes = address_to_message_bytes(&address);
 
         let (link, mut parsed) = parse_address_message(&bytes).unwrap();
-        assert_eq!(link, 7);
+        assert_eq!(link, SAMPLE_LINK);
         // The attribute of type 1 is not a preserved type, so it was not sent.
         parsed.kept.push((1, "00".into()));
         assert_eq!(parsed, address);
@@ -320,7 +358,11 @@ mod tests {
             "10.0.0.2/24 brd 10.0.0.255 metric 100 label eth0:1 valid_lft 120 \
              preferred_lft 60 noprefixroute"
         );
+    }
 
+    #[test]
+    fn a_label_follows_its_interface() {
+        let address = sample_ipv4_address();
         let label_on = |link: &str| address.with_label_for_link("eth0", link).label.unwrap();
         assert_eq!(label_on("br0"), "br0:1");
         assert_eq!(label_on("abcdefghijklmno"), "abcdefghijklmno");
@@ -330,9 +372,7 @@ mod tests {
     fn what_is_cut_off_never_panics() {
         let text = r#"{"ip":"fd00::2/64","scope":0,"flags":0}"#;
         let address: RawAddress = serde_json::from_str(text).unwrap();
-        let message = build_address_message(7, &address);
-        let mut bytes = vec![0; message.buffer_len()];
-        message.emit(&mut bytes);
+        let bytes = address_to_message_bytes(&address);
 
         for end in 0..bytes.len() {
             let _ = parse_address_message(&bytes[..end]);

@@ -12,21 +12,24 @@ pub use route::{RawRoute, add_route, delete_route, list_routes_of_all_links, pre
 
 use netlink_packet_core::DefaultNla;
 
-/// A netlink attribute that netpipe passes on without interpreting it: its type, and its value in
-/// hexadecimal.
+/// A netlink attribute that netpipe passes on without interpreting it: its type, and its value. The
+/// value is in hexadecimal, so that it can be saved as text.
 pub type PreservedAttribute = (u16, String);
 
 pub(super) fn to_hex(value: &[u8]) -> String {
     value.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Decodes a hexadecimal string. Returns `None` if it is invalid, because records are not trusted.
+/// Decodes a hexadecimal string. Returns `None` if it is invalid, because saved data is not
+/// trusted.
 pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
     let parse_pair = |pair: &[u8]| {
-        if pair.len() != 2 || !pair.iter().all(u8::is_ascii_hexdigit) {
+        let &[high, low] = pair else {
             return None;
-        }
-        u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()
+        };
+        let high = char::from(high).to_digit(16)?;
+        let low = char::from(low).to_digit(16)?;
+        u8::try_from(high * 16 + low).ok()
     };
     text.as_bytes().chunks(2).map(parse_pair).collect()
 }

@@ -1,10 +1,24 @@
-//! Property tests: a parsed address or route is unchanged after being saved in a record and
-//! restored.
+//! Property tests: a parsed address or route is unchanged after being saved in a *record*, the JSON
+//! that netpipe stores, and sent to the kernel again.
 
+use libc::{
+    IFA_ADDRESS, IFA_BROADCAST, IFA_CACHEINFO, IFA_F_NODAD, IFA_FLAGS, IFA_LABEL, IFA_LOCAL,
+    RTA_CACHEINFO, RTA_DST, RTA_GATEWAY, RTA_METRICS, RTA_MULTIPATH, RTA_OIF, RTA_PREFSRC,
+    RTA_PRIORITY, RTA_TABLE,
+};
 use netlink_packet_core::Emitable;
 
 use super::{RawAddress, RawRoute, address, route};
 use crate::netlink::attribute::{AttributeWriter, ip_to_bytes};
+
+const AF_INET: u8 = libc::AF_INET as u8;
+const AF_INET6: u8 = libc::AF_INET6 as u8;
+const IFA_F_PERMANENT: u8 = 0x80;
+const IFA_RT_PRIORITY: u16 = 9;
+const RTA_PREF: u16 = 20;
+const RTAX_MTU: u16 = 2;
+const RTNH_F_ONLINK: u8 = 4;
+const SAMPLE_LINK: u32 = 7;
 
 fn message_to_bytes(message: &dyn Emitable) -> Vec<u8> {
     let mut body = vec![0; message.buffer_len()];
@@ -24,22 +38,42 @@ fn build_sample_message(header: &[u8], attributes: &[(u16, &[u8])]) -> Vec<u8> {
     body.0
 }
 
-#[test]
-fn addresses_round_trip_through_a_record() {
-    const IFA_F_NODAD: u32 = 2;
+/// Builds a `struct ifaddrmsg` with global scope.
+fn address_header(family: u8, prefix: u8, flags: u8) -> Vec<u8> {
+    [[family, prefix, flags, 0], SAMPLE_LINK.to_ne_bytes()].concat()
+}
+
+fn labelled_point_to_point_address() -> Vec<u8> {
     let local = ip_text_to_bytes("10.0.0.5");
     let peer = ip_text_to_bytes("10.0.0.9");
+    build_sample_message(
+        &address_header(AF_INET, 24, IFA_F_PERMANENT),
+        &[
+            (IFA_ADDRESS, &peer),
+            (IFA_LOCAL, &local),
+            (IFA_LABEL, b"eth0:a\0"),
+            (IFA_BROADCAST, &peer),
+        ],
+    )
+}
+
+fn expiring_ipv6_address() -> Vec<u8> {
     let v6 = ip_text_to_bytes("fd00::5");
-    let samples = [
-        build_sample_message(
-            &[2, 24, 0x80, 0, 7, 0, 0, 0],
-            &[(1, &peer), (2, &local), (3, b"eth0:a\0"), (4, &peer)],
-        ),
-        build_sample_message(
-            &[10, 64, 0, 0, 7, 0, 0, 0],
-            &[(1, &v6), (6, &[1; 16]), (8, &[0, 2, 0, 0]), (9, &[5; 4])],
-        ),
-    ];
+    let flags = libc::IFA_F_NOPREFIXROUTE.to_ne_bytes();
+    build_sample_message(
+        &address_header(AF_INET6, 64, 0),
+        &[
+            (IFA_ADDRESS, &v6),
+            (IFA_CACHEINFO, &[1; 16]),
+            (IFA_FLAGS, &flags),
+            (IFA_RT_PRIORITY, &[5; 4]),
+        ],
+    )
+}
+
+#[test]
+fn addresses_round_trip_through_a_record() {
+    let samples = [labelled_point_to_point_address(), expiring_ipv6_address()];
 
     assert!(
         samples
@@ -59,42 +93,80 @@ fn addresses_round_trip_through_a_record() {
             &address::build_address_message(link, &recorded),
         ));
 
+        // A record does not save the privacy flag, and netpipe adds IPv6 addresses without DAD.
         parsed.is_privacy_address = false;
         parsed.flags |= if parsed.ip.is_ipv6() { IFA_F_NODAD } else { 0 };
         assert_eq!(reparsed, Some((link, parsed)));
     });
 }
 
-#[test]
-fn routes_round_trip_through_a_record() {
+/// Builds the `struct rtmsg` of a static unicast route in the main table.
+fn route_header(family: u8, prefix: u8) -> Vec<u8> {
+    let source_prefix = 0;
+    let tos = 0;
+    let flags = 0_u32;
+    let mut header = vec![family, prefix, source_prefix, tos];
+    header.extend([
+        libc::RT_TABLE_MAIN,
+        libc::RTPROT_STATIC,
+        libc::RT_SCOPE_UNIVERSE,
+        libc::RTN_UNICAST,
+    ]);
+    header.extend(flags.to_ne_bytes());
+    header
+}
+
+fn gateway_route_with_mtu() -> Vec<u8> {
     let destination = ip_text_to_bytes("10.1.0.0");
     let via = ip_text_to_bytes("10.0.0.1");
-    let v6 = ip_text_to_bytes("fd00::");
-    let hop = [&16u16.to_ne_bytes()[..], &[4, 0, 7, 0, 0, 0]].concat();
-    let hops = build_sample_message(&hop, &[(5, &via)]).repeat(2);
-    let metrics = build_sample_message(&[], &[(2, &1400u32.to_ne_bytes())]);
-    let header = |family, length| [family, length, 0, 0, 254, 4, 0, 1, 0, 0, 0, 0];
-    let samples = [
-        build_sample_message(
-            &header(2, 16),
-            &[
-                (1, &destination),
-                (4, &[7; 4]),
-                (5, &via),
-                (7, &via),
-                (8, &metrics),
-            ],
-        ),
-        build_sample_message(&header(2, 0), &[(6, &[1; 4]), (9, &hops), (15, &[1; 4])]),
-        build_sample_message(&header(10, 64), &[(1, &v6), (12, &[1; 32]), (20, &[1])]),
-    ];
+    let metrics = build_sample_message(&[], &[(RTAX_MTU, &1400u32.to_ne_bytes())]);
+    build_sample_message(
+        &route_header(AF_INET, 16),
+        &[
+            (RTA_DST, &destination),
+            (RTA_OIF, &[7; 4]),
+            (RTA_GATEWAY, &via),
+            (RTA_PREFSRC, &via),
+            (RTA_METRICS, &metrics),
+        ],
+    )
+}
 
+fn default_route_with_two_next_hops() -> Vec<u8> {
+    // `struct rtnexthop`: the length with its gateway attribute, flags, weight minus one, and link.
+    let mut hop_header = 16u16.to_ne_bytes().to_vec();
+    hop_header.extend([RTNH_F_ONLINK, 0]);
+    hop_header.extend(SAMPLE_LINK.to_ne_bytes());
+    let hop = build_sample_message(&hop_header, &[(RTA_GATEWAY, &ip_text_to_bytes("10.0.0.1"))]);
+
+    build_sample_message(
+        &route_header(AF_INET, 0),
+        &[
+            (RTA_PRIORITY, &[1; 4]),
+            (RTA_MULTIPATH, &hop.repeat(2)),
+            (RTA_TABLE, &[1; 4]),
+        ],
+    )
+}
+
+fn expiring_ipv6_route() -> Vec<u8> {
+    let v6 = ip_text_to_bytes("fd00::");
+    build_sample_message(
+        &route_header(AF_INET6, 64),
+        &[(RTA_DST, &v6), (RTA_CACHEINFO, &[1; 32]), (RTA_PREF, &[1])],
+    )
+}
+
+#[test]
+fn routes_round_trip_through_a_record() {
+    let multipath = default_route_with_two_next_hops();
     assert_eq!(
-        route::parse_kernel_route_per_next_hop(&samples[1])
+        route::parse_kernel_route_per_next_hop(&multipath)
             .unwrap()
             .len(),
         2
     );
+    let samples = [gateway_route_with_mtu(), multipath, expiring_ipv6_route()];
 
     netpipe_fuzz::fuzz_bytes(1000, &samples, &|body| {
         for (link, mut parsed) in route::parse_kernel_route_per_next_hop(body).unwrap_or_default() {
@@ -110,7 +182,11 @@ fn routes_round_trip_through_a_record() {
             let reparsed = route::parse_kernel_route_per_next_hop(&message_to_bytes(
                 &route::build_route_message(link, &recorded),
             ));
-            (parsed.expires, parsed.shared, parsed.next_hop_id) = (None, false, None);
+            // The expiry is sent only when a route is added, and a record saves neither of the
+            // other two fields.
+            parsed.expires = None;
+            parsed.shared = false;
+            parsed.next_hop_id = None;
             assert_eq!(reparsed, Some(vec![(link, parsed)]));
         }
     });

@@ -18,13 +18,37 @@ use super::{PreservedAttribute, from_hex, preserved_attributes_to_nlas, to_hex};
 use crate::netlink::attribute::{AttributeReader, ip_to_bytes, parse_ip, parse_u32};
 use crate::netlink::{KernelResult, NetlinkSocket};
 
+// The layout of `struct rtmsg`.
 const RTMSG_BYTES: usize = 12;
+const RTM_DST_LEN_OFFSET: usize = 1;
+const RTM_FLAGS_OFFSET: usize = 8;
 
+const RTA_SRC: u16 = 2;
+const RTA_FLOW: u16 = 11;
+const RTA_VIA: u16 = 18;
+const RTA_PREF: u16 = 20;
+const RTA_ENCAP_TYPE: u16 = 21;
+const RTA_ENCAP: u16 = 22;
 const RTA_EXPIRES: u16 = 23;
+const RTA_TTL_PROPAGATE: u16 = 26;
 const RTA_NH_ID: u16 = 30;
-/// The attributes that are restored without being interpreted: RTA_SRC, RTA_METRICS, RTA_FLOW,
-/// RTA_VIA, RTA_PREF, RTA_ENCAP_TYPE, RTA_ENCAP and RTA_TTL_PROPAGATE.
-const PRESERVED_ATTRIBUTES: [u16; 8] = [2, RTA_METRICS, 11, 18, 20, 21, 22, 26];
+
+/// The attributes that are restored without being interpreted.
+const PRESERVED_ATTRIBUTES: [u16; 8] = [
+    RTA_SRC,
+    RTA_METRICS,
+    RTA_FLOW,
+    RTA_VIA,
+    RTA_PREF,
+    RTA_ENCAP_TYPE,
+    RTA_ENCAP,
+    RTA_TTL_PROPAGATE,
+];
+
+/// The index of a route's output interface, or `NO_LINK`, and the route.
+type LinkAndRoute = (u32, RawRoute);
+
+const NO_LINK: u32 = 0;
 
 const RTPROT_BOOT: u8 = 3;
 const RTPROT_RA: u8 = 9;
@@ -36,6 +60,7 @@ const LOCAL_TABLE: u32 = 255;
 /// The number of clock ticks per second in times that the kernel reports (`USER_HZ`).
 const TICKS_PER_SECOND: u32 = 100;
 
+/// A route with everything that is needed to add it again. It is saved as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RawRoute {
     /// The destination subnet. A prefix length of 0 means a default route.
@@ -64,18 +89,17 @@ pub struct RawRoute {
     /// The seconds until the route expires; `None` if it never does.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub expires: Option<u32>,
-    /// The attributes of `PRESERVED_ATTRIBUTES` that the route has, such as its metrics.
+    /// The route's *preserved* attributes: those of `PRESERVED_ATTRIBUTES`, such as its metrics,
+    /// each as its type and its value in hexadecimal.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub kept: Vec<PreservedAttribute>,
-    /// Whether the route has several next hops or a next-hop object, so that it cannot be moved
-    /// along with one interface. Two cases are exempt: plain IPv6 next hops, which are really
-    /// separate routes, and router advertisement routes that have `next_hop_id` set.
+    /// Whether the route's next hops may be shared with other interfaces, so that it cannot be
+    /// moved along with one. That is so for most routes with several next hops or a next-hop
+    /// object; see `MultipathNextHop::to_route` and `classify_next_hop_object` for the exceptions.
     #[serde(skip, default)]
     pub shared: bool,
-    /// The id of the route's next-hop object, kept only for a route from a router advertisement.
-    /// The id is needed to delete the route. The route can be recreated with a plain gateway,
-    /// because systemd-networkd creates one object per router and uses it only for that link's
-    /// routes.
+    /// The id of the route's next-hop object, if the route is not `shared`. It is needed to delete
+    /// the route.
     #[serde(skip, default)]
     pub next_hop_id: Option<u32>,
 }
@@ -236,7 +260,7 @@ impl fmt::Display for RawRoute {
 /// Lists all routes in the namespace, each with the index of its output interface, or 0 if it has
 /// none. A multipath route is listed once per next hop. In IPv6 those are separate routes, which
 /// the kernel merely reports as one (`rt6_fill_node` in net/ipv6/route.c).
-pub fn list_routes_of_all_links(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, RawRoute)>> {
+pub fn list_routes_of_all_links(netlink: &mut NetlinkSocket) -> KernelResult<Vec<LinkAndRoute>> {
     let request = RouteMessage::default();
     let routes = netlink.dump_with_parser(
         &RouteNetlinkMessage::GetRoute(request),
@@ -263,13 +287,13 @@ fn parse_route_header(body: &[u8]) -> Option<RawRoute> {
         kind,
         tos,
         source_prefix,
-        onlink: parse_u32(body.get(8..RTMSG_BYTES)?)? & RTNH_F_ONLINK != 0,
+        onlink: parse_u32(body.get(RTM_FLAGS_OFFSET..RTMSG_BYTES)?)? & RTNH_F_ONLINK != 0,
         ..RawRoute::new_connected(IpNetwork::new(unspecified, 0).ok()?, 0)
     })
 }
 
 /// Parses a route message into one route for each next hop, with the index of that hop's link.
-pub(super) fn parse_kernel_route_per_next_hop(body: &[u8]) -> Option<Vec<(u32, RawRoute)>> {
+pub(super) fn parse_kernel_route_per_next_hop(body: &[u8]) -> Option<Vec<LinkAndRoute>> {
     let mut route = parse_route_header(body)?;
     let mut destination = route.destination.ip();
     let mut links = Vec::new();
@@ -285,41 +309,44 @@ pub(super) fn parse_kernel_route_per_next_hop(body: &[u8]) -> Option<Vec<(u32, R
             RTA_TABLE => route.table = parse_u32(value)?,
             RTA_NH_ID => route.next_hop_id = parse_u32(value),
             RTA_MULTIPATH => hops = parse_multipath_hops(value),
+            // Only IPv6 routes expire.
             RTA_CACHEINFO => {
-                // Read `rta_expires` from `struct rta_cacheinfo`. Only IPv6 routes expire.
-                route.expires = value
-                    .get(8..12)
-                    .and_then(parse_u32)
-                    .filter(|ticks| *ticks != 0 && destination.is_ipv6())
-                    .map(|ticks| ticks / TICKS_PER_SECOND);
+                route.expires = parse_secs_to_expiry(value).filter(|_| destination.is_ipv6());
             }
             kind if PRESERVED_ATTRIBUTES.contains(&kind) => route.kept.push((kind, to_hex(value))),
             _ => {}
         }
     }
 
-    route.destination = IpNetwork::new(destination, *body.get(1)?).ok()?;
-    let has_per_link_next_hop_object = route.is_proto_ra() && links.len() == 1;
-    if route.next_hop_id.is_some() && !has_per_link_next_hop_object {
-        route.next_hop_id = None;
-        route.shared = true;
-    }
+    route.destination = IpNetwork::new(destination, *body.get(RTM_DST_LEN_OFFSET)?).ok()?;
+    classify_next_hop_object(&mut route, links.len());
     if links.is_empty() && hops.is_empty() {
-        // The route has no interface: it drops packets, or uses a next-hop object.
-        links.push(0);
+        // The route drops packets, or uses a next-hop object.
+        links.push(NO_LINK);
     }
 
     let single_hop_routes = links.into_iter().map(|link| (link, route.clone()));
-    let multipath_routes = hops.iter().map(|hop| {
-        let mut hop_route = route.clone();
-        hop_route.gateway = hop.gateway;
-        hop_route.onlink = hop.onlink;
-        if destination.is_ipv4() || !hop.is_plain {
-            hop_route.shared = true;
-        }
-        (hop.link, hop_route)
-    });
+    let multipath_routes = hops.iter().map(|hop| (hop.link, hop.to_route(&route)));
     Some(single_hop_routes.chain(multipath_routes).collect())
+}
+
+/// Reads `rta_expires` from a `struct rta_cacheinfo`. Returns `None` if the route never expires.
+fn parse_secs_to_expiry(cache_info: &[u8]) -> Option<u32> {
+    const RTA_EXPIRES_FIELD: std::ops::Range<usize> = 8..12;
+
+    let ticks = parse_u32(cache_info.get(RTA_EXPIRES_FIELD)?)?;
+    (ticks != 0).then_some(ticks / TICKS_PER_SECOND)
+}
+
+/// Marks a route with a next-hop object as shared, unless it comes from a router advertisement and
+/// has one link. systemd-networkd creates one object per router and uses it only for that link's
+/// routes, so such a route can be recreated with a plain gateway.
+fn classify_next_hop_object(route: &mut RawRoute, link_count: usize) {
+    let is_per_link_object = route.is_proto_ra() && link_count == 1;
+    if route.next_hop_id.is_some() && !is_per_link_object {
+        route.next_hop_id = None;
+        route.shared = true;
+    }
 }
 
 struct MultipathNextHop {
@@ -330,35 +357,46 @@ struct MultipathNextHop {
     is_plain: bool,
 }
 
-/// Parses a list of `struct rtnexthop`: length (2 bytes), flags, weight minus one, and link index
-/// (4 bytes), each followed by its attributes.
-fn parse_multipath_hops(mut rest: &[u8]) -> Vec<MultipathNextHop> {
-    const RTNEXTHOP_BYTES: usize = 8;
-    let mut hops = Vec::new();
-    while let (Some(length), Some(link)) = (rest.first_chunk::<2>(), rest.get(4..RTNEXTHOP_BYTES)) {
-        let length = usize::from(u16::from_ne_bytes(*length));
-        let (Some(hop_attributes), Some(link)) =
-            (rest.get(RTNEXTHOP_BYTES..length), parse_u32(link))
-        else {
-            break;
-        };
+impl MultipathNextHop {
+    /// Parses the first `struct rtnexthop` and its attributes, and removes them from `bytes`.
+    fn take_from(bytes: &mut &[u8]) -> Option<Self> {
+        const RTNEXTHOP_BYTES: usize = 8;
 
-        let mut hop = MultipathNextHop {
-            link,
+        let [length @ .., flags, weight_minus_one] = *bytes.first_chunk::<4>()?;
+        let length = usize::from(u16::from_ne_bytes(length));
+        let mut hop = Self {
+            link: parse_u32(bytes.get(4..RTNEXTHOP_BYTES)?)?,
             gateway: None,
-            onlink: u32::from(rest[2]) & RTNH_F_ONLINK != 0,
-            is_plain: rest[3] == 0,
+            onlink: u32::from(flags) & RTNH_F_ONLINK != 0,
+            is_plain: weight_minus_one == 0,
         };
-        for (kind, value) in AttributeReader(hop_attributes) {
+        for (kind, value) in AttributeReader(bytes.get(RTNEXTHOP_BYTES..length)?) {
             match kind {
                 RTA_GATEWAY => hop.gateway = parse_ip(value),
                 _ => hop.is_plain = false,
             }
         }
-        hops.push(hop);
-        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+
+        *bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some(hop)
     }
-    hops
+
+    /// Returns the part of `multipath_route` that uses this hop. It is shared, unless it is a plain
+    /// IPv6 next hop, which is really a separate route.
+    fn to_route(&self, multipath_route: &RawRoute) -> RawRoute {
+        let is_separate_route = multipath_route.destination.is_ipv6() && self.is_plain;
+        RawRoute {
+            gateway: self.gateway,
+            onlink: self.onlink,
+            shared: multipath_route.shared || !is_separate_route,
+            ..multipath_route.clone()
+        }
+    }
+}
+
+/// Parses the next hops of `RTA_MULTIPATH`, up to the first malformed one.
+fn parse_multipath_hops(mut rest: &[u8]) -> Vec<MultipathNextHop> {
+    std::iter::from_fn(|| MultipathNextHop::take_from(&mut rest)).collect()
 }
 
 pub(super) fn build_route_message(link: u32, route: &RawRoute) -> RouteMessage {
@@ -401,6 +439,7 @@ pub(super) fn build_route_message(link: u32, route: &RawRoute) -> RouteMessage {
     message
 }
 
+/// Adds a route. Fails with EEXIST if one with the same destination and metric exists.
 pub fn add_route(netlink: &mut NetlinkSocket, link: u32, route: &RawRoute) -> KernelResult<()> {
     add_route_with_flags(netlink, link, route, NLM_F_CREATE | NLM_F_EXCL)
 }
@@ -426,6 +465,7 @@ fn add_route_with_flags(
     netlink.send_change(&RouteNetlinkMessage::NewRoute(message), flags)
 }
 
+/// Deletes a route. Returns whether it existed.
 pub fn delete_route(
     netlink: &mut NetlinkSocket,
     link: u32,

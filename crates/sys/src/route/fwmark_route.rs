@@ -3,6 +3,7 @@
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::route::RouteMessage;
 
 use crate::netlink::{KernelResult, NetlinkSocket};
 use crate::route::message_with_table_id;
@@ -12,6 +13,11 @@ use crate::route::static_route::{self, StaticRoute};
 /// The priority of the fwmark rules, between the rules for the tables `local` and `main`. The
 /// kernel recognises a duplicate rule only if it has an explicit priority.
 const RULE_PRIORITY: u32 = 1000;
+
+/// Builds the message for `route` in the table of `mark`.
+fn build_route_message(mark: u32, route: &StaticRoute<u32>) -> RouteMessage {
+    message_with_table_id(static_route::build_route_message(route), mark)
+}
 
 fn build_fwmark_ip_rule(mark: u32, route: &StaticRoute<u32>) -> RoutingRule {
     RoutingRule {
@@ -28,8 +34,10 @@ fn build_fwmark_ip_rule(mark: u32, route: &StaticRoute<u32>) -> RoutingRule {
 /// of the same number, and its routes are listed only if an IP rule selects that table for the
 /// mark.
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, StaticRoute<u32>)>> {
+    // The mark and the IP family of each rule that selects the table with its mark's number.
     let rules = RoutingRule::list(netlink, |rule| {
-        (rule.mark == rule.table).then_some((rule.mark?, rule.ipv6))
+        let mark = rule.mark?;
+        (rule.table == Some(mark)).then_some((mark, rule.ipv6))
     })?;
     if rules.is_empty() {
         return Ok(Vec::new());
@@ -47,10 +55,7 @@ pub fn replace_route_and_add_rule(
     mark: u32,
     route: &StaticRoute<u32>,
 ) -> KernelResult<()> {
-    let request = RouteNetlinkMessage::NewRoute(message_with_table_id(
-        static_route::build_route_message(route),
-        mark,
-    ));
+    let request = RouteNetlinkMessage::NewRoute(build_route_message(mark, route));
     netlink.send_change(&request, NLM_F_CREATE | NLM_F_REPLACE)?;
 
     match build_fwmark_ip_rule(mark, route).add(netlink) {
@@ -66,10 +71,7 @@ pub fn delete_route_and_rule(
     route: &StaticRoute<u32>,
 ) -> KernelResult<bool> {
     let had_rule = build_fwmark_ip_rule(mark, route).delete(netlink)?;
-    let request = RouteNetlinkMessage::DelRoute(message_with_table_id(
-        static_route::build_route_message(route),
-        mark,
-    ));
+    let request = RouteNetlinkMessage::DelRoute(build_route_message(mark, route));
     let had_route = netlink.delete_object(&request)?;
     Ok(had_rule || had_route)
 }

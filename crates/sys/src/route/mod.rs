@@ -30,16 +30,8 @@ use netpipe_spec::{IfName, RouteSpec};
 
 pub(super) const MAIN_TABLE: u32 = RouteHeader::RT_TABLE_MAIN as u32;
 
-/// A route together with its interface's name. The name is needed because the interface's index may
-/// have changed by the time the route is restored.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RouteWithIfName {
-    pub dev: IfName,
-    /// The route itself. Its `link` index is looked up from `dev` when the route is added or
-    /// deleted.
-    #[serde(flatten)]
-    pub route: Route,
-}
+/// The value of `Route::link` while the output link is not known.
+const UNKNOWN_LINK: u32 = 0;
 
 /// A unicast route, normally in the main table, with the attributes needed to restore it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,10 +64,21 @@ pub struct Route {
     /// The length of the source prefix of a source-specific IPv6 route; otherwise 0.
     #[serde(skip_serializing_if = "is_zero", default)]
     pub source_prefix: u8,
-    /// The route's attributes whose type is in `PRESERVED_ATTRIBUTES`, each as its type and its
-    /// value in hexadecimal.
+    /// The route's *preserved* attributes: those of `PRESERVED_ATTRIBUTES`, each as its type and
+    /// its value in hexadecimal.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub kept: Vec<PreservedAttribute>,
+}
+
+/// A route together with its interface's name. The name is needed because the interface's index may
+/// have changed by the time the route is restored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RouteWithIfName {
+    pub dev: IfName,
+    /// The route itself. Its `link` index is looked up from `dev` when the route is added or
+    /// deleted.
+    #[serde(flatten)]
+    pub route: Route,
 }
 
 /// The route attributes that netpipe restores without interpreting them (RTA_* in
@@ -100,6 +103,7 @@ fn is_zero(number: &u8) -> bool {
 }
 
 impl Route {
+    /// Creates a static route. Without a `metric`, it gets the kernel's default.
     pub fn new(
         destination: IpNetwork,
         gateway: Option<IpAddr>,
@@ -149,7 +153,7 @@ impl Route {
         Some(Self {
             source,
             protocol: RouteProtocol::Kernel.into(),
-            ..Self::new(subnet, None, 0, metric)
+            ..Self::new(subnet, None, UNKNOWN_LINK, metric)
         })
     }
 
@@ -160,24 +164,22 @@ impl Route {
     /// Returns whether two routes agree in the settings of a `RouteSpec`: destination, gateway,
     /// metric, MTU and advertised MSS.
     pub fn is_same_as(&self, other: &Self) -> bool {
-        let key = |route: &Self| {
-            (
-                route.destination,
-                route.gateway,
-                route.metric,
-                route.format_mtu_and_advmss(),
-            )
-        };
-        key(self) == key(other)
+        self.destination == other.destination
+            && self.gateway == other.gateway
+            && self.metric == other.metric
+            && self.mtu() == other.mtu()
+            && self.rtax_metric_value(RTAX_ADVMSS) == other.rtax_metric_value(RTAX_ADVMSS)
     }
 
     pub fn is_default(&self) -> bool {
         self.destination.prefix() == 0
     }
 
-    fn rtax_metric_value(&self, kind: u16) -> Option<u32> {
-        let (_, metrics) = self.kept.iter().find(|(kind, _)| *kind == RTA_METRICS)?;
-        parse_u32(AttributeReader(&from_hex(metrics)?).find(kind)?)
+    /// Decodes one `RTAX_*` value from the preserved `RTA_METRICS` attribute.
+    fn rtax_metric_value(&self, rtax_kind: u16) -> Option<u32> {
+        let (_, hex) = self.kept.iter().find(|(kind, _)| *kind == RTA_METRICS)?;
+        let metrics = from_hex(hex)?;
+        parse_u32(AttributeReader(&metrics).find(rtax_kind)?)
     }
 
     pub(super) fn mtu(&self) -> Option<u32> {
@@ -199,7 +201,7 @@ impl Route {
 /// Converts a route specification, leaving the link index 0 because it is not known yet.
 impl From<RouteSpec> for Route {
     fn from(spec: RouteSpec) -> Self {
-        let mut route = Self::new(spec.destination, spec.via, 0, spec.metric);
+        let mut route = Self::new(spec.destination, spec.via, UNKNOWN_LINK, spec.metric);
 
         let mut metrics = AttributeWriter::default();
         for (kind, bytes) in [(RTAX_MTU, spec.mtu), (RTAX_ADVMSS, spec.advmss)] {
@@ -292,6 +294,16 @@ pub fn list_by_family(netlink: &mut NetlinkSocket, family: IpFamily) -> KernelRe
         .collect())
 }
 
+/// Adds a route to the main table. Fails with EEXIST if it already exists.
+pub fn add(netlink: &mut NetlinkSocket, route: &Route) -> KernelResult<()> {
+    netlink.create_object(&RouteNetlinkMessage::NewRoute(build_route_message(route)))
+}
+
+/// Deletes a route from the main table. Returns whether it existed.
+pub fn delete(netlink: &mut NetlinkSocket, route: &Route) -> KernelResult<bool> {
+    netlink.delete_object(&RouteNetlinkMessage::DelRoute(build_route_message(route)))
+}
+
 fn parse_main_table_route(reply: RouteNetlinkMessage) -> Option<Route> {
     let (table, route) = parse_route_message(reply)?;
     (table == MAIN_TABLE).then_some(route)
@@ -317,13 +329,16 @@ fn header_to_route(header: &RouteHeader) -> Option<Route> {
         AddressFamily::Inet6 => std::net::Ipv6Addr::UNSPECIFIED.into(),
         _ => return None,
     };
+    let any_destination = IpNetwork::new(unspecified, 0).ok()?;
     Some(Route {
+        // The kernel omits the metric's attribute if it is 0.
+        metric: 0,
         protocol: header.protocol.into(),
         scope: header.scope.into(),
         onlink: header.flags.contains(RouteFlags::Onlink),
         tos: header.tos,
         source_prefix: header.source_prefix_length,
-        ..Route::new(IpNetwork::new(unspecified, 0).ok()?, None, 0, Some(0))
+        ..Route::new(any_destination, None, UNKNOWN_LINK, None)
     })
 }
 
@@ -419,24 +434,23 @@ pub(super) fn message_with_table_id(mut message: RouteMessage, table: u32) -> Ro
     message
 }
 
-pub fn add(netlink: &mut NetlinkSocket, route: &Route) -> KernelResult<()> {
-    netlink.create_object(&RouteNetlinkMessage::NewRoute(build_route_message(route)))
-}
-
-pub fn delete(netlink: &mut NetlinkSocket, route: &Route) -> KernelResult<bool> {
-    netlink.delete_object(&RouteNetlinkMessage::DelRoute(build_route_message(route)))
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{Route, build_route_message};
+    use super::{RTA_METRICS, Route, build_route_message};
     use netlink_packet_route::route::RouteAttribute;
 
     #[test]
-    fn of_a_record_only_what_a_route_has_is_sent() {
+    fn only_well_formed_preserved_attributes_are_sent() {
         let mut route = Route::new("0.0.0.0/0".parse().unwrap(), None, 1, None);
         let base_attribute_count = build_route_message(&route).attributes.len();
-        for (kind, value) in [(8, "zz"), (8, "+f"), (8, "\u{e9}"), (4, "01000000")] {
+        // Three values that are not hexadecimal, and a type that is not preserved.
+        let invalid_attributes = [
+            (RTA_METRICS, "zz"),
+            (RTA_METRICS, "+f"),
+            (RTA_METRICS, "\u{e9}"),
+            (libc::RTA_OIF, "01000000"),
+        ];
+        for (kind, value) in invalid_attributes {
             route.kept = vec![(kind, value.into())];
             assert_eq!(
                 build_route_message(&route).attributes.len(),
@@ -445,7 +459,8 @@ mod tests {
             );
         }
 
-        route.kept = vec![(8, "0800020078050000".into())];
+        let mtu_1400 = "0800020078050000";
+        route.kept = vec![(RTA_METRICS, mtu_1400.into())];
         let text = serde_json::to_string(&route).unwrap();
         assert_eq!(serde_json::from_str::<Route>(&text).unwrap(), route);
         let attributes = build_route_message(&route).attributes;

@@ -61,19 +61,24 @@ pub fn list_routes_and_rules(
 
 /// Lists the IP rules whose only condition is a single source address.
 fn list_source_ip_rules(netlink: &mut NetlinkSocket) -> KernelResult<Vec<SourceRoutingRule>> {
-    RoutingRule::list(netlink, |mut rule| {
-        let source = rule.from?.ip();
-        let table = rule.table.unwrap_or(0);
-        rule.priority = None;
-        rule.protocol = None;
-        rule.table = Some(table);
-        let source_rule = SourceRoutingRule { source, table };
-        (rule == source_rule_to_generic_rule(source_rule)).then_some(source_rule)
-    })
+    RoutingRule::list(netlink, as_source_rule)
 }
 
-/// Lists all IP rules, except [netpipe's own rules](tenant_exit_rule) for routing a tenant's
-/// outbound traffic.
+/// Converts a rule whose only condition is a single source address. Returns `None` for any other.
+fn as_source_rule(mut rule: RoutingRule) -> Option<SourceRoutingRule> {
+    let source = rule.from?.ip();
+    let table = rule.table.unwrap_or(0);
+    let source_rule = SourceRoutingRule { source, table };
+
+    // Apart from the fields that are no conditions, the rule must equal one built from scratch.
+    rule.priority = None;
+    rule.protocol = None;
+    rule.table = Some(table);
+    (rule == source_rule_to_generic_rule(source_rule)).then_some(source_rule)
+}
+
+/// Lists all IP rules, except [netpipe's own rules](tenant_exit_rule) for routing the outbound
+/// traffic of a tenant, an isolated group of networks.
 pub fn list_rules_except_tenant_exits(
     netlink: &mut NetlinkSocket,
 ) -> KernelResult<Vec<RoutingRule>> {

@@ -31,6 +31,7 @@ pub fn list_routes_with_source(
     let source = RouteAttribute::PrefSource(source.into());
 
     let mut routes = Vec::new();
+    // A dump lists routes with the same key next to each other, so one remembered key is enough.
     let mut previous_key = None;
     for reply in netlink.dump(&RouteNetlinkMessage::GetRoute(request))? {
         let RouteNetlinkMessage::NewRoute(route) = reply else {
@@ -89,6 +90,7 @@ fn route_identity_key(route: &RouteMessage) -> (u8, Vec<RouteAttribute>) {
 /// accept, such as `linkdown`.
 fn build_restore_request(mut route: RouteMessage) -> RouteMessage {
     route.header.flags &= RouteFlags::Onlink;
+    // A route that never expires needs no lifetime.
     route.attributes.retain(
         |attribute| !matches!(attribute, RouteAttribute::CacheInfo(info) if info.expires == 0),
     );
@@ -98,7 +100,10 @@ fn build_restore_request(mut route: RouteMessage) -> RouteMessage {
             RouteAttribute::CacheInfo(info) => {
                 // The field is really signed: an expired route stays listed, with a negative time,
                 // until it is garbage-collected. Let such a route expire after one second.
-                let ticks = i32::try_from(info.expires).map_or(1, i32::unsigned_abs);
+                let ticks = match i32::try_from(info.expires) {
+                    Ok(_) => info.expires,
+                    Err(_) => TICKS_PER_SECOND,
+                };
                 *attribute = RouteAttribute::Expires(ticks.div_ceil(TICKS_PER_SECOND));
             }
             RouteAttribute::MultiPath(hops) => {

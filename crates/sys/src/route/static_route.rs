@@ -53,7 +53,8 @@ impl<L: fmt::Display> fmt::Display for StaticRoute<L> {
 /// Lists the main table's routes with protocol `static`. Routes added by the kernel, or by a plain
 /// `ip route add`, have other protocols.
 pub fn list_proto_static(netlink: &mut NetlinkSocket) -> KernelResult<Vec<StaticRoute<u32>>> {
-    list_on_link(netlink, None)
+    let any_link = None;
+    list_on_link(netlink, any_link)
 }
 
 /// Lists the main table's routes with protocol `static`, optionally only for one `link`.
@@ -115,6 +116,7 @@ fn parse_static_route(reply: RouteNetlinkMessage) -> Option<(u32, StaticRoute<u3
 pub(super) fn build_route_message(route: &StaticRoute<u32>) -> RouteMessage {
     let link = route.link.unwrap_or_default();
     let mut message = route::build_route_message(&Route::new(route.to, route.via, link, None));
+    // The builder makes only unicast routes, so convert its message for an `unreachable` route.
     if route.link.is_none() {
         message.header.kind = RouteType::Unreachable;
         message.header.scope = RouteScope::Universe;
@@ -151,7 +153,8 @@ pub fn delete(netlink: &mut NetlinkSocket, route: &StaticRoute<u32>) -> KernelRe
     netlink.delete_object(&RouteNetlinkMessage::DelRoute(build_route_message(route)))
 }
 
-/// Deletes the route to `to` that uses `link`, regardless of its gateway.
+/// Deletes the route to `to` that uses `link`, regardless of its gateway. Without a `link`, deletes
+/// the `unreachable` route.
 pub fn delete_by_dest_and_link(
     netlink: &mut NetlinkSocket,
     to: IpNetwork,

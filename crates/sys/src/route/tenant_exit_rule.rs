@@ -1,5 +1,6 @@
-//! The host's IP rules for tenants that have an exit (ip-rule(8)). An exit gives a tenant its own
-//! outbound address, or sends its outbound traffic through one interface, such as a VPN.
+//! The host's IP rules for tenants that have an exit (ip-rule(8)). A *tenant* is an isolated group
+//! of networks with its own router. An *exit* gives a tenant its own outbound address, or sends its
+//! outbound traffic through one interface, such as a VPN.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -16,13 +17,14 @@ pub const EXIT_FWMARK: u32 = 0x1000;
 /// linux/rtnetlink.h assigns this number to no other program.
 pub(super) const NETPIPE_RTPROT: u8 = b'n';
 
+/// A rule of one of two kinds. An *outbound* rule sends the tenant's marked packets to its own
+/// table. A *return* rule routes packets to the tenant by the main table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TenantExitRule {
     pub priority: u32,
     /// The tenant's address, as the host sees it.
     pub address: IpAddr,
-    /// The routing table for marked packets from `address`. If `None`, the rule instead selects the
-    /// main table for packets to `address`.
+    /// The routing table of an outbound rule, or `None` for a return rule.
     pub table: Option<u32>,
 }
 
@@ -44,6 +46,23 @@ impl fmt::Display for TenantExitRule {
 }
 
 impl TenantExitRule {
+    /// Returns `None` for another program's rule.
+    fn from_routing_rule(rule: &RoutingRule) -> Option<Self> {
+        if rule.protocol != Some(NETPIPE_RTPROT) {
+            return None;
+        }
+
+        // An outbound rule has only `from`, and a return rule only `to`.
+        let address = rule.from.or(rule.to)?.ip();
+        let table = rule.table.unwrap_or(0);
+        let is_outbound = table != MAIN_TABLE;
+        Some(Self {
+            priority: rule.priority.unwrap_or(0),
+            address,
+            table: is_outbound.then_some(table),
+        })
+    }
+
     fn to_routing_rule(self) -> RoutingRule {
         let rule = RoutingRule {
             ipv6: self.address.is_ipv6(),
@@ -69,20 +88,14 @@ impl TenantExitRule {
 }
 
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<TenantExitRule>> {
-    RoutingRule::list(netlink, |rule| {
-        let table = rule.table.unwrap_or(0);
-        (rule.protocol == Some(NETPIPE_RTPROT)).then_some(TenantExitRule {
-            priority: rule.priority.unwrap_or(0),
-            address: rule.from.or(rule.to)?.ip(),
-            table: (table != MAIN_TABLE).then_some(table),
-        })
-    })
+    RoutingRule::list(netlink, |rule| TenantExitRule::from_routing_rule(&rule))
 }
 
 pub fn add(netlink: &mut NetlinkSocket, rule: TenantExitRule) -> KernelResult<()> {
     rule.to_routing_rule().add(netlink)
 }
 
+/// Deletes a rule. Returns whether it existed.
 pub fn delete(netlink: &mut NetlinkSocket, rule: TenantExitRule) -> KernelResult<bool> {
     rule.to_routing_rule().delete(netlink)
 }

@@ -15,6 +15,9 @@ use crate::firewall::accept_rule::IpFamily;
 use crate::firewall::uapi::*;
 use crate::netlink::attribute::{AttributeWriter, ip_to_bytes};
 
+/// The index of the register that comparisons read.
+const FIRST_REGISTER: u32 = 0;
+
 const CT_STATE_UNTRACKED: u32 = 1 << 6;
 
 /// The direction of a tracked connection's packets from client to server.
@@ -57,28 +60,28 @@ impl ConntrackExpr {
             Self::Answered => emit_ct_bits_match(attrs, NFT_CT_STATE, CT_STATE_ESTABLISHED),
             Self::Untracked => emit_ct_bits_match(attrs, NFT_CT_STATE, CT_STATE_UNTRACKED),
             Self::SentBy(side) => {
-                emit_ct_load(attrs, NFT_CT_DIRECTION, None, 0);
+                emit_undirected_ct_load(attrs, NFT_CT_DIRECTION);
                 emit_cmp(attrs, NFT_CMP_EQ, &[side_to_ct_direction(side)]);
             }
             Self::Within(side, subnet) => emit_ct_subnet_match(attrs, side, NFT_CMP_EQ, subnet),
             Self::Outside(side, subnet) => emit_ct_subnet_match(attrs, side, NFT_CMP_NEQ, subnet),
             Self::Ports(side, first, last) if first == last => {
-                emit_ct_port_load(attrs, side, 0);
+                emit_ct_port_load(attrs, side, FIRST_REGISTER);
                 emit_cmp(attrs, NFT_CMP_EQ, &first.to_be_bytes());
             }
             Self::Ports(side, first, last) => {
                 for (operation, bound) in [(NFT_CMP_GTE, first), (NFT_CMP_LTE, last)] {
-                    emit_ct_port_load(attrs, side, 0);
+                    emit_ct_port_load(attrs, side, FIRST_REGISTER);
                     emit_cmp(attrs, operation, &bound.to_be_bytes());
                 }
             }
             Self::HasMark(mark) => {
-                emit_ct_load(attrs, NFT_CT_MARK, None, 0);
+                emit_undirected_ct_load(attrs, NFT_CT_MARK);
                 emit_cmp(attrs, NFT_CMP_EQ, &mark.to_ne_bytes());
             }
             Self::HasBits(bits) => emit_ct_bits_match(attrs, NFT_CT_MARK, bits),
             Self::AddBits(bits) => {
-                emit_ct_load(attrs, NFT_CT_MARK, None, 0);
+                emit_undirected_ct_load(attrs, NFT_CT_MARK);
                 emit_bitwise_or(attrs, bits);
                 emit_ct_mark_store(attrs);
             }
@@ -104,6 +107,12 @@ fn emit_ct_mark_store(attrs: &mut AttributeWriter) {
         data.put_be32(NFTA_CT_KEY, NFT_CT_MARK);
         data.put_be32(NFTA_CT_SREG, NFT_REG32_00);
     });
+}
+
+/// Loads a conntrack value that is stored once per connection into the first register.
+fn emit_undirected_ct_load(attrs: &mut AttributeWriter, key: u32) {
+    let direction = None;
+    emit_ct_load(attrs, key, direction, FIRST_REGISTER);
 }
 
 /// Loads the conntrack value `key` into the 32-bit register with index `register`.
@@ -139,7 +148,7 @@ pub(super) fn emit_original_daddr_load(attrs: &mut AttributeWriter, family: IpFa
         IpFamily::V4 => NFT_CT_DST_IP,
         IpFamily::V6 => NFT_CT_DST_IP6,
     };
-    emit_ct_load(attrs, key, Some(IP_CT_DIR_ORIGINAL), 0);
+    emit_ct_load(attrs, key, Some(IP_CT_DIR_ORIGINAL), FIRST_REGISTER);
 }
 
 pub(super) fn emit_ct_port_load(attrs: &mut AttributeWriter, side: PacketSide, register: u32) {
@@ -157,9 +166,10 @@ fn emit_ct_subnet_match(
     operation: u32,
     subnet: IpNetwork,
 ) {
-    emit_ct_address_load(attrs, IpFamily::from_ip(subnet.ip()), side, 0);
+    emit_ct_address_load(attrs, IpFamily::from_ip(subnet.ip()), side, FIRST_REGISTER);
     let mask = ip_to_bytes(subnet.mask());
-    if mask.last() != Some(&u8::MAX) {
+    let is_single_address = mask.last() == Some(&u8::MAX);
+    if !is_single_address {
         emit_bitwise_and(attrs, &mask);
     }
     emit_cmp(attrs, operation, &ip_to_bytes(subnet.network()));

@@ -1,9 +1,11 @@
 //! Writes the netlink attributes for individual nf_tables loads, comparisons and statements. The
-//! `encode` module combines them into rules.
+//! `encode` module combines them into rules. The functions come in this order: primitives, loads,
+//! matches, sets and limits, rewrites, and verdicts.
 //!
-//! A rule loads packet fields into registers, and then tests or uses them. A `register` parameter
-//! counts 32-bit registers from the first one, except in `emit_bitwise`, which takes the kernel's
-//! own register number. Functions without that parameter use the first register.
+//! A rule loads packet fields into 32-bit registers, and then tests or uses them. A `RegisterIndex`
+//! counts them from `FIRST_REGISTER`, which functions without such a parameter use. The kernel has
+//! two numbers for the first register, `NFT_REG32_00` and the older `NFT_REG_1`. A parameter with
+//! such a number is a `KernelRegister`.
 //!
 //! Source: linux/netfilter/nf_tables.h.
 
@@ -18,8 +20,19 @@ use crate::firewall::set::{NftDataType, NftVerdict};
 use crate::firewall::uapi::*;
 use crate::netlink::attribute::{AttributeWriter, ip_to_bytes};
 
+/// A 32-bit register, counted from `FIRST_REGISTER`.
+type RegisterIndex = u32;
+
+/// The kernel's own number of a register, such as `NFT_REG32_00` or `NFT_REG_VERDICT`.
+type KernelRegister = u32;
+
+pub(super) const FIRST_REGISTER: RegisterIndex = 0;
+
 /// The TCP option kind for the maximum segment size (RFC 9293 section 3.2).
 const TCPOPT_MAXSEG: u8 = 2;
+/// The offset of the size in that option, after its kind and length.
+const MSS_OFFSET: u32 = 2;
+const MSS_BYTES: u32 = 2;
 
 /// The offset of the sender's MAC in an Ethernet ARP packet (RFC 826).
 pub(super) const ARP_SENDER_MAC_OFFSET: u32 = 8;
@@ -31,15 +44,119 @@ const TCP_CHECKSUM_OFFSET: u32 = 16;
 const UDP_CHECKSUM_OFFSET: u32 = 6;
 
 const PORT_BYTES: u32 = 2;
-const MAC_BYTES: u32 = 6;
+pub(super) const MAC_BYTES: u32 = 6;
+const IPV4_BYTES: u32 = 4;
+const TTL_BYTES: u32 = 1;
+const REGISTER_BYTES: u32 = 4;
 
+/// Writes one expression of the type `name`, whose attributes `data` writes.
+pub(in crate::firewall) fn emit_named_expr_element(
+    attrs: &mut AttributeWriter,
+    name: &str,
+    data: impl FnOnce(&mut AttributeWriter),
+) {
+    attrs.put_nested(NFTA_LIST_ELEM, |element| {
+        element.put_str(NFTA_EXPR_NAME, name);
+        element.put_nested(NFTA_EXPR_DATA, data);
+    });
+}
+
+/// Ends the rule unless the loaded value compares to `bytes` as `operation` (`NFT_CMP_*`) says.
+pub(in crate::firewall) fn emit_cmp(attrs: &mut AttributeWriter, operation: u32, bytes: &[u8]) {
+    emit_named_expr_element(attrs, "cmp", |data| {
+        data.put_be32(NFTA_CMP_SREG, NFT_REG32_00);
+        data.put_be32(NFTA_CMP_OP, operation);
+        data.put_nested(NFTA_CMP_DATA, |value| value.put(NFTA_DATA_VALUE, bytes));
+    });
+}
+
+/// Loads constant `bytes`.
+pub(super) fn emit_immediate(attrs: &mut AttributeWriter, bytes: &[u8]) {
+    emit_immediate_to_register(attrs, FIRST_REGISTER, bytes);
+}
+
+pub(super) fn emit_immediate_to_register(
+    attrs: &mut AttributeWriter,
+    register: RegisterIndex,
+    bytes: &[u8],
+) {
+    emit_named_expr_element(attrs, "immediate", |data| {
+        data.put_be32(NFTA_IMMEDIATE_DREG, NFT_REG32_00 + register);
+        data.put_nested(NFTA_IMMEDIATE_DATA, |value| {
+            value.put(NFTA_DATA_VALUE, bytes);
+        });
+    });
+}
+
+/// Replaces the value in `register` with `(value & mask) ^ xor`.
+fn emit_bitwise(attrs: &mut AttributeWriter, register: KernelRegister, mask: &[u8], xor: &[u8]) {
+    emit_named_expr_element(attrs, "bitwise", |data| {
+        data.put_be32(NFTA_BITWISE_SREG, register);
+        data.put_be32(NFTA_BITWISE_DREG, register);
+        data.put_be32(NFTA_BITWISE_LEN, mask.len() as u32);
+        data.put_nested(NFTA_BITWISE_MASK, |value| value.put(NFTA_DATA_VALUE, mask));
+        data.put_nested(NFTA_BITWISE_XOR, |value| {
+            value.put(NFTA_DATA_VALUE, xor);
+        });
+    });
+}
+
+/// Applies `mask` to the value in the first register.
+pub(super) fn emit_bitwise_and(attrs: &mut AttributeWriter, mask: &[u8]) {
+    emit_bitwise(attrs, NFT_REG_1, mask, &vec![0; mask.len()]);
+}
+
+/// Sets `bits` in the value in the first register.
+pub(super) fn emit_bitwise_or(attrs: &mut AttributeWriter, bits: u32) {
+    emit_bitwise(
+        attrs,
+        NFT_REG_1,
+        &(!bits).to_ne_bytes(),
+        &bits.to_ne_bytes(),
+    );
+}
+
+fn put_payload_base_offset_len(attrs: &mut AttributeWriter, base: u32, offset: u32, length: u32) {
+    attrs.put_be32(NFTA_PAYLOAD_BASE, base);
+    attrs.put_be32(NFTA_PAYLOAD_OFFSET, offset);
+    attrs.put_be32(NFTA_PAYLOAD_LEN, length);
+}
+
+/// Loads the packet's meta field `key`, an `NFT_META_*` constant.
+pub(super) fn emit_meta_load(attrs: &mut AttributeWriter, key: u32, register: RegisterIndex) {
+    emit_named_expr_element(attrs, "meta", |data| {
+        data.put_be32(NFTA_META_DREG, NFT_REG32_00 + register);
+        data.put_be32(NFTA_META_KEY, key);
+    });
+}
+
+pub(super) fn emit_payload_load(attrs: &mut AttributeWriter, base: u32, offset: u32, length: u32) {
+    emit_named_expr_element(attrs, "payload", |data| {
+        data.put_be32(NFTA_PAYLOAD_DREG, NFT_REG32_00);
+        put_payload_base_offset_len(data, base, offset, length);
+    });
+}
+
+pub(super) fn emit_transport_header_load(
+    attrs: &mut AttributeWriter,
+    offset: u32,
+    length: u32,
+    register: RegisterIndex,
+) {
+    emit_named_expr_element(attrs, "payload", |data| {
+        data.put_be32(NFTA_PAYLOAD_DREG, NFT_REG32_00 + register);
+        put_payload_base_offset_len(data, NFT_PAYLOAD_TRANSPORT_HEADER, offset, length);
+    });
+}
+
+/// Loads the source or destination address. The rule must already be restricted to `family`.
 pub(super) fn emit_address_load(
     attrs: &mut AttributeWriter,
     family: IpFamily,
     side: PacketSide,
-    register: u32,
+    register: RegisterIndex,
 ) {
-    let length = 4 * NftDataType::Address(family).register_count();
+    let length = REGISTER_BYTES * NftDataType::Address(family).register_count();
     emit_named_expr_element(attrs, "payload", |data| {
         data.put_be32(NFTA_PAYLOAD_DREG, NFT_REG32_00 + register);
         put_payload_base_offset_len(
@@ -51,16 +168,54 @@ pub(super) fn emit_address_load(
     });
 }
 
-pub(super) fn emit_icmp_reject(attrs: &mut AttributeWriter, code: u8) {
-    emit_named_expr_element(attrs, "reject", |data| {
-        data.put_be32(NFTA_REJECT_TYPE, NFT_REJECT_ICMPX_UNREACH);
-        data.put(NFTA_REJECT_ICMP_CODE, &[code]);
+fn emit_source_mac_load(attrs: &mut AttributeWriter, register: RegisterIndex) {
+    let offset = super::fwmark::SOURCE_MAC_OFFSET;
+    emit_named_expr_element(attrs, "payload", |data| {
+        data.put_be32(NFTA_PAYLOAD_DREG, NFT_REG32_00 + register);
+        put_payload_base_offset_len(data, NFT_PAYLOAD_LL_HEADER, offset, MAC_BYTES);
+    });
+}
+
+fn emit_next_hop_load(attrs: &mut AttributeWriter, family: IpFamily, register: RegisterIndex) {
+    let key = match family {
+        IpFamily::V4 => NFT_RT_NEXTHOP4,
+        IpFamily::V6 => NFT_RT_NEXTHOP6,
+    };
+    emit_named_expr_element(attrs, "rt", |data| {
+        data.put_be32(NFTA_RT_DREG, NFT_REG32_00 + register);
+        data.put_be32(NFTA_RT_KEY, key);
+    });
+}
+
+/// Loads the name of the input (`Source`) or output link.
+pub(in crate::firewall) fn emit_ifname_load(
+    attrs: &mut AttributeWriter,
+    side: PacketSide,
+    register: RegisterIndex,
+) {
+    let key = match side {
+        PacketSide::Source => NFT_META_IIFNAME,
+        PacketSide::Destination => NFT_META_OIFNAME,
+    };
+    emit_meta_load(attrs, key, register);
+}
+
+/// Loads a random or incrementing number below `modulus`. `kind` is an `NFT_NG_*` constant.
+fn emit_numgen(attrs: &mut AttributeWriter, kind: u32, modulus: u32, register: RegisterIndex) {
+    emit_named_expr_element(attrs, "numgen", |data| {
+        data.put_be32(NFTA_NG_DREG, NFT_REG32_00 + register);
+        data.put_be32(NFTA_NG_MODULUS, modulus);
+        data.put_be32(NFTA_NG_TYPE, kind);
     });
 }
 
 /// Loads a constant into a register. nft has no syntax for a constant in a set key, so this loads
 /// the packet's mark and overwrites all its bits.
-fn emit_constant_load_via_bitwise(attrs: &mut AttributeWriter, number: u32, register: u32) {
+fn emit_constant_load_via_bitwise(
+    attrs: &mut AttributeWriter,
+    number: u32,
+    register: RegisterIndex,
+) {
     emit_meta_load(attrs, NFT_META_MARK, register);
     emit_bitwise(
         attrs,
@@ -74,11 +229,11 @@ fn emit_constant_load_via_bitwise(attrs: &mut AttributeWriter, number: u32, regi
 /// to packets that arrived over Ethernet.
 pub(super) fn emit_set_key_load(attrs: &mut AttributeWriter, key: &[SetKeyField]) {
     if key.contains(&SetKeyField::SenderMac) {
-        emit_meta_load(attrs, NFT_META_IIFTYPE, 0);
+        emit_meta_load(attrs, NFT_META_IIFTYPE, FIRST_REGISTER);
         emit_cmp(attrs, NFT_CMP_EQ, &libc::ARPHRD_ETHER.to_ne_bytes());
     }
 
-    let mut register = 0;
+    let mut register = FIRST_REGISTER;
     for field in key {
         match *field {
             SetKeyField::SenderMac => emit_source_mac_load(attrs, register),
@@ -103,62 +258,52 @@ pub(super) fn emit_set_key_load(attrs: &mut AttributeWriter, key: &[SetKeyField]
     }
 }
 
-fn emit_source_mac_load(attrs: &mut AttributeWriter, register: u32) {
-    let offset = super::fwmark::SOURCE_MAC_OFFSET;
-    emit_named_expr_element(attrs, "payload", |data| {
-        data.put_be32(NFTA_PAYLOAD_DREG, NFT_REG32_00 + register);
-        put_payload_base_offset_len(data, NFT_PAYLOAD_LL_HEADER, offset, MAC_BYTES);
-    });
+pub(super) fn emit_meta_byte_match(attrs: &mut AttributeWriter, key: u32, value: u8) {
+    emit_meta_load(attrs, key, FIRST_REGISTER);
+    emit_cmp(attrs, NFT_CMP_EQ, &[value]);
 }
 
-fn emit_next_hop_load(attrs: &mut AttributeWriter, family: IpFamily, register: u32) {
-    let key = match family {
-        IpFamily::V4 => NFT_RT_NEXTHOP4,
-        IpFamily::V6 => NFT_RT_NEXTHOP6,
-    };
-    emit_named_expr_element(attrs, "rt", |data| {
-        data.put_be32(NFTA_RT_DREG, NFT_REG32_00 + register);
-        data.put_be32(NFTA_RT_KEY, key);
-    });
-}
-
-/// Looks up `key` in a set or map. For a map, the value is stored in `result`, which is the
-/// kernel's own register number, such as `NFT_REG_VERDICT`.
-pub(super) fn emit_set_lookup(
+/// Matches `bytes` at `offset` of the header `base`, an `NFT_PAYLOAD_*_HEADER` constant.
+pub(super) fn emit_payload_match(
     attrs: &mut AttributeWriter,
-    set: &str,
-    key: &[SetKeyField],
-    result: Option<u32>,
+    base: u32,
+    offset: u32,
+    bytes: &[u8],
 ) {
-    emit_set_key_load(attrs, key);
-    emit_named_expr_element(attrs, "lookup", |data| {
-        data.put_str(NFTA_LOOKUP_SET, set);
-        data.put_be32(NFTA_LOOKUP_SREG, NFT_REG32_00);
-        if let Some(result) = result {
-            data.put_be32(NFTA_LOOKUP_DREG, result);
-        }
-    });
+    emit_payload_load(attrs, base, offset, bytes.len() as u32);
+    emit_cmp(attrs, NFT_CMP_EQ, bytes);
 }
 
-pub(in crate::firewall) fn emit_ifname_load(
+pub(super) fn emit_transport_header_match(attrs: &mut AttributeWriter, offset: u32, bytes: &[u8]) {
+    emit_transport_header_load(attrs, offset, bytes.len() as u32, FIRST_REGISTER);
+    emit_cmp(attrs, NFT_CMP_EQ, bytes);
+}
+
+/// Matches the source or destination address against `subnet`. The rule must already be restricted
+/// to the subnet's family.
+pub(in crate::firewall) fn emit_subnet_match(
     attrs: &mut AttributeWriter,
     side: PacketSide,
-    register: u32,
+    subnet: IpNetwork,
 ) {
-    let key = match side {
-        PacketSide::Source => NFT_META_IIFNAME,
-        PacketSide::Destination => NFT_META_OIFNAME,
-    };
-    emit_meta_load(attrs, key, register);
+    emit_address_load(attrs, IpFamily::from_ip(subnet.ip()), side, FIRST_REGISTER);
+    let mask = ip_to_bytes(subnet.mask());
+    let is_single_address = mask.last() == Some(&u8::MAX);
+    if !is_single_address {
+        emit_bitwise_and(attrs, &mask);
+    }
+    emit_cmp(attrs, NFT_CMP_EQ, &ip_to_bytes(subnet.network()));
 }
 
+/// Compares a link's name with `name`, which may end in `*`. `operation` is an `NFT_CMP_*`
+/// constant.
 pub(super) fn emit_ifname_match(
     attrs: &mut AttributeWriter,
     side: PacketSide,
     operation: u32,
     name: &str,
 ) {
-    emit_ifname_load(attrs, side, 0);
+    emit_ifname_load(attrs, side, FIRST_REGISTER);
     emit_cmp(attrs, operation, &ifname_pattern_to_bytes(name));
 }
 
@@ -204,10 +349,160 @@ pub(super) fn emit_ttl_range_match(
             attrs,
             NFT_PAYLOAD_NETWORK_HEADER,
             ttl_header_offset(family),
-            1,
+            TTL_BYTES,
         );
         emit_cmp(attrs, operation, &[bound]);
     }
+}
+
+pub(super) fn emit_arp_sender_match(attrs: &mut AttributeWriter, ip: Ipv4Addr, prefix: u8) {
+    emit_payload_load(
+        attrs,
+        NFT_PAYLOAD_NETWORK_HEADER,
+        ARP_SENDER_IP_OFFSET,
+        IPV4_BYTES,
+    );
+    // A /32 has no host bits, and a shift by 32 would overflow.
+    let host_bits = u32::MAX.checked_shr(prefix.into()).unwrap_or(0);
+    let mask = !host_bits;
+    emit_bitwise_and(attrs, &mask.to_be_bytes());
+    emit_cmp(attrs, NFT_CMP_EQ, &(ip.to_bits() & mask).to_be_bytes());
+}
+
+/// Matches if any of `bits` is set in the conntrack field `key`, such as the state or status.
+pub(super) fn emit_ct_bits_match(attrs: &mut AttributeWriter, key: u32, bits: u32) {
+    emit_named_expr_element(attrs, "ct", |data| {
+        data.put_be32(NFTA_CT_DREG, NFT_REG32_00);
+        data.put_be32(NFTA_CT_KEY, key);
+    });
+    emit_bitwise_and(attrs, &bits.to_ne_bytes());
+    emit_cmp(attrs, NFT_CMP_NEQ, &[0; 4]);
+}
+
+/// Looks the packet up in the routing table, and matches if the property `result` equals `value`.
+/// `flags` select the packet's fields for the lookup.
+pub(super) fn emit_fib_match(attrs: &mut AttributeWriter, result: u32, flags: u32, value: u32) {
+    emit_named_expr_element(attrs, "fib", |data| {
+        data.put_be32(NFTA_FIB_DREG, NFT_REG32_00);
+        data.put_be32(NFTA_FIB_RESULT, result);
+        data.put_be32(NFTA_FIB_FLAGS, flags);
+    });
+    emit_cmp(attrs, NFT_CMP_EQ, &value.to_ne_bytes());
+}
+
+/// Matches the next header field, which is the first byte of an IPv6 fragment header.
+pub(super) fn emit_fragment_nexthdr_match(attrs: &mut AttributeWriter, next_header: u8) {
+    emit_named_expr_element(attrs, "exthdr", |data| {
+        data.put(NFTA_EXTHDR_TYPE, &[libc::IPPROTO_FRAGMENT as u8]);
+        data.put_be32(NFTA_EXTHDR_OFFSET, 0);
+        data.put_be32(NFTA_EXTHDR_LEN, 1);
+        data.put_be32(NFTA_EXTHDR_DREG, NFT_REG_1);
+    });
+    emit_cmp(attrs, NFT_CMP_EQ, &[next_header]);
+}
+
+/// Looks up `key` in a set or map. For a map, the value is stored in the register `result`.
+pub(super) fn emit_set_lookup(
+    attrs: &mut AttributeWriter,
+    set: &str,
+    key: &[SetKeyField],
+    result: Option<KernelRegister>,
+) {
+    emit_set_key_load(attrs, key);
+    emit_named_expr_element(attrs, "lookup", |data| {
+        data.put_str(NFTA_LOOKUP_SET, set);
+        data.put_be32(NFTA_LOOKUP_SREG, NFT_REG32_00);
+        if let Some(result) = result {
+            data.put_be32(NFTA_LOOKUP_DREG, result);
+        }
+    });
+}
+
+/// Matches if the set does not contain the key that has just been loaded.
+pub(super) fn emit_inverted_set_lookup(attrs: &mut AttributeWriter, set: &str) {
+    emit_named_expr_element(attrs, "lookup", |data| {
+        data.put_str(NFTA_LOOKUP_SET, set);
+        data.put_be32(NFTA_LOOKUP_SREG, NFT_REG32_00);
+        data.put_be32(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV);
+    });
+}
+
+/// Adds the loaded key to the set, or refreshes its timeout. `write_element_expression` may add a
+/// per-element expression, such as a counter.
+pub(super) fn emit_dynset_update(
+    attrs: &mut AttributeWriter,
+    set: &str,
+    seconds: u32,
+    write_element_expression: impl FnOnce(&mut AttributeWriter),
+) {
+    emit_named_expr_element(attrs, "dynset", |data| {
+        data.put_str(NFTA_DYNSET_SET_NAME, set);
+        data.put_be32(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE);
+        data.put_be32(NFTA_DYNSET_SREG_KEY, NFT_REG32_00);
+        let milliseconds = 1000 * u64::from(seconds);
+        data.put(NFTA_DYNSET_TIMEOUT, &milliseconds.to_be_bytes());
+        write_element_expression(data);
+    });
+}
+
+/// Adds the connection to its group in `set`, and matches if the group then has more than
+/// `max_connections`.
+pub(super) fn emit_connlimit(
+    attrs: &mut AttributeWriter,
+    set: &str,
+    group: ConnlimitGrouping,
+    max_connections: u32,
+) {
+    match group {
+        ConnlimitGrouping::Client(family) => {
+            NftExpr::IsFamily(family).encode(attrs);
+            emit_address_load(attrs, family, PacketSide::Source, FIRST_REGISTER);
+        }
+        ConnlimitGrouping::RoundRobin(groups) => {
+            emit_numgen(attrs, NFT_NG_INCREMENTAL, groups, FIRST_REGISTER);
+        }
+    }
+
+    emit_named_expr_element(attrs, "dynset", |data| {
+        data.put_str(NFTA_DYNSET_SET_NAME, set);
+        data.put_be32(NFTA_DYNSET_OP, NFT_DYNSET_OP_ADD);
+        data.put_be32(NFTA_DYNSET_SREG_KEY, NFT_REG32_00);
+        data.put_nested(NFTA_DYNSET_EXPR, |inner| {
+            inner.put_str(NFTA_EXPR_NAME, "connlimit");
+            inner.put_nested(NFTA_EXPR_DATA, |limit| {
+                limit.put_be32(NFTA_CONNLIMIT_COUNT, max_connections);
+                limit.put_be32(NFTA_CONNLIMIT_FLAGS, NFT_CONNLIMIT_F_INV);
+            });
+        });
+    });
+}
+
+pub(super) fn emit_over_rate_limit_match(attrs: &mut AttributeWriter, per_minute: u32, burst: u32) {
+    emit_named_expr_element(attrs, "limit", |data| {
+        put_rate_limit_attributes(data, per_minute, burst);
+    });
+}
+
+pub(super) fn put_rate_limit_attributes(attrs: &mut AttributeWriter, per_minute: u32, burst: u32) {
+    const SECONDS_PER_MINUTE: u64 = 60;
+
+    attrs.put(NFTA_LIMIT_RATE, &u64::from(per_minute).to_be_bytes());
+    attrs.put(NFTA_LIMIT_UNIT, &SECONDS_PER_MINUTE.to_be_bytes());
+    attrs.put_be32(NFTA_LIMIT_BURST, burst);
+    attrs.put_be32(NFTA_LIMIT_FLAGS, NFT_LIMIT_F_INV);
+}
+
+pub(super) fn emit_meta_set_to_constant(attrs: &mut AttributeWriter, key: u32, bytes: &[u8]) {
+    emit_immediate(attrs, bytes);
+    emit_meta_set_from_register(attrs, key);
+}
+
+/// Sets the packet's meta field `key` to the value in the first register.
+pub(super) fn emit_meta_set_from_register(attrs: &mut AttributeWriter, key: u32) {
+    emit_named_expr_element(attrs, "meta", |data| {
+        data.put_be32(NFTA_META_KEY, key);
+        data.put_be32(NFTA_META_SREG, NFT_REG32_00);
+    });
 }
 
 pub(super) fn emit_ttl_rewrite(attrs: &mut AttributeWriter, family: IpFamily, hops: u8) {
@@ -233,159 +528,6 @@ pub(super) fn emit_network_header_rewrite(
             data.put_be32(NFTA_PAYLOAD_CSUM_OFFSET, checksum_offset);
         }
     });
-}
-
-pub(super) fn emit_payload_match(
-    attrs: &mut AttributeWriter,
-    base: u32,
-    offset: u32,
-    bytes: &[u8],
-) {
-    emit_payload_load(attrs, base, offset, bytes.len() as u32);
-    emit_cmp(attrs, NFT_CMP_EQ, bytes);
-}
-
-pub(super) fn emit_arp_sender_match(attrs: &mut AttributeWriter, ip: Ipv4Addr, prefix: u8) {
-    emit_payload_load(attrs, NFT_PAYLOAD_NETWORK_HEADER, ARP_SENDER_IP_OFFSET, 4);
-    let mask = !u32::MAX.checked_shr(prefix.into()).unwrap_or(0);
-    emit_bitwise_and(attrs, &mask.to_be_bytes());
-    emit_cmp(attrs, NFT_CMP_EQ, &(ip.to_bits() & mask).to_be_bytes());
-}
-
-fn emit_numgen(attrs: &mut AttributeWriter, kind: u32, modulus: u32, register: u32) {
-    emit_named_expr_element(attrs, "numgen", |data| {
-        data.put_be32(NFTA_NG_DREG, NFT_REG32_00 + register);
-        data.put_be32(NFTA_NG_MODULUS, modulus);
-        data.put_be32(NFTA_NG_TYPE, kind);
-    });
-}
-
-/// Adds the connection to its group in `set`, and matches if the group then has more than
-/// `max_connections`.
-pub(super) fn emit_connlimit(
-    attrs: &mut AttributeWriter,
-    set: &str,
-    group: ConnlimitGrouping,
-    max_connections: u32,
-) {
-    match group {
-        ConnlimitGrouping::Client(family) => {
-            NftExpr::IsFamily(family).encode(attrs);
-            emit_address_load(attrs, family, PacketSide::Source, 0);
-        }
-        ConnlimitGrouping::RoundRobin(groups) => emit_numgen(attrs, NFT_NG_INCREMENTAL, groups, 0),
-    }
-
-    emit_named_expr_element(attrs, "dynset", |data| {
-        data.put_str(NFTA_DYNSET_SET_NAME, set);
-        data.put_be32(NFTA_DYNSET_OP, NFT_DYNSET_OP_ADD);
-        data.put_be32(NFTA_DYNSET_SREG_KEY, NFT_REG32_00);
-        data.put_nested(NFTA_DYNSET_EXPR, |inner| {
-            inner.put_str(NFTA_EXPR_NAME, "connlimit");
-            inner.put_nested(NFTA_EXPR_DATA, |limit| {
-                limit.put_be32(NFTA_CONNLIMIT_COUNT, max_connections);
-                limit.put_be32(NFTA_CONNLIMIT_FLAGS, NFT_CONNLIMIT_F_INV);
-            });
-        });
-    });
-}
-
-/// Matches if the set does not contain the key that has just been loaded.
-pub(super) fn emit_inverted_set_lookup(attrs: &mut AttributeWriter, set: &str) {
-    emit_named_expr_element(attrs, "lookup", |data| {
-        data.put_str(NFTA_LOOKUP_SET, set);
-        data.put_be32(NFTA_LOOKUP_SREG, NFT_REG32_00);
-        data.put_be32(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV);
-    });
-}
-
-/// Adds the loaded key to the set, or refreshes its timeout. `write_element_expression` may add a
-/// per-element expression, such as a counter.
-pub(super) fn emit_dynset_update(
-    attrs: &mut AttributeWriter,
-    set: &str,
-    seconds: u32,
-    write_element_expression: impl FnOnce(&mut AttributeWriter),
-) {
-    emit_named_expr_element(attrs, "dynset", |data| {
-        data.put_str(NFTA_DYNSET_SET_NAME, set);
-        data.put_be32(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE);
-        data.put_be32(NFTA_DYNSET_SREG_KEY, NFT_REG32_00);
-        data.put(
-            NFTA_DYNSET_TIMEOUT,
-            &(1000 * u64::from(seconds)).to_be_bytes(),
-        );
-        write_element_expression(data);
-    });
-}
-
-pub(super) fn emit_over_rate_limit_match(attrs: &mut AttributeWriter, per_minute: u32, burst: u32) {
-    emit_named_expr_element(attrs, "limit", |data| {
-        put_rate_limit_attributes(data, per_minute, burst);
-    });
-}
-
-pub(super) fn put_rate_limit_attributes(attrs: &mut AttributeWriter, per_minute: u32, burst: u32) {
-    attrs.put(NFTA_LIMIT_RATE, &u64::from(per_minute).to_be_bytes());
-    attrs.put(NFTA_LIMIT_UNIT, &60_u64.to_be_bytes());
-    attrs.put_be32(NFTA_LIMIT_BURST, burst);
-    attrs.put_be32(NFTA_LIMIT_FLAGS, NFT_LIMIT_F_INV);
-}
-
-pub(super) fn emit_meta_set_to_constant(attrs: &mut AttributeWriter, key: u32, bytes: &[u8]) {
-    emit_immediate(attrs, bytes);
-    emit_meta_set_from_register(attrs, key);
-}
-
-/// Sets the packet's meta field `key` to the value in the first register.
-pub(super) fn emit_meta_set_from_register(attrs: &mut AttributeWriter, key: u32) {
-    emit_named_expr_element(attrs, "meta", |data| {
-        data.put_be32(NFTA_META_KEY, key);
-        data.put_be32(NFTA_META_SREG, NFT_REG32_00);
-    });
-}
-
-pub(super) fn emit_payload_load(attrs: &mut AttributeWriter, base: u32, offset: u32, length: u32) {
-    emit_named_expr_element(attrs, "payload", |data| {
-        data.put_be32(NFTA_PAYLOAD_DREG, NFT_REG32_00);
-        put_payload_base_offset_len(data, base, offset, length);
-    });
-}
-
-/// Matches the source or destination address against `subnet`. The rule must already be restricted
-/// to the subnet's family.
-pub(in crate::firewall) fn emit_subnet_match(
-    attrs: &mut AttributeWriter,
-    side: PacketSide,
-    subnet: IpNetwork,
-) {
-    emit_address_load(attrs, IpFamily::from_ip(subnet.ip()), side, 0);
-    let mask = ip_to_bytes(subnet.mask());
-    if mask.last() != Some(&u8::MAX) {
-        emit_bitwise_and(attrs, &mask);
-    }
-    emit_cmp(attrs, NFT_CMP_EQ, &ip_to_bytes(subnet.network()));
-}
-
-/// Matches if any of `bits` is set in the conntrack field `key`, such as the state or status.
-pub(super) fn emit_ct_bits_match(attrs: &mut AttributeWriter, key: u32, bits: u32) {
-    emit_named_expr_element(attrs, "ct", |data| {
-        data.put_be32(NFTA_CT_DREG, NFT_REG32_00);
-        data.put_be32(NFTA_CT_KEY, key);
-    });
-    emit_bitwise_and(attrs, &bits.to_ne_bytes());
-    emit_cmp(attrs, NFT_CMP_NEQ, &[0; 4]);
-}
-
-/// Looks the packet up in the routing table, and matches if the property `result` equals `value`.
-/// `flags` select the packet's fields for the lookup.
-pub(super) fn emit_fib_match(attrs: &mut AttributeWriter, result: u32, flags: u32, value: u32) {
-    emit_named_expr_element(attrs, "fib", |data| {
-        data.put_be32(NFTA_FIB_DREG, NFT_REG32_00);
-        data.put_be32(NFTA_FIB_RESULT, result);
-        data.put_be32(NFTA_FIB_FLAGS, flags);
-    });
-    emit_cmp(attrs, NFT_CMP_EQ, &value.to_ne_bytes());
 }
 
 pub(super) fn emit_port_rewrite(
@@ -431,6 +573,31 @@ pub(super) fn emit_port_rewrite_without_checksum(
     });
 }
 
+/// Clamps the TCP MSS, like nft's `tcp option maxseg size set rt mtu`. The kernel never raises the
+/// value (`nft_exthdr_tcp_set_eval`).
+pub(super) fn emit_mss_clamp(attrs: &mut AttributeWriter) {
+    emit_named_expr_element(attrs, "rt", |data| {
+        data.put_be32(NFTA_RT_DREG, NFT_REG_1);
+        data.put_be32(NFTA_RT_KEY, NFT_RT_TCPMSS);
+    });
+
+    emit_named_expr_element(attrs, "byteorder", |data| {
+        data.put_be32(NFTA_BYTEORDER_SREG, NFT_REG_1);
+        data.put_be32(NFTA_BYTEORDER_DREG, NFT_REG_1);
+        data.put_be32(NFTA_BYTEORDER_OP, NFT_BYTEORDER_HTON);
+        data.put_be32(NFTA_BYTEORDER_LEN, MSS_BYTES);
+        data.put_be32(NFTA_BYTEORDER_SIZE, MSS_BYTES);
+    });
+
+    emit_named_expr_element(attrs, "exthdr", |data| {
+        data.put(NFTA_EXTHDR_TYPE, &[TCPOPT_MAXSEG]);
+        data.put_be32(NFTA_EXTHDR_OFFSET, MSS_OFFSET);
+        data.put_be32(NFTA_EXTHDR_LEN, MSS_BYTES);
+        data.put_be32(NFTA_EXTHDR_OP, NFT_EXTHDR_OP_TCPOPT);
+        data.put_be32(NFTA_EXTHDR_SREG, NFT_REG_1);
+    });
+}
+
 /// What a NAT statement translates.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum NatScope {
@@ -459,132 +626,10 @@ pub(super) fn emit_verdict(attrs: &mut AttributeWriter, verdict: &NftVerdict) {
     });
 }
 
-/// Applies `mask` to the value in the first register.
-pub(super) fn emit_bitwise_and(attrs: &mut AttributeWriter, mask: &[u8]) {
-    emit_bitwise(attrs, NFT_REG_1, mask, &vec![0; mask.len()]);
-}
-
-/// Sets `bits` in the value in the first register.
-pub(super) fn emit_bitwise_or(attrs: &mut AttributeWriter, bits: u32) {
-    emit_bitwise(
-        attrs,
-        NFT_REG_1,
-        &(!bits).to_ne_bytes(),
-        &bits.to_ne_bytes(),
-    );
-}
-
-/// Clamps the TCP MSS, like nft's `tcp option maxseg size set rt mtu`. The kernel never raises the
-/// value (`nft_exthdr_tcp_set_eval`).
-pub(super) fn emit_mss_clamp(attrs: &mut AttributeWriter) {
-    emit_named_expr_element(attrs, "rt", |data| {
-        data.put_be32(NFTA_RT_DREG, NFT_REG_1);
-        data.put_be32(NFTA_RT_KEY, NFT_RT_TCPMSS);
-    });
-
-    emit_named_expr_element(attrs, "byteorder", |data| {
-        data.put_be32(NFTA_BYTEORDER_SREG, NFT_REG_1);
-        data.put_be32(NFTA_BYTEORDER_DREG, NFT_REG_1);
-        data.put_be32(NFTA_BYTEORDER_OP, NFT_BYTEORDER_HTON);
-        data.put_be32(NFTA_BYTEORDER_LEN, 2);
-        data.put_be32(NFTA_BYTEORDER_SIZE, 2);
-    });
-
-    emit_named_expr_element(attrs, "exthdr", |data| {
-        data.put(NFTA_EXTHDR_TYPE, &[TCPOPT_MAXSEG]);
-        data.put_be32(NFTA_EXTHDR_OFFSET, 2);
-        data.put_be32(NFTA_EXTHDR_LEN, 2);
-        data.put_be32(NFTA_EXTHDR_OP, NFT_EXTHDR_OP_TCPOPT);
-        data.put_be32(NFTA_EXTHDR_SREG, NFT_REG_1);
-    });
-}
-
-pub(super) fn emit_fragment_nexthdr_match(attrs: &mut AttributeWriter, next_header: u8) {
-    emit_named_expr_element(attrs, "exthdr", |data| {
-        data.put(NFTA_EXTHDR_TYPE, &[libc::IPPROTO_FRAGMENT as u8]);
-        data.put_be32(NFTA_EXTHDR_OFFSET, 0);
-        data.put_be32(NFTA_EXTHDR_LEN, 1);
-        data.put_be32(NFTA_EXTHDR_DREG, NFT_REG_1);
-    });
-    emit_cmp(attrs, NFT_CMP_EQ, &[next_header]);
-}
-
-/// Replaces the value in `register` with `(value & mask) ^ xor`.
-fn emit_bitwise(attrs: &mut AttributeWriter, register: u32, mask: &[u8], xor: &[u8]) {
-    emit_named_expr_element(attrs, "bitwise", |data| {
-        data.put_be32(NFTA_BITWISE_SREG, register);
-        data.put_be32(NFTA_BITWISE_DREG, register);
-        data.put_be32(NFTA_BITWISE_LEN, mask.len() as u32);
-        data.put_nested(NFTA_BITWISE_MASK, |value| value.put(NFTA_DATA_VALUE, mask));
-        data.put_nested(NFTA_BITWISE_XOR, |value| {
-            value.put(NFTA_DATA_VALUE, xor);
-        });
-    });
-}
-
-pub(super) fn emit_meta_load(attrs: &mut AttributeWriter, key: u32, register: u32) {
-    emit_named_expr_element(attrs, "meta", |data| {
-        data.put_be32(NFTA_META_DREG, NFT_REG32_00 + register);
-        data.put_be32(NFTA_META_KEY, key);
-    });
-}
-
-pub(super) fn emit_meta_byte_match(attrs: &mut AttributeWriter, key: u32, value: u8) {
-    emit_meta_load(attrs, key, 0);
-    emit_cmp(attrs, NFT_CMP_EQ, &[value]);
-}
-
-pub(super) fn emit_transport_header_load(
-    attrs: &mut AttributeWriter,
-    offset: u32,
-    length: u32,
-    register: u32,
-) {
-    emit_named_expr_element(attrs, "payload", |data| {
-        data.put_be32(NFTA_PAYLOAD_DREG, NFT_REG32_00 + register);
-        put_payload_base_offset_len(data, NFT_PAYLOAD_TRANSPORT_HEADER, offset, length);
-    });
-}
-
-pub(super) fn emit_transport_header_match(attrs: &mut AttributeWriter, offset: u32, bytes: &[u8]) {
-    emit_transport_header_load(attrs, offset, bytes.len() as u32, 0);
-    emit_cmp(attrs, NFT_CMP_EQ, bytes);
-}
-
-fn put_payload_base_offset_len(attrs: &mut AttributeWriter, base: u32, offset: u32, length: u32) {
-    attrs.put_be32(NFTA_PAYLOAD_BASE, base);
-    attrs.put_be32(NFTA_PAYLOAD_OFFSET, offset);
-    attrs.put_be32(NFTA_PAYLOAD_LEN, length);
-}
-
-pub(in crate::firewall) fn emit_cmp(attrs: &mut AttributeWriter, operation: u32, bytes: &[u8]) {
-    emit_named_expr_element(attrs, "cmp", |data| {
-        data.put_be32(NFTA_CMP_SREG, NFT_REG32_00);
-        data.put_be32(NFTA_CMP_OP, operation);
-        data.put_nested(NFTA_CMP_DATA, |value| value.put(NFTA_DATA_VALUE, bytes));
-    });
-}
-
-pub(super) fn emit_immediate(attrs: &mut AttributeWriter, bytes: &[u8]) {
-    emit_immediate_to_register(attrs, 0, bytes);
-}
-
-pub(super) fn emit_immediate_to_register(attrs: &mut AttributeWriter, register: u32, bytes: &[u8]) {
-    emit_named_expr_element(attrs, "immediate", |data| {
-        data.put_be32(NFTA_IMMEDIATE_DREG, NFT_REG32_00 + register);
-        data.put_nested(NFTA_IMMEDIATE_DATA, |value| {
-            value.put(NFTA_DATA_VALUE, bytes);
-        });
-    });
-}
-
-pub(in crate::firewall) fn emit_named_expr_element(
-    attrs: &mut AttributeWriter,
-    name: &str,
-    data: impl FnOnce(&mut AttributeWriter),
-) {
-    attrs.put_nested(NFTA_LIST_ELEM, |element| {
-        element.put_str(NFTA_EXPR_NAME, name);
-        element.put_nested(NFTA_EXPR_DATA, data);
+/// Rejects the packet with an ICMP or ICMPv6 error. `code` is an `NFT_REJECT_ICMPX_*` constant.
+pub(super) fn emit_icmp_reject(attrs: &mut AttributeWriter, code: u8) {
+    emit_named_expr_element(attrs, "reject", |data| {
+        data.put_be32(NFTA_REJECT_TYPE, NFT_REJECT_ICMPX_UNREACH);
+        data.put(NFTA_REJECT_ICMP_CODE, &[code]);
     });
 }

@@ -5,16 +5,17 @@
 use std::net::Ipv4Addr;
 
 use super::emit::{
-    ARP_SENDER_MAC_OFFSET, NatScope, emit_address_load, emit_arp_sender_match, emit_bitwise_and,
-    emit_bitwise_or, emit_cmp, emit_connlimit, emit_ct_bits_match, emit_dynset_update,
-    emit_fib_match, emit_fragment_nexthdr_match, emit_icmp_reject, emit_ifname_match,
-    emit_immediate, emit_immediate_to_register, emit_inverted_set_lookup, emit_meta_byte_match,
-    emit_meta_load, emit_meta_set_from_register, emit_meta_set_to_constant, emit_mss_clamp,
-    emit_named_expr_element, emit_nat, emit_network_header_rewrite, emit_over_rate_limit_match,
-    emit_payload_load, emit_payload_match, emit_port_rewrite, emit_port_rewrite_without_checksum,
-    emit_set_key_load, emit_set_lookup, emit_socket_exists_match, emit_subnet_match,
-    emit_transport_header_load, emit_transport_header_match, emit_ttl_range_match,
-    emit_ttl_rewrite, emit_verdict, ifname_pattern_to_bytes, put_rate_limit_attributes,
+    ARP_SENDER_MAC_OFFSET, FIRST_REGISTER, NatScope, emit_address_load, emit_arp_sender_match,
+    emit_bitwise_and, emit_bitwise_or, emit_cmp, emit_connlimit, emit_ct_bits_match,
+    emit_dynset_update, emit_fib_match, emit_fragment_nexthdr_match, emit_icmp_reject,
+    emit_ifname_match, emit_immediate, emit_immediate_to_register, emit_inverted_set_lookup,
+    emit_meta_byte_match, emit_meta_load, emit_meta_set_from_register, emit_meta_set_to_constant,
+    emit_mss_clamp, emit_named_expr_element, emit_nat, emit_network_header_rewrite,
+    emit_over_rate_limit_match, emit_payload_load, emit_payload_match, emit_port_rewrite,
+    emit_port_rewrite_without_checksum, emit_set_key_load, emit_set_lookup,
+    emit_socket_exists_match, emit_subnet_match, emit_transport_header_load,
+    emit_transport_header_match, emit_ttl_range_match, emit_ttl_rewrite, emit_verdict,
+    ifname_pattern_to_bytes, put_rate_limit_attributes,
 };
 use super::{NftExpr, PacketSide, SetKeyField, conntrack};
 use crate::firewall::accept_rule::IpFamily;
@@ -33,18 +34,14 @@ pub(super) const CT_STATE_RELATED: u32 = 1 << 2;
 pub(in crate::firewall) const IPS_DST_NAT: u32 = 1 << 5;
 
 const UDP_HEADER_BYTES: u32 = 8;
-
-/// Restricts the rule to the family of the key's first packet address, if the key has one.
-fn emit_family_match_for_key(attrs: &mut AttributeWriter, key: &[SetKeyField]) {
-    if let Some(family) = key.iter().find_map(|field| field.family()) {
-        NftExpr::IsFamily(family).encode(attrs);
-    }
-}
+const ICMP_TYPE_OFFSET: u32 = 0;
+const DESTINATION_MAC_OFFSET: u32 = 0;
 
 impl NftExpr {
     #[expect(clippy::too_many_lines, reason = "one arm for each term")]
     pub(in crate::firewall) fn encode(&self, attrs: &mut AttributeWriter) {
         match *self {
+            // ---- Matches on links and addresses ----
             Self::Link(side, ref name) => emit_ifname_match(attrs, side, NFT_CMP_EQ, name),
             Self::NotLink(side, ref name) => emit_ifname_match(attrs, side, NFT_CMP_NEQ, name),
             Self::LinkKind(side, kind) => {
@@ -52,7 +49,7 @@ impl NftExpr {
                     PacketSide::Source => NFT_META_IIFKIND,
                     PacketSide::Destination => NFT_META_OIFKIND,
                 };
-                emit_meta_load(attrs, key, 0);
+                emit_meta_load(attrs, key, FIRST_REGISTER);
                 emit_cmp(attrs, NFT_CMP_EQ, &ifname_pattern_to_bytes(kind));
             }
             Self::Within(side, subnet) => {
@@ -60,17 +57,15 @@ impl NftExpr {
                 emit_subnet_match(attrs, side, subnet);
             }
             Self::MayBeLoopback(side) => {
-                emit_payload_load(
-                    attrs,
-                    NFT_PAYLOAD_NETWORK_HEADER,
-                    side.ip_header_offset(IpFamily::V4),
-                    1,
-                );
-                emit_cmp(attrs, NFT_CMP_EQ, &Ipv4Addr::LOCALHOST.octets()[..1]);
+                let first_byte = &Ipv4Addr::LOCALHOST.octets()[..1];
+                let offset = side.ip_header_offset(IpFamily::V4);
+                emit_payload_match(attrs, NFT_PAYLOAD_NETWORK_HEADER, offset, first_byte);
             }
             Self::IsFamily(family) => {
                 emit_meta_byte_match(attrs, NFT_META_NFPROTO, family.nfproto());
             }
+
+            // ---- Matches on the connection and the routes ----
             Self::Established => {
                 emit_ct_bits_match(attrs, NFT_CT_STATE, CT_STATE_ESTABLISHED | CT_STATE_RELATED);
             }
@@ -86,17 +81,22 @@ impl NftExpr {
             }
             Self::FailsReversePath => {
                 let flags = NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF | NFTA_FIB_F_PRESENT;
-                emit_fib_match(attrs, NFT_FIB_RESULT_OIF, flags, 0);
+                let no_route = 0;
+                emit_fib_match(attrs, NFT_FIB_RESULT_OIF, flags, no_route);
             }
+
+            // ---- Matches on the transport protocol ----
             Self::Icmp6(kind) => {
                 emit_meta_byte_match(attrs, NFT_META_NFPROTO, IpFamily::V6.nfproto());
                 emit_meta_byte_match(attrs, NFT_META_L4PROTO, libc::IPPROTO_ICMPV6 as u8);
-                emit_transport_header_match(attrs, 0, &[kind]);
+                emit_transport_header_match(attrs, ICMP_TYPE_OFFSET, &[kind]);
             }
             Self::Port(transport, side, port) => {
                 emit_meta_byte_match(attrs, NFT_META_L4PROTO, transport as u8);
                 emit_transport_header_match(attrs, side.port_offset(), &port.to_be_bytes());
             }
+
+            // ---- Sets and maps ----
             Self::In(ref set, ref key) => {
                 emit_family_match_for_key(attrs, key);
                 emit_set_lookup(attrs, set, key, None);
@@ -116,11 +116,7 @@ impl NftExpr {
             }
             Self::TrackAndCount(ref set, ref key, seconds) => {
                 emit_set_key_load(attrs, key);
-                emit_dynset_update(attrs, set, seconds, |data| {
-                    data.put_nested(NFTA_DYNSET_EXPR, |counter| {
-                        counter.put_str(NFTA_EXPR_NAME, "counter");
-                    });
-                });
+                emit_dynset_update(attrs, set, seconds, put_element_counter);
             }
             Self::Track(ref set, ref key, seconds) => {
                 emit_set_key_load(attrs, key);
@@ -135,22 +131,19 @@ impl NftExpr {
             } => {
                 emit_set_key_load(attrs, key);
                 emit_dynset_update(attrs, set, seconds, |data| {
-                    data.put_nested(NFTA_DYNSET_EXPR, |inner| {
-                        inner.put_str(NFTA_EXPR_NAME, "limit");
-                        inner.put_nested(NFTA_EXPR_DATA, |limit| {
-                            put_rate_limit_attributes(limit, per_minute, burst);
-                        });
-                    });
+                    put_element_rate_limit(data, per_minute, burst);
                 });
             }
+
+            // ---- Other matches, and limits ----
             Self::Connection(connection) => connection.encode(attrs),
             Self::NotProtocol(number) => {
-                emit_meta_load(attrs, NFT_META_L4PROTO, 0);
+                emit_meta_load(attrs, NFT_META_L4PROTO, FIRST_REGISTER);
                 emit_cmp(attrs, NFT_CMP_NEQ, &[number]);
             }
             Self::Protocol(number) => emit_meta_byte_match(attrs, NFT_META_L4PROTO, number),
             Self::Bits(offset, ref mask, ref value) => {
-                emit_transport_header_load(attrs, offset, mask.len() as u32, 0);
+                emit_transport_header_load(attrs, offset, mask.len() as u32, FIRST_REGISTER);
                 emit_bitwise_and(attrs, mask);
                 emit_cmp(attrs, NFT_CMP_EQ, value);
             }
@@ -161,43 +154,37 @@ impl NftExpr {
                 emit_payload_match(attrs, NFT_PAYLOAD_NETWORK_HEADER, offset, bytes);
             }
             Self::FragmentOf(next_header) => emit_fragment_nexthdr_match(attrs, next_header),
-            Self::AnyHeaderBit(offset, mask) => {
-                emit_payload_load(attrs, NFT_PAYLOAD_NETWORK_HEADER, offset, 2);
-                emit_bitwise_and(attrs, &mask.to_be_bytes());
-                emit_cmp(attrs, NFT_CMP_NEQ, &[0; 2]);
-            }
-            Self::Datagram(ref bytes) => {
-                for (offset, part) in (UDP_HEADER_BYTES..)
-                    .step_by(MAX_CMP_BYTES)
-                    .zip(bytes.chunks(MAX_CMP_BYTES))
-                {
-                    emit_transport_header_match(attrs, offset, part);
-                }
-            }
+            Self::AnyHeaderBit(offset, mask) => emit_any_header_bit_match(attrs, offset, mask),
+            Self::Datagram(ref bytes) => emit_udp_payload_match(attrs, bytes),
             Self::Mark(mark) => mark.encode(attrs),
             Self::HasSocket => emit_socket_exists_match(attrs),
             Self::Hops(family, min, max) => emit_ttl_range_match(attrs, family, min, max),
             Self::ToOwnMac => emit_meta_byte_match(attrs, NFT_META_PKTTYPE, libc::PACKET_HOST),
-            Self::ToMac(mac) => emit_payload_match(attrs, NFT_PAYLOAD_LL_HEADER, 0, &mac.0),
+            Self::ToMac(mac) => {
+                emit_payload_match(attrs, NFT_PAYLOAD_LL_HEADER, DESTINATION_MAC_OFFSET, &mac.0);
+            }
             Self::ArpSender(ip, prefix) => emit_arp_sender_match(attrs, ip, prefix),
             Self::NotPriority(priority) => {
-                emit_meta_load(attrs, NFT_META_PRIORITY, 0);
+                emit_meta_load(attrs, NFT_META_PRIORITY, FIRST_REGISTER);
                 emit_cmp(attrs, NFT_CMP_NEQ, &priority.to_ne_bytes());
             }
             Self::OverConnLimit(ref set, group, max) => emit_connlimit(attrs, set, group, max),
             Self::OverRateLimit { per_minute, burst } => {
                 emit_over_rate_limit_match(attrs, per_minute, burst);
             }
+
+            // ---- Actions on the packet ----
             Self::SetHops(family, hops) => emit_ttl_rewrite(attrs, family, hops),
             Self::SetArpSender(mac) => {
-                emit_network_header_rewrite(attrs, ARP_SENDER_MAC_OFFSET, &mac.0, None);
+                let no_checksum = None;
+                emit_network_header_rewrite(attrs, ARP_SENDER_MAC_OFFSET, &mac.0, no_checksum);
             }
             Self::SetPriority(value) => {
                 emit_meta_set_to_constant(attrs, NFT_META_PRIORITY, &value.to_ne_bytes());
             }
             Self::ClearMark => emit_meta_set_to_constant(attrs, NFT_META_MARK, &[0; 4]),
             Self::AddMark(bits) => {
-                emit_meta_load(attrs, NFT_META_MARK, 0);
+                emit_meta_load(attrs, NFT_META_MARK, FIRST_REGISTER);
                 emit_bitwise_or(attrs, bits);
                 emit_meta_set_from_register(attrs, NFT_META_MARK);
             }
@@ -210,28 +197,26 @@ impl NftExpr {
             Self::SetPortWithoutChecksum(side, port) => {
                 emit_port_rewrite_without_checksum(attrs, side, port);
             }
+
+            // ---- NAT and connection tracking ----
             Self::KeepDestination(family) => {
-                emit_address_load(attrs, family, PacketSide::Destination, 0);
+                emit_address_load(attrs, family, PacketSide::Destination, FIRST_REGISTER);
                 emit_nat(attrs, NFT_NAT_DNAT, family, NatScope::Address);
             }
             Self::KeepSource(family) => {
-                emit_address_load(attrs, family, PacketSide::Source, 0);
+                emit_address_load(attrs, family, PacketSide::Source, FIRST_REGISTER);
                 emit_nat(attrs, NFT_NAT_SNAT, family, NatScope::Address);
             }
             Self::Dnat(ip, port) => {
                 emit_immediate(attrs, &ip.octets());
-                emit_immediate_to_register(attrs, 1, &port.to_be_bytes());
+                emit_immediate_to_register(attrs, FIRST_REGISTER + 1, &port.to_be_bytes());
                 emit_nat(attrs, NFT_NAT_DNAT, IpFamily::V4, NatScope::AddressAndPort);
             }
-            Self::DnatMap(family, ref map, ref key)
-            | Self::DnatAddressMap(family, ref map, ref key) => {
-                Self::IsFamily(family).encode(attrs);
-                emit_set_lookup(attrs, map, key, Some(NFT_REG32_00));
-                let scope = match self {
-                    Self::DnatMap(..) => NatScope::AddressAndPort,
-                    _ => NatScope::Address,
-                };
-                emit_nat(attrs, NFT_NAT_DNAT, family, scope);
+            Self::DnatMap(family, ref map, ref key) => {
+                emit_dnat_by_map(attrs, family, map, key, NatScope::AddressAndPort);
+            }
+            Self::DnatAddressMap(family, ref map, ref key) => {
+                emit_dnat_by_map(attrs, family, map, key, NatScope::Address);
             }
             Self::SnatToDestination(family) => {
                 conntrack::emit_original_daddr_load(attrs, family);
@@ -250,6 +235,8 @@ impl NftExpr {
             Self::SetHelper(helper) => helper.encode_objref(attrs),
             Self::Masquerade => emit_named_expr_element(attrs, "masq", |_| {}),
             Self::NoTrack => emit_named_expr_element(attrs, "notrack", |_| {}),
+
+            // ---- Verdicts ----
             Self::Accept => emit_verdict(attrs, &NftVerdict::Accept),
             Self::Drop => {
                 emit_named_expr_element(attrs, "counter", |_| {});
@@ -267,5 +254,59 @@ impl NftExpr {
             Self::Verdict(ref verdict) => emit_verdict(attrs, verdict),
             Self::Jump(chain) => emit_verdict(attrs, &NftVerdict::Jump(chain.into())),
         }
+    }
+}
+
+/// Gives each element of a dynamic set a counter.
+fn put_element_counter(dynset: &mut AttributeWriter) {
+    dynset.put_nested(NFTA_DYNSET_EXPR, |counter| {
+        counter.put_str(NFTA_EXPR_NAME, "counter");
+    });
+}
+
+/// Gives each element of a dynamic set a rate limit of its own.
+fn put_element_rate_limit(dynset: &mut AttributeWriter, per_minute: u32, burst: u32) {
+    dynset.put_nested(NFTA_DYNSET_EXPR, |expression| {
+        expression.put_str(NFTA_EXPR_NAME, "limit");
+        expression.put_nested(NFTA_EXPR_DATA, |limit| {
+            put_rate_limit_attributes(limit, per_minute, burst);
+        });
+    });
+}
+
+/// Matches if any bit of `mask` is set at `offset` of the IP header.
+fn emit_any_header_bit_match(attrs: &mut AttributeWriter, offset: u32, mask: u16) {
+    let mask = mask.to_be_bytes();
+    emit_payload_load(attrs, NFT_PAYLOAD_NETWORK_HEADER, offset, mask.len() as u32);
+    emit_bitwise_and(attrs, &mask);
+    emit_cmp(attrs, NFT_CMP_NEQ, &0_u16.to_be_bytes());
+}
+
+/// Matches the start of a UDP payload, in pieces that each fit into one comparison.
+fn emit_udp_payload_match(attrs: &mut AttributeWriter, bytes: &[u8]) {
+    let mut offset = UDP_HEADER_BYTES;
+    for piece in bytes.chunks(MAX_CMP_BYTES) {
+        emit_transport_header_match(attrs, offset, piece);
+        offset += piece.len() as u32;
+    }
+}
+
+/// Translates the destination to the value that `map` has for `key`.
+fn emit_dnat_by_map(
+    attrs: &mut AttributeWriter,
+    family: IpFamily,
+    map: &str,
+    key: &[SetKeyField],
+    scope: NatScope,
+) {
+    NftExpr::IsFamily(family).encode(attrs);
+    emit_set_lookup(attrs, map, key, Some(NFT_REG32_00));
+    emit_nat(attrs, NFT_NAT_DNAT, family, scope);
+}
+
+/// Restricts the rule to the family of the key's first packet address, if the key has one.
+fn emit_family_match_for_key(attrs: &mut AttributeWriter, key: &[SetKeyField]) {
+    if let Some(family) = key.iter().find_map(|field| field.family()) {
+        NftExpr::IsFamily(family).encode(attrs);
     }
 }

@@ -1,11 +1,13 @@
-//! Matches and actions on packet and connection marks. A router uses them to send replies back
-//! through the host from which the connection arrived.
+//! The matches and actions with which a tenant's router sends replies back through the host from
+//! which a connection arrived. Some recognise where a packet came from, by its route or source MAC.
+//! The others use the packet's mark (*fwmark*), the connection's mark, or its conntrack zone.
 //!
 //! Source: net/netfilter/nft_meta.c, nft_ct.c and nft_fib.c.
 
 use super::emit::{
-    emit_bitwise_and, emit_cmp, emit_immediate, emit_meta_load, emit_meta_set_from_register,
-    emit_meta_set_to_constant, emit_named_expr_element, emit_payload_load, ifname_pattern_to_bytes,
+    FIRST_REGISTER, MAC_BYTES, emit_bitwise_and, emit_cmp, emit_immediate, emit_meta_load,
+    emit_meta_set_from_register, emit_meta_set_to_constant, emit_named_expr_element,
+    emit_payload_load, ifname_pattern_to_bytes,
 };
 use crate::firewall::uapi::*;
 use crate::netlink::attribute::AttributeWriter;
@@ -24,6 +26,7 @@ pub enum FwmarkExpr {
     SourceBehind(&'static str),
     /// Matches if the packet's fwmark equals this value.
     Is(u32),
+    /// Sets the packet's fwmark.
     Set(u32),
     /// Matches if the upper 16 bits of the connection's mark equal the upper 16 bits of this value.
     ConnectionLike(u32),
@@ -31,8 +34,8 @@ pub enum FwmarkExpr {
     SentFrom(Mac),
     /// Copies the connection's mark to the packet's fwmark.
     FromConnection,
-    /// Sets the conntrack zone for the client's direction only, so the server's replies need no
-    /// zone.
+    /// Puts the connection into this conntrack zone, but only in the direction from client to
+    /// server. Replies are then found in the default zone, so no rule has to assign one to them.
     ClientZone(u16),
 }
 
@@ -48,7 +51,7 @@ impl FwmarkExpr {
                 emit_cmp(attrs, NFT_CMP_EQ, &ifname_pattern_to_bytes(link));
             }
             Self::Is(mark) => {
-                emit_meta_load(attrs, NFT_META_MARK, 0);
+                emit_meta_load(attrs, NFT_META_MARK, FIRST_REGISTER);
                 emit_cmp(attrs, NFT_CMP_EQ, &mark.to_ne_bytes());
             }
             Self::Set(mark) => emit_meta_set_to_constant(attrs, NFT_META_MARK, &mark.to_ne_bytes()),
@@ -59,7 +62,7 @@ impl FwmarkExpr {
                 emit_cmp(attrs, NFT_CMP_EQ, &(mark & upper_half_mask).to_ne_bytes());
             }
             Self::SentFrom(mac) => {
-                emit_payload_load(attrs, NFT_PAYLOAD_LL_HEADER, SOURCE_MAC_OFFSET, 6);
+                emit_payload_load(attrs, NFT_PAYLOAD_LL_HEADER, SOURCE_MAC_OFFSET, MAC_BYTES);
                 emit_cmp(attrs, NFT_CMP_EQ, &mac.0);
             }
             Self::ClientZone(zone) => {

@@ -1,4 +1,5 @@
-//! The matches and actions of the rules in netpipe's own tables.
+//! The matches and actions of the rules in netpipe's own tables. A rule is a list of `NftExpr`, and
+//! `encode` translates each into nf_tables expressions.
 
 mod conntrack;
 mod emit;
@@ -19,6 +20,213 @@ use super::conntrack_helper::ConntrackHelper;
 use super::set::{NftDataType, NftVerdict};
 use netpipe_spec::Mac;
 
+/// One match or action of an nftables rule. Evaluation of a rule stops at the first match that
+/// fails.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NftExpr {
+    // ---- Matches on links and addresses ----
+    /// Matches the name of the input (`Source`) or output link. A trailing `*` matches any suffix.
+    Link(PacketSide, String),
+    NotLink(PacketSide, String),
+    /// Matches the kind of the input (`Source`) or output link, such as `bridge`.
+    LinkKind(PacketSide, &'static str),
+    /// Matches if the source or destination address is in the subnet.
+    Within(PacketSide, IpNetwork),
+    /// A cheap first test for an IPv4 loopback address: matches if the address's first byte is 127.
+    /// It does not check the family, so some IPv6 packets match too. The kernel evaluates this test
+    /// inline (`nft_payload_fast_eval`), so it is the cheapest way to make other packets skip a
+    /// rule.
+    MayBeLoopback(PacketSide),
+    IsFamily(IpFamily),
+
+    // ---- Matches on the connection and the routes ----
+    /// Matches if the packet's connection has had a reply, or is related to such a connection.
+    Established,
+    /// Matches packets that connection tracking classifies as invalid.
+    Invalid,
+    /// Matches if DNAT has been applied to the packet's connection.
+    Translated,
+    /// Matches if the destination is an address of this host.
+    ToLocal,
+    /// Matches if the source is an address of this host.
+    FromLocal,
+    /// Matches if the reverse path check fails: no route to the packet's source uses the link on
+    /// which it arrived.
+    FailsReversePath,
+
+    // ---- Matches on the transport protocol ----
+    /// Matches an ICMPv6 message of this type.
+    Icmp6(u8),
+    Port(L4Protocol, PacketSide, u16),
+
+    // ---- Sets and maps, and the expressions of the submodules ----
+    /// Matches if the named set contains the key made of these fields.
+    In(String, Vec<SetKeyField>),
+    /// Matches if the named set does not contain the key. The key must not include a
+    /// [`SetKeyField::Address`].
+    NotIn(String, Vec<SetKeyField>),
+    /// `(set, key, timeout in seconds)`: adds or refreshes the key in the
+    /// [set](super::NftSet::new_with_timeouts), and counts the key's packets. Matches unless the
+    /// set is full.
+    TrackAndCount(String, Vec<SetKeyField>, u32),
+    /// `(set, key, timeout in seconds)`: adds or refreshes the key, without counting packets.
+    Track(String, Vec<SetKeyField>, u32),
+    /// Rate-limits per key: tracks the key in `set` for `seconds`, and matches if its packets
+    /// exceed `per_minute` after an initial `burst`.
+    OverKeyRateLimit {
+        set: String,
+        key: Vec<SetKeyField>,
+        seconds: u32,
+        per_minute: u32,
+        burst: u32,
+    },
+    Connection(ConntrackExpr),
+    Mark(FwmarkExpr),
+    /// Applies the verdict that the named map has for these fields, if any.
+    VerdictMap(String, Vec<SetKeyField>),
+    /// Matches if the named map contains the key, and sets the packet's fwmark to the mapped value.
+    MarkMap(String, Vec<SetKeyField>),
+
+    // ---- Matches on header fields and raw bytes ----
+    /// Matches this IP protocol number.
+    Protocol(u8),
+    NotProtocol(u8),
+    /// `(offset, mask, expected value)`: matches masked bytes of the transport header.
+    Bits(u32, Vec<u8>, Vec<u8>),
+    /// Matches these bytes at this offset of the Ethernet header, which includes any VLAN tag.
+    Frame(u32, Vec<u8>),
+    /// Matches these bytes at this offset of the IP or ARP header.
+    Header(u32, Vec<u8>),
+    /// Matches if any bit of the 16-bit mask is set at this offset of the IP header.
+    AnyHeaderBit(u32, u16),
+    /// Matches packets that have an IPv6 fragment header with this next header value.
+    FragmentOf(u8),
+    /// Matches a UDP datagram whose payload starts with these bytes.
+    Datagram(Vec<u8>),
+    /// Matches if a socket on this host would receive the packet.
+    HasSocket,
+    /// `(family, minimum, maximum)`: matches if the TTL or hop limit is within this inclusive
+    /// range.
+    Hops(IpFamily, u8, u8),
+    /// Matches if the frame is addressed to the MAC of the receiving link, or of that link's
+    /// bridge.
+    ToOwnMac,
+    /// Matches if the frame's destination is this MAC.
+    ToMac(Mac),
+    /// `(address, prefix length)`: matches an ARP packet whose sender address is in this subnet.
+    ArpSender(Ipv4Addr, u8),
+    /// Matches if the packet's priority (`skb->priority`) differs from this value.
+    NotPriority(u32),
+
+    // ---- Limits ----
+    /// `(set, grouping, limit)`: counts the packet's connection in a group of the [dynamic
+    /// set](super::NftSet::new_dynamic). Matches if the group then has more open connections than
+    /// the limit.
+    OverConnLimit(String, ConnlimitGrouping, u32),
+    /// Matches if packets exceed the rate `per_minute`, after an initial `burst`.
+    OverRateLimit {
+        per_minute: u32,
+        burst: u32,
+    },
+
+    // ---- Actions on the packet ----
+    /// Sets the TTL or hop limit.
+    SetHops(IpFamily, u8),
+    SetArpSender(Mac),
+    SetPriority(u32),
+    ClearMark,
+    /// Sets these bits in the packet's fwmark, and keeps its other bits.
+    AddMark(u32),
+    /// Lowers the TCP maximum segment size to fit the MTU of the packet's route.
+    ClampMss,
+    /// Makes the kernel treat a multicast frame as if it were addressed to the link's own MAC.
+    SetPacketTypeHost,
+    Count,
+    /// Rewrites a port statelessly: in this packet only, without connection tracking.
+    SetPort(L4Protocol, PacketSide, u16),
+    /// Matches a UDP datagram that has no checksum (RFC 768), and rewrites its port.
+    /// [`Self::SetPort`] would give such a datagram a wrong checksum.
+    SetPortWithoutChecksum(PacketSide, u16),
+
+    // ---- NAT and connection tracking ----
+    /// Translates the connection's destination address to itself. This no-op DNAT prevents any
+    /// later chain from translating the destination.
+    KeepDestination(IpFamily),
+    /// Translates the connection's source address to itself. This no-op SNAT prevents any later
+    /// chain from translating the source.
+    KeepSource(IpFamily),
+    /// Translates the destination of an IPv4 connection to this address and port.
+    Dnat(Ipv4Addr, u16),
+    /// Translates the connection's destination to the address and port that the named map has for
+    /// the key, if any.
+    DnatMap(IpFamily, String, Vec<SetKeyField>),
+    /// Translates the connection's destination to the address that the named map has for the key,
+    /// if any. The port is unchanged.
+    DnatAddressMap(IpFamily, String, Vec<SetKeyField>),
+    /// Translates the source of the connection to the address that its client has connected to.
+    SnatToDestination(IpFamily),
+    /// Translates the source of an IPv4 connection to this address.
+    Snat(Ipv4Addr),
+    /// Translates the source of an IPv6 connection to this address.
+    Snat6(Ipv6Addr),
+    Masquerade,
+    /// Assigns this conntrack helper to the connection.
+    SetHelper(ConntrackHelper),
+    NoTrack,
+
+    // ---- Verdicts ----
+    Accept,
+    /// Counts the packet, and drops it.
+    Drop,
+    /// Counts the packet, and rejects it with ICMP "network unreachable".
+    Reject,
+    /// Rejects a TCP segment with a reset.
+    Reset,
+    /// Rejects the packet with ICMP "administratively prohibited".
+    Prohibit,
+    /// Rejects the packet with ICMP "port unreachable".
+    Refuse,
+    Jump(&'static str),
+    Verdict(NftVerdict),
+}
+
+impl NftExpr {
+    /// Returns whether this expression needs the kernel module `nft_connlimit` or `nft_limit`.
+    pub(super) fn is_rate_or_conn_limit(&self) -> bool {
+        matches!(
+            self,
+            Self::OverConnLimit(..) | Self::OverRateLimit { .. } | Self::OverKeyRateLimit { .. }
+        )
+    }
+
+    /// Returns whether this expression needs the kernel module `nft_reject_inet`.
+    pub(super) fn is_reject(&self) -> bool {
+        matches!(
+            self,
+            Self::Reject | Self::Reset | Self::Prohibit | Self::Refuse
+        )
+    }
+
+    /// Returns whether this expression rewrites a packet header, which recent kernels refuse in a
+    /// user namespace.
+    pub(super) fn is_header_rewrite(&self) -> bool {
+        matches!(
+            self,
+            Self::SetHops(..) | Self::SetArpSender(_) | Self::ClampMss
+        )
+    }
+
+    /// Returns the conntrack helper that this expression needs, if any.
+    pub(super) fn conntrack_helper(&self) -> Option<ConntrackHelper> {
+        match self {
+            Self::SetHelper(helper) => Some(*helper),
+            _ => None,
+        }
+    }
+}
+
+/// One end of a packet. For an address or port, it is the source or the destination. For a link,
+/// `Source` is the input link and `Destination` the output link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PacketSide {
     Source = 0,
@@ -89,6 +297,8 @@ pub enum SetKeyField {
 }
 
 impl SetKeyField {
+    /// Returns the family that a rule must check before it reads this field from the IP header.
+    /// `Peer` and `NextHop` are not read from there, so they need no such check.
     fn family(self) -> Option<IpFamily> {
         match self {
             Self::Address(family, _) => Some(family),
@@ -119,192 +329,4 @@ pub enum ConnlimitGrouping {
     Client(IpFamily),
     /// Connections are spread round-robin over this many groups, and counted separately in each.
     RoundRobin(u32),
-}
-
-/// One match or action of an nftables rule. Evaluation of a rule stops at the first match that
-/// fails.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NftExpr {
-    /// Matches the name of the input (`Source`) or output link. A trailing `*` matches any suffix.
-    Link(PacketSide, String),
-    NotLink(PacketSide, String),
-    /// Matches the kind of the input (`Source`) or output link, such as `bridge`.
-    LinkKind(PacketSide, &'static str),
-    /// Matches if the source or destination address is in the subnet.
-    Within(PacketSide, IpNetwork),
-    /// A cheap first test for an IPv4 loopback address: matches if the address's first byte is 127.
-    /// It does not check the family, so some IPv6 packets match too. The kernel evaluates this test
-    /// inline (`nft_payload_fast_eval`), so it is the cheapest way to make other packets skip a
-    /// rule.
-    MayBeLoopback(PacketSide),
-    IsFamily(IpFamily),
-    /// Matches if the packet's connection has had a reply, or is related to such a connection.
-    Established,
-    /// Matches packets that connection tracking classifies as invalid.
-    Invalid,
-    /// Matches if DNAT has been applied to the packet's connection.
-    Translated,
-    /// Matches if the destination is an address of this host.
-    ToLocal,
-    /// Matches if the source is an address of this host.
-    FromLocal,
-    /// Matches if the reverse path check fails: no route to the packet's source uses the link on
-    /// which it arrived.
-    FailsReversePath,
-    /// Matches an ICMPv6 message of this type.
-    Icmp6(u8),
-    Port(L4Protocol, PacketSide, u16),
-    /// Matches if the named set contains the key made of these fields.
-    In(String, Vec<SetKeyField>),
-    /// Matches if the named set does not contain the key. The key must not include a
-    /// [`SetKeyField::Address`].
-    NotIn(String, Vec<SetKeyField>),
-    /// Adds or refreshes the key in the named [set](super::NftSet::new_with_timeouts), with a
-    /// timeout in seconds, and counts the key's packets. Matches unless the set is full.
-    TrackAndCount(String, Vec<SetKeyField>, u32),
-    /// Adds or refreshes the key in the named set, with a timeout in seconds, without counting
-    /// packets.
-    Track(String, Vec<SetKeyField>, u32),
-    /// Rate-limits per key: tracks the key in `set` for `seconds`, and matches if its packets
-    /// exceed `per_minute` after an initial `burst`.
-    OverKeyRateLimit {
-        set: String,
-        key: Vec<SetKeyField>,
-        seconds: u32,
-        per_minute: u32,
-        burst: u32,
-    },
-    Connection(ConntrackExpr),
-    Mark(FwmarkExpr),
-    /// Applies the verdict that the named map has for these fields, if any.
-    VerdictMap(String, Vec<SetKeyField>),
-    /// Matches if the named map contains the key, and sets the packet's fwmark to the mapped value.
-    MarkMap(String, Vec<SetKeyField>),
-    /// Matches this IP protocol number.
-    Protocol(u8),
-    NotProtocol(u8),
-    /// Matches masked bytes of the transport header. The fields are the offset, the mask and the
-    /// expected value.
-    Bits(u32, Vec<u8>, Vec<u8>),
-    /// Matches these bytes at this offset of the Ethernet header, which includes any VLAN tag.
-    Frame(u32, Vec<u8>),
-    /// Matches these bytes at this offset of the IP or ARP header.
-    Header(u32, Vec<u8>),
-    /// Matches if any bit of the 16-bit mask is set at this offset of the IP header.
-    AnyHeaderBit(u32, u16),
-    /// Matches packets that have an IPv6 fragment header with this next header value.
-    FragmentOf(u8),
-    /// Matches a UDP datagram whose payload starts with these bytes.
-    Datagram(Vec<u8>),
-    /// Matches if a socket on this host would receive the packet.
-    HasSocket,
-    /// Matches if the TTL or hop limit is within this inclusive range.
-    Hops(IpFamily, u8, u8),
-    /// Matches if the frame is addressed to the MAC of the receiving link, or of that link's
-    /// bridge.
-    ToOwnMac,
-    /// Matches if the frame's destination is this MAC.
-    ToMac(Mac),
-    /// Matches an ARP packet whose sender address is in this subnet.
-    ArpSender(Ipv4Addr, u8),
-    /// Matches if the packet's priority (`skb->priority`) differs from this value.
-    NotPriority(u32),
-    /// Counts the packet's connection in a group of the named [dynamic
-    /// set](super::NftSet::new_dynamic). Matches if the group then has more open connections than
-    /// the limit.
-    OverConnLimit(String, ConnlimitGrouping, u32),
-    /// Matches if packets exceed the rate `per_minute`, after an initial `burst`.
-    OverRateLimit {
-        per_minute: u32,
-        burst: u32,
-    },
-    /// Sets the TTL or hop limit.
-    SetHops(IpFamily, u8),
-    SetArpSender(Mac),
-    SetPriority(u32),
-    ClearMark,
-    /// Sets these bits in the packet's fwmark, and keeps its other bits.
-    AddMark(u32),
-    /// Lowers the TCP maximum segment size to fit the MTU of the packet's route.
-    ClampMss,
-    /// Makes the kernel treat a multicast frame as if it were addressed to the link's own MAC.
-    SetPacketTypeHost,
-    Count,
-    /// Rewrites a port statelessly: in this packet only, without connection tracking.
-    SetPort(L4Protocol, PacketSide, u16),
-    /// Matches a UDP datagram that has no checksum (RFC 768), and rewrites its port.
-    /// [`Self::SetPort`] would give such a datagram a wrong checksum.
-    SetPortWithoutChecksum(PacketSide, u16),
-    /// Translates the connection's destination address to itself. This no-op DNAT prevents any
-    /// later chain from translating the destination.
-    KeepDestination(IpFamily),
-    /// Translates the connection's source address to itself. This no-op SNAT prevents any later
-    /// chain from translating the source.
-    KeepSource(IpFamily),
-    /// Translates the destination of an IPv4 connection to this address and port.
-    Dnat(Ipv4Addr, u16),
-    /// Translates the connection's destination to the address and port that the named map has for
-    /// the key, if any.
-    DnatMap(IpFamily, String, Vec<SetKeyField>),
-    /// Translates the connection's destination to the address that the named map has for the key,
-    /// if any. The port is unchanged.
-    DnatAddressMap(IpFamily, String, Vec<SetKeyField>),
-    /// Translates the source of the connection to the address that its client has connected to.
-    SnatToDestination(IpFamily),
-    /// Translates the source of an IPv4 connection to this address.
-    Snat(Ipv4Addr),
-    /// Translates the source of an IPv6 connection to this address.
-    Snat6(Ipv6Addr),
-    Masquerade,
-    /// Assigns this conntrack helper to the connection.
-    SetHelper(ConntrackHelper),
-    NoTrack,
-    Accept,
-    /// Counts the packet, and drops it.
-    Drop,
-    /// Counts the packet, and rejects it with ICMP "network unreachable".
-    Reject,
-    /// Rejects a TCP segment with a reset.
-    Reset,
-    /// Rejects the packet with ICMP "administratively prohibited".
-    Prohibit,
-    /// Rejects the packet with ICMP "port unreachable".
-    Refuse,
-    Jump(&'static str),
-    Verdict(NftVerdict),
-}
-
-impl NftExpr {
-    /// Returns whether this expression needs the kernel module `nft_connlimit` or `nft_limit`.
-    pub(super) fn is_rate_or_conn_limit(&self) -> bool {
-        matches!(
-            self,
-            Self::OverConnLimit(..) | Self::OverRateLimit { .. } | Self::OverKeyRateLimit { .. }
-        )
-    }
-
-    /// Returns whether this expression needs the kernel module `nft_reject_inet`.
-    pub(super) fn is_reject(&self) -> bool {
-        matches!(
-            self,
-            Self::Reject | Self::Reset | Self::Prohibit | Self::Refuse
-        )
-    }
-
-    /// Returns whether this expression rewrites a packet header, which recent kernels refuse in a
-    /// user namespace.
-    pub(super) fn is_header_rewrite(&self) -> bool {
-        matches!(
-            self,
-            Self::SetHops(..) | Self::SetArpSender(_) | Self::ClampMss
-        )
-    }
-
-    /// Returns the conntrack helper that this expression needs, if any.
-    pub(super) fn conntrack_helper(&self) -> Option<ConntrackHelper> {
-        match self {
-            Self::SetHelper(helper) => Some(*helper),
-            _ => None,
-        }
-    }
 }

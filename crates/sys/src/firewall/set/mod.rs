@@ -1,4 +1,6 @@
 //! Named nftables sets and maps: their types, their elements, and the netlink encoding of both.
+//! Start at `NftSet`. A key or value is a *concatenation* of one or more *parts*, such as an
+//! address and a port.
 //!
 //! Source: linux/netfilter/nf_tables.h, and nft's include/datatype.h for the type ids.
 
@@ -13,118 +15,19 @@ use super::uapi::*;
 use crate::netlink::attribute::{AttributeReader, AttributeWriter, ip_to_bytes, parse_ip};
 use netpipe_spec::Mac;
 
-/// How many bits each component type takes in the type id of a concatenation.
+/// How many bits each part takes in the type id of a concatenation.
 const BITS_PER_CONCAT_TYPE: u32 = 6;
 
 /// How often the kernel removes expired set elements, in milliseconds. Until then, an expired
 /// element still takes up room in the set's hash table.
 const GC_INTERVAL_MILLIS: u32 = 10_000;
 
-/// The type of one component of a set key or map value.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum NftDataType {
-    Address(IpFamily),
-    Protocol,
-    Port,
-    Mac,
-    /// An interface name.
-    Link,
-    /// A 32-bit number in host byte order; nft calls this type `mark`.
-    Number,
-    /// A 32-bit number that a rule generates with
-    /// [`SetKeyField::Random`](super::SetKeyField::Random). If a map's key has this type, its other
-    /// components must be protocols, addresses or ports.
-    Random,
-    /// A verdict. It is valid only as the entire value of a map.
-    Verdict,
-}
-
-impl NftDataType {
-    const CONCATENABLE: [Self; 8] = [
-        Self::Mac,
-        Self::Address(IpFamily::V4),
-        Self::Address(IpFamily::V6),
-        Self::Protocol,
-        Self::Port,
-        Self::Link,
-        Self::Number,
-        Self::Random,
-    ];
-
-    /// Returns nft's id for this type.
-    fn nft_type_id(self) -> u32 {
-        match self {
-            Self::Address(IpFamily::V4) => 7,
-            Self::Address(IpFamily::V6) => 8,
-            Self::Protocol => 12,
-            Self::Port => 13,
-            Self::Mac => 9,
-            Self::Link => 41,
-            Self::Number => 19,
-            Self::Random => 4,
-            Self::Verdict => NFT_DATA_VERDICT,
-        }
-    }
-
-    fn byte_count(self) -> usize {
-        match self {
-            Self::Address(IpFamily::V4) | Self::Number | Self::Random => 4,
-            Self::Address(IpFamily::V6) => 16,
-            Self::Protocol => 1,
-            Self::Port => 2,
-            Self::Mac => 6,
-            Self::Link => IFNAMSIZ,
-            Self::Verdict => 0,
-        }
-    }
-
-    /// Returns how many 32-bit registers this type occupies in a concatenation.
-    pub(super) fn register_count(self) -> u32 {
-        self.byte_count().div_ceil(4) as u32
-    }
-}
-
-/// Returns nft's type id and the length in bytes for a key or value with these components.
-fn concat_type_id_and_len(parts: &[NftDataType]) -> (u32, u32) {
-    if let [single] = parts {
-        return (single.nft_type_id(), single.byte_count() as u32);
-    }
-
-    let mut type_id = 0;
-    let mut length = 0;
-    for part in parts {
-        type_id = type_id << BITS_PER_CONCAT_TYPE | part.nft_type_id();
-        length += 4 * part.register_count();
-    }
-    (type_id, length)
-}
-
-/// Splits nft's id for a concatenated type into its components. Returns `None` if a component is
-/// unknown to netpipe.
-fn decode_concat_type_id(mut type_id: u32) -> Option<Vec<NftDataType>> {
-    if type_id == NFT_DATA_VERDICT {
-        return Some(vec![NftDataType::Verdict]);
-    }
-
-    let mut parts = Vec::new();
-    while type_id != 0 {
-        let last_part_id = type_id % (1 << BITS_PER_CONCAT_TYPE);
-        let last_part = NftDataType::CONCATENABLE
-            .into_iter()
-            .find(|part| part.nft_type_id() == last_part_id)?;
-        parts.insert(0, last_part);
-        type_id >>= BITS_PER_CONCAT_TYPE;
-    }
-    Some(parts)
-}
-
-/// The definition of an nftables set or map. A key or value may be a concatenation of up to five
-/// components.
+/// The definition of an nftables set or map. A key or value may have up to five parts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NftSet {
     pub name: String,
     pub key: Vec<NftDataType>,
-    /// The components of a map's value; empty for a plain set.
+    /// The parts of a map's value; empty for a plain set.
     pub value: Vec<NftDataType>,
     /// Whether this is a dynamic set (an nft meter), which a single rule fills and netpipe never
     /// reads.
@@ -133,6 +36,15 @@ pub struct NftSet {
     pub(super) has_ranges: bool,
     /// The maximum number of elements that rules may add; `None` uses the kernel's default.
     size: Option<u32>,
+}
+
+/// The kinds of set, which exclude each other.
+enum SetKind {
+    Dynamic,
+    Expiring,
+    Ranges,
+    Map,
+    Plain,
 }
 
 impl NftSet {
@@ -197,6 +109,20 @@ impl NftSet {
         format!("{stem}{}", if family == IpFamily::V4 { 4 } else { 6 })
     }
 
+    fn kind(&self) -> SetKind {
+        if self.is_dynamic {
+            SetKind::Dynamic
+        } else if self.expires {
+            SetKind::Expiring
+        } else if self.has_ranges {
+            SetKind::Ranges
+        } else if self.value.is_empty() {
+            SetKind::Plain
+        } else {
+            SetKind::Map
+        }
+    }
+
     /// Encodes the set's definition. `id` must be unique among the new sets of a batch.
     pub(super) fn encode(&self, id: u32, body: &mut AttributeWriter) {
         let (type_id, length) = concat_type_id_and_len(&self.key);
@@ -205,18 +131,20 @@ impl NftSet {
         body.put_be32(NFTA_SET_KEY_LEN, length);
         body.put_be32(NFTA_SET_ID, id);
 
-        if self.is_dynamic {
-            body.put_be32(NFTA_SET_FLAGS, NFT_SET_ANONYMOUS | NFT_SET_EVAL);
-        } else if self.expires {
-            body.put_be32(NFTA_SET_FLAGS, NFT_SET_TIMEOUT | NFT_SET_EVAL);
-            body.put_be32(NFTA_SET_GC_INTERVAL, GC_INTERVAL_MILLIS);
-        } else if self.has_ranges {
-            body.put_be32(NFTA_SET_FLAGS, NFT_SET_INTERVAL);
-        } else if !self.value.is_empty() {
-            let (type_id, length) = concat_type_id_and_len(&self.value);
-            body.put_be32(NFTA_SET_FLAGS, NFT_SET_MAP);
-            body.put_be32(NFTA_SET_DATA_TYPE, type_id);
-            body.put_be32(NFTA_SET_DATA_LEN, length);
+        match self.kind() {
+            SetKind::Dynamic => body.put_be32(NFTA_SET_FLAGS, NFT_SET_ANONYMOUS | NFT_SET_EVAL),
+            SetKind::Expiring => {
+                body.put_be32(NFTA_SET_FLAGS, NFT_SET_TIMEOUT | NFT_SET_EVAL);
+                body.put_be32(NFTA_SET_GC_INTERVAL, GC_INTERVAL_MILLIS);
+            }
+            SetKind::Ranges => body.put_be32(NFTA_SET_FLAGS, NFT_SET_INTERVAL),
+            SetKind::Map => {
+                let (type_id, length) = concat_type_id_and_len(&self.value);
+                body.put_be32(NFTA_SET_FLAGS, NFT_SET_MAP);
+                body.put_be32(NFTA_SET_DATA_TYPE, type_id);
+                body.put_be32(NFTA_SET_DATA_LEN, length);
+            }
+            SetKind::Plain => {}
         }
 
         if let Some(size) = self.size {
@@ -257,6 +185,104 @@ impl NftSet {
             value,
         })
     }
+}
+
+/// The type of one part of a set key or map value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NftDataType {
+    Address(IpFamily),
+    Protocol,
+    Port,
+    Mac,
+    /// An interface name.
+    Link,
+    /// A 32-bit number in host byte order; nft calls this type `mark`.
+    Number,
+    /// A 32-bit number that a rule generates with
+    /// [`SetKeyField::Random`](super::SetKeyField::Random). If a map's key has this type, its other
+    /// parts must be protocols, addresses or ports.
+    Random,
+    /// A verdict. It is valid only as the entire value of a map.
+    Verdict,
+}
+
+impl NftDataType {
+    const CONCATENABLE: [Self; 8] = [
+        Self::Mac,
+        Self::Address(IpFamily::V4),
+        Self::Address(IpFamily::V6),
+        Self::Protocol,
+        Self::Port,
+        Self::Link,
+        Self::Number,
+        Self::Random,
+    ];
+
+    /// Returns nft's id for this type (`enum datatypes`).
+    fn nft_type_id(self) -> u32 {
+        match self {
+            Self::Address(IpFamily::V4) => 7, // TYPE_IPADDR
+            Self::Address(IpFamily::V6) => 8, // TYPE_IP6ADDR
+            Self::Protocol => 12,             // TYPE_INET_PROTOCOL
+            Self::Port => 13,                 // TYPE_INET_SERVICE
+            Self::Mac => 9,                   // TYPE_ETHERADDR
+            Self::Link => 41,                 // TYPE_IFNAME
+            Self::Number => 19,               // TYPE_MARK
+            Self::Random => 4,                // TYPE_INTEGER
+            Self::Verdict => NFT_DATA_VERDICT,
+        }
+    }
+
+    fn byte_count(self) -> usize {
+        match self {
+            Self::Address(IpFamily::V4) | Self::Number | Self::Random => 4,
+            Self::Address(IpFamily::V6) => 16,
+            Self::Protocol => 1,
+            Self::Port => 2,
+            Self::Mac => 6,
+            Self::Link => IFNAMSIZ,
+            Self::Verdict => 0,
+        }
+    }
+
+    /// Returns how many 32-bit registers this type occupies in a concatenation.
+    pub(super) fn register_count(self) -> u32 {
+        self.byte_count().div_ceil(4) as u32
+    }
+}
+
+/// Returns nft's type id and the length in bytes for a key or value with these parts.
+fn concat_type_id_and_len(parts: &[NftDataType]) -> (u32, u32) {
+    if let [single] = parts {
+        return (single.nft_type_id(), single.byte_count() as u32);
+    }
+
+    let mut type_id = 0;
+    let mut length = 0;
+    for part in parts {
+        type_id = type_id << BITS_PER_CONCAT_TYPE | part.nft_type_id();
+        length += 4 * part.register_count();
+    }
+    (type_id, length)
+}
+
+/// Splits nft's id for a concatenated type into its parts. Returns `None` if a part is unknown to
+/// netpipe.
+fn decode_concat_type_id(mut type_id: u32) -> Option<Vec<NftDataType>> {
+    if type_id == NFT_DATA_VERDICT {
+        return Some(vec![NftDataType::Verdict]);
+    }
+
+    let mut parts = Vec::new();
+    while type_id != 0 {
+        let last_part_id = type_id % (1 << BITS_PER_CONCAT_TYPE);
+        let last_part = NftDataType::CONCATENABLE
+            .into_iter()
+            .find(|part| part.nft_type_id() == last_part_id)?;
+        parts.insert(0, last_part);
+        type_id >>= BITS_PER_CONCAT_TYPE;
+    }
+    Some(parts)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -300,7 +326,7 @@ impl NftVerdict {
     }
 }
 
-/// One component of a set key or map value.
+/// One part of a set key or map value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NftValue {
     Address(IpAddr),
@@ -315,6 +341,8 @@ pub enum NftValue {
     RangeEnd,
 }
 
+/// Encodes the parts of a key or value. A verdict, which must be the only part, is encoded as an
+/// attribute of its own instead of as bytes.
 pub(super) fn encode_concatenated_values(values: &[NftValue], attrs: &mut AttributeWriter) {
     let mut bytes = Vec::new();
     for value in values {
@@ -328,6 +356,7 @@ pub(super) fn encode_concatenated_values(values: &[NftValue], attrs: &mut Attrib
             NftValue::RangeEnd => {}
             NftValue::Verdict(verdict) => return verdict.encode(attrs),
         }
+        // In a concatenation, each part is padded to whole 32-bit registers.
         if values.len() > 1 {
             bytes.resize(bytes.len().next_multiple_of(4), 0);
         }
@@ -349,7 +378,7 @@ fn decode_concatenated_values(
     Some(values)
 }
 
-/// Decodes the component of type `part` that starts at byte `offset` of a key or value.
+/// Decodes the value of type `part` that starts at byte `offset` of a key or value.
 fn decode_value_at(
     part: NftDataType,
     attrs: AttributeReader<'_>,
@@ -394,8 +423,8 @@ impl SetElement {
         }
     }
 
-    /// Encodes the element's key, and at most one of: its `timeout`, its range end flag, or its
-    /// value if `with_value` is set.
+    /// Encodes the element's key, and the first of these that applies: its `timeout`, its range end
+    /// flag, or its value if `with_value` is set.
     pub(super) fn encode(
         &self,
         attrs: &mut AttributeWriter,

@@ -1,10 +1,15 @@
 //! Encodes a set's user data. The kernel only stores this data, but the `nft` tool needs it to list
 //! the set and to load that listing again.
 //!
+//! The data is a sequence of *TLV* entries: a type byte, a length byte and the value. A *list* is a
+//! sequence whose types are the positions 0, 1 and so on. An *expression* is a list of its kind and
+//! its details, and the details are a list again.
+//!
 //! Source: libnftnl/udata.h, and nft's include/expression.h and include/proto.h for the constants.
 
 use super::{NftDataType, NftSet};
 use crate::firewall::accept_rule::IpFamily;
+use crate::firewall::uapi::{NFT_META_L4PROTO, NFT_NG_RANDOM};
 
 // The user data types for the byte order and the `typeof` expression of a set's key and value
 // (`NFTNL_UDATA_SET_*`).
@@ -21,27 +26,79 @@ const EXPR_META: u32 = 9;
 const EXPR_CONCAT: u32 = 13;
 const EXPR_NUMGEN: u32 = 23;
 
-pub(super) fn encode_byteorder_and_typeof(set: &NftSet) -> Vec<u8> {
-    let mut entries = Vec::new();
-    for (parts, byteorder_kind, typeof_kind) in [
-        (&set.key, UDATA_KEY_BYTEORDER, UDATA_KEY_TYPEOF),
-        (&set.value, UDATA_VALUE_BYTEORDER, UDATA_VALUE_TYPEOF),
-    ] {
-        let is_host_endian = matches!(parts[..], [NftDataType::Link | NftDataType::Number]);
-        if is_host_endian && !set.is_dynamic {
-            entries.extend(encode_tlv(
-                byteorder_kind,
-                &BYTEORDER_HOST_ENDIAN.to_ne_bytes(),
-            ));
-        }
+// nft's ids of protocol headers (`PROTO_DESC_*`), and of a field in each.
+const PROTO_DESC_TH: u32 = 11;
+const PROTO_DESC_IP: u32 = 12;
+const PROTO_DESC_IP6: u32 = 13;
+const THDR_DPORT: u32 = 2;
+const IPHDR_DADDR: u32 = 12;
+const IP6HDR_DADDR: u32 = 9;
 
-        // nft has no type name for a random number, so describe such a map with `typeof`
-        // expressions.
-        if set.key.contains(&NftDataType::Random) {
-            entries.extend(encode_tlv(typeof_kind, &encode_typeof_expression(parts)));
+/// Encodes the user data for the set's key, and then for its value.
+pub(super) fn encode_byteorder_and_typeof(set: &NftSet) -> Vec<u8> {
+    [
+        encode_byteorder(set, UDATA_KEY_BYTEORDER, &set.key),
+        encode_typeof(set, UDATA_KEY_TYPEOF, &set.key),
+        encode_byteorder(set, UDATA_VALUE_BYTEORDER, &set.value),
+        encode_typeof(set, UDATA_VALUE_TYPEOF, &set.value),
+    ]
+    .concat()
+}
+
+/// Encodes the entry that marks `parts` as host-endian, or nothing if they need none. A dynamic set
+/// needs none, because listings omit its elements.
+fn encode_byteorder(set: &NftSet, kind: u8, parts: &[NftDataType]) -> Vec<u8> {
+    let is_host_endian = matches!(parts, [NftDataType::Link | NftDataType::Number]);
+    if !is_host_endian || set.is_dynamic {
+        return Vec::new();
+    }
+    encode_tlv(kind, &BYTEORDER_HOST_ENDIAN.to_ne_bytes())
+}
+
+/// nft has no type name for a random number, so a map with such a key is described with `typeof`
+/// expressions. Encodes nothing for other sets.
+fn encode_typeof(set: &NftSet, kind: u8, parts: &[NftDataType]) -> Vec<u8> {
+    if !set.key.contains(&NftDataType::Random) {
+        return Vec::new();
+    }
+    encode_tlv(kind, &encode_typeof_expression(parts))
+}
+
+/// Encodes an nft expression whose result has the types `parts`.
+fn encode_typeof_expression(parts: &[NftDataType]) -> Vec<u8> {
+    if let [part] = parts {
+        return encode_part_expression(*part);
+    }
+    let part_expressions = parts.iter().copied().map(encode_part_expression);
+    encode_expr_kind_and_data(EXPR_CONCAT, &encode_tlv_list(part_expressions))
+}
+
+/// Encodes an nft expression whose result has the single type `part`.
+fn encode_part_expression(part: NftDataType) -> Vec<u8> {
+    let expression = |kind: u32, details: &[u32]| {
+        let details = details.iter().map(|detail| detail.to_ne_bytes());
+        encode_expr_kind_and_data(kind, &encode_tlv_list(details))
+    };
+    match part {
+        // `ip daddr`
+        NftDataType::Address(IpFamily::V4) => {
+            expression(EXPR_PAYLOAD, &[PROTO_DESC_IP, IPHDR_DADDR])
+        }
+        // `ip6 daddr`
+        NftDataType::Address(IpFamily::V6) => {
+            expression(EXPR_PAYLOAD, &[PROTO_DESC_IP6, IP6HDR_DADDR])
+        }
+        // `th dport`
+        NftDataType::Port => expression(EXPR_PAYLOAD, &[PROTO_DESC_TH, THDR_DPORT]),
+        // `meta l4proto`
+        NftDataType::Protocol => expression(EXPR_META, &[NFT_META_L4PROTO]),
+        // `numgen random mod 1`, for `Random`, the only other type that such a map may have.
+        _ => {
+            let modulus = 1;
+            let offset = 0;
+            expression(EXPR_NUMGEN, &[NFT_NG_RANDOM, modulus, offset])
         }
     }
-    entries
 }
 
 fn encode_tlv(kind: u8, bytes: &[u8]) -> Vec<u8> {
@@ -58,28 +115,4 @@ fn encode_tlv_list(values: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8
 
 fn encode_expr_kind_and_data(kind: u32, details: &[u8]) -> Vec<u8> {
     encode_tlv_list([&kind.to_ne_bytes()[..], details])
-}
-
-/// Encodes an nft expression whose result has the types `parts`.
-fn encode_typeof_expression(parts: &[NftDataType]) -> Vec<u8> {
-    let (kind, details): (u32, &[u32]) = match parts {
-        // These are the expressions `ip daddr`, `ip6 daddr`, `th dport` and `meta l4proto`.
-        [NftDataType::Address(IpFamily::V4)] => (EXPR_PAYLOAD, &[12, 12]),
-        [NftDataType::Address(IpFamily::V6)] => (EXPR_PAYLOAD, &[13, 9]),
-        [NftDataType::Port] => (EXPR_PAYLOAD, &[11, 2]),
-        [NftDataType::Protocol] => (EXPR_META, &[16]),
-        // This is the expression `numgen random mod 1`.
-        [_] => (EXPR_NUMGEN, &[1, 1, 0]),
-        _ => {
-            return encode_expr_kind_and_data(
-                EXPR_CONCAT,
-                &encode_tlv_list(parts.chunks(1).map(encode_typeof_expression)),
-            );
-        }
-    };
-
-    encode_expr_kind_and_data(
-        kind,
-        &encode_tlv_list(details.iter().map(|detail| detail.to_ne_bytes())),
-    )
 }

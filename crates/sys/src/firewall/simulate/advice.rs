@@ -1,5 +1,7 @@
-//! Describes what blocks a flow, and builds the command that allows it for the firewall in use:
-//! ufw, firewalld, iptables or nft.
+//! Describes what blocks a *flow*, the simulator's sample packet, and builds the command that
+//! allows it. Start at `FirewallBlockerAdvice::new`, which finds out which `Firewall` manages the
+//! dropping chain. The shared formatting helpers follow, and then one section each for ufw,
+//! iptables, nft and firewalld.
 
 use std::{fmt, fs};
 
@@ -18,17 +20,17 @@ const NFTABLES_CONFIG_FILES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/
 /// editing it.
 pub const DOCKER_NFT_TABLE: &str = "docker-bridges";
 
+/// What blocks a flow, and how the user can allow it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FirewallBlockerAdvice {
     pub cause: DropCause,
     /// A sentence that says which firewall or chain drops which traffic.
     pub detail: String,
-    /// The shell command that allows the flow. The change persists across reloads and reboots for
-    /// ufw, firewalld and most rules of an nftables configuration file; otherwise the command ends
-    /// with a reminder comment.
+    /// How to allow the flow: a shell command, or prose if no command is specific enough. A
+    /// command's change persists across reloads and reboots for ufw, firewalld and most rules of an
+    /// nftables configuration file; otherwise the command ends with a reminder comment.
     pub fix: String,
-    /// Whether `fix` is a shell command. If no command is specific enough, `fix` is a prose
-    /// instruction instead.
+    /// Whether `fix` is a shell command, rather than prose.
     pub is_command: bool,
     /// The chain, and the number of the rule after which the fix inserts its rule. `None` for
     /// advice that inserts no rule.
@@ -39,6 +41,7 @@ impl fmt::Display for FirewallBlockerAdvice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let run = if self.is_command { " run:" } else { "" };
         match self.cause {
+            // Nothing is blocked, so there is nothing to allow: see `from_bypassed_rule`.
             DropCause::Missed => write!(f, "{}; {}", self.detail, self.fix),
             _ => write!(f, "{}; to allow it,{run} {}", self.detail, self.fix),
         }
@@ -56,70 +59,26 @@ impl FirewallBlockerAdvice {
         visited_chains: &[String],
     ) -> Self {
         let chain = drop_location.chain.as_str();
-        let cause = drop_location.cause;
         if base.table == DOCKER_NFT_TABLE {
             return Self::from_docker_isolation(flow, chain);
         }
 
         let flow = &widen_flow_for_allow_rule(flow);
+        let firewall = Firewall::detect(backend, base, chain, visited_chains);
+        let fix = firewall.format_fix(flow, base, drop_location, visited_chains);
 
-        let table = format!("{} {}", base.family_name(), base.table);
-        // Detect an active ufw by its `-user-` chains. Its top-level chains prove nothing, because
-        // a disabled ufw leaves them in place, empty.
-        let is_ufw_user_chain = |chain: &str| chain.starts_with("ufw") && chain.contains("-user-");
-        let is_ufw = visited_chains
-            .iter()
-            .any(|visited| is_ufw_user_chain(visited))
-            && (chain == base.name || chain.starts_with("ufw"));
-        // Suggest no command for a bridge-family table, only prose. Its rules see ports as
-        // interfaces, and not every kernel can match on the ports' bridge.
-        let is_command = base.family_name() != "bridge";
-
-        // Name the blocker, and build the fix in the syntax of the firewall that manages the chain.
-        let (blocker, fix) = if !is_command {
-            let chain = escape_and_truncate(chain);
-            let table = escape_and_truncate(&table);
-            let bridge = &flow.input;
-            (
-                format!("chain `{chain}` of `table {table}`"),
-                format!(
-                    "add a rule there for the ports of `{bridge}` alone; `meta ibrname` matches \
-                     them if the kernel has nft_meta_bridge"
-                ),
-            )
-        } else if base.table == "firewalld" {
-            (
-                format!("firewalld (chain `{}`)", base.name),
-                format_firewalld_allow_command(flow, visited_chains, chain),
-            )
-        } else if is_ufw {
-            (
-                format!("ufw (chain `{}`)", base.name),
-                format_ufw_allow_command(flow, is_ufw_user_chain(chain)),
-            )
-        } else {
-            let fix =
-                format_iptables_or_nft_allow_command(flow, backend, base, &table, drop_location);
-            let legacy = match backend {
-                FirewallBackend::Legacy => "the legacy ",
-                FirewallBackend::Nft => "",
-            };
-            let chain = escape_and_truncate(chain);
-            let table = escape_and_truncate(&table);
-            (format!("chain `{chain}` of {legacy}`table {table}`"), fix)
-        };
-
+        let blocker = firewall.describe_blocker(base, chain);
+        let cause = drop_location.cause;
         let by_policy = if cause == DropCause::Policy {
             " by its policy"
         } else {
             ""
         };
-        let detail = format!("{blocker} drops {}{by_policy}", flow.description);
         Self {
             cause,
-            detail,
+            detail: format!("{blocker} drops {}{by_policy}", flow.description),
             fix,
-            is_command,
+            is_command: firewall != Firewall::NftBridgeFamily,
             position: Some(drop_location.accept_position.clone()),
         }
     }
@@ -135,11 +94,12 @@ impl FirewallBlockerAdvice {
         chain == other_chain && after_rule < other_after_rule
     }
 
-    /// Builds the advice for a firewall rule in `chain` that fails to protect a tenant's published
-    /// `port`. The rule guards Docker's published ports, but does not match `flow`, which goes to
-    /// the tenant's port.
+    /// Builds the advice for a firewall rule in `chain` that fails to protect the published `port`
+    /// of a tenant, an isolated group of networks behind its own router. The rule guards Docker's
+    /// published ports, but does not match `flow`. `npr+` matches the host's links to those
+    /// routers.
     pub fn from_bypassed_rule(flow: &SimulatedFlow, chain: &str, port: u16) -> Self {
-        let (_, protocol) = flow.protocol();
+        let protocol = protocol_name(flow);
         let family = flow.family();
         Self {
             cause: DropCause::Missed,
@@ -175,6 +135,103 @@ impl FirewallBlockerAdvice {
     }
 }
 
+/// The program that manages a dropping chain, and so decides the syntax of the fix.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Firewall {
+    /// A table of the `bridge` family. It gets only prose, no command: its rules see ports as
+    /// interfaces, and not every kernel can match on the ports' bridge.
+    NftBridgeFamily,
+    Firewalld,
+    Ufw,
+    IptablesLegacy,
+    IptablesNft,
+    Nft,
+}
+
+impl Firewall {
+    fn detect(
+        backend: FirewallBackend,
+        base: &BaseChain,
+        chain: &str,
+        visited_chains: &[String],
+    ) -> Self {
+        // Detect an active ufw by its `-user-` chains. Its top-level chains prove nothing, because
+        // a disabled ufw leaves them in place, empty.
+        let is_ufw_active = visited_chains
+            .iter()
+            .any(|visited| is_ufw_user_chain(visited));
+        let is_ufws_chain = chain == base.name || chain.starts_with("ufw");
+
+        if base.family_name() == "bridge" {
+            Self::NftBridgeFamily
+        } else if base.table == "firewalld" {
+            Self::Firewalld
+        } else if is_ufw_active && is_ufws_chain {
+            Self::Ufw
+        } else if backend == FirewallBackend::Legacy {
+            Self::IptablesLegacy
+        } else if base.is_iptables_filter_chain() {
+            Self::IptablesNft
+        } else {
+            Self::Nft
+        }
+    }
+
+    /// Names the firewall or the `chain` that drops the flow.
+    fn describe_blocker(self, base: &BaseChain, chain: &str) -> String {
+        let chain = escape_and_truncate(chain);
+        let table = qualified_table_name(base);
+        let table = escape_and_truncate(&table);
+        match self {
+            Self::Firewalld => format!("firewalld (chain `{}`)", base.name),
+            Self::Ufw => format!("ufw (chain `{}`)", base.name),
+            Self::NftBridgeFamily => format!("chain `{chain}` of `table {table}`"),
+            Self::IptablesLegacy | Self::IptablesNft | Self::Nft => {
+                let legacy = if self == Self::IptablesLegacy {
+                    "the legacy "
+                } else {
+                    ""
+                };
+                format!("chain `{chain}` of {legacy}`table {table}`")
+            }
+        }
+    }
+
+    fn format_fix(
+        self,
+        flow: &SimulatedFlow,
+        base: &BaseChain,
+        drop_location: &DropLocation,
+        visited_chains: &[String],
+    ) -> String {
+        let dropping_chain = drop_location.chain.as_str();
+        let (chain, after_rule) = &drop_location.accept_position;
+        let position = InsertPosition {
+            chain,
+            after_rule: *after_rule,
+        };
+
+        match self {
+            Self::NftBridgeFamily => {
+                let bridge = &flow.input;
+                format!(
+                    "add a rule there for the ports of `{bridge}` alone; `meta ibrname` matches \
+                     them if the kernel has nft_meta_bridge"
+                )
+            }
+            Self::Firewalld => format_firewalld_allow_command(flow, visited_chains, dropping_chain),
+            Self::Ufw => format_ufw_allow_command(flow, is_ufw_user_chain(dropping_chain)),
+            Self::IptablesLegacy => format_iptables_allow_command(flow, "-legacy", position),
+            Self::IptablesNft => format_iptables_allow_command(flow, "", position),
+            Self::Nft => {
+                let table = qualified_table_name(base);
+                let file = find_nftables_conf_with_chain(&table, chain);
+                format_nft_allow_command(flow, &table, position, drop_location.cause, file)
+            }
+        }
+    }
+}
+
 /// Returns the flow that the suggested firewall rule should allow. Three kinds of flow are widened
 /// to all protocols: bridged traffic, forwarded pings, and traffic to published ports. A forwarded
 /// ping is only a sample for all traffic. For published ports, netpipe's own table already blocks
@@ -188,26 +245,27 @@ fn widen_flow_for_allow_rule(flow: &SimulatedFlow) -> SimulatedFlow {
     widened
 }
 
-/// Formats the command that allows the flow in a table that neither ufw nor firewalld manages.
-fn format_iptables_or_nft_allow_command(
-    flow: &SimulatedFlow,
-    backend: FirewallBackend,
-    base: &BaseChain,
-    table: &str,
-    drop_location: &DropLocation,
-) -> String {
-    let (chain, after_rule) = &drop_location.accept_position;
-    let position = (chain.as_str(), *after_rule);
-    match backend {
-        FirewallBackend::Legacy => format_iptables_allow_command(flow, "-legacy", position),
-        FirewallBackend::Nft if base.is_iptables_filter_chain() => {
-            format_iptables_allow_command(flow, "", position)
-        }
-        FirewallBackend::Nft => {
-            let file = find_nftables_conf_with_chain(table, chain);
-            format_nft_allow_command(flow, table, position, drop_location.cause, file)
-        }
-    }
+/// Where a fix inserts its accept rule.
+#[derive(Clone, Copy)]
+struct InsertPosition<'a> {
+    chain: &'a str,
+    /// The 1-based number of the rule after which to insert, or 0 for the top.
+    after_rule: usize,
+}
+
+/// Returns the family and name of the chain's table, such as `inet filter`.
+fn qualified_table_name(base: &BaseChain) -> String {
+    format!("{} {}", base.family_name(), base.table)
+}
+
+fn protocol_number(flow: &SimulatedFlow) -> u8 {
+    let (number, _) = flow.protocol();
+    number
+}
+
+fn protocol_name(flow: &SimulatedFlow) -> &'static str {
+    let (_, name) = flow.protocol();
+    name
 }
 
 /// Quotes `text` as one shell word, if necessary.
@@ -236,26 +294,41 @@ fn format_ip_or_subnet(subnet: IpNetwork) -> String {
     }
 }
 
-/// Formats the conditions of `scope`. `keywords` are the words for input link, output link, source
-/// and destination.
+/// The words with which a firewall's syntax introduces each condition.
+#[derive(Clone, Copy)]
+struct MatchKeywords<'a> {
+    input: &'a str,
+    output: &'a str,
+    source: &'a str,
+    destination: &'a str,
+}
+
+/// Formats the conditions of `scope`, each with a leading space.
 fn format_match_conditions(
     scope: &AllowRuleLinksAndSubnets,
-    keywords: [&str; 4],
+    keywords: MatchKeywords<'_>,
     format_link: fn(&str) -> String,
 ) -> String {
-    let values = [
-        scope.input.as_deref().map(format_link),
-        scope.output.as_deref().map(format_link),
-        scope.source.map(format_ip_or_subnet),
-        scope.destination.map(format_ip_or_subnet),
+    let conditions = [
+        (keywords.input, scope.input.as_deref().map(format_link)),
+        (keywords.output, scope.output.as_deref().map(format_link)),
+        (keywords.source, scope.source.map(format_ip_or_subnet)),
+        (
+            keywords.destination,
+            scope.destination.map(format_ip_or_subnet),
+        ),
     ];
-
-    keywords
+    conditions
         .into_iter()
-        .zip(values)
         .filter_map(|(keyword, value)| Some(format!(" {keyword} {}", value?)))
-        .collect::<Vec<_>>()
-        .concat()
+        .collect()
+}
+
+// ---- ufw ----
+
+/// Returns whether `chain` has the rules that the user has added to ufw.
+fn is_ufw_user_chain(chain: &str) -> bool {
+    chain.starts_with("ufw") && chain.contains("-user-")
 }
 
 /// Formats the ufw command that allows the flow. `is_denied` means that a user's ufw rule drops the
@@ -272,11 +345,13 @@ fn format_ufw_allow_command(flow: &SimulatedFlow, is_denied: bool) -> String {
         ""
     };
 
-    let scope = format_match_conditions(
-        &flow.scope,
-        ["in on", "out on", "from", "to"],
-        format_iptables_ifname,
-    );
+    let keywords = MatchKeywords {
+        input: "in on",
+        output: "out on",
+        source: "from",
+        destination: "to",
+    };
+    let scope = format_match_conditions(&flow.scope, keywords, format_iptables_ifname);
     let destination = if flow.scope.destination.is_none() {
         " to any"
     } else {
@@ -300,23 +375,27 @@ fn format_ufw_allow_command(flow: &SimulatedFlow, is_denied: bool) -> String {
     }
 }
 
-/// Formats the iptables command that inserts an accept rule after rule number `after_rule` of
-/// `chain`; 0 means at the top. `flavour` is the program name's suffix, empty or `-legacy`.
+// ---- iptables ----
+
+/// Formats the iptables command that inserts an accept rule. `flavour` is the program name's
+/// suffix, empty or `-legacy`.
 fn format_iptables_allow_command(
     flow: &SimulatedFlow,
     flavour: &str,
-    (chain, after_rule): (&str, usize),
+    InsertPosition { chain, after_rule }: InsertPosition<'_>,
 ) -> String {
-    let scope = format_match_conditions(
-        &flow.scope,
-        ["-i", "-o", "-s", "-d"],
-        format_iptables_ifname,
-    );
+    let keywords = MatchKeywords {
+        input: "-i",
+        output: "-o",
+        source: "-s",
+        destination: "-d",
+    };
+    let scope = format_match_conditions(&flow.scope, keywords, format_iptables_ifname);
     let services = match flow.service {
         FlowProtocol::Any if flow.is_translated => vec![" -m conntrack --ctstate DNAT".into()],
         FlowProtocol::Any => vec![String::new()],
         FlowProtocol::Pong => vec![" -m conntrack --ctstate RELATED,ESTABLISHED".into()],
-        FlowProtocol::Ping | FlowProtocol::Gre => vec![format!(" -p {}", flow.protocol().0)],
+        FlowProtocol::Ping | FlowProtocol::Gre => vec![format!(" -p {}", protocol_number(flow))],
         FlowProtocol::Tcp(port) => vec![format!(" -p tcp --dport {port}")],
         FlowProtocol::Udp(port) => vec![format!(" -p udp --dport {port}")],
         FlowProtocol::Dns => vec![" -p udp --dport 53".into(), " -p tcp --dport 53".into()],
@@ -337,6 +416,8 @@ fn format_iptables_allow_command(
     )
 }
 
+// ---- nft ----
+
 /// Returns the configuration file of nftables.service if it defines the chain. Appending a rule for
 /// an undefined chain would make the whole file fail to load.
 fn find_nftables_conf_with_chain(table: &str, chain: &str) -> Option<&'static str> {
@@ -349,29 +430,36 @@ fn find_nftables_conf_with_chain(table: &str, chain: &str) -> Option<&'static st
 /// Returns whether an nft(8) script defines `chain` inside the block of `table`.
 fn script_defines_chain(script: &str, table: &str, chain: &str) -> bool {
     let target_blocks = [format!("table {table}"), format!("chain {chain}")];
-    let mut blocks = Vec::new();
+    let mut open_blocks = Vec::new();
     let mut statement = String::new();
     let mut rest = script.chars();
 
     // Track the headings of the enclosing `{ }` blocks. Skip comments and quoted strings.
     while let Some(character) = rest.next() {
-        match character {
-            '{' => blocks.push(statement.split_whitespace().collect::<Vec<_>>().join(" ")),
-            '}' => drop(blocks.pop()),
-            '#' => _ = rest.find(|c| *c == '\n'),
-            '"' => _ = rest.find(|c| *c == '"'),
-            ';' | '\n' => {}
-            _ => {
-                statement.push(character);
-                continue;
-            }
+        if !matches!(character, '{' | '}' | '#' | '"' | ';' | '\n') {
+            statement.push(character);
+            continue;
         }
-        if blocks == target_blocks {
+
+        match character {
+            '{' => open_blocks.push(statement.split_whitespace().collect::<Vec<_>>().join(" ")),
+            '}' => {
+                open_blocks.pop();
+            }
+            '#' => skip_past(&mut rest, '\n'),
+            '"' => skip_past(&mut rest, '"'),
+            _ => {}
+        }
+        if open_blocks == target_blocks {
             return true;
         }
         statement.clear();
     }
     false
+}
+
+fn skip_past(characters: &mut std::str::Chars<'_>, end: char) {
+    while characters.next().is_some_and(|character| character != end) {}
 }
 
 /// Formats the nft command that allows the flow, and saves the rule in `file` if possible. The rule
@@ -380,44 +468,57 @@ fn script_defines_chain(script: &str, table: &str, chain: &str) -> bool {
 fn format_nft_allow_command(
     flow: &SimulatedFlow,
     table: &str,
-    (chain, after_rule): (&str, usize),
+    InsertPosition { chain, after_rule }: InsertPosition<'_>,
     cause: DropCause,
     file: Option<&str>,
 ) -> String {
     let ip = if flow.source.is_ipv4() { "ip" } else { "ip6" };
     let source = format!("{ip} saddr");
     let destination = format!("{ip} daddr");
-    let keywords = ["iifname", "oifname", &source, &destination];
+    let keywords = MatchKeywords {
+        input: "iifname",
+        output: "oifname",
+        source: &source,
+        destination: &destination,
+    };
     let scope = format_match_conditions(&flow.scope, keywords, |name| format!("\"{name}\""));
 
     let service = match flow.service {
         FlowProtocol::Any if flow.is_translated => " ct status dnat".to_owned(),
         FlowProtocol::Any => String::new(),
         FlowProtocol::Pong => " ct state related,established".to_owned(),
-        FlowProtocol::Ping | FlowProtocol::Gre => format!(" meta l4proto {}", flow.protocol().0),
+        FlowProtocol::Ping | FlowProtocol::Gre => {
+            format!(" meta l4proto {}", protocol_number(flow))
+        }
         FlowProtocol::Tcp(port) => format!(" tcp dport {port}"),
         FlowProtocol::Udp(port) => format!(" udp dport {port}"),
         FlowProtocol::Dns => " meta l4proto { tcp, udp } th dport 53".to_owned(),
     };
 
-    let rule = match after_rule.checked_sub(1) {
-        Some(_) if cause == DropCause::Policy => {
-            format!("add rule {table} {chain}{scope}{service} accept")
-        }
-        Some(index) => format!("add rule {table} {chain} index {index}{scope}{service} accept"),
-        None => format!("insert rule {table} {chain}{scope}{service} accept"),
+    let needs_index = after_rule > 0 && cause != DropCause::Policy;
+    let rule = if needs_index {
+        // nft counts rules from 0, and adds the new rule after the one at `index`.
+        let index = after_rule - 1;
+        format!("add rule {table} {chain} index {index}{scope}{service} accept")
+    } else if after_rule == 0 {
+        format!("insert rule {table} {chain}{scope}{service} accept")
+    } else {
+        format!("add rule {table} {chain}{scope}{service} accept")
     };
 
     let nft_command = format!("nft {}", shell_quote(&rule));
     let sed_script = shell_quote(&format!("$a {rule}"));
     // Do not save a rule that has an index: a later edit could invalidate the index, and make the
     // whole file fail to load.
-    let can_save = after_rule == 0 || cause == DropCause::Policy;
     match file {
-        Some(file) if can_save => format!("{nft_command} && sed -i {sed_script} {file}"),
+        Some(file) if !needs_index => format!("{nft_command} && sed -i {sed_script} {file}"),
         _ => format!("{nft_command} # and add it to the file that defines the chain"),
     }
 }
+
+// ---- firewalld ----
+
+const FIREWALL_CMD_PERMANENT: &str = "firewall-cmd --permanent";
 
 /// Finds the firewalld zone that the packet passed through, from the names of the visited chains.
 fn find_firewalld_zone(visited_chains: &[String]) -> Option<&str> {
@@ -434,40 +535,27 @@ fn format_firewalld_allow_command(
     visited_chains: &[String],
     chain: &str,
 ) -> String {
-    const FIREWALL_CMD_PERMANENT: &str = "firewall-cmd --permanent";
     let is_denied = chain.ends_with("_deny");
-    let zone =
+    let zone_option =
         find_firewalld_zone(visited_chains).map(|zone| format!(" --zone={}", shell_quote(zone)));
-    let zone = format!("{FIREWALL_CMD_PERMANENT}{}", zone.unwrap_or_default());
+    let zone_command = format!(
+        "{FIREWALL_CMD_PERMANENT}{}",
+        zone_option.unwrap_or_default()
+    );
+    let rich_rule = format_firewalld_rich_rule(flow, is_denied);
 
+    // Zones filter only traffic to the host, so routed and outgoing traffic needs a policy.
     let commands = match flow.hook {
-        // Add the bridge to the firewalld zone that already handles it by default, and allow
-        // forwarding within that zone. Keeping the zone leaves the bridge's access to the host
-        // unchanged.
+        FilterHook::Input => format_zone_rule_command(&zone_command, &rich_rule),
+        FilterHook::Output => OUTPUT_POLICY.format_commands(&rich_rule),
         FilterHook::Forward if flow.is_bridged => {
-            let bridge = shell_quote(&flow.input);
-            format!("{zone} --add-interface={bridge} && {zone} --add-forward")
+            format_zone_forward_commands(&zone_command, &flow.input)
         }
-        FilterHook::Input => format!(
-            "{zone} --add-rich-rule={}",
-            format_firewalld_rich_rule(flow, is_denied)
-        ),
-        // Zones filter only traffic to the host, so use a policy, which may already exist.
-        FilterHook::Forward | FilterHook::Output => {
-            let (name, ingress_zone, priority) = match flow.hook {
-                FilterHook::Output => ("netpipe-out", "HOST", -1),
-                _ if is_denied || chain.contains("_policy_") => ("netpipe", "ANY", -1),
-                // Only the zone's default blocks the flow, so let all other policies run first.
-                _ => ("netpipe-last", "ANY", 32767),
-            };
-            let policy = format!("{FIREWALL_CMD_PERMANENT} --policy={name}");
-            format!(
-                "{FIREWALL_CMD_PERMANENT} -q --new-policy={name} || true; {policy} \
-                 --set-priority={priority} && {policy} --add-ingress-zone={ingress_zone} && \
-                 {policy} --add-egress-zone=ANY && {policy} --add-rich-rule={}",
-                format_firewalld_rich_rule(flow, is_denied)
-            )
+        FilterHook::Forward if is_denied || chain.contains("_policy_") => {
+            EARLY_FORWARD_POLICY.format_commands(&rich_rule)
         }
+        // Only the zone's default blocks the flow, so let all other policies run first.
+        FilterHook::Forward => LAST_FORWARD_POLICY.format_commands(&rich_rule),
     };
 
     // A rich rule cannot match an interface, so warn that the rule is wider than needed.
@@ -477,6 +565,60 @@ fn format_firewalld_allow_command(
         _ => "",
     };
     format!("{commands} && firewall-cmd --reload{scope_warning}")
+}
+
+/// Adds `rich_rule` to a zone. `zone` is the start of a firewall-cmd command for that zone.
+fn format_zone_rule_command(zone: &str, rich_rule: &str) -> String {
+    format!("{zone} --add-rich-rule={rich_rule}")
+}
+
+/// Adds the bridge to the zone that already handles it by default, and allows forwarding within
+/// that zone. Keeping the zone leaves the bridge's access to the host unchanged. `zone` is the start
+/// of a firewall-cmd command for that zone.
+fn format_zone_forward_commands(zone: &str, bridge: &str) -> String {
+    let bridge = shell_quote(bridge);
+    format!("{zone} --add-interface={bridge} && {zone} --add-forward")
+}
+
+/// A firewalld policy that a fix creates. Policies with a lower priority run first.
+#[derive(Clone, Copy)]
+struct FirewalldPolicy {
+    name: &'static str,
+    ingress_zone: &'static str,
+    priority: i32,
+}
+
+const OUTPUT_POLICY: FirewalldPolicy = FirewalldPolicy {
+    name: "netpipe-out",
+    ingress_zone: "HOST",
+    priority: -1,
+};
+const EARLY_FORWARD_POLICY: FirewalldPolicy = FirewalldPolicy {
+    name: "netpipe",
+    ingress_zone: "ANY",
+    priority: -1,
+};
+const LAST_FORWARD_POLICY: FirewalldPolicy = FirewalldPolicy {
+    name: "netpipe-last",
+    ingress_zone: "ANY",
+    priority: 32767,
+};
+
+impl FirewalldPolicy {
+    /// Creates the policy, which may already exist, and adds `rich_rule` to it.
+    fn format_commands(self, rich_rule: &str) -> String {
+        let Self {
+            name,
+            ingress_zone,
+            priority,
+        } = self;
+        let policy = format!("{FIREWALL_CMD_PERMANENT} --policy={name}");
+        format!(
+            "{FIREWALL_CMD_PERMANENT} -q --new-policy={name} || true; {policy} \
+             --set-priority={priority} && {policy} --add-ingress-zone={ingress_zone} && \
+             {policy} --add-egress-zone=ANY && {policy} --add-rich-rule={rich_rule}"
+        )
+    }
 }
 
 /// Formats a firewalld rich rule that accepts the flow. A rich rule cannot match an interface, so a
@@ -499,7 +641,7 @@ fn format_firewalld_rich_rule(flow: &SimulatedFlow, is_denied: bool) -> String {
     let service = match flow.service {
         FlowProtocol::Any => String::new(),
         FlowProtocol::Ping | FlowProtocol::Pong | FlowProtocol::Gre => {
-            format!(" protocol value={}", flow.protocol().1)
+            format!(" protocol value={}", protocol_name(flow))
         }
         FlowProtocol::Tcp(port) => format!(" port port={port} protocol=tcp"),
         FlowProtocol::Udp(port) => format!(" port port={port} protocol=udp"),
@@ -549,8 +691,12 @@ mod tests {
 
         let rule = "insert rule inet f in iifname \"br$0\" ip daddr 10.0.0.1 \
                     meta l4proto { tcp, udp } th dport 53 accept";
+        let top = InsertPosition {
+            chain: "in",
+            after_rule: 0,
+        };
         assert_eq!(
-            format_nft_allow_command(&flow, "inet f", ("in", 0), DropCause::Policy, Some("/f")),
+            format_nft_allow_command(&flow, "inet f", top, DropCause::Policy, Some("/f")),
             format!("nft '{rule}' && sed -i '$a {rule}' /f")
         );
     }

@@ -1,4 +1,6 @@
-//! Follows a packet through the chains of one table.
+//! Follows a packet through the chains of one table. Start at `ChainWalker::find_drop_location`.
+//! The backends evaluate single rules, and hand the walker a `RuleVerdictWithCertainty` for each
+//! rule that the packet may match.
 //!
 //! If a condition cannot be decided, both outcomes are followed, and the packet counts as dropped
 //! only if no path accepts it. An unknown condition can therefore hide a warning, but does not
@@ -28,6 +30,12 @@ pub(super) const TRANSPORT_HEADER_MATCHES: [&str; 5] = ["tcp", "udp", "multiport
 /// it may mark a packet for a later rule.
 pub(super) const NO_VERDICT_JUMP_TARGET: &str = "";
 
+/// The 1-based number of a rule in its chain, or `NO_RULE`.
+type RuleNumber = usize;
+
+/// The `RuleNumber` of the position before a chain's first rule.
+const NO_RULE: RuleNumber = 0;
+
 /// The verdict of a rule that the simulated packet may match, and whether the match is certain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RuleVerdictWithCertainty {
@@ -37,9 +45,9 @@ pub(super) struct RuleVerdictWithCertainty {
     /// Whether any of the rule's conditions depends on connection tracking.
     pub(super) is_stateful: bool,
     pub(super) reads_transport_header: bool,
-    /// The 1-based number of the last earlier rule in this chain that may drop some packet, not
-    /// necessarily the simulated one. 0 if there is no such rule.
-    pub(super) last_drop_rule: usize,
+    /// The last earlier rule in this chain that may drop some packet, not necessarily the simulated
+    /// one.
+    pub(super) last_drop_rule: RuleNumber,
 }
 
 impl RuleVerdictWithCertainty {
@@ -50,7 +58,7 @@ impl RuleVerdictWithCertainty {
             has_condition: false,
             is_stateful: false,
             reads_transport_header: false,
-            last_drop_rule: 0,
+            last_drop_rule: NO_RULE,
         }
     }
 
@@ -61,7 +69,7 @@ impl RuleVerdictWithCertainty {
         rules: impl Iterator<Item = (Option<Self>, bool)>,
     ) -> Vec<Self> {
         let mut matching_rules = Vec::new();
-        let mut last_drop_rule = 0;
+        let mut last_drop_rule = NO_RULE;
         let end = (Some(Self::new_unconditional(NftVerdict::Return)), false);
 
         for ((matched, may_drop), number) in rules.chain([end]).zip(1..) {
@@ -79,7 +87,8 @@ impl RuleVerdictWithCertainty {
     }
 
     /// Records one condition of the rule; `matches` is `None` if the condition cannot be decided.
-    /// Returns `None` if the condition is certainly false.
+    /// Returns `None` if the condition is certainly false, so that the caller can abandon the rule
+    /// with `?`.
     pub(super) fn add_condition(&mut self, matches: Option<bool>) -> Option<()> {
         self.has_condition = true;
         if matches.is_none() {
@@ -89,6 +98,7 @@ impl RuleVerdictWithCertainty {
     }
 }
 
+/// Why the firewall gets a warning: what drops the packet or, for `Missed`, fails to drop it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DropCause {
     /// The packet is dropped by the base chain's default policy.
@@ -109,14 +119,13 @@ pub enum DropCause {
 pub(super) struct DropLocation {
     pub(super) chain: String,
     pub(super) cause: DropCause,
-    /// Where to insert an `accept` rule to prevent this drop: a chain, and the number of the rule
-    /// to insert after, or 0 for the top. The position is after the chain's earlier drop rules, so
-    /// that they still apply.
-    pub(super) accept_position: (String, usize),
+    /// Where to insert an `accept` rule to prevent this drop: a chain, and the rule to insert after.
+    /// The position is after the chain's earlier drop rules, so that they still apply.
+    pub(super) accept_position: (String, RuleNumber),
 }
 
 impl DropLocation {
-    fn new(chain: &str, cause: DropCause, last_drop_rule: usize) -> Self {
+    fn new(chain: &str, cause: DropCause, last_drop_rule: RuleNumber) -> Self {
         Self {
             chain: chain.to_owned(),
             cause,
@@ -127,7 +136,7 @@ impl DropLocation {
     /// Returns whether the drop is unconditional, and no earlier rule of its chain may drop a packet.
     fn is_only_drop_of_chain(&self) -> bool {
         let (_, earlier_drop_rule) = self.accept_position;
-        self.cause == DropCause::LastRule && earlier_drop_rule == 0
+        self.cause == DropCause::LastRule && earlier_drop_rule == NO_RULE
     }
 }
 
@@ -135,27 +144,42 @@ impl DropLocation {
 #[derive(Clone, Default)]
 struct ChainOutcome {
     may_pass: bool,
-    /// `Some` if the packet may return to the calling chain. The value is the number of the last
-    /// drop rule before the first possible return, or 0 if there is no such rule.
-    returns: Option<usize>,
+    /// The first point at which the packet may return to the calling chain.
+    first_return: Option<ReturnPoint>,
     drop_location: Option<DropLocation>,
+}
+
+#[derive(Clone, Copy)]
+struct ReturnPoint {
+    /// The last drop rule before the return.
+    last_drop_rule: RuleNumber,
+}
+
+/// Where a packet that matches a rule may go next, unless it is accepted or dropped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Continuation {
+    /// Every path ends in an accept or a drop.
+    Nowhere,
+    NextRule,
+    CallingChain,
 }
 
 /// The recursion limit for chains. The kernel allows only 16 nested jumps (`NFT_JUMP_STACK_SIZE`),
 /// but does not count `goto`.
 const MAX_JUMP_DEPTH: usize = 64;
 
+/// Walks the chains of one table, for one packet and one question.
 pub(super) struct ChainWalker<F> {
     /// A function that returns the rules of the named chain that the packet may match.
-    pub(super) rules: F,
+    read_rules: F,
     /// The outcome of each chain visited so far.
     seen: BTreeMap<String, ChainOutcome>,
 }
 
 impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
-    pub(super) fn new(rules: F) -> Self {
+    pub(super) fn new(read_rules: F) -> Self {
         let seen = BTreeMap::new();
-        Self { rules, seen }
+        Self { read_rules, seen }
     }
 
     pub(super) fn into_visited_chains(self) -> Vec<String> {
@@ -169,13 +193,14 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
         policy_drops: bool,
     ) -> Result<Option<DropLocation>> {
         let outcome = self.evaluate_chain(base, 0)?;
-        Ok(match (outcome.may_pass, outcome.returns) {
-            (true, _) => None,
-            (false, Some(last_drop_rule)) => {
-                policy_drops.then(|| DropLocation::new(base, DropCause::Policy, last_drop_rule))
-            }
-            (false, None) => outcome.drop_location,
-        })
+        if outcome.may_pass {
+            return Ok(None);
+        }
+        let Some(ReturnPoint { last_drop_rule }) = outcome.first_return else {
+            return Ok(outcome.drop_location);
+        };
+        // Returning from a base chain leaves the decision to its policy.
+        Ok(policy_drops.then(|| DropLocation::new(base, DropCause::Policy, last_drop_rule)))
     }
 
     /// Returns the chain name of each drop rule that the packet may reach from `base` on any path,
@@ -190,26 +215,30 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
         let mut dropping_chains = Vec::new();
 
         while let Some(chain) = pending.pop() {
-            let was_visited = self
-                .seen
-                .insert(chain.clone(), ChainOutcome::default())
-                .is_some();
-            if was_visited {
+            if self.seen.contains_key(&chain) {
                 continue;
             }
+            // This search only marks chains as visited, and needs no outcomes.
+            self.seen.insert(chain.clone(), ChainOutcome::default());
 
-            for rule in (self.rules)(&chain)? {
-                let is_last = match rule.verdict {
-                    NftVerdict::Drop | NftVerdict::Jump(_) => false,
-                    NftVerdict::Accept if past_accepts => false,
-                    _ => rule.is_certain,
+            for rule in (self.read_rules)(&chain)? {
+                let ends_chain = match rule.verdict {
+                    NftVerdict::Drop => {
+                        dropping_chains.push(chain.clone());
+                        false
+                    }
+                    NftVerdict::Jump(target) => {
+                        pending.push(target);
+                        false
+                    }
+                    NftVerdict::Goto(target) => {
+                        pending.push(target);
+                        true
+                    }
+                    NftVerdict::Accept => !past_accepts,
+                    NftVerdict::Return => true,
                 };
-                match rule.verdict {
-                    NftVerdict::Drop => dropping_chains.push(chain.clone()),
-                    NftVerdict::Jump(target) | NftVerdict::Goto(target) => pending.push(target),
-                    NftVerdict::Accept | NftVerdict::Return => {}
-                }
-                if is_last {
+                if ends_chain && rule.is_certain {
                     break;
                 }
             }
@@ -228,12 +257,18 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
             may_pass: depth > MAX_JUMP_DEPTH,
             ..ChainOutcome::default()
         };
-        for rule in (self.rules)(chain)? {
+        for rule in (self.read_rules)(chain)? {
             if outcome.may_pass {
                 break;
             }
-            let may_come_back = self.follow_rule(chain, &rule, depth, &mut outcome)?;
-            if rule.is_certain && !may_come_back {
+            let continuation = self.follow_rule(chain, &rule, depth, &mut outcome)?;
+            if continuation == Continuation::CallingChain && outcome.first_return.is_none() {
+                outcome.first_return = Some(ReturnPoint {
+                    last_drop_rule: rule.last_drop_rule,
+                });
+            }
+            // If the match is uncertain, the packet may also skip the rule.
+            if rule.is_certain && continuation != Continuation::NextRule {
                 break;
             }
         }
@@ -242,20 +277,19 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
         Ok(outcome)
     }
 
-    /// Adds to `outcome` what happens to a packet that matches `rule`. Returns whether the packet may
-    /// come back from a jump, and so reach the next rule of `chain`.
+    /// Adds to `outcome` the accepts and drops that a packet may meet if it matches `rule`.
     fn follow_rule(
         &mut self,
         chain: &str,
         rule: &RuleVerdictWithCertainty,
         depth: usize,
         outcome: &mut ChainOutcome,
-    ) -> Result<bool> {
-        let mut leaves_chain = false;
-        let mut may_come_back = false;
-        match &rule.verdict {
-            NftVerdict::Accept => outcome.may_pass = true,
-            NftVerdict::Return => leaves_chain = true,
+    ) -> Result<Continuation> {
+        let (target, after_return) = match &rule.verdict {
+            NftVerdict::Accept => {
+                outcome.may_pass = true;
+                return Ok(Continuation::Nowhere);
+            }
             NftVerdict::Drop => {
                 let cause = if rule.has_condition {
                     DropCause::Rule
@@ -263,37 +297,16 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
                     DropCause::LastRule
                 };
                 outcome.drop_location = Some(DropLocation::new(chain, cause, rule.last_drop_rule));
+                return Ok(Continuation::Nowhere);
             }
-            NftVerdict::Jump(target) => {
-                may_come_back = self.enter_chain(target, chain, rule, depth, outcome)?;
-            }
+            NftVerdict::Return => return Ok(Continuation::CallingChain),
+            NftVerdict::Jump(target) => (target, Continuation::NextRule),
             // After a `goto`, returning from the target also returns from this chain.
-            NftVerdict::Goto(target) => {
-                leaves_chain = self.enter_chain(target, chain, rule, depth, outcome)?;
-            }
-        }
+            NftVerdict::Goto(target) => (target, Continuation::CallingChain),
+        };
 
-        if leaves_chain && outcome.returns.is_none() {
-            outcome.returns = Some(rule.last_drop_rule);
-        }
-        Ok(may_come_back)
-    }
-
-    /// Follows `rule` from `chain` into `target`, and adds the accepts and drops there to `outcome`.
-    /// Returns whether the packet may return from `target`.
-    fn enter_chain(
-        &mut self,
-        target: &str,
-        chain: &str,
-        rule: &RuleVerdictWithCertainty,
-        depth: usize,
-        outcome: &mut ChainOutcome,
-    ) -> Result<bool> {
         let target_outcome = self.evaluate_chain(target, depth + 1)?;
-        if target_outcome.may_pass {
-            outcome.may_pass = true;
-        }
-
+        outcome.may_pass |= target_outcome.may_pass;
         if let Some(mut drop_location) = target_outcome.drop_location {
             // If the target chain just drops everything, suggest adding the accept rule to the
             // calling chain instead. Other rules may share such a log-and-drop chain.
@@ -302,7 +315,11 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
             }
             outcome.drop_location = Some(drop_location);
         }
-        Ok(target_outcome.returns.is_some())
+
+        Ok(match target_outcome.first_return {
+            Some(_) => after_return,
+            None => Continuation::Nowhere,
+        })
     }
 }
 
@@ -311,6 +328,10 @@ mod tests {
     use super::NftVerdict::{Accept, Drop, Goto, Jump, Return};
     use super::*;
 
+    const DROP_POLICY: bool = true;
+    const ACCEPT_POLICY: bool = false;
+
+    /// Walks a table with the chain `base`, in which every other name leads to the chain `inner`.
     fn find_drop_location(
         base: &[RuleVerdictWithCertainty],
         inner: &[RuleVerdictWithCertainty],
@@ -338,19 +359,15 @@ mod tests {
         let inner = [certain(Drop), certain(Accept), certain(Drop)];
         let rules = |chain: &str| Ok(if chain == "base" { &base[..] } else { &inner }.to_vec());
 
-        assert_eq!(
+        let find_dropping = |past_accepts: bool| {
             ChainWalker::new(rules)
-                .find_chains_that_may_drop("base", false)
-                .unwrap(),
-            ["inner"]
-        );
-        assert_eq!(
-            ChainWalker::new(rules)
-                .find_chains_that_may_drop("base", true)
+                .find_chains_that_may_drop("base", past_accepts)
                 .unwrap()
-                .len(),
-            2
-        );
+        };
+        let before_accept = find_dropping(false);
+        let also_past_accept = find_dropping(true);
+        assert_eq!(before_accept, ["inner"]);
+        assert_eq!(also_past_accept.len(), 2);
     }
 
     #[test]
@@ -366,24 +383,26 @@ mod tests {
         let goto = certain(Goto("inner".into()));
 
         assert_eq!(
-            find_drop_location(&[], &[], true),
+            find_drop_location(&[], &[], DROP_POLICY),
             dropped_at("base", DropCause::Policy)
         );
-        assert_eq!(find_drop_location(&[maybe(Accept)], &[], true), None);
-        assert_eq!(find_drop_location(&[maybe(Drop)], &[], false), None);
+        assert_eq!(find_drop_location(&[maybe(Accept)], &[], DROP_POLICY), None);
+        assert_eq!(find_drop_location(&[maybe(Drop)], &[], ACCEPT_POLICY), None);
         let calls = [jump.clone(), certain(Accept)];
         assert_eq!(
-            find_drop_location(&calls, &[certain(Return), certain(Drop)], true),
+            find_drop_location(&calls, &[certain(Return), certain(Drop)], DROP_POLICY),
             None
         );
         assert_eq!(
-            find_drop_location(&calls, &[certain(Drop)], false),
+            find_drop_location(&calls, &[certain(Drop)], ACCEPT_POLICY),
             dropped_at("inner", DropCause::LastRule)
         );
+        // A `goto` skips the rest of the base chain.
         assert_eq!(
-            find_drop_location(&[goto, certain(Accept)], &[], true),
+            find_drop_location(&[goto, certain(Accept)], &[], DROP_POLICY),
             dropped_at("base", DropCause::Policy)
         );
-        assert_eq!(find_drop_location(&calls, &[jump], true), None);
+        // A loop of jumps counts as accepting.
+        assert_eq!(find_drop_location(&calls, &[jump], DROP_POLICY), None);
     }
 }

@@ -18,21 +18,19 @@ struct StatefulDropSummary {
 }
 
 impl StatefulDropSummary {
-    /// Adds one rule of the chain. `target` is what may happen to a packet that matches the rule.
-    fn add_rule(&mut self, rule: &RuleVerdictWithCertainty, target: Self) {
-        let is_at_or_after_stateful_rule = self.has_stateful_rule || rule.is_stateful;
-        if target.may_drop_by_state || (is_at_or_after_stateful_rule && target.may_drop) {
-            self.may_drop_by_state = true;
-        }
-        if target.may_drop {
-            self.may_drop = true;
-        }
+    /// Adds one rule of the chain. `effect` is what may happen to a packet that matches the rule.
+    fn add_rule(&mut self, rule: &RuleVerdictWithCertainty, effect: Self) {
+        self.has_stateful_rule |= rule.is_stateful;
+        self.may_drop |= effect.may_drop;
+        // A drop depends on state if this rule or an earlier one is stateful.
+        self.may_drop_by_state |= self.has_stateful_rule && effect.may_drop;
+        self.may_drop_by_state |= effect.may_drop_by_state;
 
-        // Count a rule that lets a port through as stateful. It can match a datagram's later
-        // fragments, which have no port, only if connection tracking has reassembled the datagram.
-        let exempts_port = rule.reads_transport_header && !target.may_drop;
-        self.has_stateful_rule =
-            is_at_or_after_stateful_rule || target.has_stateful_rule || exempts_port;
+        // For later rules, the stateful rules of a called chain count too.
+        self.has_stateful_rule |= effect.has_stateful_rule;
+        // So does a rule that lets a port through. A datagram's later fragments have no port, so
+        // they match it only if connection tracking has reassembled the datagram.
+        self.has_stateful_rule |= rule.reads_transport_header && !effect.may_drop;
     }
 }
 
@@ -44,21 +42,20 @@ pub(super) fn drops_depend_on_conntrack(
     base: &str,
     policy_drops: bool,
 ) -> Result<bool> {
-    let empty = StatefulDropSummary {
+    // A rule without a verdict is represented as a jump to a placeholder, which is an empty chain.
+    let empty_chain = StatefulDropSummary {
         may_return: true,
         ..StatefulDropSummary::default()
     };
-    let summary = scan_chain_for_ct_state_drops(
-        &mut read_rules,
-        base,
-        &mut [(NO_VERDICT_JUMP_TARGET.into(), empty)].into(),
-    )?;
+    let mut summaries = BTreeMap::from([(NO_VERDICT_JUMP_TARGET.to_owned(), empty_chain)]);
+    let summary = summarize_chain(&mut read_rules, base, &mut summaries)?;
 
     let policy_drops_by_state = policy_drops && summary.may_return && summary.has_stateful_rule;
     Ok(summary.may_drop_by_state || policy_drops_by_state)
 }
 
-fn scan_chain_for_ct_state_drops(
+/// Summarizes `chain` and the chains that it calls. `summaries` caches the results by chain name.
+fn summarize_chain(
     read_rules: &mut impl FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>,
     chain: &str,
     summaries: &mut BTreeMap<String, StatefulDropSummary>,
@@ -73,9 +70,9 @@ fn scan_chain_for_ct_state_drops(
     summaries.insert(chain.to_owned(), summary);
 
     for rule in read_rules(chain)? {
-        let target = match &rule.verdict {
+        let effect = match &rule.verdict {
             NftVerdict::Jump(target_chain) | NftVerdict::Goto(target_chain) => {
-                scan_chain_for_ct_state_drops(read_rules, target_chain, summaries)?
+                summarize_chain(read_rules, target_chain, summaries)?
             }
             verdict => StatefulDropSummary {
                 may_drop: *verdict == NftVerdict::Drop,
@@ -84,15 +81,17 @@ fn scan_chain_for_ct_state_drops(
             },
         };
 
-        summary.add_rule(&rule, target);
+        summary.add_rule(&rule, effect);
 
         // Returning from a jump leads to the next rule. Any other return leaves this chain.
-        if target.may_return {
+        if effect.may_return {
             if matches!(rule.verdict, NftVerdict::Jump(_)) {
                 continue;
             }
             summary.may_return = true;
         }
+        // No packet passes a certain match. A stateful rule is the exception, because it is certain
+        // only for the simulated connection state.
         if rule.is_certain && !rule.is_stateful {
             break;
         }

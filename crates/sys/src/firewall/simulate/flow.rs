@@ -1,48 +1,12 @@
-//! Describes the traffic that netpipe's links need: a sample packet to simulate, and the conditions
-//! for a rule that would allow it.
+//! Describes the traffic that netpipe's links need. A *flow* (`SimulatedFlow`) is a sample packet
+//! for the firewall simulator. Its *scope* is the link and address conditions of a rule that would
+//! allow it.
 
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
 use crate::firewall::IpFamily;
-
-/// The netfilter hook at which a flow is filtered. The values are the kernel's hook numbers, which
-/// are the same for IP and bridges.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FilterHook {
-    Input = 1,
-    Forward = 2,
-    Output = 3,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FlowProtocol {
-    /// The flow represents all protocols. It is simulated as a TCP packet to the discard port (9),
-    /// which no firewall is expected to open specifically.
-    Any,
-    Ping,
-    /// Replies to pings, which belong to an established connection.
-    Pong,
-    Tcp(u16),
-    Udp(u16),
-    /// Port 53, over both UDP and TCP.
-    Dns,
-    Gre,
-}
-
-/// The port of the discard service, used as an arbitrary closed port.
-const DISCARD_PORT: u16 = 9;
-
-/// The link and address conditions of a rule that allows a flow. A link name that ends in `*` is a
-/// prefix.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AllowRuleLinksAndSubnets {
-    pub input: Option<String>,
-    pub output: Option<String>,
-    pub source: Option<IpNetwork>,
-    pub destination: Option<IpNetwork>,
-}
 
 /// A sample packet for the firewall simulator: the first packet of a connection, or its reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,6 +40,65 @@ pub struct SimulatedFlow {
     pub is_untracked: bool,
 }
 
+/// The netfilter hook at which a flow is filtered. The values are the kernel's hook numbers, which
+/// are the same for IP and bridges.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FilterHook {
+    Input = 1,
+    Forward = 2,
+    Output = 3,
+}
+
+/// The service that a flow uses, from which its IP protocol and ports follow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FlowProtocol {
+    /// The flow represents all protocols. It is simulated as a TCP packet to the discard port (9),
+    /// which no firewall is expected to open specifically.
+    Any,
+    Ping,
+    /// Replies to pings, which belong to an established connection.
+    Pong,
+    Tcp(u16),
+    Udp(u16),
+    /// Port 53, over both UDP and TCP.
+    Dns,
+    Gre,
+}
+
+/// The port of the discard service, used as an arbitrary closed port.
+const DISCARD_PORT: u16 = 9;
+const DNS_PORT: u16 = 53;
+const DHCP_SERVER_PORT: u16 = 67;
+const DHCP_CLIENT_PORT: u16 = 68;
+const FIRST_DYNAMIC_PORT: u16 = 49152;
+
+// The `NF_CT_STATE_BIT` values (linux/netfilter/nf_conntrack_common.h).
+const CT_STATE_ESTABLISHED: u16 = 1 << 1;
+const CT_STATE_NEW: u16 = 1 << 3;
+const CT_STATE_UNTRACKED: u16 = 1 << 6;
+
+// ICMP types (RFC 792, RFC 4443).
+const ICMP_ECHO_REPLY: u8 = 0;
+const ICMP_ECHO_REQUEST: u8 = 8;
+const ICMPV6_ECHO_REQUEST: u8 = 128;
+const ICMPV6_ECHO_REPLY: u8 = 129;
+
+/// The interface name for a hook that has no such interface.
+const NO_INTERFACE: &str = "";
+
+/// A value in two forms: the kernel's number, which nf_tables compares, and iptables' name.
+type NumberAndName<T> = (T, &'static str);
+
+/// The link and address conditions of a rule that allows a flow. A link name that ends in `*` is a
+/// prefix.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AllowRuleLinksAndSubnets {
+    pub input: Option<String>,
+    pub output: Option<String>,
+    pub source: Option<IpNetwork>,
+    pub destination: Option<IpNetwork>,
+}
+
 impl SimulatedFlow {
     /// Creates a flow between two ports of a bridge.
     pub fn new_bridged(bridge: &str, source: IpAddr, destination: IpAddr) -> Self {
@@ -104,7 +127,7 @@ impl SimulatedFlow {
                 destination: Some(destination.into()),
                 ..AllowRuleLinksAndSubnets::default()
             },
-            ..Self::new_routed(link, source, "", destination)
+            ..Self::new_routed(link, source, NO_INTERFACE, destination)
         }
     }
 
@@ -157,13 +180,14 @@ impl SimulatedFlow {
         }
     }
 
-    /// Returns the sample packet's conntrack state, as its `NF_CT_STATE_BIT` value and its iptables
-    /// name.
-    pub(super) fn conntrack_state(&self) -> (u16, &'static str) {
-        match self.service {
-            _ if self.is_untracked => (64, "UNTRACKED"),
-            FlowProtocol::Pong => (2, "ESTABLISHED"),
-            _ => (8, "NEW"),
+    /// Returns the sample packet's conntrack state.
+    pub(super) fn conntrack_state(&self) -> NumberAndName<u16> {
+        if self.is_untracked {
+            (CT_STATE_UNTRACKED, "UNTRACKED")
+        } else if self.service == FlowProtocol::Pong {
+            (CT_STATE_ESTABLISHED, "ESTABLISHED")
+        } else {
+            (CT_STATE_NEW, "NEW")
         }
     }
 
@@ -172,7 +196,7 @@ impl SimulatedFlow {
     }
 
     /// Returns the number and name of the sample packet's IP protocol.
-    pub(super) fn protocol(&self) -> (u8, &'static str) {
+    pub(super) fn protocol(&self) -> NumberAndName<u8> {
         match self.service {
             FlowProtocol::Any | FlowProtocol::Tcp(_) => (6, "tcp"),
             FlowProtocol::Udp(_) | FlowProtocol::Dns => (17, "udp"),
@@ -186,34 +210,32 @@ impl SimulatedFlow {
         match self.service {
             FlowProtocol::Any => Some(DISCARD_PORT),
             FlowProtocol::Tcp(port) | FlowProtocol::Udp(port) => Some(port),
-            FlowProtocol::Dns => Some(53),
+            FlowProtocol::Dns => Some(DNS_PORT),
             FlowProtocol::Ping | FlowProtocol::Pong | FlowProtocol::Gre => None,
         }
     }
 
-    /// Returns the sample packet's source port: 68 for a DHCP client, and otherwise a port from the
-    /// dynamic range.
+    /// Returns the sample packet's source port.
     pub(super) fn source_port(&self) -> u16 {
-        if self.service == FlowProtocol::Udp(67) {
-            68
+        if self.service == FlowProtocol::Udp(DHCP_SERVER_PORT) {
+            DHCP_CLIENT_PORT
         } else {
-            49152
+            FIRST_DYNAMIC_PORT
         }
     }
 
     /// Returns the ICMP type of the sample echo request or reply.
     pub(super) fn icmp_echo_type(&self) -> u8 {
         match (self.service, self.family()) {
-            (FlowProtocol::Pong, IpFamily::V4) => 0,
-            (FlowProtocol::Pong, IpFamily::V6) => 129,
-            (_, IpFamily::V4) => 8,
-            (_, IpFamily::V6) => 128,
+            (FlowProtocol::Pong, IpFamily::V4) => ICMP_ECHO_REPLY,
+            (FlowProtocol::Pong, IpFamily::V6) => ICMPV6_ECHO_REPLY,
+            (_, IpFamily::V4) => ICMP_ECHO_REQUEST,
+            (_, IpFamily::V6) => ICMPV6_ECHO_REQUEST,
         }
     }
 
-    /// Returns the destination's address type, as an `RTN_*` value (linux/rtnetlink.h) and its
-    /// iptables name.
-    pub(super) fn destination_addr_type(&self) -> (u8, &'static str) {
+    /// Returns the destination's address type, an `RTN_*` value (linux/rtnetlink.h).
+    pub(super) fn destination_addr_type(&self) -> NumberAndName<u8> {
         match self.destination {
             IpAddr::V4(v4) if v4.is_broadcast() => (libc::RTN_BROADCAST, "BROADCAST"),
             ip if ip.is_multicast() => (libc::RTN_MULTICAST, "MULTICAST"),

@@ -1,5 +1,7 @@
 //! Evaluates a legacy iptables rule, as `iptables-save` prints it, against a flow's sample packet.
 
+use std::ops::RangeInclusive;
+
 use ipnetwork::IpNetwork;
 
 use super::chain_walk::{RuleVerdictWithCertainty, STATEFUL_MATCHES, TRANSPORT_HEADER_MATCHES};
@@ -11,41 +13,70 @@ use crate::firewall::foreign_rules::matches_ifname_pattern;
 /// does not match the flow, or has no target.
 pub(super) fn evaluate_rule(rule: &str, flow: &SimulatedFlow) -> Option<RuleVerdictWithCertainty> {
     let words = shlex::split(rule)?;
-    let mut words = words.iter().map(String::as_str).peekable();
+    // The verdict is a placeholder until the target is reached.
     let mut matched = RuleVerdictWithCertainty::new_unconditional(NftVerdict::Accept);
 
-    // Each option is a condition, until `-j` or `-g` gives the verdict.
-    loop {
-        let is_inverted = words.next_if_eq(&"!").is_some();
-        let option = words.next()?;
-        let value = words.next_if(|word| option == "--comment" || !word.starts_with(['-', '!']));
+    for option in parse_options(&words) {
+        match option.name {
+            "-j" => {
+                return Some(RuleVerdictWithCertainty {
+                    verdict: target_to_verdict(option.value),
+                    ..matched
+                });
+            }
+            "-g" => {
+                return Some(RuleVerdictWithCertainty {
+                    verdict: NftVerdict::Goto(option.value.to_owned()),
+                    ..matched
+                });
+            }
+            "-m" => {
+                matched.is_stateful |= STATEFUL_MATCHES.contains(&option.value);
+                matched.reads_transport_header |= TRANSPORT_HEADER_MATCHES.contains(&option.value);
+            }
+            "--comment" => {}
+            _ => {
+                let holds = evaluate_match_option(option.name, option.value, flow);
+                matched.add_condition(holds.map(|holds| holds != option.is_negated))?;
+            }
+        }
+    }
+    None
+}
 
-        let verdict = match (option, value.unwrap_or_default()) {
-            ("-m", name) => {
-                if STATEFUL_MATCHES.contains(&name) {
-                    matched.is_stateful = true;
-                }
-                if TRANSPORT_HEADER_MATCHES.contains(&name) {
-                    matched.reads_transport_header = true;
-                }
-                continue;
-            }
-            ("--comment", _) => continue,
-            ("-j", "ACCEPT" | "NFQUEUE") => NftVerdict::Accept,
-            ("-j", "DROP" | "REJECT") => NftVerdict::Drop,
-            ("-j", "RETURN") => NftVerdict::Return,
-            // Treat a target such as LOG as a jump to an empty chain.
-            ("-j", chain) => NftVerdict::Jump(chain.to_owned()),
-            ("-g", chain) => NftVerdict::Goto(chain.to_owned()),
-            (_, value) => {
-                matched.add_condition(
-                    evaluate_match_option(option, value, flow)
-                        .map(|matches| matches != is_inverted),
-                )?;
-                continue;
-            }
+/// One option of a rule, such as `! -i br0`.
+struct RuleOption<'a> {
+    is_negated: bool,
+    name: &'a str,
+    /// Empty for an option without a value.
+    value: &'a str,
+}
+
+fn parse_options(words: &[String]) -> Vec<RuleOption<'_>> {
+    let mut words = words.iter().map(String::as_str).peekable();
+    let mut options = Vec::new();
+    loop {
+        let is_negated = words.next_if_eq(&"!").is_some();
+        let Some(name) = words.next() else {
+            return options;
         };
-        return Some(RuleVerdictWithCertainty { verdict, ..matched });
+        // Only a comment's text may look like the next option.
+        let value = words.next_if(|word| name == "--comment" || !word.starts_with(['-', '!']));
+        options.push(RuleOption {
+            is_negated,
+            name,
+            value: value.unwrap_or_default(),
+        });
+    }
+}
+
+fn target_to_verdict(target: &str) -> NftVerdict {
+    match target {
+        "ACCEPT" | "NFQUEUE" => NftVerdict::Accept,
+        "DROP" | "REJECT" => NftVerdict::Drop,
+        "RETURN" => NftVerdict::Return,
+        // Treat a target such as LOG as a jump to an empty chain.
+        chain => NftVerdict::Jump(chain.to_owned()),
     }
 }
 
@@ -59,38 +90,58 @@ pub(super) fn rule_may_drop_packets(rule: &str) -> bool {
 /// Returns whether the flow satisfies one iptables match option, or `None` if that cannot be
 /// decided.
 fn evaluate_match_option(option: &str, value: &str, flow: &SimulatedFlow) -> Option<bool> {
-    let matches_link = |name: &str| matches_ifname_pattern(Some(value), name);
-    let is_listed = |word: &str| value.split(',').any(|listed| listed == word);
-    let has_port = |port: u16| {
-        let is_within = |range: &str| {
-            let (first, last) = range.split_once(':').unwrap_or((range, range));
-            Some((first.parse::<u16>().ok()?..=last.parse().ok()?).contains(&port))
-        };
-        value.split(',').any(|range| is_within(range) == Some(true))
-    };
     let (_, state_name) = flow.conntrack_state();
+    match option {
+        "-i" => Some(matches_ifname_pattern(Some(value), &flow.input)),
+        "-o" => Some(matches_ifname_pattern(Some(value), &flow.output)),
+        "--ctstate" | "--state" => Some(
+            list_contains(value, state_name)
+                || (flow.is_translated && list_contains(value, "DNAT")),
+        ),
+        // A flow that stands for all packets has only interfaces and a state.
+        _ if flow.is_any_packet => None,
+        _ => evaluate_header_option(option, value, flow),
+    }
+}
+
+/// Evaluates an option about addresses, protocol or ports, like `evaluate_match_option`.
+fn evaluate_header_option(option: &str, value: &str, flow: &SimulatedFlow) -> Option<bool> {
     let (protocol_number, protocol_name) = flow.protocol();
     let (_, address_type_name) = flow.destination_addr_type();
 
     Some(match option {
-        "-i" => matches_link(&flow.input),
-        "-o" => matches_link(&flow.output),
-        "--ctstate" | "--state" => {
-            is_listed(state_name) || (flow.is_translated && is_listed("DNAT"))
-        }
-        _ if flow.is_any_packet => return None,
         "-s" if flow.has_any_source => return None,
         "-s" => value.parse::<IpNetwork>().ok()?.contains(flow.source),
         "-d" => value.parse::<IpNetwork>().ok()?.contains(flow.destination),
-        "-p" => is_listed(protocol_name) || is_listed(&protocol_number.to_string()),
-        "--sport" | "--sports" => has_port(flow.source_port()),
-        "--dport" | "--dports" => has_port(flow.destination_port()?),
-        "--dst-type" => is_listed(address_type_name),
+        "-p" => {
+            list_contains(value, protocol_name)
+                || list_contains(value, &protocol_number.to_string())
+        }
+        "--sport" | "--sports" => port_list_contains(value, flow.source_port()),
+        "--dport" | "--dports" => port_list_contains(value, flow.destination_port()?),
+        "--dst-type" => list_contains(value, address_type_name),
         "--icmp-type" | "--icmpv6-type" => {
-            is_listed("any") || value.split('/').next()?.parse() == Ok(flow.icmp_echo_type())
+            list_contains(value, "any")
+                || value.split('/').next()?.parse() == Ok(flow.icmp_echo_type())
         }
         _ => return None,
     })
+}
+
+fn list_contains(list: &str, word: &str) -> bool {
+    list.split(',').any(|listed| listed == word)
+}
+
+/// Returns whether a list such as `7,50:60` includes `port`.
+fn port_list_contains(list: &str, port: u16) -> bool {
+    list.split(',')
+        .filter_map(parse_port_range)
+        .any(|range| range.contains(&port))
+}
+
+fn parse_port_range(range: &str) -> Option<RangeInclusive<u16>> {
+    let (first, last) = range.split_once(':').unwrap_or((range, range));
+    Some(first.parse().ok()?..=last.parse().ok()?)
 }
 
 #[cfg(test)]
@@ -99,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_is_met_surely_perhaps_or_not() {
+    fn rules_match_certainly_possibly_or_never() {
         let source = "10.0.0.5".parse().unwrap();
         let destination = "10.0.0.1".parse().unwrap();
         let flow = SimulatedFlow::new_to_host(
@@ -110,18 +161,24 @@ mod tests {
             FlowProtocol::Dns,
         );
 
+        let certainly = Some(true);
+        let possibly = Some(false);
+        let never = None;
         for (rule, is_certain) in [
-            ("-m comment --comment \"-j DROP\" -j ACCEPT", Some(true)),
+            ("-m comment --comment \"-j DROP\" -j ACCEPT", certainly),
             (
                 "-s 10.0.0.0/24 -i br+ -p udp -m multiport --dports 7,50:60 -j ACCEPT",
-                Some(true),
+                certainly,
             ),
-            ("! -i lo -m addrtype --dst-type LOCAL -j ACCEPT", Some(true)),
-            ("-m limit --limit 3/min -j ACCEPT", Some(false)),
-            ("-m limit --limit 3/min ! -i br0 -j ACCEPT", None),
-            ("-m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT", None),
-            ("-p tcp -m tcp --dport 53 -j ACCEPT", None),
-            ("-i br0", None),
+            ("! -i lo -m addrtype --dst-type LOCAL -j ACCEPT", certainly),
+            ("-m limit --limit 3/min -j ACCEPT", possibly),
+            ("-m limit --limit 3/min ! -i br0 -j ACCEPT", never),
+            (
+                "-m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",
+                never,
+            ),
+            ("-p tcp -m tcp --dport 53 -j ACCEPT", never),
+            ("-i br0", never),
         ] {
             let matched =
                 evaluate_rule(rule, &flow).map(|matched| (matched.verdict, matched.is_certain));

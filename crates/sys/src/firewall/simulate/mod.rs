@@ -1,6 +1,6 @@
-//! Simulates the firewall to find the chains that would block a flow, which is a sample packet with
-//! its links. It only reads rules and sends no packets, so it works before a link exists and
-//! without a second host.
+//! Simulates the firewall to find the chains that would block a *flow*, which is a sample packet
+//! with its links. It only reads rules and sends no packets, so it works before a link exists and
+//! without a second host. Start at `FirewallSimulator::find_blockers`.
 //!
 //! The kernel runs all base chains of a hook in turn, and each must accept a packet (nft(8),
 //! "Verdict statement"). A netpipe rule therefore cannot override a drop in another table, so
@@ -19,10 +19,12 @@ use std::collections::btree_map::Entry;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::base_chains::{self, BaseChain};
+use super::nfnetlink::NfnetlinkSocket;
 use super::nft_backend::NftBackend;
 use super::uapi::*;
 use super::{FirewallBackend, IpFamily, NfHook, NftVerdict, iptables_legacy};
 use crate::link::BridgeNfCallFlags;
+use crate::netlink::KernelResult;
 use crate::netlink::attribute::AttributeWriter;
 use chain_walk::{ChainWalker, RuleVerdictWithCertainty};
 use netpipe_base::Result;
@@ -37,40 +39,49 @@ pub use flow::{AllowRuleLinksAndSubnets, FilterHook, FlowProtocol, SimulatedFlow
 pub struct FirewallSimulator {
     nft: NftBackend,
     /// The base chains of other programs' nf_tables tables.
-    bases: Vec<BaseChain>,
-    /// The raw nf_tables rules read so far, by family, table and chain.
-    chains: BTreeMap<(u8, String, String), Vec<Vec<u8>>>,
+    nft_base_chains: Vec<BaseChain>,
+    /// The nf_tables rules read so far.
+    nft_rule_cache: BTreeMap<NftChainKey, Vec<RawNftRule>>,
     /// The text listing of each family's legacy `filter` table; empty if it is unused or
     /// unreadable.
-    legacy: BTreeMap<IpFamily, String>,
+    legacy_listings: BTreeMap<IpFamily, String>,
 }
 
-/// A function that evaluates the named chain's rules for a flow, and returns the rules that may
-/// match.
-type ChainRulesFn<'a> = &'a mut dyn FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>;
-
-/// A callback that receives a base chain, and a walker over that chain's table.
-trait BaseChainVisitor:
-    FnMut(FirewallBackend, &BaseChain, ChainWalker<ChainRulesFn<'_>>) -> Result<()>
-{
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct NftChainKey {
+    family: u8,
+    table: String,
+    chain: String,
 }
 
-impl<F: FnMut(FirewallBackend, &BaseChain, ChainWalker<ChainRulesFn<'_>>) -> Result<()>>
-    BaseChainVisitor for F
-{
+/// The netlink attributes of one rule.
+type RawNftRule = Vec<u8>;
+
+/// A place where a flow enters a table.
+enum EntryPoint {
+    Nft(BaseChain),
+    /// The built-in chain of the legacy `filter` table for the flow's hook. Reading that table runs
+    /// a program, so it is put off until `open_entry_point`.
+    Legacy,
+}
+
+/// The base chain of an `EntryPoint`, and the backend that has its table.
+struct EntryChain {
+    backend: FirewallBackend,
+    base: BaseChain,
 }
 
 impl FirewallSimulator {
     pub fn open() -> Result<Self> {
         let mut nft = NftBackend::open()?;
         Ok(Self {
-            bases: nft.query_or_default(
+            nft_base_chains: nft.query_or_default(
                 "cannot list the nf_tables chains",
                 base_chains::list_foreign_base_chains,
             )?,
             nft,
-            chains: BTreeMap::new(),
-            legacy: BTreeMap::new(),
+            nft_rule_cache: BTreeMap::new(),
+            legacy_listings: BTreeMap::new(),
         })
     }
 
@@ -82,20 +93,22 @@ impl FirewallSimulator {
         bridge_flags: BridgeNfCallFlags,
     ) -> Result<Vec<FirewallBlockerAdvice>> {
         let mut blockers = Vec::new();
-        self.visit_base_chains(flow, bridge_flags, |backend, base, mut walker| {
-            if let Some(drop_location) =
-                walker.find_drop_location(&base.name, is_dropped_by_policy(base, flow))?
-            {
+        for entry_point in self.entry_points_of(flow, bridge_flags)? {
+            let entry = self.open_entry_point(entry_point, flow);
+            let base = &entry.base;
+            let mut walker =
+                ChainWalker::new(|chain: &str| self.evaluate_chain(&entry, chain, flow));
+            let policy_drops = is_dropped_by_policy(base, flow);
+            if let Some(drop_location) = walker.find_drop_location(&base.name, policy_drops)? {
                 blockers.push(FirewallBlockerAdvice::new(
                     flow,
-                    backend,
+                    entry.backend,
                     base,
                     &drop_location,
                     &walker.into_visited_chains(),
                 ));
             }
-            Ok(())
-        })?;
+        }
         Ok(blockers)
     }
 
@@ -107,10 +120,12 @@ impl FirewallSimulator {
         past_accepts: bool,
     ) -> Result<Vec<String>> {
         let mut chains = Vec::new();
-        self.visit_base_chains(flow, BridgeNfCallFlags::default(), |_, base, mut walker| {
-            chains.extend(walker.find_chains_that_may_drop(&base.name, past_accepts)?);
-            Ok(())
-        })?;
+        for entry_point in self.entry_points_of(flow, BridgeNfCallFlags::default())? {
+            let entry = self.open_entry_point(entry_point, flow);
+            let mut walker =
+                ChainWalker::new(|chain: &str| self.evaluate_chain(&entry, chain, flow));
+            chains.extend(walker.find_chains_that_may_drop(&entry.base.name, past_accepts)?);
+        }
         Ok(chains)
     }
 
@@ -123,17 +138,14 @@ impl FirewallSimulator {
         chain: &str,
     ) -> Result<Vec<NftVerdict>> {
         let mut verdicts = Vec::new();
-        self.visit_base_chains(flow, BridgeNfCallFlags::default(), |_, base, walker| {
-            if base.table == table {
-                verdicts.extend(
-                    (walker.rules)(chain)?
-                        .into_iter()
-                        .filter(|rule| rule.is_certain)
-                        .map(|rule| rule.verdict),
-                );
+        for entry_point in self.entry_points_of(flow, BridgeNfCallFlags::default())? {
+            let entry = self.open_entry_point(entry_point, flow);
+            if entry.base.table == table {
+                let rules = self.evaluate_chain(&entry, chain, flow)?;
+                let certain_rules = rules.into_iter().filter(|rule| rule.is_certain);
+                verdicts.extend(certain_rules.map(|rule| rule.verdict));
             }
-            Ok(())
-        })?;
+        }
         Ok(verdicts)
     }
 
@@ -141,164 +153,184 @@ impl FirewallSimulator {
     /// bridge's ports correctly, if br_netfilter were on. A rule that matches only invalid packets
     /// does not count, because nearly every firewall has one.
     pub fn has_stateful_rules(&mut self, bridge: &str, family: IpFamily) -> Result<bool> {
-        let any_address: IpAddr = match family {
-            IpFamily::V4 => Ipv4Addr::UNSPECIFIED.into(),
-            IpFamily::V6 => Ipv6Addr::UNSPECIFIED.into(),
-        };
-        let new_flow = SimulatedFlow {
-            is_any_packet: true,
-            ..SimulatedFlow::new_routed(bridge, any_address, bridge, any_address)
-        };
-        let untracked = SimulatedFlow {
-            is_untracked: true,
-            ..new_flow.clone()
-        };
-
-        if let Entry::Vacant(entry) = self.legacy.entry(family) {
+        if let Entry::Vacant(slot) = self.legacy_listings.entry(family) {
             // If the rules cannot be read, assume that they are stateful.
             let Ok(listing) = iptables_legacy::dump_filter_table(family) else {
                 return Ok(true);
             };
-            entry.insert(listing.unwrap_or_default());
+            slot.insert(listing.unwrap_or_default());
         }
 
-        // Simulate three packets in every chain on the forwarding path: a reply, a connection's
-        // first packet, and an untracked packet.
-        let mut bases = self.bases.clone();
-        let forwarding_hooks =
-            [NfHook::Prerouting, NfHook::Forward, NfHook::Postrouting].map(|hook| hook as u32);
-        bases.retain(|base| {
-            let sees_family = base.family == NFPROTO_INET || base.family == family.nfproto();
-            sees_family && forwarding_hooks.contains(&base.hook)
-        });
-
         let mut needs_conntrack = false;
-        let mut visit = |_: FirewallBackend,
-                         base: &BaseChain,
-                         walker: ChainWalker<ChainRulesFn<'_>>|
-         -> Result<()> {
-            if conntrack_need::drops_depend_on_conntrack(walker.rules, &base.name, base.drops)? {
-                needs_conntrack = true;
+        for flow in flows_in_each_conntrack_state(bridge, family) {
+            for entry_point in self.forwarding_entry_points(family) {
+                let entry = self.open_entry_point(entry_point, &flow);
+                let read_rules = |chain: &str| self.evaluate_chain(&entry, chain, &flow);
+                needs_conntrack |= conntrack_need::drops_depend_on_conntrack(
+                    read_rules,
+                    &entry.base.name,
+                    entry.base.drops,
+                )?;
             }
-            Ok(())
-        };
-
-        for flow in [new_flow.reply_flow(), new_flow, untracked] {
-            for base in &bases {
-                self.visit_nft_chain(base, &flow, &mut visit)?;
-            }
-            self.visit_legacy_chain(&flow, &mut visit)?;
         }
         Ok(needs_conntrack)
     }
 
-    /// Calls `visit` for each base chain that the flow traverses.
-    fn visit_base_chains(
-        &mut self,
+    /// Lists where `flow` enters a table at its hook.
+    fn entry_points_of(
+        &self,
         flow: &SimulatedFlow,
         bridge_flags: BridgeNfCallFlags,
-        mut visit: impl BaseChainVisitor,
-    ) -> Result<()> {
+    ) -> Result<Vec<EntryPoint>> {
         let family = flow.family();
         let reaches_ip_filters =
             !flow.is_bridged || super::is_bridge_netfilter_on(family, bridge_flags)?;
 
-        let sees_flow = |base: &BaseChain| match base.family_name() {
-            "bridge" => flow.is_bridged,
-            "inet" => reaches_ip_filters,
-            _ => reaches_ip_filters && base.family == family.nfproto(),
-        };
-        let traversed: Vec<BaseChain> = self
-            .bases
-            .iter()
-            .filter(|base| base.hook == flow.hook as u32 && sees_flow(base))
-            .cloned()
-            .collect();
-
-        for base in traversed {
-            self.visit_nft_chain(&base, flow, &mut visit)?;
+        let mut entry_points = Vec::new();
+        for base in &self.nft_base_chains {
+            let sees_flow = match base.family_name() {
+                "bridge" => flow.is_bridged,
+                "inet" => reaches_ip_filters,
+                _ => reaches_ip_filters && base.family == family.nfproto(),
+            };
+            if sees_flow && base.hook == flow.hook as u32 {
+                entry_points.push(EntryPoint::Nft(base.clone()));
+            }
         }
         if reaches_ip_filters {
-            self.visit_legacy_chain(flow, &mut visit)?;
+            entry_points.push(EntryPoint::Legacy);
         }
-        Ok(())
+        Ok(entry_points)
     }
 
-    fn visit_nft_chain(
+    /// Lists where a forwarded packet of `family` enters a table, from prerouting to postrouting.
+    fn forwarding_entry_points(&self, family: IpFamily) -> Vec<EntryPoint> {
+        let forwarding_hooks =
+            [NfHook::Prerouting, NfHook::Forward, NfHook::Postrouting].map(|hook| hook as u32);
+
+        let mut entry_points = Vec::new();
+        for base in &self.nft_base_chains {
+            let sees_family = base.family == NFPROTO_INET || base.family == family.nfproto();
+            if sees_family && forwarding_hooks.contains(&base.hook) {
+                entry_points.push(EntryPoint::Nft(base.clone()));
+            }
+        }
+        entry_points.push(EntryPoint::Legacy);
+        entry_points
+    }
+
+    fn open_entry_point(&mut self, entry_point: EntryPoint, flow: &SimulatedFlow) -> EntryChain {
+        match entry_point {
+            EntryPoint::Nft(base) => EntryChain {
+                backend: FirewallBackend::Nft,
+                base,
+            },
+            EntryPoint::Legacy => EntryChain {
+                backend: FirewallBackend::Legacy,
+                base: parse_legacy_base_chain(self.legacy_listing(flow.family()), flow),
+            },
+        }
+    }
+
+    /// Returns the rules of `chain`, in the table of `entry`, that `flow` may match.
+    fn evaluate_chain(
+        &mut self,
+        entry: &EntryChain,
+        chain: &str,
+        flow: &SimulatedFlow,
+    ) -> Result<Vec<RuleVerdictWithCertainty>> {
+        match entry.backend {
+            FirewallBackend::Nft => self.evaluate_nft_chain(&entry.base, chain, flow),
+            FirewallBackend::Legacy => Ok(evaluate_legacy_chain(
+                self.legacy_listing(flow.family()),
+                chain,
+                flow,
+            )),
+        }
+    }
+
+    fn evaluate_nft_chain(
         &mut self,
         base: &BaseChain,
+        chain: &str,
         flow: &SimulatedFlow,
-        visit: &mut impl BaseChainVisitor,
-    ) -> Result<()> {
-        let Self { nft, chains, .. } = self;
-        let mut read_rules = |chain: &str| -> Result<Vec<RuleVerdictWithCertainty>> {
-            let rules = match chains.entry((base.family, base.table.clone(), chain.to_owned())) {
-                Entry::Occupied(entry) => entry.into_mut(),
-                Entry::Vacant(entry) => entry.insert(read_raw_rules(nft, base, chain)?),
-            };
-
-            let mut lookup_set =
-                |set: &str, key: &[Option<u8>]| lookup_key_in_kernel_set(nft, base, set, key);
-            // In the bridge family, a rule sees the ports as its interfaces, not the bridge.
-            let sees_ports = base.family_name() == "bridge";
-            let mut evaluate =
-                |rule: &[u8]| nft_rule::evaluate_rule(rule, flow, sees_ports, &mut lookup_set);
-            let evaluated = rules
-                .iter()
-                .map(|rule| (evaluate(rule), nft_rule::rule_may_drop_packets(rule)));
-            Ok(RuleVerdictWithCertainty::collect_for_chain(evaluated))
+    ) -> Result<Vec<RuleVerdictWithCertainty>> {
+        let Self {
+            nft,
+            nft_rule_cache,
+            ..
+        } = self;
+        let chain_key = NftChainKey {
+            family: base.family,
+            table: base.table.clone(),
+            chain: chain.to_owned(),
+        };
+        let rules = match nft_rule_cache.entry(chain_key) {
+            Entry::Occupied(slot) => slot.into_mut(),
+            Entry::Vacant(slot) => slot.insert(read_raw_rules(nft, base, chain)?),
         };
 
-        visit(
-            FirewallBackend::Nft,
-            base,
-            ChainWalker::new(&mut read_rules as ChainRulesFn<'_>),
-        )
+        let mut lookup_set =
+            |set: &str, key: &[Option<u8>]| lookup_key_in_kernel_set(nft, base, set, key);
+        // In the bridge family, a rule sees the ports as its interfaces, not the bridge.
+        let sees_ports = base.family_name() == "bridge";
+        let evaluated = rules.iter().map(|rule| {
+            let verdict = nft_rule::evaluate_rule(rule, flow, sees_ports, &mut lookup_set);
+            let may_drop = nft_rule::rule_may_drop_packets(rule);
+            (verdict, may_drop)
+        });
+        Ok(RuleVerdictWithCertainty::collect_for_chain(evaluated))
     }
 
-    fn visit_legacy_chain(
-        &mut self,
-        flow: &SimulatedFlow,
-        visit: &mut impl BaseChainVisitor,
-    ) -> Result<()> {
-        let family = flow.family();
-        let listing = match self.legacy.entry(family) {
-            Entry::Occupied(entry) => entry.into_mut(),
+    /// Returns the listing of the legacy `filter` table, and reads it on the first call.
+    fn legacy_listing(&mut self, family: IpFamily) -> &str {
+        self.legacy_listings.entry(family).or_insert_with(|| {
             // Treat an unreadable table as empty; `netpipe doctor` reports it separately.
-            Entry::Vacant(entry) => entry.insert(
-                iptables_legacy::dump_filter_table(family)
-                    .ok()
-                    .flatten()
-                    .unwrap_or_default(),
-            ),
-        };
-
-        let base = parse_legacy_base_chain(listing, flow);
-
-        let mut read_rules = |chain: &str| -> Result<Vec<RuleVerdictWithCertainty>> {
-            let prefix = format!("-A {chain} ");
-            let rules = listing
-                .lines()
-                .filter_map(|line| line.strip_prefix(&prefix));
-            let evaluated = rules.map(|rule| {
-                (
-                    legacy_rule::evaluate_rule(rule, flow),
-                    legacy_rule::rule_may_drop_packets(rule),
-                )
-            });
-            Ok(RuleVerdictWithCertainty::collect_for_chain(evaluated))
-        };
-
-        visit(
-            FirewallBackend::Legacy,
-            &base,
-            ChainWalker::new(&mut read_rules as ChainRulesFn<'_>),
-        )
+            iptables_legacy::dump_filter_table(family)
+                .ok()
+                .flatten()
+                .unwrap_or_default()
+        })
     }
 }
 
+/// Returns three packets between the ports of `bridge`: a reply, a connection's first packet, and
+/// an untracked packet.
+fn flows_in_each_conntrack_state(bridge: &str, family: IpFamily) -> [SimulatedFlow; 3] {
+    let any_address: IpAddr = match family {
+        IpFamily::V4 => Ipv4Addr::UNSPECIFIED.into(),
+        IpFamily::V6 => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let new_flow = SimulatedFlow {
+        is_any_packet: true,
+        ..SimulatedFlow::new_routed(bridge, any_address, bridge, any_address)
+    };
+    let untracked = SimulatedFlow {
+        is_untracked: true,
+        ..new_flow.clone()
+    };
+    [new_flow.reply_flow(), new_flow, untracked]
+}
+
+fn evaluate_legacy_chain(
+    listing: &str,
+    chain: &str,
+    flow: &SimulatedFlow,
+) -> Vec<RuleVerdictWithCertainty> {
+    let prefix = format!("-A {chain} ");
+    let rules = listing
+        .lines()
+        .filter_map(|line| line.strip_prefix(&prefix));
+    let evaluated = rules.map(|rule| {
+        let verdict = legacy_rule::evaluate_rule(rule, flow);
+        let may_drop = legacy_rule::rule_may_drop_packets(rule);
+        (verdict, may_drop)
+    });
+    RuleVerdictWithCertainty::collect_for_chain(evaluated)
+}
+
 /// Reads the unparsed rules of `chain`, which is in the same table as `base`.
-fn read_raw_rules(nft: &mut NftBackend, base: &BaseChain, chain: &str) -> Result<Vec<Vec<u8>>> {
+fn read_raw_rules(nft: &mut NftBackend, base: &BaseChain, chain: &str) -> Result<Vec<RawNftRule>> {
     nft.query_or_default("cannot list the nf_tables rules", |nf| {
         let mut table = nf.table_reader(base.family, &base.table);
         table.list_rules(chain, &|rule| Some(rule.0.to_vec()))
@@ -326,7 +358,8 @@ fn parse_legacy_base_chain(listing: &str, flow: &SimulatedFlow) -> BaseChain {
 /// Returns whether the chain's policy would still drop the flow after netpipe has added its own
 /// accept rule.
 fn is_dropped_by_policy(base: &BaseChain, flow: &SimulatedFlow) -> bool {
-    base.drops && !(flow.gets_rule && base.is_iptables_filter_chain())
+    let is_overridden_by_netpipe = flow.gets_rule && base.is_iptables_filter_chain();
+    base.drops && !is_overridden_by_netpipe
 }
 
 /// Looks up `key` in an nf_tables set. The kernel does the lookup, because a set may contain ranges
@@ -339,28 +372,43 @@ fn lookup_key_in_kernel_set(
     key: &[Option<u8>],
 ) -> SetLookupResult {
     let result = nft.query_or_default("cannot read an nf_tables set", |nf| {
-        let mut table = nf.table_reader(base.family, &base.table);
-        let Some(length) = table.get_set(set, &|set| set.find_be32(NFTA_SET_KEY_LEN))? else {
-            return Ok(None);
-        };
-        let known_key: Option<Vec<u8>> = key
-            .get(..length as usize)
-            .and_then(|bytes| bytes.iter().copied().collect());
-        let Some(known_key) = known_key else {
-            return Ok(None);
-        };
-
-        let write_key = |value: &mut AttributeWriter| value.put(NFTA_DATA_VALUE, &known_key);
-        let lookup = table.get_set_element(set, write_key, &|element| {
-            let data = element.find_nested(NFTA_SET_ELEM_DATA);
-            Some(SetLookupResult::Present(
-                data.and_then(nft_rule::parse_verdict),
-            ))
-        })?;
-        Ok(Some(lookup.unwrap_or(SetLookupResult::Absent)))
+        query_set(nf, base, set, key)
     });
+    match result {
+        Ok(Some(answer)) => answer,
+        Ok(None) | Err(_) => SetLookupResult::Unknown,
+    }
+}
 
-    result.ok().flatten().unwrap_or(SetLookupResult::Unknown)
+/// Asks the kernel whether `set` contains `key`. Returns `None` if the set does not exist, or the
+/// key is not fully known.
+fn query_set(
+    nf: &mut NfnetlinkSocket,
+    base: &BaseChain,
+    set: &str,
+    key: &[Option<u8>],
+) -> KernelResult<Option<SetLookupResult>> {
+    let mut table = nf.table_reader(base.family, &base.table);
+    let Some(length) = table.get_set(set, &|set| set.find_be32(NFTA_SET_KEY_LEN))? else {
+        return Ok(None);
+    };
+    let Some(known_key) = known_prefix(key, length as usize) else {
+        return Ok(None);
+    };
+
+    let write_key = |value: &mut AttributeWriter| value.put(NFTA_DATA_VALUE, &known_key);
+    let lookup = table.get_set_element(set, write_key, &|element| {
+        let data = element.find_nested(NFTA_SET_ELEM_DATA);
+        Some(SetLookupResult::Present(
+            data.and_then(nft_rule::parse_verdict),
+        ))
+    })?;
+    Ok(Some(lookup.unwrap_or(SetLookupResult::Absent)))
+}
+
+/// Returns the first `length` bytes, if all of them are known.
+fn known_prefix(bytes: &[Option<u8>], length: usize) -> Option<Vec<u8>> {
+    bytes.get(..length)?.iter().copied().collect()
 }
 
 #[cfg(test)]

@@ -1,4 +1,8 @@
-//! Evaluates the expressions of an nf_tables rule against a flow's sample packet.
+//! Evaluates the expressions of an nf_tables rule against a flow's sample packet. Start at
+//! `evaluate_rule`.
+//!
+//! The sample packet is only partly known. In the `simulate_*` and register functions, `None`
+//! therefore means an unknown value, and an `Option<bool>` is a condition that may be undecidable.
 //!
 //! Source: linux/netfilter/nf_tables.h, where each expression has an enum of its attributes;
 //! net/netfilter/nft_*.c.
@@ -64,90 +68,158 @@ pub(super) fn evaluate_rule(
     sees_ports: bool,
     lookup_set: SetLookupFn<'_>,
 ) -> Option<RuleVerdictWithCertainty> {
-    let mut registers = NftRegisters(vec![None; DATA_REGISTER_BYTES]);
-    let mut matched = RuleVerdictWithCertainty::new_unconditional(NftVerdict::Accept);
+    let mut evaluation = RuleEvaluation {
+        flow,
+        sees_ports,
+        registers: NftRegisters(vec![None; DATA_REGISTER_BYTES]),
+        // The verdict is a placeholder until an expression gives one.
+        matched: RuleVerdictWithCertainty::new_unconditional(NftVerdict::Accept),
+    };
 
     for (_, element) in AttributeReader(rule).find_nested(NFTA_RULE_EXPRESSIONS)? {
-        let element = AttributeReader(element);
-        let data = expression_data(element);
-        if reads_conntrack_state(element) {
-            matched.is_stateful = true;
-        }
-        if reads_transport_header(element) {
-            matched.reads_transport_header = true;
-        }
-
-        let mut final_verdict = None;
-        match element.find_str(NFTA_EXPR_NAME)? {
-            "counter" | "log" => {}
-
-            // These expressions load or compute a value, and store it in a register.
-            "meta" => {
-                let value = simulate_meta_load(data, flow, sees_ports);
-                registers.set_register(data.find_be32(NFTA_META_DREG), value);
-            }
-            "payload" => {
-                let value = simulate_payload_load(data, flow);
-                registers.set_register(data.find_be32(NFTA_PAYLOAD_DREG), value);
-            }
-            "ct" => {
-                let value = simulate_ct_load(data, flow);
-                registers.set_register(data.find_be32(NFTA_CT_DREG), value);
-            }
-            "fib" => {
-                let value = simulate_fib_addrtype_load(data, flow);
-                registers.set_register(data.find_be32(NFTA_FIB_DREG), value);
-            }
-            "bitwise" => {
-                let value = registers.evaluate_bitwise(data);
-                registers.set_register(data.find_be32(NFTA_BITWISE_DREG), value);
-            }
-
-            // These expressions test a condition. The rule is abandoned if one certainly fails.
-            "cmp" => matched.add_condition(registers.evaluate_cmp(data))?,
-            "range" => matched.add_condition(registers.evaluate_range(data))?,
-            "match" if data.find_str(NFTA_MATCH_NAME) == Some("comment") => {}
-            "match" => matched.add_condition(xt_match::evaluate_match(data, flow))?,
-            "lookup" => {
-                let key = registers.bytes_from_register(data.find_be32(NFTA_LOOKUP_SREG));
-                let result = lookup_set(data.find_str(NFTA_LOOKUP_SET)?, key);
-                let (matches, verdict) = interpret_set_lookup(result, data, flow);
-                matched.add_condition(matches)?;
-                final_verdict = verdict;
-                registers.set_register(data.find_be32(NFTA_LOOKUP_DREG), None);
-            }
-
-            // These expressions give the rule's verdict.
-            "immediate" if data.find_be32(NFTA_IMMEDIATE_DREG) == Some(NFT_REG_VERDICT) => {
-                final_verdict = parse_verdict(data.find_nested(NFTA_IMMEDIATE_DATA)?);
-            }
-            "reject" => final_verdict = Some(NftVerdict::Drop),
-            "target" if data.find_str(NFTA_TARGET_NAME) == Some("REJECT") => {
-                final_verdict = Some(NftVerdict::Drop);
-            }
-            // A user-space program decides on queued packets; assume that it accepts them.
-            "queue" => final_verdict = Some(NftVerdict::Accept),
-            "target" if data.find_str(NFTA_TARGET_NAME) == Some("NFQUEUE") => {
-                final_verdict = Some(NftVerdict::Accept);
-            }
-
-            // An unknown expression may overwrite any register, and may or may not match.
-            _ => {
-                registers.0.fill(None);
-                matched.add_condition(None)?;
-            }
-        }
-
-        if let Some(verdict) = final_verdict {
-            return Some(RuleVerdictWithCertainty { verdict, ..matched });
+        let step = evaluation.run_expression(AttributeReader(element), lookup_set)?;
+        if let Step::Verdict(verdict) = step {
+            return Some(RuleVerdictWithCertainty {
+                verdict,
+                ..evaluation.matched
+            });
         }
     }
 
     // The rule has no verdict. When simulating all packets, still report it if it is stateful: it
     // may mark packets for a later rule.
+    let matched = evaluation.matched;
     let verdict = NftVerdict::Jump(NO_VERDICT_JUMP_TARGET.into());
     (flow.is_any_packet && matched.is_stateful)
         .then_some(RuleVerdictWithCertainty { verdict, ..matched })
+}
+
+/// How a rule goes on after an expression that the packet may have passed.
+enum Step {
+    Continue,
+    Verdict(NftVerdict),
+}
+
+impl From<Option<NftVerdict>> for Step {
+    fn from(verdict: Option<NftVerdict>) -> Self {
+        verdict.map_or(Self::Continue, Self::Verdict)
+    }
+}
+
+/// The state of one rule's evaluation. Its methods return `None` if the rule is abandoned, because
+/// a condition certainly fails or an expression is malformed.
+struct RuleEvaluation<'a> {
+    flow: &'a SimulatedFlow,
+    sees_ports: bool,
+    registers: NftRegisters,
+    matched: RuleVerdictWithCertainty,
+}
+
+impl RuleEvaluation<'_> {
+    fn run_expression(
+        &mut self,
+        element: AttributeReader<'_>,
+        lookup_set: SetLookupFn<'_>,
+    ) -> Option<Step> {
+        self.matched.is_stateful |= reads_conntrack_state(element);
+        self.matched.reads_transport_header |= reads_transport_header(element);
+
+        let flow = self.flow;
+        let data = expression_data(element);
+        match element.find_str(NFTA_EXPR_NAME)? {
+            "counter" | "log" => {}
+
+            // These expressions load or compute a value, and store it in a register.
+            "meta" => self.store(
+                data,
+                NFTA_META_DREG,
+                simulate_meta_load(data, flow, self.sees_ports),
+            ),
+            "payload" => self.store(data, NFTA_PAYLOAD_DREG, simulate_payload_load(data, flow)),
+            "ct" => self.store(data, NFTA_CT_DREG, simulate_ct_load(data, flow)),
+            "fib" => self.store(data, NFTA_FIB_DREG, simulate_fib_addrtype_load(data, flow)),
+            "bitwise" => self.store(
+                data,
+                NFTA_BITWISE_DREG,
+                self.registers.evaluate_bitwise(data),
+            ),
+
+            // These expressions test a condition.
+            "cmp" => self
+                .matched
+                .add_condition(self.registers.evaluate_cmp(data))?,
+            "range" => self
+                .matched
+                .add_condition(self.registers.evaluate_range(data))?,
+            "match" if data.find_str(NFTA_MATCH_NAME) == Some("comment") => {}
+            "match" => self
+                .matched
+                .add_condition(xt_match::evaluate_match(data, flow))?,
+            "lookup" => return self.run_lookup(data, lookup_set),
+
+            name => return self.run_verdict_or_unknown(name, data),
+        }
+        Some(Step::Continue)
+    }
+
+    /// Stores `value` in the register that the expression's attribute `destination` names.
+    fn store(
+        &mut self,
+        data: AttributeReader<'_>,
+        destination: u16,
+        value: Option<PartlyKnownBytes>,
+    ) {
+        self.registers
+            .set_register(data.find_be32(destination), value);
+    }
+
+    fn run_lookup(
+        &mut self,
+        data: AttributeReader<'_>,
+        lookup_set: SetLookupFn<'_>,
+    ) -> Option<Step> {
+        let key = self
+            .registers
+            .bytes_from_register(data.find_be32(NFTA_LOOKUP_SREG));
+        let result = lookup_set(data.find_str(NFTA_LOOKUP_SET)?, key);
+
+        let is_inverted = data.find_be32(NFTA_LOOKUP_FLAGS) == Some(NFT_LOOKUP_F_INV);
+        self.matched.add_condition(match result {
+            SetLookupResult::Absent => Some(is_inverted),
+            SetLookupResult::Present(_) => Some(!is_inverted),
+            SetLookupResult::Unknown => None,
+        })?;
+        let unknown_mapped_value = None;
+        self.store(data, NFTA_LOOKUP_DREG, unknown_mapped_value);
+
+        Some(match result {
+            SetLookupResult::Present(verdict) => Step::from(verdict),
+            SetLookupResult::Unknown if is_verdict_map_lookup(data) => {
+                Step::Verdict(assumed_map_verdict(self.flow))
+            }
+            SetLookupResult::Unknown | SetLookupResult::Absent => Step::Continue,
+        })
+    }
+
+    fn run_verdict_or_unknown(&mut self, name: &str, data: AttributeReader<'_>) -> Option<Step> {
+        let target = data.find_str(NFTA_TARGET_NAME);
+        Some(match name {
+            "immediate" if data.find_be32(NFTA_IMMEDIATE_DREG) == Some(NFT_REG_VERDICT) => {
+                Step::from(parse_verdict(data.find_nested(NFTA_IMMEDIATE_DATA)?))
+            }
+            "reject" => Step::Verdict(NftVerdict::Drop),
+            "target" if target == Some("REJECT") => Step::Verdict(NftVerdict::Drop),
+            // A user-space program decides on queued packets; assume that it accepts them.
+            "queue" => Step::Verdict(NftVerdict::Accept),
+            "target" if target == Some("NFQUEUE") => Step::Verdict(NftVerdict::Accept),
+            // An unknown expression may overwrite any register, and may or may not match.
+            _ => {
+                self.registers.forget_all();
+                self.matched.add_condition(None)?;
+                Step::Continue
+            }
+        })
+    }
 }
 
 fn expression_data(expression: AttributeReader<'_>) -> AttributeReader<'_> {
@@ -160,21 +232,14 @@ fn is_verdict_map_lookup(lookup: AttributeReader<'_>) -> bool {
     lookup.find_be32(NFTA_LOOKUP_DREG) == Some(NFT_REG_VERDICT)
 }
 
-/// Returns whether a `lookup` expression matches (`None` if unknown), and the verdict that it
-/// applies, if any.
-fn interpret_set_lookup(
-    result: SetLookupResult,
-    lookup: AttributeReader<'_>,
-    flow: &SimulatedFlow,
-) -> (Option<bool>, Option<NftVerdict>) {
-    let is_inverted = lookup.find_be32(NFTA_LOOKUP_FLAGS) == Some(NFT_LOOKUP_F_INV);
-    match result {
-        SetLookupResult::Absent => (Some(is_inverted), None),
-        SetLookupResult::Present(verdict) => (Some(!is_inverted), verdict),
-        SetLookupResult::Unknown if !is_verdict_map_lookup(lookup) => (None, None),
-        // If the flow represents all packets, assume that a verdict map drops some of them.
-        SetLookupResult::Unknown if flow.is_any_packet => (None, Some(NftVerdict::Drop)),
-        SetLookupResult::Unknown => (None, Some(NftVerdict::Accept)),
+/// Returns the verdict to assume when the lookup in a verdict map has an unknown result. If the
+/// flow represents all packets, the map presumably drops some of them. A single packet gets the
+/// benefit of the doubt, which avoids a false warning.
+fn assumed_map_verdict(flow: &SimulatedFlow) -> NftVerdict {
+    if flow.is_any_packet {
+        NftVerdict::Drop
+    } else {
+        NftVerdict::Accept
     }
 }
 
@@ -226,7 +291,8 @@ fn expression_may_drop_packets(expression: AttributeReader<'_>) -> bool {
     }
 }
 
-/// The simulated data registers of one rule evaluation.
+/// The simulated data registers of one rule evaluation. A `register` parameter is the attribute as
+/// found in the expression. A missing or invalid one reads as empty, and writing to it does nothing.
 struct NftRegisters(PartlyKnownBytes);
 
 impl NftRegisters {
@@ -238,6 +304,10 @@ impl NftRegisters {
             Some(narrow @ 8..=23) => (narrow - 8) * 4,
             _ => DATA_REGISTER_BYTES,
         }
+    }
+
+    fn forget_all(&mut self) {
+        self.0.fill(None);
     }
 
     fn bytes_from_register(&self, register: Option<u32>) -> &[Option<u8>] {
@@ -324,16 +394,17 @@ fn find_nfta_data_value(attrs: AttributeReader<'_>, kind: u16) -> Option<&[u8]> 
     attrs.find_nested(kind)?.find(NFTA_DATA_VALUE)
 }
 
-fn wrap_each_byte_as_known(bytes: &[u8]) -> PartlyKnownBytes {
+fn known(bytes: &[u8]) -> PartlyKnownBytes {
     bytes.iter().copied().map(Some).collect()
 }
 
 fn flow_ether_type(flow: &SimulatedFlow) -> [u8; 2] {
-    if flow.source.is_ipv4() {
-        [0x08, 0x00]
+    let ether_type = if flow.source.is_ipv4() {
+        libc::ETH_P_IP
     } else {
-        [0x86, 0xdd]
-    }
+        libc::ETH_P_IPV6
+    };
+    (ether_type as u16).to_be_bytes()
 }
 
 fn simulate_meta_load(
@@ -343,106 +414,126 @@ fn simulate_meta_load(
 ) -> Option<PartlyKnownBytes> {
     const NFT_META_BRI_IIFNAME: i32 = 17;
     const NFT_META_BRI_OIFNAME: i32 = 18;
-    let name_bytes = |name: &str| {
-        let mut bytes = wrap_each_byte_as_known(name.as_bytes());
-        bytes.resize(libc::IFNAMSIZ, Some(0));
-        bytes
-    };
-    // A bridge that does not exist yet gets index 0, because no rule can refer to its index.
-    let index_bytes = |name: &str| {
-        wrap_each_byte_as_known(
-            &nix::net::if_::if_nametoindex(name)
-                .unwrap_or(0)
-                .to_ne_bytes(),
-        )
-    };
 
-    Some(match attrs.find_be32(NFTA_META_KEY)?.cast_signed() {
-        libc::NFT_META_PROTOCOL => wrap_each_byte_as_known(&flow_ether_type(flow)),
-        libc::NFT_META_L4PROTO | libc::NFT_META_PKTTYPE if flow.is_any_packet => return None,
-        libc::NFT_META_L4PROTO => wrap_each_byte_as_known(&[flow.protocol().0]),
-        NFT_META_BRI_IIFNAME | NFT_META_BRI_OIFNAME => name_bytes(&flow.input),
-        _ if sees_ports => return None,
-        libc::NFT_META_NFPROTO => wrap_each_byte_as_known(&[flow.family().nfproto()]),
-        libc::NFT_META_IIFNAME => name_bytes(&flow.input),
-        libc::NFT_META_OIFNAME => name_bytes(&flow.output),
-        libc::NFT_META_IIF => index_bytes(&flow.input),
-        libc::NFT_META_OIF => index_bytes(&flow.output),
-        libc::NFT_META_PKTTYPE => {
-            wrap_each_byte_as_known(&[match flow.destination_addr_type().0 {
-                libc::RTN_BROADCAST => libc::PACKET_BROADCAST,
-                libc::RTN_MULTICAST => libc::PACKET_MULTICAST,
-                _ => libc::PACKET_HOST,
-            }])
-        }
-        _ => return None,
-    })
+    let (protocol_number, _) = flow.protocol();
+    match attrs.find_be32(NFTA_META_KEY)?.cast_signed() {
+        libc::NFT_META_PROTOCOL => Some(known(&flow_ether_type(flow))),
+        libc::NFT_META_L4PROTO => (!flow.is_any_packet).then(|| known(&[protocol_number])),
+        NFT_META_BRI_IIFNAME | NFT_META_BRI_OIFNAME => Some(ifname_bytes(&flow.input)),
+        // Only the keys above are known in a bridge-family table.
+        _ if sees_ports => None,
+        libc::NFT_META_NFPROTO => Some(known(&[flow.family().nfproto()])),
+        libc::NFT_META_IIFNAME => Some(ifname_bytes(&flow.input)),
+        libc::NFT_META_OIFNAME => Some(ifname_bytes(&flow.output)),
+        libc::NFT_META_IIF => Some(ifindex_bytes(&flow.input)),
+        libc::NFT_META_OIF => Some(ifindex_bytes(&flow.output)),
+        libc::NFT_META_PKTTYPE => (!flow.is_any_packet).then(|| known(&[packet_type(flow)])),
+        _ => None,
+    }
 }
 
+fn ifname_bytes(name: &str) -> PartlyKnownBytes {
+    let mut bytes = known(name.as_bytes());
+    bytes.resize(libc::IFNAMSIZ, Some(0));
+    bytes
+}
+
+/// A bridge that does not exist yet gets index 0, because no rule can refer to its index.
+fn ifindex_bytes(name: &str) -> PartlyKnownBytes {
+    let index = nix::net::if_::if_nametoindex(name).unwrap_or(0);
+    known(&index.to_ne_bytes())
+}
+
+fn packet_type(flow: &SimulatedFlow) -> u8 {
+    let (address_type, _) = flow.destination_addr_type();
+    match address_type {
+        libc::RTN_BROADCAST => libc::PACKET_BROADCAST,
+        libc::RTN_MULTICAST => libc::PACKET_MULTICAST,
+        _ => libc::PACKET_HOST,
+    }
+}
+
+/// Builds the sample packet's header, and cuts out the bytes that the expression loads.
 fn simulate_payload_load(
     attrs: AttributeReader<'_>,
     flow: &SimulatedFlow,
 ) -> Option<PartlyKnownBytes> {
-    // Build the sample packet's header, and then cut out the bytes that the expression loads.
-    let mut header: PartlyKnownBytes = vec![None; 40];
-    let mut put = |offset: usize, bytes: &[u8]| {
-        header[offset..offset + bytes.len()].copy_from_slice(&wrap_each_byte_as_known(bytes));
+    let header = match attrs.find_be32(NFTA_PAYLOAD_BASE)?.cast_signed() {
+        libc::NFT_PAYLOAD_LL_HEADER => SampleHeader::ethernet(flow),
+        libc::NFT_PAYLOAD_NETWORK_HEADER if !flow.is_any_packet => SampleHeader::ip(flow),
+        libc::NFT_PAYLOAD_TRANSPORT_HEADER if !flow.is_any_packet => SampleHeader::transport(flow)?,
+        _ => return None,
     };
 
-    match (
-        attrs.find_be32(NFTA_PAYLOAD_BASE)?.cast_signed(),
-        flow.destination_port(),
-    ) {
-        (libc::NFT_PAYLOAD_LL_HEADER, _) => put(12, &flow_ether_type(flow)),
-        _ if flow.is_any_packet => return None,
-        (libc::NFT_PAYLOAD_NETWORK_HEADER, _) => {
-            // The header offsets are from RFC 791 section 3.1 and RFC 8200 section 3.
-            let (protocol_offset, source_offset) = if flow.source.is_ipv4() {
-                (9, 12)
-            } else {
-                (6, 8)
-            };
-            put(protocol_offset, &[flow.protocol().0]);
-            let destination = ip_to_bytes(flow.destination);
-            put(source_offset + destination.len(), &destination);
-            if !flow.has_any_source {
-                put(source_offset, &ip_to_bytes(flow.source));
-            }
+    let offset = attrs.find_be32(NFTA_PAYLOAD_OFFSET)? as usize;
+    let length = attrs.find_be32(NFTA_PAYLOAD_LEN)? as usize;
+    Some(header.bytes.get(offset..)?.get(..length)?.to_vec())
+}
+
+/// One header of the sample packet. Fields that the flow does not determine stay unknown.
+struct SampleHeader {
+    bytes: PartlyKnownBytes,
+}
+
+impl SampleHeader {
+    fn unknown() -> Self {
+        /// The size of an IPv6 header, the longest that is simulated.
+        const MAX_HEADER_BYTES: usize = 40;
+        Self {
+            bytes: vec![None; MAX_HEADER_BYTES],
         }
-        (libc::NFT_PAYLOAD_TRANSPORT_HEADER, Some(port)) => {
-            put(
-                0,
-                &[flow.source_port().to_be_bytes(), port.to_be_bytes()].concat(),
-            );
-        }
-        (libc::NFT_PAYLOAD_TRANSPORT_HEADER, _)
-            if matches!(flow.service, FlowProtocol::Ping | FlowProtocol::Pong) =>
-        {
-            put(0, &[flow.icmp_echo_type(), 0]);
-        }
-        _ => return None,
     }
 
-    let rest = header.get(attrs.find_be32(NFTA_PAYLOAD_OFFSET)? as usize..)?;
-    Some(
-        rest.get(..attrs.find_be32(NFTA_PAYLOAD_LEN)? as usize)?
-            .to_vec(),
-    )
+    fn with(mut self, offset: usize, field: &[u8]) -> Self {
+        self.bytes[offset..offset + field.len()].copy_from_slice(&known(field));
+        self
+    }
+
+    fn ethernet(flow: &SimulatedFlow) -> Self {
+        const ETHER_TYPE_OFFSET: usize = 12;
+        Self::unknown().with(ETHER_TYPE_OFFSET, &flow_ether_type(flow))
+    }
+
+    /// The offsets are from RFC 791 section 3.1 and RFC 8200 section 3.
+    fn ip(flow: &SimulatedFlow) -> Self {
+        let protocol_offset = if flow.source.is_ipv4() { 9 } else { 6 };
+        let source_offset = if flow.source.is_ipv4() { 12 } else { 8 };
+        let (protocol_number, _) = flow.protocol();
+        let destination = ip_to_bytes(flow.destination);
+
+        let header = Self::unknown()
+            .with(protocol_offset, &[protocol_number])
+            .with(source_offset + destination.len(), &destination);
+        if flow.has_any_source {
+            return header;
+        }
+        header.with(source_offset, &ip_to_bytes(flow.source))
+    }
+
+    /// Returns `None` for a protocol that has neither ports nor an ICMP header.
+    fn transport(flow: &SimulatedFlow) -> Option<Self> {
+        if let Some(port) = flow.destination_port() {
+            let ports = [flow.source_port().to_be_bytes(), port.to_be_bytes()].concat();
+            return Some(Self::unknown().with(0, &ports));
+        }
+
+        let is_icmp = matches!(flow.service, FlowProtocol::Ping | FlowProtocol::Pong);
+        let type_and_code = [flow.icmp_echo_type(), 0];
+        is_icmp.then(|| Self::unknown().with(0, &type_and_code))
+    }
 }
 
 fn simulate_ct_load(attrs: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<PartlyKnownBytes> {
-    match attrs.find_be32(NFTA_CT_KEY)?.cast_signed() {
-        libc::NFT_CT_STATE => Some(wrap_each_byte_as_known(
-            &u32::from(flow.conntrack_state().0).to_ne_bytes(),
-        )),
-        libc::NFT_CT_STATUS if flow.is_translated => {
-            Some(wrap_each_byte_as_known(&IPS_DST_NAT.to_ne_bytes()))
-        }
-        libc::NFT_CT_DIRECTION | libc::NFT_CT_STATUS if flow.service != FlowProtocol::Pong => {
-            Some(wrap_each_byte_as_known(&[0; 4]))
-        }
-        _ => None,
-    }
+    let (state_bit, _) = flow.conntrack_state();
+    let is_first_packet = flow.service != FlowProtocol::Pong;
+    let value = match attrs.find_be32(NFTA_CT_KEY)?.cast_signed() {
+        libc::NFT_CT_STATE => u32::from(state_bit),
+        libc::NFT_CT_STATUS if flow.is_translated => IPS_DST_NAT,
+        // A connection's first packet has the original direction, which is 0, and no status bits.
+        libc::NFT_CT_DIRECTION | libc::NFT_CT_STATUS if is_first_packet => 0,
+        _ => return None,
+    };
+    Some(known(&value.to_ne_bytes()))
 }
 
 fn simulate_fib_addrtype_load(
@@ -451,6 +542,10 @@ fn simulate_fib_addrtype_load(
 ) -> Option<PartlyKnownBytes> {
     let loads_destination_type = attrs.find_be32(NFTA_FIB_RESULT)? == NFT_FIB_RESULT_ADDRTYPE
         && attrs.find_be32(NFTA_FIB_FLAGS)? & NFTA_FIB_F_DADDR != 0;
-    (loads_destination_type && !flow.is_any_packet)
-        .then(|| wrap_each_byte_as_known(&u32::from(flow.destination_addr_type().0).to_ne_bytes()))
+    if !loads_destination_type || flow.is_any_packet {
+        return None;
+    }
+
+    let (address_type, _) = flow.destination_addr_type();
+    Some(known(&u32::from(address_type).to_ne_bytes()))
 }

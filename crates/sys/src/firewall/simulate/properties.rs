@@ -1,5 +1,5 @@
 //! Property tests for firewall rules, in both their nf_tables encoding and their iptables listing.
-//! Attribute types are written as numbers, so that the tests do not share the parsers' constants.
+//! A rule is *own* if netpipe wrote it, and *foreign* otherwise.
 
 use std::net::IpAddr;
 
@@ -16,7 +16,229 @@ use crate::firewall::{
 use crate::netlink::attribute::{AttributeReader, AttributeWriter, ip_to_bytes};
 use netpipe_fuzz::ValueGenerator;
 
-const RULE_HANDLE_ATTRIBUTE: u16 = 3;
+/// The kernel's numbers (linux/netfilter/nf_tables.h). They are repeated here, so that the tests do
+/// not share the parsers' constants.
+mod wire {
+    pub const LIST_ELEM: u16 = 1;
+    pub const RULE_TABLE: u16 = 1;
+    pub const RULE_CHAIN: u16 = 2;
+    pub const RULE_HANDLE: u16 = 3;
+    pub const EXPR_NAME: u16 = 1;
+    pub const EXPR_DATA: u16 = 2;
+    pub const DATA_VALUE: u16 = 1;
+    pub const DATA_VERDICT: u16 = 2;
+    pub const VERDICT_CODE: u16 = 1;
+    pub const VERDICT_CHAIN: u16 = 2;
+
+    // The attributes of single expressions.
+    pub const PAYLOAD_DREG: u16 = 1;
+    pub const PAYLOAD_BASE: u16 = 2;
+    pub const PAYLOAD_OFFSET: u16 = 3;
+    pub const PAYLOAD_LEN: u16 = 4;
+    pub const META_DREG: u16 = 1;
+    pub const META_KEY: u16 = 2;
+    pub const BITWISE_SREG: u16 = 1;
+    pub const BITWISE_DREG: u16 = 2;
+    pub const BITWISE_MASK: u16 = 4;
+    pub const BITWISE_XOR: u16 = 5;
+    pub const CMP_SREG: u16 = 1;
+    pub const CMP_OP: u16 = 2;
+    pub const CMP_DATA: u16 = 3;
+    pub const RANGE_SREG: u16 = 1;
+    pub const RANGE_OP: u16 = 2;
+    pub const RANGE_FROM: u16 = 3;
+    pub const RANGE_TO: u16 = 4;
+    pub const COUNTER_PACKETS: u16 = 2;
+    pub const IMMEDIATE_DREG: u16 = 1;
+    pub const IMMEDIATE_DATA: u16 = 2;
+    pub const MATCH_NAME: u16 = 1;
+    pub const MATCH_REV: u16 = 2;
+    pub const MATCH_INFO: u16 = 3;
+
+    // The values of those attributes.
+    pub const REG_VERDICT: u32 = 0;
+    pub const REG_1: u32 = 1;
+    pub const NETWORK_HEADER: u32 = 1;
+    pub const TRANSPORT_HEADER: u32 = 2;
+    pub const META_IIFNAME: u32 = 6;
+    pub const META_OIFNAME: u32 = 7;
+    pub const META_L4PROTO: u32 = 16;
+    pub const OP_EQ: u32 = 0;
+    pub const OP_NEQ: u32 = 1;
+    pub const FAMILY_IPV4: u8 = 2;
+}
+
+/// The handle of every generated rule.
+const SAMPLE_HANDLE: u64 = 7;
+
+/// The packet counter of every generated foreign rule.
+const SAMPLE_PACKET_COUNT: u64 = 9;
+
+/// One rule in the forms of both backends.
+struct RulePair {
+    /// The nf_tables attributes.
+    encoded: Vec<u8>,
+    /// The iptables syntax, after the chain name.
+    listed: String,
+}
+
+/// One of netpipe's accept rules, with the traffic that it accepts and a sample of that traffic.
+struct OwnRule {
+    rule: RulePair,
+    subject: AcceptRuleMatch,
+    flow: SimulatedFlow,
+}
+
+/// A condition whose field has been loaded, and that still lacks its comparison.
+struct LoadedCondition {
+    listed: String,
+    compared_bytes: Vec<u8>,
+}
+
+/// Both backends give a packet the same verdict, and agree on which foreign rules may block
+/// netpipe's traffic.
+#[test]
+fn nft_and_legacy_rules_evaluate_alike() {
+    netpipe_fuzz::fuzz_generated(500, &|generator| {
+        let flow = gen_flow(generator);
+        let RulePair {
+            encoded: rule,
+            listed: listed_rule,
+        } = gen_foreign_rule(&flow, generator);
+        assert_eq!(
+            evaluate_nft_rule(&rule, &flow),
+            legacy_rule::evaluate_rule(&listed_rule, &flow),
+            "{listed_rule}"
+        );
+
+        let dropped_packets =
+            drop_counters::parse_drop_rule(wire::FAMILY_IPV4, AttributeReader(&rule))
+                .map(|rule| rule.packets);
+        assert_eq!(
+            dropped_packets,
+            listed_rule.ends_with("DROP").then_some(SAMPLE_PACKET_COUNT)
+        );
+        assert_eq!(
+            accept_rule_codec::parse_own_rule(AttributeReader(&rule)),
+            None
+        );
+
+        let entries = iptables_legacy::parse_forward_policy_and_rules(
+            flow.family(),
+            &format!("-A FORWARD {listed_rule}"),
+        )
+        .entries;
+        let foreign_entry = foreign_rules::parse_rule_if_it_may_block(AttributeReader(&rule));
+        assert_eq!(
+            foreign_entry.is_some(),
+            !entries.is_empty(),
+            "{listed_rule}"
+        );
+    });
+}
+
+#[test]
+fn own_rules_accept_and_are_recognised() {
+    netpipe_fuzz::fuzz_generated(300, &|generator| {
+        let OwnRule {
+            rule,
+            subject,
+            flow,
+        } = gen_own_rule(generator);
+        let RulePair {
+            encoded: rule,
+            listed: listed_rule,
+        } = rule;
+        for matched in [
+            evaluate_nft_rule(&rule, &flow),
+            legacy_rule::evaluate_rule(&listed_rule, &flow),
+        ] {
+            let matched = matched.map(|matched| (matched.verdict, matched.is_certain));
+            assert_eq!(matched, Some((NftVerdict::Accept, true)), "{listed_rule}");
+        }
+
+        let entries = iptables_legacy::parse_forward_policy_and_rules(
+            flow.family(),
+            &format!("-A FORWARD {listed_rule}"),
+        )
+        .entries;
+        assert!(
+            foreign_rules::is_own_rule_after_blockers(&entries, &subject),
+            "{listed_rule}"
+        );
+        assert_eq!(
+            accept_rule_codec::parse_own_rule(AttributeReader(&rule)),
+            Some((SAMPLE_HANDLE, subject))
+        );
+    });
+}
+
+/// netpipe deletes the rules that it recognises as its own, so a rule without the owner mark must
+/// never be recognised. The same damaged rules must also not make the other parsers panic.
+#[test]
+fn nft_rule_is_own_only_with_owner_comment() {
+    let mut samples = uncommon_rule_samples();
+    samples.extend(netpipe_fuzz::generate_samples(12, &|generator| {
+        gen_foreign_rule(&gen_flow(generator), generator).encoded
+    }));
+    samples.extend(netpipe_fuzz::generate_samples(12, &|generator| {
+        gen_own_rule(generator).rule.encoded
+    }));
+    let flows = sample_flows();
+
+    netpipe_fuzz::fuzz_bytes(1500, &samples, &|rule| {
+        if let Some((_, subject)) = accept_rule_codec::parse_own_rule(AttributeReader(rule)) {
+            assert!(bytes_contain_str(rule, &subject.owner_comment()));
+        }
+        foreign_rules::parse_rule_if_it_may_block(AttributeReader(rule));
+        drop_counters::parse_drop_rule(wire::FAMILY_IPV4, AttributeReader(rule));
+        for matched in flows
+            .iter()
+            .filter_map(|flow| evaluate_nft_rule(rule, flow))
+        {
+            assert!(matched.is_certain || matched.has_condition);
+        }
+    });
+}
+
+/// Checks the same as the previous test, for damaged iptables listings.
+#[test]
+fn legacy_rule_is_own_only_with_owner_comment() {
+    let samples = netpipe_fuzz::generate_samples(12, &|generator| {
+        let own_rule = gen_own_rule(generator).rule.listed;
+        let foreign_rule = gen_foreign_rule(&gen_flow(generator), generator).listed;
+        let uncommon_rule = "-m multiport --dports 1:9,53 --ctstate NEW --icmp-type 8/0 -j REJECT";
+        let header = ":FORWARD DROP [0:0]\n-N DOCKER-USER";
+        format!("{header}\n-A FORWARD {own_rule}\n-A FORWARD {foreign_rule}\n-A DOCKER-USER {uncommon_rule}\n").into()
+    });
+    let flows = sample_flows();
+
+    netpipe_fuzz::fuzz_bytes(500, &samples, &|listing| {
+        let listing = String::from_utf8_lossy(listing);
+        let entries =
+            iptables_legacy::parse_forward_policy_and_rules(IpFamily::V4, &listing).entries;
+        assert!(entries.len() <= listing.matches("-A ").count());
+        for rule in entries {
+            if let ForwardChainEntry::Own { subject, .. } = rule {
+                // A listing escapes quotes in the mark, so compare without backslashes.
+                let mark = subject.owner_comment().replace('\\', "");
+                assert!(listing.replace('\\', "").contains(&mark));
+            }
+        }
+        // Evaluate the part of each line after `-A CHAIN`.
+        for rule in listing
+            .lines()
+            .filter_map(|line| line.splitn(3, ' ').nth(2))
+        {
+            for matched in flows
+                .iter()
+                .filter_map(|flow| legacy_rule::evaluate_rule(rule, flow))
+            {
+                assert!(matched.is_certain || matched.has_condition);
+            }
+        }
+    });
+}
 
 fn gen_flow(generator: &mut ValueGenerator<'_>) -> SimulatedFlow {
     let is_v4 = generator.gen_bool();
@@ -35,7 +257,19 @@ fn gen_flow(generator: &mut ValueGenerator<'_>) -> SimulatedFlow {
 }
 
 fn evaluate_nft_rule(rule: &[u8], flow: &SimulatedFlow) -> Option<RuleVerdictWithCertainty> {
-    nft_rule::evaluate_rule(rule, flow, false, &mut |_, _| SetLookupResult::Unknown)
+    let sees_ports = false;
+    nft_rule::evaluate_rule(rule, flow, sees_ports, &mut |_, _| SetLookupResult::Unknown)
+}
+
+fn put_expression(
+    attrs: &mut AttributeWriter,
+    name: &str,
+    write_data: impl FnOnce(&mut AttributeWriter),
+) {
+    attrs.put_nested(wire::LIST_ELEM, |element| {
+        element.put_str(wire::EXPR_NAME, name);
+        element.put_nested(wire::EXPR_DATA, write_data);
+    });
 }
 
 /// Encodes an expression with the 32-bit attributes `numbers` and the `nft_data` attributes
@@ -46,17 +280,29 @@ fn encode_expression(
     numbers: &[(u16, u32)],
     values: &[(u16, &[u8])],
 ) {
-    attrs.put_nested(1, |element| {
-        element.put_str(1, name);
-        element.put_nested(2, |data| {
-            for (kind, number) in numbers {
-                data.put_be32(*kind, *number);
-            }
-            for (kind, value) in values {
-                data.put_nested(*kind, |data| data.put(1, value));
-            }
-        });
+    put_expression(attrs, name, |data| {
+        for (kind, number) in numbers {
+            data.put_be32(*kind, *number);
+        }
+        for (kind, value) in values {
+            data.put_nested(*kind, |data| data.put(wire::DATA_VALUE, value));
+        }
     });
+}
+
+fn encode_payload_load(attrs: &mut AttributeWriter, base: u32, offset: u32, length: u32) {
+    let numbers = [
+        (wire::PAYLOAD_DREG, wire::REG_1),
+        (wire::PAYLOAD_BASE, base),
+        (wire::PAYLOAD_OFFSET, offset),
+        (wire::PAYLOAD_LEN, length),
+    ];
+    encode_expression(attrs, "payload", &numbers, &[]);
+}
+
+fn encode_meta_load(attrs: &mut AttributeWriter, key: u32) {
+    let numbers = [(wire::META_DREG, wire::REG_1), (wire::META_KEY, key)];
+    encode_expression(attrs, "meta", &numbers, &[]);
 }
 
 /// Appends a random condition as iptables-nft encodes it, and returns the same condition in
@@ -66,134 +312,148 @@ fn append_random_match(
     flow: &SimulatedFlow,
     generator: &mut ValueGenerator<'_>,
 ) -> String {
-    let encode_payload_load = |attrs: &mut AttributeWriter, base, offset, length| {
-        let numbers = [(1, 1), (2, base), (3, offset), (4, length)];
-        encode_expression(attrs, "payload", &numbers, &[]);
+    let LoadedCondition {
+        listed: condition,
+        compared_bytes,
+    } = match generator.gen_below(4) {
+        0 => load_random_interface(attrs, generator),
+        1 => load_random_subnet(attrs, flow, generator),
+        2 => load_random_protocol(attrs, generator),
+        _ => load_random_port(attrs, generator),
     };
 
-    let (condition, value): (String, Vec<u8>) = match generator.gen_below(4) {
-        0 => {
-            let (option, key) = generator.pick_one(&[("-i", 6), ("-o", 7)]);
-            let (sign, terminator) = generator.pick_one(&[("", "\0"), ("+", "")]);
-            let name = generator.gen_string(2, "ab");
-            encode_expression(attrs, "meta", &[(1, 1), (2, key)], &[]);
-            (format!("{option} {name}{sign}"), (name + terminator).into())
-        }
-        1 => {
-            let direction = generator.pick_one(&MatchDirection::BOTH);
-            let matches_source = generator.gen_bool();
-            let subnet = generator.gen_subnet_around(if matches_source {
-                flow.source
-            } else {
-                flow.destination
-            });
-            let mask = ip_to_bytes(subnet.mask());
-            encode_payload_load(
-                attrs,
-                1,
-                direction.packet_side().ip_header_offset(flow.family()),
-                mask.len() as u32,
-            );
-            let values = [(4, &mask[..]), (5, &[0; 16][..mask.len()])];
-            encode_expression(attrs, "bitwise", &[(1, 1), (2, 1)], &values);
-            (
-                format!("{} {subnet}", direction.iptables_address_flag()),
-                ip_to_bytes(subnet.ip()),
-            )
-        }
-        2 => {
-            let (name, number) = generator.pick_one(&[("tcp", 6), ("udp", 17)]);
-            encode_expression(attrs, "meta", &[(1, 1), (2, 16)], &[]);
-            (format!("-p {name}"), vec![number])
-        }
-        _ => {
-            let port: u16 = generator.pick_one(&[53, 67, 80]);
-            let protocol = generator.pick_one(&["tcp", "udp"]);
-            encode_payload_load(attrs, 2, 2, 2);
-            (
-                format!("--dport {port} -m {protocol}"),
-                port.to_be_bytes().into(),
-            )
-        }
-    };
-
-    let (sign, operation) = generator.pick_one(&[("", 0), ("! ", 1)]);
-    encode_expression(attrs, "cmp", &[(1, 1), (2, operation)], &[(3, &value)]);
+    let (sign, operation) = generator.pick_one(&[("", wire::OP_EQ), ("! ", wire::OP_NEQ)]);
+    let numbers = [(wire::CMP_SREG, wire::REG_1), (wire::CMP_OP, operation)];
+    encode_expression(attrs, "cmp", &numbers, &[(wire::CMP_DATA, &compared_bytes)]);
     format!("{sign}{condition} ")
 }
 
-/// Generates a foreign rule, as nf_tables attributes and in iptables syntax.
-fn gen_foreign_rule(flow: &SimulatedFlow, generator: &mut ValueGenerator<'_>) -> (Vec<u8>, String) {
-    let mut rule = AttributeWriter::default();
-    let mut listed_rule = String::new();
-    rule.put_str(1, "filter");
-    rule.put_str(2, "FORWARD");
-    rule.put(RULE_HANDLE_ATTRIBUTE, &7u64.to_be_bytes());
-
-    rule.put_nested(NFTA_RULE_EXPRESSIONS, |list| {
-        listed_rule = generator
-            .gen_vec(3, |generator| append_random_match(list, flow, generator))
-            .concat();
-        let (target, code) = generator.pick_one(&[
-            ("-j ACCEPT", libc::NF_ACCEPT),
-            ("-j DROP", libc::NF_DROP),
-            ("-j RETURN", libc::NFT_RETURN),
-            ("-j other", libc::NFT_JUMP),
-            ("-g other", libc::NFT_GOTO),
-        ]);
-        listed_rule += target;
-        list.put_nested(1, |counter| {
-            counter.put_str(1, "counter");
-            counter.put_nested(2, |data| data.put(2, &9u64.to_be_bytes()));
-        });
-        list.put_nested(1, |element| {
-            element.put_str(1, "immediate");
-            element.put_nested(2, |data| {
-                data.put_be32(1, 0);
-                let mut verdict = AttributeWriter::default();
-                verdict.put_be32(1, code.cast_unsigned());
-                verdict.put_str(2, "other");
-                data.put_nested(2, |value| value.put(2, &verdict.0));
-            });
-        });
-    });
-
-    (rule.0, listed_rule)
+fn load_random_interface(
+    attrs: &mut AttributeWriter,
+    generator: &mut ValueGenerator<'_>,
+) -> LoadedCondition {
+    let (option, key) =
+        generator.pick_one(&[("-i", wire::META_IIFNAME), ("-o", wire::META_OIFNAME)]);
+    // A whole name ends in NUL, and a prefix is listed with `+`.
+    let (sign, terminator) = generator.pick_one(&[("", "\0"), ("+", "")]);
+    let name = generator.gen_string(2, "ab");
+    encode_meta_load(attrs, key);
+    LoadedCondition {
+        listed: format!("{option} {name}{sign}"),
+        compared_bytes: (name + terminator).into(),
+    }
 }
 
-/// Both backends give a packet the same verdict, and agree on which foreign rules may block
-/// netpipe's traffic.
-#[test]
-fn nft_and_legacy_rules_evaluate_alike() {
-    netpipe_fuzz::fuzz_generated(500, &|generator| {
-        let flow = gen_flow(generator);
-        let (rule, listed_rule) = gen_foreign_rule(&flow, generator);
-        assert_eq!(
-            evaluate_nft_rule(&rule, &flow),
-            legacy_rule::evaluate_rule(&listed_rule, &flow),
-            "{listed_rule}"
-        );
+fn load_random_subnet(
+    attrs: &mut AttributeWriter,
+    flow: &SimulatedFlow,
+    generator: &mut ValueGenerator<'_>,
+) -> LoadedCondition {
+    let direction = generator.pick_one(&MatchDirection::BOTH);
+    let address = if generator.gen_bool() {
+        flow.source
+    } else {
+        flow.destination
+    };
+    let subnet = generator.gen_subnet_around(address);
 
-        let dropped_packets =
-            drop_counters::parse_drop_rule(2, AttributeReader(&rule)).map(|rule| rule.packets);
-        assert_eq!(dropped_packets, listed_rule.ends_with("DROP").then_some(9));
-        assert_eq!(
-            accept_rule_codec::parse_own_rule(AttributeReader(&rule)),
-            None
-        );
+    let mask = ip_to_bytes(subnet.mask());
+    let offset = direction.packet_side().ip_header_offset(flow.family());
+    encode_payload_load(attrs, wire::NETWORK_HEADER, offset, mask.len() as u32);
+    let zeros = vec![0_u8; mask.len()];
+    let registers = [
+        (wire::BITWISE_SREG, wire::REG_1),
+        (wire::BITWISE_DREG, wire::REG_1),
+    ];
+    let values = [
+        (wire::BITWISE_MASK, &mask[..]),
+        (wire::BITWISE_XOR, &zeros[..]),
+    ];
+    encode_expression(attrs, "bitwise", &registers, &values);
+    LoadedCondition {
+        listed: format!("{} {subnet}", direction.iptables_address_flag()),
+        compared_bytes: ip_to_bytes(subnet.ip()),
+    }
+}
 
-        let entries = iptables_legacy::parse_forward_policy_and_rules(
-            flow.family(),
-            &format!("-A FORWARD {listed_rule}"),
-        )
-        .entries;
-        let foreign_entry = foreign_rules::parse_rule_if_it_may_block(AttributeReader(&rule));
-        assert_eq!(
-            foreign_entry.is_some(),
-            !entries.is_empty(),
-            "{listed_rule}"
-        );
+fn load_random_protocol(
+    attrs: &mut AttributeWriter,
+    generator: &mut ValueGenerator<'_>,
+) -> LoadedCondition {
+    let (name, number) = generator.pick_one(&[("tcp", 6), ("udp", 17)]);
+    encode_meta_load(attrs, wire::META_L4PROTO);
+    LoadedCondition {
+        listed: format!("-p {name}"),
+        compared_bytes: vec![number],
+    }
+}
+
+fn load_random_port(
+    attrs: &mut AttributeWriter,
+    generator: &mut ValueGenerator<'_>,
+) -> LoadedCondition {
+    const DESTINATION_PORT_OFFSET: u32 = 2;
+    const PORT_BYTES: u32 = 2;
+
+    let port: u16 = generator.pick_one(&[53, 67, 80]);
+    let protocol = generator.pick_one(&["tcp", "udp"]);
+    encode_payload_load(
+        attrs,
+        wire::TRANSPORT_HEADER,
+        DESTINATION_PORT_OFFSET,
+        PORT_BYTES,
+    );
+    LoadedCondition {
+        listed: format!("--dport {port} -m {protocol}"),
+        compared_bytes: port.to_be_bytes().into(),
+    }
+}
+
+/// Appends a counter and a random verdict, and returns the same target in iptables syntax.
+fn append_random_target(
+    attrs: &mut AttributeWriter,
+    generator: &mut ValueGenerator<'_>,
+) -> &'static str {
+    let (target, code) = generator.pick_one(&[
+        ("-j ACCEPT", libc::NF_ACCEPT),
+        ("-j DROP", libc::NF_DROP),
+        ("-j RETURN", libc::NFT_RETURN),
+        ("-j other", libc::NFT_JUMP),
+        ("-g other", libc::NFT_GOTO),
+    ]);
+    let mut verdict = AttributeWriter::default();
+    verdict.put_be32(wire::VERDICT_CODE, code.cast_unsigned());
+    verdict.put_str(wire::VERDICT_CHAIN, "other");
+
+    put_expression(attrs, "counter", |data| {
+        data.put(wire::COUNTER_PACKETS, &SAMPLE_PACKET_COUNT.to_be_bytes());
     });
+    put_expression(attrs, "immediate", |data| {
+        data.put_be32(wire::IMMEDIATE_DREG, wire::REG_VERDICT);
+        data.put_nested(wire::IMMEDIATE_DATA, |value| {
+            value.put(wire::DATA_VERDICT, &verdict.0);
+        });
+    });
+    target
+}
+
+fn gen_foreign_rule(flow: &SimulatedFlow, generator: &mut ValueGenerator<'_>) -> RulePair {
+    let mut rule = AttributeWriter::default();
+    rule.put_str(wire::RULE_TABLE, "filter");
+    rule.put_str(wire::RULE_CHAIN, "FORWARD");
+    rule.put(wire::RULE_HANDLE, &SAMPLE_HANDLE.to_be_bytes());
+
+    let mut listed = String::new();
+    rule.put_nested(NFTA_RULE_EXPRESSIONS, |list| {
+        listed = generator
+            .gen_vec(3, |generator| append_random_match(list, flow, generator))
+            .concat();
+        listed += append_random_target(list, generator);
+    });
+    RulePair {
+        encoded: rule.0,
+        listed,
+    }
 }
 
 /// Generates an accept rule's match for traffic from or to a subnet, with or without its link, and
@@ -222,11 +482,7 @@ fn gen_subnet_match(
     (AcceptRuleMatch::Nat(nat.unwrap()), condition)
 }
 
-/// Generates a flow and netpipe's accept rule for it, as nf_tables attributes and in iptables
-/// syntax.
-fn gen_own_rule(
-    generator: &mut ValueGenerator<'_>,
-) -> (SimulatedFlow, AcceptRuleMatch, Vec<u8>, String) {
+fn gen_own_rule(generator: &mut ValueGenerator<'_>) -> OwnRule {
     let mut flow = gen_flow(generator);
     let name = format!("b{}0", generator.gen_string(13, "br-.@+!#"));
 
@@ -244,42 +500,22 @@ fn gen_own_rule(
     };
 
     let mut rule = AttributeWriter::default();
-    rule.put(RULE_HANDLE_ATTRIBUTE, &7u64.to_be_bytes());
+    rule.put(wire::RULE_HANDLE, &SAMPLE_HANDLE.to_be_bytes());
     accept_rule_codec::encode_nft_accept_rule(&mut rule, &subject);
     let mark = subject.owner_comment();
-    let listed_rule = format!("{condition} -m comment --comment \"{mark}\" -j ACCEPT");
-    (flow, subject, rule.0, listed_rule)
+    let listed = format!("{condition} -m comment --comment \"{mark}\" -j ACCEPT");
+    OwnRule {
+        rule: RulePair {
+            encoded: rule.0,
+            listed,
+        },
+        subject,
+        flow,
+    }
 }
 
-#[test]
-fn own_rules_accept_and_are_recognised() {
-    netpipe_fuzz::fuzz_generated(300, &|generator| {
-        let (flow, subject, rule, listed_rule) = gen_own_rule(generator);
-        for matched in [
-            evaluate_nft_rule(&rule, &flow),
-            legacy_rule::evaluate_rule(&listed_rule, &flow),
-        ] {
-            let matched = matched.map(|matched| (matched.verdict, matched.is_certain));
-            assert_eq!(matched, Some((NftVerdict::Accept, true)), "{listed_rule}");
-        }
-
-        let entries = iptables_legacy::parse_forward_policy_and_rules(
-            flow.family(),
-            &format!("-A FORWARD {listed_rule}"),
-        )
-        .entries;
-        assert!(
-            foreign_rules::is_own_rule_after_blockers(&entries, &subject),
-            "{listed_rule}"
-        );
-        assert_eq!(
-            accept_rule_codec::parse_own_rule(AttributeReader(&rule)),
-            Some((7, subject))
-        );
-    });
-}
-
-/// Returns rules with the expressions and xtables matches that the generated rules lack.
+/// Returns seeds for the fuzzer with the expressions and xtables matches that the generated rules
+/// lack. They need not be valid, only close enough for mutations to reach the parsers' branches.
 fn uncommon_rule_samples() -> Vec<Vec<u8>> {
     let mut samples = Vec::new();
     let mut add_rule = |write_expressions: &dyn Fn(&mut AttributeWriter)| {
@@ -290,24 +526,36 @@ fn uncommon_rule_samples() -> Vec<Vec<u8>> {
 
     for name in ["ct", "fib", "lookup", "target", "queue", "reject"] {
         add_rule(&|list| {
+            // The three attributes mean something else in each of these expressions.
             encode_expression(list, name, &[(1, 1), (2, 0), (3, 2)], &[]);
-            encode_expression(list, "range", &[(1, 1), (2, 0)], &[(3, &[1]), (4, &[9])]);
+            let numbers = [
+                (wire::RANGE_SREG, wire::REG_1),
+                (wire::RANGE_OP, wire::OP_EQ),
+            ];
+            encode_expression(
+                list,
+                "range",
+                &numbers,
+                &[(wire::RANGE_FROM, &[1]), (wire::RANGE_TO, &[9])],
+            );
         });
     }
 
-    let matches = [("conntrack", 3), ("addrtype", 1), ("multiport", 1)];
-    for (name, revision) in matches
-        .into_iter()
-        .chain([("tcp", 0), ("udp", 0), ("icmp", 0)])
-    {
+    let zeroed_match_info = [0; 164];
+    let matches = [
+        ("conntrack", 3),
+        ("addrtype", 1),
+        ("multiport", 1),
+        ("tcp", 0),
+        ("udp", 0),
+        ("icmp", 0),
+    ];
+    for (name, revision) in matches {
         add_rule(&|list| {
-            list.put_nested(1, |element| {
-                element.put_str(1, "match");
-                element.put_nested(2, |data| {
-                    data.put_str(1, name);
-                    data.put_be32(2, revision);
-                    data.put(3, &[0; 164]);
-                });
+            put_expression(list, "match", |data| {
+                data.put_str(wire::MATCH_NAME, name);
+                data.put_be32(wire::MATCH_REV, revision);
+                data.put(wire::MATCH_INFO, &zeroed_match_info);
             });
         });
     }
@@ -325,69 +573,4 @@ fn bytes_contain_str(bytes: &[u8], text: &str) -> bool {
     bytes
         .windows(text.len())
         .any(|part| part == text.as_bytes())
-}
-
-/// netpipe deletes the rules that it recognises as its own, so a rule without the owner mark must
-/// never be recognised.
-#[test]
-fn nft_rule_is_own_only_with_owner_comment() {
-    let mut samples = uncommon_rule_samples();
-    samples.extend(netpipe_fuzz::generate_samples(12, &|generator| {
-        gen_foreign_rule(&gen_flow(generator), generator).0
-    }));
-    samples.extend(netpipe_fuzz::generate_samples(12, &|generator| {
-        let (_, _, rule, _) = gen_own_rule(generator);
-        rule
-    }));
-    let flows = sample_flows();
-
-    netpipe_fuzz::fuzz_bytes(1500, &samples, &|rule| {
-        if let Some((_, subject)) = accept_rule_codec::parse_own_rule(AttributeReader(rule)) {
-            assert!(bytes_contain_str(rule, &subject.owner_comment()));
-        }
-        foreign_rules::parse_rule_if_it_may_block(AttributeReader(rule));
-        drop_counters::parse_drop_rule(2, AttributeReader(rule));
-        for matched in flows
-            .iter()
-            .filter_map(|flow| evaluate_nft_rule(rule, flow))
-        {
-            assert!(matched.is_certain || matched.has_condition);
-        }
-    });
-}
-
-#[test]
-fn legacy_rule_is_own_only_with_owner_comment() {
-    let samples = netpipe_fuzz::generate_samples(12, &|generator| {
-        let (.., own_rule) = gen_own_rule(generator);
-        let (_, foreign_rule) = gen_foreign_rule(&gen_flow(generator), generator);
-        let uncommon_rule = "-m multiport --dports 1:9,53 --ctstate NEW --icmp-type 8/0 -j REJECT";
-        let header = ":FORWARD DROP [0:0]\n-N DOCKER-USER";
-        format!("{header}\n-A FORWARD {own_rule}\n-A FORWARD {foreign_rule}\n-A DOCKER-USER {uncommon_rule}\n").into()
-    });
-    let flows = sample_flows();
-
-    netpipe_fuzz::fuzz_bytes(500, &samples, &|listing| {
-        let listing = String::from_utf8_lossy(listing);
-        let entries =
-            iptables_legacy::parse_forward_policy_and_rules(IpFamily::V4, &listing).entries;
-        assert!(entries.len() <= listing.matches("-A ").count());
-        for rule in entries {
-            if let ForwardChainEntry::Own { subject, .. } = rule {
-                let mark = subject.owner_comment().replace('\\', "");
-                assert!(listing.replace('\\', "").contains(&mark));
-            }
-        }
-        for rule in listing
-            .lines()
-            .filter_map(|line| line.splitn(3, ' ').nth(2))
-        {
-            for matched in flows
-                .iter()
-                .filter_map(|flow| legacy_rule::evaluate_rule(rule, flow))
-            {
-                assert!(matched.is_certain || matched.has_condition);
-            }
-        }
-    });
 }

@@ -26,6 +26,28 @@ enum ElementChange {
     Delete,
 }
 
+fn non_nat_chain_type(hook: NfHook, priority: i32) -> &'static str {
+    // Use type `route`, so that a packet whose mark changes here is rerouted, as in the iptables
+    // mangle table.
+    if hook == NfHook::Output && priority == libc::NF_IP_PRI_MANGLE {
+        "route"
+    } else {
+        "filter"
+    }
+}
+
+/// Returns a hook's number. The ARP family numbers its hooks differently (linux/netfilter_arp.h).
+fn kernel_hook_number(family: NftFamily, hook: NfHook) -> u32 {
+    const NF_ARP_IN: u32 = 0;
+    const NF_ARP_OUT: u32 = 1;
+
+    match family {
+        NftFamily::Arp if hook == NfHook::Output => NF_ARP_OUT,
+        NftFamily::Arp => NF_ARP_IN,
+        _ => hook as u32,
+    }
+}
+
 /// A batch of changes to one table, which the kernel applies atomically.
 pub(super) struct TableBatch<'a> {
     family: NftFamily,
@@ -42,10 +64,10 @@ impl<'a> TableBatch<'a> {
         }
     }
 
-    /// Commits the batch with generation 0, which matches any ruleset generation: other programs'
-    /// changes do not affect netpipe's tables.
+    /// Commits the batch whatever the ruleset's generation is: other programs' changes do not
+    /// affect netpipe's tables.
     pub(super) fn commit(self, nf: &mut NfnetlinkSocket) -> KernelResult<()> {
-        nf.commit_batch(0, self.requests.into_iter())
+        nf.commit_batch(nfnetlink::ANY_GENERATION, self.requests.into_iter())
     }
 
     /// Creates the table, with `owner` as its comment. If `owner` is `None`, the table belongs to
@@ -98,8 +120,8 @@ impl<'a> TableBatch<'a> {
         };
         let with_value = change == ElementChange::Add;
 
-        let sets = elements.chunk_by(|a, b| a.set == b.set);
-        for chunk in sets.flat_map(|set| set.chunks(MAX_ELEMENTS_PER_MESSAGE)) {
+        let runs_of_one_set = elements.chunk_by(|a, b| a.set == b.set);
+        for chunk in runs_of_one_set.flat_map(|run| run.chunks(MAX_ELEMENTS_PER_MESSAGE)) {
             self.push_request(kind, flags, |body| {
                 body.put_str(NFTA_SET_NAME, &chunk[0].set);
                 body.put_nested(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
@@ -126,18 +148,13 @@ impl<'a> TableBatch<'a> {
                 return;
             };
 
-            let kind = match (hook_point, priority) {
-                _ if template.is_some_and(|chain| chain.is_nat) => "nat",
-                // Use type `route`, so that a packet whose mark changes here is rerouted, as in the
-                // iptables mangle table.
-                (NfHook::Output, libc::NF_IP_PRI_MANGLE) => "route",
-                _ => "filter",
+            let is_nat = template.is_some_and(|chain| chain.is_nat);
+            let kind = if is_nat {
+                "nat"
+            } else {
+                non_nat_chain_type(hook_point, priority)
             };
-            let hook_number = match family {
-                // The ARP family numbers its hooks differently (linux/netfilter_arp.h).
-                NftFamily::Arp => u32::from(hook_point == NfHook::Output),
-                _ => hook_point as u32,
-            };
+            let hook_number = kernel_hook_number(family, hook_point);
 
             body.put_str(NFTA_CHAIN_TYPE, kind);
             if port.is_some() {

@@ -1,4 +1,7 @@
-//! Compares a snapshot of an nftables table with its desired state.
+//! Compares a snapshot of an nftables table with its desired state. A small table is replaced as a
+//! whole, so `diff_against_desired` only says what differs. A large table is *patched*:
+//! `NftTablePatch::from_diff` lists the chains and elements to write. Its *layout* is its sets and
+//! base chains, which a patch leaves alone unless it recreates the table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,19 +26,14 @@ impl NftTableSnapshot {
     /// equal. Ignores the owner mark, and any parts that were not read. Meant for tables that are
     /// replaced as a whole rather than patched.
     pub fn diff_against_desired(&self, desired: &NftTable) -> Option<NftTableDiff> {
-        let mut chains = desired
-            .chains
-            .iter()
-            .filter(|chain| !chain.rules.is_empty());
-        let has_rules = chains.clone().count() == self.chains.len()
-            && chains.all(|chain| self.has_chain_with_rules(desired, chain.name, &chain.rules));
-        if self.is_dormant || !has_rules {
+        if self.is_dormant || !self.has_same_rules_as(desired) {
             return Some(NftTableDiff::Definition);
         }
 
-        // If the sets were not read, their elements were not read either, so nothing more can
-        // differ.
-        let actual_sets = self.sets.as_ref()?;
+        let Some(actual_sets) = &self.sets else {
+            // The sets and their elements were not read, so nothing more can differ.
+            return None;
+        };
         let desired_sets: BTreeSet<_> = desired
             .sets
             .iter()
@@ -49,6 +47,19 @@ impl NftTableSnapshot {
         let element_changes = self.diff_elements(&desired.elements);
         (element_changes != SetElementChanges::default())
             .then_some(NftTableDiff::Elements(element_changes))
+    }
+
+    /// Compares only the chains that have rules, because the snapshot omits empty chains.
+    fn has_same_rules_as(&self, desired: &NftTable) -> bool {
+        let desired_chains = || {
+            desired
+                .chains
+                .iter()
+                .filter(|chain| !chain.rules.is_empty())
+        };
+        desired_chains().count() == self.chains.len()
+            && desired_chains()
+                .all(|chain| self.has_chain_with_rules(desired, chain.name, &chain.rules))
     }
 
     fn has_chain_with_rules(&self, table: &NftTable, name: &str, rules: &[NftRule]) -> bool {
@@ -80,7 +91,8 @@ pub struct NftTablePatch {
     /// Whether the patch creates or replaces the table.
     pub recreates_table: bool,
     /// The chains to create or rewrite, each with its new rules.
-    pub(super) written: Vec<(String, Vec<NftRule>)>,
+    pub(super) written: Vec<ChainWithRules>,
+    /// The chains to delete. Each is also in `flushed`.
     pub(super) deleted: BTreeSet<String>,
     /// The existing chains that must be emptied first, because they are rewritten or deleted.
     pub(super) flushed: BTreeSet<String>,
@@ -88,30 +100,33 @@ pub struct NftTablePatch {
     /// ranges even for a moment.
     pub(super) refilled: BTreeSet<String>,
     pub element_changes: SetElementChanges,
-    /// The connection mark that the table sets on the connections it allows after this patch, so
-    /// that they can [skip the filter rules](super::build_skip_if_allowed_nft_rules). 0 until
+    /// The *generation*: the mark that the table gives to allowed connections after this patch, so
+    /// that they can [skip the filter rules](super::build_skip_if_allowed_nft_rules). It is 0 until
     /// `with_next_generation` sets it.
     pub(super) generation: u32,
 }
 
+/// A chain's name and its rules.
+type ChainWithRules = (String, Vec<NftRule>);
+
 impl NftTablePatch {
-    /// Builds a patch that creates or replaces the whole table. `table` must contain all of its
-    /// rules and set elements.
-    pub(super) fn from_whole_table(table: NftTable) -> Self {
-        let mut patch = Self::new_replacement(table, DesiredChainsAndElements::default());
-        let chains = patch.table.chains.iter_mut();
-        patch.written =
+    /// Builds a patch that creates or replaces a small table. `table` must contain all of its rules
+    /// and set elements.
+    pub(super) fn from_whole_table(mut table: NftTable) -> Self {
+        // Move the rules and elements out, so that only the layout remains in `table`.
+        let chains = table.chains.iter_mut();
+        let written =
             Vec::from_iter(chains.map(|chain| (chain.name.into(), take(&mut chain.rules))));
-        patch
-            .element_changes
-            .added
-            .extend(take(&mut patch.table.elements));
+        let elements = take(&mut table.elements);
+
+        let mut patch = Self::new_replacement(table, DesiredChainsAndElements::default());
+        patch.written = written;
+        patch.element_changes.added.extend(elements);
         patch
     }
 
-    /// Builds a patch that creates or replaces a table that is normally updated piece by piece.
-    /// `layout` has its sets and base chains, and `desired` has its other chains and its set
-    /// elements.
+    /// Builds a patch that creates or replaces a large table. `layout` has its sets and base
+    /// chains, and `desired` has its other chains and its set elements.
     pub fn new_replacement(layout: NftTable, desired: DesiredChainsAndElements) -> Self {
         Self {
             recreates_table: true,
@@ -124,48 +139,29 @@ impl NftTablePatch {
     pub fn from_diff(
         layout: NftTable,
         snapshot: &NftTableSnapshot,
-        mut desired: DesiredChainsAndElements,
+        desired: DesiredChainsAndElements,
     ) -> Self {
-        // Find the chains to delete or rewrite, and which of them exist and must be flushed.
-        let mut deleted = BTreeSet::from_iter(snapshot.chains.keys().cloned());
-        deleted.retain(|name| !desired.chains.contains_key(name));
-        let mut written = Vec::from_iter(take(&mut desired.chains));
-        written.retain(|(name, rules)| !snapshot.has_chain_with_rules(&layout, name, rules));
-        let changed = written.iter().map(|(name, _)| name).chain(&deleted);
-        let flushed = changed.filter(|name| snapshot.chains.contains_key(*name));
+        let chains = diff_chains(&layout, snapshot, desired.chains);
 
-        // Compare the elements. An interval set with any change is refilled with all of its desired
-        // elements.
         let mut element_changes = snapshot.diff_elements(&desired.elements);
-        let has_changes = |set: &String| {
-            element_changes
-                .removed
-                .iter()
-                .chain(&element_changes.added)
-                .any(|element| element.set == *set)
-        };
-        let interval_sets = layout.sets.iter().filter(|set| set.has_ranges);
-        let refilled = BTreeSet::from_iter(
-            interval_sets
-                .map(|set| set.name.clone())
-                .filter(has_changes),
-        );
+        let refilled = find_changed_interval_sets(&layout, &element_changes);
         if !refilled.is_empty() {
+            // These sets are emptied, so they need no removals, but all of their desired elements.
+            let is_refilled = |element: &SetElement| refilled.contains(&element.set);
             element_changes
                 .removed
-                .retain(|element| !refilled.contains(&element.set));
-            let is_new = |element: &SetElement| {
-                refilled.contains(&element.set) || !snapshot.elements.contains(element)
-            };
-            element_changes.added = desired.elements.into_iter().filter(is_new).collect();
+                .retain(|element| !is_refilled(element));
+            let must_add =
+                |element: &SetElement| is_refilled(element) || !snapshot.elements.contains(element);
+            element_changes.added = desired.elements.into_iter().filter(must_add).collect();
         }
 
         Self {
             table: layout,
             recreates_table: false,
-            flushed: flushed.cloned().collect(),
-            written,
-            deleted,
+            written: chains.written,
+            deleted: chains.deleted,
+            flushed: chains.flushed,
             refilled,
             element_changes,
             generation: 0,
@@ -188,11 +184,60 @@ impl NftTablePatch {
             .chain(&self.deleted)
     }
 
+    /// Returns whether the patch removes any rule or element. Deleted chains count as flushed.
     pub(super) fn has_deletions(&self) -> bool {
-        !(self.flushed.is_empty()
-            && self.refilled.is_empty()
-            && self.element_changes.removed.is_empty())
+        !self.flushed.is_empty()
+            || !self.refilled.is_empty()
+            || !self.element_changes.removed.is_empty()
     }
+}
+
+/// The chain changes of an `NftTablePatch`.
+struct ChainChanges {
+    written: Vec<ChainWithRules>,
+    deleted: BTreeSet<String>,
+    flushed: BTreeSet<String>,
+}
+
+fn diff_chains(
+    layout: &NftTable,
+    snapshot: &NftTableSnapshot,
+    desired: BTreeMap<String, Vec<NftRule>>,
+) -> ChainChanges {
+    let existing_names = snapshot.chains.keys();
+    let deleted: BTreeSet<String> = existing_names
+        .filter(|name| !desired.contains_key(*name))
+        .cloned()
+        .collect();
+
+    let mut written = Vec::new();
+    let mut flushed = deleted.clone();
+    for (name, rules) in desired {
+        if snapshot.has_chain_with_rules(layout, &name, &rules) {
+            continue;
+        }
+        if snapshot.chains.contains_key(&name) {
+            flushed.insert(name.clone());
+        }
+        written.push((name, rules));
+    }
+    ChainChanges {
+        written,
+        deleted,
+        flushed,
+    }
+}
+
+/// Returns the names of the interval sets that `changes` add to or remove from.
+fn find_changed_interval_sets(layout: &NftTable, changes: &SetElementChanges) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for set in layout.sets.iter().filter(|set| set.has_ranges) {
+        let mut changed_elements = changes.removed.iter().chain(&changes.added);
+        if changed_elements.any(|element| element.set == set.name) {
+            names.insert(set.name.clone());
+        }
+    }
+    names
 }
 
 impl fmt::Display for NftTablePatch {
@@ -272,14 +317,26 @@ mod tests {
     #[test]
     fn other_rules_or_sets_need_a_new_table() {
         let desired = sample_table(NftExpr::Accept, &[]);
-        let mut snapshots = [&desired; 5].map(table_to_snapshot);
-        snapshots[0] = table_to_snapshot(&sample_table(NftExpr::Drop, &[]));
-        snapshots[1].is_dormant = true;
-        snapshots[2].sets = Some([].into());
-        snapshots[3].sets = Some([NftSet::new("links", &[NftDataType::Port], &[])].into());
-        (snapshots[4].sets, snapshots[4].chains) = Default::default();
+        let other_rule = table_to_snapshot(&sample_table(NftExpr::Drop, &[]));
+        let dormant = NftTableSnapshot {
+            is_dormant: true,
+            ..table_to_snapshot(&desired)
+        };
+        let no_sets = NftTableSnapshot {
+            sets: Some([].into()),
+            ..table_to_snapshot(&desired)
+        };
+        let set_instead_of_map = NftTableSnapshot {
+            sets: Some([NftSet::new("links", &[NftDataType::Port], &[])].into()),
+            ..table_to_snapshot(&desired)
+        };
+        let no_chains = NftTableSnapshot {
+            sets: None,
+            chains: BTreeMap::new(),
+            ..table_to_snapshot(&desired)
+        };
 
-        for snapshot in snapshots {
+        for snapshot in [other_rule, dormant, no_sets, set_instead_of_map, no_chains] {
             assert_eq!(
                 snapshot.diff_against_desired(&desired),
                 Some(NftTableDiff::Definition)

@@ -1,12 +1,15 @@
-//! Uses connection marks to let an allowed connection skip a patched table, until a patch might
-//! forbid the connection.
+//! Uses connection marks to let an allowed connection skip the filter rules of a *patched* table,
+//! one that is too large to replace on each change, until a patch might forbid the connection.
 //!
-//! The base chain marks each allowed connection with the table's current generation. Every patch
-//! that might forbid a connection rewrites that chain with a new generation in the same batch, so
-//! callers need not do that themselves. The generation is stored in the rules rather than in a set,
-//! because a packet sees one consistent version of the rules, but may see newer set elements.
+//! The base chain marks each allowed connection with the table's current *generation*, a number.
+//! Every patch that might forbid a connection rewrites that chain with a new generation in the same
+//! batch, so callers need not do that themselves. The generation is stored in the rules rather than
+//! in a set, because a packet sees one consistent version of the rules, but may see newer set
+//! elements.
 
-use super::{DesiredChainsAndElements, NftRule, NftTable, NftTablePatch, NftTableSnapshot};
+use super::{
+    DesiredChainsAndElements, NftChain, NftRule, NftTable, NftTablePatch, NftTableSnapshot,
+};
 use crate::firewall::accept_rule_codec::parse_userdata_comment;
 use crate::firewall::nfnetlink::NfnetlinkSocket;
 use crate::firewall::nft_expr::ConntrackExpr::{Answered, HasBits, HasMark, SetMark};
@@ -15,17 +18,25 @@ use crate::firewall::set::NftValue;
 use crate::firewall::uapi::NFTA_RULE_USERDATA;
 use crate::netlink::KernelResult;
 
-/// The bit that is set in the connection mark of every allowed connection. The lower bits hold the
-/// table's generation, a number that changes whenever a patch might forbid a connection. In desired
-/// rules, this bit alone is a placeholder for the current mark.
-const GENERATION_FLAG_BIT: u32 = 1 << 27;
+/// The bit that is set in the connection mark of every allowed connection.
+const ALLOWED_FLAG: u32 = 1 << 27;
+
+/// The lower bits of that mark, which hold the table's generation.
+const GENERATION_MASK: u32 = ALLOWED_FLAG - 1;
+
+/// Stands for the current mark in desired rules, until `expr_with_generation_mark` replaces it.
+const MARK_PLACEHOLDER: u32 = ALLOWED_FLAG;
+
 /// The connection mark bits that are used for other purposes. A connection with any of these bits
 /// is never marked as allowed, so each of its packets goes through all filter rules.
 const RESERVED_CONNMARK_BITS: u32 = 0xf000_0000;
 
-/// Builds base chain rules that mark allowed connections, so that their later packets skip
-/// `filter_chain` if they match `condition`. `filter_chain` must return only if it allows all
-/// packets of the connection that match `condition`. For any other packet, it must give a verdict.
+/// Builds base chain rules that send packets to `filter_chain`, and mark the connection as allowed
+/// if that chain returns. The connection's later packets then skip the chain if they match
+/// `condition`.
+///
+/// `filter_chain` must therefore return only if it would allow all such packets. Otherwise it must
+/// accept or drop the packet itself.
 pub fn build_skip_if_allowed_nft_rules(
     filter_chain: &'static str,
     condition: NftExpr,
@@ -33,13 +44,10 @@ pub fn build_skip_if_allowed_nft_rules(
     // A connection skips the filter only if it is marked as allowed and has had a reply. The mark
     // is not enough: a related connection, such as FTP data, inherits the mark of its parent
     // connection.
-    let [is_allowed, is_answered, has_reserved_bits, allow] = [
-        HasMark(GENERATION_FLAG_BIT),
-        Answered,
-        HasBits(RESERVED_CONNMARK_BITS),
-        SetMark(GENERATION_FLAG_BIT),
-    ]
-    .map(NftExpr::Connection);
+    let is_allowed = NftExpr::Connection(HasMark(MARK_PLACEHOLDER));
+    let is_answered = NftExpr::Connection(Answered);
+    let has_reserved_bits = NftExpr::Connection(HasBits(RESERVED_CONNMARK_BITS));
+    let allow = NftExpr::Connection(SetMark(MARK_PLACEHOLDER));
 
     let rules = [
         (
@@ -60,7 +68,7 @@ pub fn build_skip_if_allowed_nft_rules(
 
 impl NftTablePatch {
     /// Builds a patch that only invalidates the marks of already allowed connections, so that every
-    /// connection is filtered again.
+    /// connection is filtered again. It is an empty patch, which `is_generation_bump` recognises.
     pub fn new_generation_bump(layout: NftTable) -> Self {
         Self::from_diff(
             layout,
@@ -69,21 +77,19 @@ impl NftTablePatch {
         )
     }
 
+    fn is_generation_bump(&self) -> bool {
+        self.is_empty()
+    }
+
     /// Returns whether this patch might forbid a connection that was allowed. Only one kind of
     /// patch is assumed to be harmless: one that just adds set elements without verdicts. Interval
-    /// sets may forbid traffic, but any change empties them first, and so counts as a deletion. An
-    /// empty patch gives `true`, because it is the request to filter all connections again
-    /// (`new_generation_bump`).
+    /// sets may forbid traffic, but any change empties them first, and so counts as a deletion.
     fn may_deny_allowed_flows(&self) -> bool {
-        let mut values = self
-            .element_changes
-            .added
-            .iter()
-            .flat_map(|element| &element.value);
-        self.is_empty()
-            || self.has_deletions()
+        let added = self.element_changes.added.iter();
+        let mut added_values = added.flat_map(|element| &element.value);
+        self.has_deletions()
             || !self.written.is_empty()
-            || values.any(|value| matches!(value, NftValue::Verdict(_)))
+            || added_values.any(|value| matches!(value, NftValue::Verdict(_)))
     }
 
     /// Returns a copy of this patch that also changes the mark for allowed connections, so that all
@@ -93,15 +99,11 @@ impl NftTablePatch {
         &self,
         nf: &mut NfnetlinkSocket,
     ) -> KernelResult<Option<Self>> {
-        if !self.may_deny_allowed_flows() {
+        let needs_new_generation = self.is_generation_bump() || self.may_deny_allowed_flows();
+        if !needs_new_generation {
             return Ok(None);
         }
-        let Some(base) = self
-            .table
-            .chains
-            .iter()
-            .find(|chain| !chain.rules.is_empty())
-        else {
+        let Some(base) = self.table.find_marking_chain() else {
             return Ok(None);
         };
 
@@ -121,10 +123,10 @@ impl NftTablePatch {
             patch.written.push((base.name.into(), base.rules.clone()));
         }
 
-        // Derive the new connection mark from the kernel's ruleset generation counter. The table
+        // Derive the table's generation from the kernel's own counter of ruleset changes. The table
         // may be recreated, but that counter lasts as long as the namespace and its connections.
-        patch.generation =
-            GENERATION_FLAG_BIT | (nf.get_ruleset_generation()? % GENERATION_FLAG_BIT);
+        let ruleset_change_count = nf.get_ruleset_generation()?;
+        patch.generation = ALLOWED_FLAG | (ruleset_change_count & GENERATION_MASK);
         Ok(Some(patch))
     }
 
@@ -132,10 +134,10 @@ impl NftTablePatch {
     /// patch's actual mark.
     pub(super) fn expr_with_generation_mark(&self, term: &NftExpr) -> NftExpr {
         match term {
-            NftExpr::Connection(HasMark(GENERATION_FLAG_BIT)) => {
+            NftExpr::Connection(HasMark(MARK_PLACEHOLDER)) => {
                 NftExpr::Connection(HasMark(self.generation))
             }
-            NftExpr::Connection(SetMark(GENERATION_FLAG_BIT)) => {
+            NftExpr::Connection(SetMark(MARK_PLACEHOLDER)) => {
                 NftExpr::Connection(SetMark(self.generation))
             }
             other => other.clone(),
@@ -144,6 +146,12 @@ impl NftTablePatch {
 }
 
 impl NftTable {
+    /// Returns the first chain that has rules. In a patched table's layout, that is the base chain
+    /// with the rules of `build_skip_if_allowed_nft_rules`.
+    fn find_marking_chain(&self) -> Option<&NftChain> {
+        self.chains.iter().find(|chain| !chain.rules.is_empty())
+    }
+
     fn has_rule_in_kernel(
         &self,
         nf: &mut NfnetlinkSocket,

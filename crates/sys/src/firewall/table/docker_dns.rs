@@ -65,20 +65,13 @@ pub fn read_nat_removal_state() -> KernelResult<DockerDnsNatRemovalState> {
 fn read_nat_removal_state_on_socket(
     nf: &mut NfnetlinkSocket,
 ) -> KernelResult<DockerDnsNatRemovalState> {
-    let is_docker_rule = |rule: AttributeReader<'_>| {
-        Some(DOCKER_DNS_CHAINS.contains(&rule.find_str(NFTA_RULE_CHAIN)?))
-    };
-    let rules = nf
-        .table_reader(NFPROTO_IPV4, "nat")
-        .list_objects(NFT_MSG_GETRULE, &is_docker_rule)?;
-    // Besides the rules in its own chains, Docker has one jump in each base chain.
-    let dns_rule_count = rules.iter().filter(|is_docker| **is_docker).count();
-    let has_only_docker_rules = dns_rule_count == DOCKER_DNS_RULE_COUNT
-        && rules.len() == DOCKER_DNS_RULE_COUNT + NAT_BASE_CHAINS.len();
-
+    let has_only_docker_rules = has_only_docker_dns_rules(nf)?;
     let foreign_table_count = base_chains::list_foreign_tables(nf)?.len();
     let was_removed = has_inet_table_named(nf, RULES_REMOVED_MARKER_TABLE)?;
-    Ok(if has_only_docker_rules && foreign_table_count == 1 {
+
+    // Docker's `nat` table is itself a foreign table, that is, not netpipe's.
+    let is_nat_the_only_foreign_table = foreign_table_count == 1;
+    Ok(if has_only_docker_rules && is_nat_the_only_foreign_table {
         DockerDnsNatRemovalState::OnlyDockerRules
     } else if !was_removed {
         DockerDnsNatRemovalState::Unknown
@@ -89,6 +82,23 @@ fn read_nat_removal_state_on_socket(
     })
 }
 
+/// Returns whether the `nat` table has Docker's DNS rules and no others.
+fn has_only_docker_dns_rules(nf: &mut NfnetlinkSocket) -> KernelResult<bool> {
+    let parse_chain = |rule: AttributeReader<'_>| rule.find_str(NFTA_RULE_CHAIN).map(str::to_owned);
+    let chain_of_each_rule = nf
+        .table_reader(NFPROTO_IPV4, "nat")
+        .list_objects(NFT_MSG_GETRULE, &parse_chain)?;
+
+    let dns_rule_count = chain_of_each_rule
+        .iter()
+        .filter(|chain| DOCKER_DNS_CHAINS.contains(&chain.as_str()))
+        .count();
+    // Besides the rules in its own chains, Docker has one jump in each base chain.
+    let jump_count = NAT_BASE_CHAINS.len();
+    Ok(dns_rule_count == DOCKER_DNS_RULE_COUNT
+        && chain_of_each_rule.len() == dns_rule_count + jump_count)
+}
+
 /// Deletes Docker's DNS NAT rules, if they are the only foreign rules in the namespace. Also
 /// deletes netpipe's table named `guard`, if the namespace is left without Docker's rules or any
 /// other program's table.
@@ -97,29 +107,26 @@ pub fn remove_nat_rules(guard: &str) -> KernelResult<()> {
     let generation = nf.get_ruleset_generation()?;
     let state = read_nat_removal_state_on_socket(&mut nf)?;
 
-    let mut tables_to_delete = Vec::new();
+    let mut changes = Vec::new();
     if state == DockerDnsNatRemovalState::OnlyDockerRules {
-        tables_to_delete.push((NFPROTO_IPV4, "nat"));
+        changes.push(build_delete_table_request(NFPROTO_IPV4, "nat"));
     }
-    let will_be_removed = matches!(
+    let leaves_no_foreign_table = matches!(
         state,
         DockerDnsNatRemovalState::OnlyDockerRules | DockerDnsNatRemovalState::Removed
     );
-    if will_be_removed && has_inet_table_named(&mut nf, guard)? {
-        tables_to_delete.push((NFPROTO_INET, guard));
+    if leaves_no_foreign_table && has_inet_table_named(&mut nf, guard)? {
+        changes.push(build_delete_table_request(NFPROTO_INET, guard));
     }
 
-    let add_marker =
-        build_new_or_del_table_request(NFT_MSG_NEWTABLE, NFPROTO_INET, RULES_REMOVED_MARKER_TABLE);
-    let changes = tables_to_delete
-        .iter()
-        .map(|(family, name)| build_new_or_del_table_request(NFT_MSG_DELTABLE, *family, name))
-        .chain([add_marker]);
-
-    let result = if tables_to_delete.is_empty() {
+    let result = if changes.is_empty() {
         Ok(())
     } else {
-        nf.commit_batch(generation, changes)
+        changes.push(build_add_table_request(
+            NFPROTO_INET,
+            RULES_REMOVED_MARKER_TABLE,
+        ));
+        nf.commit_batch(generation, changes.into_iter())
     };
     nf.close_in_background();
     result
@@ -133,29 +140,25 @@ pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> 
         return Ok(());
     }
 
-    let mut changes = vec![build_new_or_del_table_request(
-        NFT_MSG_DELTABLE,
+    let mut changes = vec![build_delete_table_request(
         NFPROTO_INET,
         RULES_REMOVED_MARKER_TABLE,
     )];
     // Docker recreates the rules when it restarts, so add them only if they are still missing.
     let mut nat_table = nf.table_reader(NFPROTO_IPV4, "nat");
-    if nat_table
+    let has_docker_chain = nat_table
         .get_chain(DOCKER_OUTPUT_CHAIN, &|_| Some(()))?
-        .is_none()
-    {
-        changes.push(build_new_or_del_table_request(
-            NFT_MSG_NEWTABLE,
-            NFPROTO_IPV4,
-            "nat",
-        ));
+        .is_some();
+    if !has_docker_chain {
+        let [udp_port, tcp_port] = ports;
+        changes.push(build_add_table_request(NFPROTO_IPV4, "nat"));
         changes.extend(build_chain_requests(server));
-        for (transport, port) in [L4Protocol::Udp, L4Protocol::Tcp].into_iter().zip(ports) {
-            changes.extend(build_rule_requests(server, transport, port));
-        }
+        changes.extend(build_rule_requests(server, L4Protocol::Udp, udp_port));
+        changes.extend(build_rule_requests(server, L4Protocol::Tcp, tcp_port));
     }
 
-    let result = nf.commit_batch(0, changes.into_iter());
+    let any_generation = 0;
+    let result = nf.commit_batch(any_generation, changes.into_iter());
     nf.close_in_background();
     result
 }
@@ -168,8 +171,10 @@ fn build_chain_requests(server: Ipv4Addr) -> Vec<NetlinkRequest> {
             is_nat: true,
             ..NftChain::new_base(base, hook, priority, Vec::new())
         };
-        batch.add_chain(chain, None, None);
-        batch.add_chain(base, Some(&template), None);
+        let no_hook = None;
+        let no_device = None;
+        batch.add_chain(chain, no_hook, no_device);
+        batch.add_chain(base, Some(&template), no_device);
 
         let offset = PacketSide::Destination.ip_header_offset(IpFamily::V4);
         let to_server = NftExpr::Header(offset, server.octets().into());
@@ -229,32 +234,51 @@ impl XtTarget {
 
 /// Builds a DNAT target, whose data is a `struct nf_nat_range2` with one address and one port.
 fn build_dnat_target(address: Ipv4Addr, port: u16) -> XtTarget {
-    let flags = (NF_NAT_RANGE_MAP_IPS | NF_NAT_RANGE_PROTO_SPECIFIED).to_ne_bytes();
-    let address_range = [&address.octets()[..], &[0; 12]].concat().repeat(2);
-    let port_range = port.to_be_bytes().repeat(2);
+    let flags = NF_NAT_RANGE_MAP_IPS | NF_NAT_RANGE_PROTO_SPECIFIED;
+    // An address field has room for IPv6.
+    let mut address_field = [0_u8; 16];
+    address_field[..4].copy_from_slice(&address.octets());
+
+    let mut info = flags.to_ne_bytes().to_vec();
+    info.extend(address_field); // min_addr
+    info.extend(address_field); // max_addr
+    info.extend(port.to_be_bytes()); // min_proto
+    info.extend(port.to_be_bytes()); // max_proto
+    info.extend([0; 8]); // base_proto, and padding to a multiple of 8 bytes
     XtTarget {
         name: "DNAT",
         revision: 2,
-        info: [&flags[..], &address_range, &port_range, &[0; 8]].concat(),
+        info,
     }
 }
 
 /// Builds an SNAT target, whose data is a `struct nf_nat_ipv4_multi_range_compat` with one range
 /// that has only a port.
 fn build_snat_target(port: u16) -> XtTarget {
-    let range_count = 1;
-    let header = [range_count, NF_NAT_RANGE_PROTO_SPECIFIED, 0, 0]
-        .map(u32::to_ne_bytes)
-        .concat();
+    let range_count = 1_u32;
+    let mut info = range_count.to_ne_bytes().to_vec();
+    info.extend(NF_NAT_RANGE_PROTO_SPECIFIED.to_ne_bytes()); // flags
+    info.extend([0; 8]); // min_ip and max_ip
+    info.extend(port.to_be_bytes()); // min
+    info.extend(port.to_be_bytes()); // max
+    info.extend([0; 4]); // padding to a multiple of 8 bytes
     XtTarget {
         name: "SNAT",
         revision: 0,
-        info: [header, port.to_be_bytes().repeat(2), vec![0; 4]].concat(),
+        info,
     }
 }
 
-fn build_new_or_del_table_request(kind: u16, family: u8, name: &str) -> NetlinkRequest {
-    nfnetlink::build_acked_nft_request(kind, 0, family, |body| body.put_str(NFTA_TABLE, name))
+fn build_add_table_request(family: u8, name: &str) -> NetlinkRequest {
+    nfnetlink::build_acked_nft_request(NFT_MSG_NEWTABLE, 0, family, |body| {
+        body.put_str(NFTA_TABLE, name);
+    })
+}
+
+fn build_delete_table_request(family: u8, name: &str) -> NetlinkRequest {
+    nfnetlink::build_acked_nft_request(NFT_MSG_DELTABLE, 0, family, |body| {
+        body.put_str(NFTA_TABLE, name);
+    })
 }
 
 fn has_inet_table_named(nf: &mut NfnetlinkSocket, name: &str) -> KernelResult<bool> {

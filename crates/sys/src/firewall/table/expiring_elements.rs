@@ -1,5 +1,5 @@
-//! Set elements that expire: the elements that netpipe adds itself, and the elements that rules add
-//! and count.
+//! Reads and renews the elements of sets with timeouts. An element is added either by netpipe, or
+//! by a rule, which may also count its packets.
 
 use std::slice::from_ref;
 use std::time::Duration;
@@ -29,6 +29,17 @@ fn parse_time_to_expiry(element: AttributeReader<'_>) -> Option<Duration> {
     Some(Duration::from_millis(milliseconds))
 }
 
+/// Deletes `element` after adding it, because it may expire at any moment and the kernel refuses to
+/// delete a missing element.
+fn delete_even_if_expired(
+    batch: &mut TableBatch<'_>,
+    element: &SetElement,
+    timeout: Option<Duration>,
+) {
+    batch.add_elements(from_ref(element), timeout);
+    batch.delete_elements(from_ref(element));
+}
+
 impl OpenNftTable {
     pub fn read_element_counters(&mut self, set: &NftSet) -> KernelResult<Vec<ExpiringSetElement>> {
         let mut elements = self.reader().list_set_elements(&set.name, &|element| {
@@ -55,23 +66,24 @@ impl OpenNftTable {
             .get_set_element(&element.set, key, &parse_time_to_expiry)
     }
 
-    /// Returns whether `element` has more than `lifetime` plus `TIMEOUT_MARGIN` left, which is what
-    /// [`Self::renew_and_delete_elements`] would give it. If so, its timeout was set by a rule, or
-    /// by a renewal for a longer lifetime.
+    /// Returns whether `element` would outlast a renewal for `lifetime`, which
+    /// [`Self::renew_and_delete_elements`] extends by `TIMEOUT_MARGIN`. A missing element gives
+    /// `false`.
     pub fn expires_later_than(
         &mut self,
         element: &SetElement,
         lifetime: Duration,
     ) -> KernelResult<bool> {
-        Ok(self.time_until_expiry(element)? > Some(lifetime + TIMEOUT_MARGIN))
+        let renewed_lifetime = lifetime + TIMEOUT_MARGIN;
+        let remaining = self.time_until_expiry(element)?;
+        Ok(remaining.is_some_and(|remaining| remaining > renewed_lifetime))
     }
 
     /// Ensures that the elements `to_renew` last at least `lifetime` from now, and deletes
     /// `to_delete`, in one batch.
     ///
     /// Linux 6.1 does not update an existing element's timeout, so the element is deleted and added
-    /// again. Each deletion is preceded by an addition, because the element may expire at any
-    /// moment and the kernel refuses to delete a missing element.
+    /// again.
     pub fn renew_and_delete_elements(
         mut self,
         to_renew: &[SetElement],
@@ -83,15 +95,13 @@ impl OpenNftTable {
         let mut has_deletions = false;
 
         for element in to_delete.iter().chain(to_renew) {
+            // An element that is in both lists is renewed.
             let should_renew = to_renew.contains(element);
-            let remaining = self.time_until_expiry(element)?;
-            if should_renew && remaining.is_some_and(|remaining| remaining >= lifetime) {
-                continue;
-            }
-
-            if remaining.is_some() {
-                batch.add_elements(from_ref(element), timeout);
-                batch.delete_elements(from_ref(element));
+            if let Some(remaining) = self.time_until_expiry(element)? {
+                if should_renew && remaining >= lifetime {
+                    continue;
+                }
+                delete_even_if_expired(&mut batch, element, timeout);
                 has_deletions = true;
             }
             if should_renew {
@@ -104,6 +114,7 @@ impl OpenNftTable {
         }
 
         let result = batch.commit(&mut self.nf);
+        // After a deletion, closing the socket blocks for about 15 ms.
         if has_deletions {
             self.nf.close_in_background();
         }

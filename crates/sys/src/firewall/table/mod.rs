@@ -1,13 +1,16 @@
 //! Reads, compares and writes netpipe's own nftables tables, in the calling thread's network
-//! namespace. A large table is patched: only the chains and elements that differ are written. A
-//! small table is unpatched: it is replaced whenever its rules change.
+//! namespace. `NftTable` describes a table. There are four ways to maintain one:
 //!
-//! | Table | Is read by | Is compared by | Is written by |
-//! |---|---|---|---|
-//! | small | [`NftTableSnapshot::read`] | [`NftTableSnapshot::diff_against_desired`] | [`NftTable::create_or_replace`], [`SetElementChanges::apply`](super::SetElementChanges::apply) |
-//! | large | [`OpenNftTable`], in parts | [`NftTablePatch::from_diff`] | [`NftTablePatch::apply`] |
-//! | owned by a socket | | | [`SocketOwnedTable`] |
-//! | of one port | | [`PortIngressTable::has_exact_rules`] | [`PortIngressTable::create_or_replace`] |
+//! - An *unpatched* table is small, and is replaced whenever its rules change. Read it with
+//!   [`NftTableSnapshot::read`], compare it with [`NftTableSnapshot::diff_against_desired`], and
+//!   write it with [`NftTable::create_or_replace`] or
+//!   [`SetElementChanges::apply`](super::SetElementChanges::apply).
+//! - A *patched* table is large, so only the chains and elements that differ are written. Read it in
+//!   parts with [`OpenNftTable`], compare it with [`NftTablePatch::from_diff`], and write it with
+//!   [`NftTablePatch::apply`].
+//! - A [`SocketOwnedTable`] belongs to a socket, and is only written.
+//! - A port's ingress table is compared with [`PortIngressTable::has_exact_rules`], and written
+//!   with [`PortIngressTable::create_or_replace`].
 //!
 //! Other programs can flush a table, or save and restore it, after which nft may have written
 //! different expressions for the same rule. A rule is therefore identified by its comment, which
@@ -116,8 +119,10 @@ impl NftChain {
     /// [`SocketOwnedTable`].
     pub fn new_regular(name: &'static str, rules: Vec<Vec<NftExpr>>) -> Self {
         Self {
+            name,
             hook: None,
-            ..Self::new_base(name, NfHook::Input, 0, rules)
+            is_nat: false,
+            rules: rules_without_descriptions(rules),
         }
     }
 
@@ -129,24 +134,40 @@ impl NftChain {
         priority: i32,
         rules: Vec<Vec<NftExpr>>,
     ) -> Self {
-        let to_rule = |terms| NftRule {
-            description: "",
-            terms,
-        };
         Self {
             name,
             hook: Some((hook, priority)),
             is_nat: false,
-            rules: rules.into_iter().map(to_rule).collect(),
+            rules: rules_without_descriptions(rules),
         }
+    }
+
+    /// Encodes the chain's type, hook and priority as input for a rule's digest.
+    fn hook_digest_bytes(&self) -> Vec<u8> {
+        let mut bytes = vec![u8::from(self.is_nat)];
+        if let Some((hook, priority)) = self.hook {
+            bytes.push(hook as u8);
+            bytes.extend(priority.to_be_bytes());
+        }
+        bytes
     }
 }
 
+fn rules_without_descriptions(rules: Vec<Vec<NftExpr>>) -> Vec<NftRule> {
+    let to_rule = |terms| NftRule {
+        description: "",
+        terms,
+    };
+    rules.into_iter().map(to_rule).collect()
+}
+
+/// The desired state of one of netpipe's tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NftTable {
     pub family: NftFamily,
     pub name: &'static str,
-    /// The owner mark, which is stored as the table's comment.
+    /// The owner mark, a text by which netpipe recognises the table as its own. It is stored as the
+    /// table's comment.
     pub owner: String,
     /// Whether the table is updated chain by chain ("patched"), because it is too large to replace
     /// on every change. If so, this `NftTable` holds only the layout: the sets, and base chains
@@ -183,32 +204,31 @@ impl NftTable {
     ///
     /// For a table that is replaced as a whole rather than patched, the digest also covers the
     /// chain's hook, because the hook is never read back from the kernel.
-    fn rule_comments_with_digest(&self, chain: &str, rules: &[NftRule]) -> Vec<String> {
-        let mut hook_bytes = Vec::new();
-        if !self.is_patched
-            && let Some(chain) = self.find_chain(chain)
-        {
-            hook_bytes.push(u8::from(chain.is_nat));
-            if let Some((hook, priority)) = chain.hook {
-                hook_bytes.push(hook as u8);
-                hook_bytes.extend(priority.to_be_bytes());
-            }
-        }
-
-        let comment_with_digest = |rule: &NftRule| {
-            let mut encoded = AttributeWriter::default();
-            for term in &rule.terms {
-                term.encode(&mut encoded);
-            }
-            encoded.0.extend(&hook_bytes);
-
-            let hash = Sha256::digest(&encoded.0);
-            let digest = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]);
-            format!(
-                "{:.MAX_RULE_COMMENT_CHARS$} #{digest:08x}",
-                rule.description
-            )
+    fn rule_comments_with_digest(&self, chain_name: &str, rules: &[NftRule]) -> Vec<String> {
+        let hook_bytes = match self.find_chain(chain_name) {
+            Some(chain) if !self.is_patched => chain.hook_digest_bytes(),
+            _ => Vec::new(),
         };
-        rules.iter().map(comment_with_digest).collect()
+        rules
+            .iter()
+            .map(|rule| format_comment_with_digest(rule, &hook_bytes))
+            .collect()
     }
+}
+
+/// Formats the rule's description, followed by a digest of its expressions and of `hook_bytes`.
+fn format_comment_with_digest(rule: &NftRule, hook_bytes: &[u8]) -> String {
+    let mut encoded = AttributeWriter::default();
+    for term in &rule.terms {
+        term.encode(&mut encoded);
+    }
+    let AttributeWriter(mut bytes) = encoded;
+    bytes.extend(hook_bytes);
+
+    let hash = Sha256::digest(&bytes);
+    let digest = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]);
+    format!(
+        "{:.MAX_RULE_COMMENT_CHARS$} #{digest:08x}",
+        rule.description
+    )
 }

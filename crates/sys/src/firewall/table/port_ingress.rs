@@ -1,5 +1,5 @@
-//! The `netdev` table that filters the frames that one port receives, before a bridge or Open
-//! vSwitch sees them.
+//! The `netdev` table that filters the frames that one *port* receives. A port is a link that
+//! belongs to a bridge or to Open vSwitch, and the table sees its frames before they do.
 //!
 //! Each port has its own table, so ports need no shared lock. The table outlives its port, and
 //! recent kernels apply it to the next link that has the same name.
@@ -16,11 +16,22 @@ use netpipe_spec::IfName;
 
 const PORT_TABLE_PREFIX: &str = "netpipe-port-";
 
+/// The ingress table of the port with this name. The table need not exist.
 pub struct PortIngressTable<'a>(pub &'a IfName);
 
+/// Returns the comments that identify the chain's rules. They are computed for a table without
+/// chains, so their digests cover only the rules and not the hook.
 fn rule_comments_with_digest(chain: &NftChain) -> Vec<String> {
-    NftTable::new(PORT_TABLE_PREFIX, String::new(), Vec::new())
-        .rule_comments_with_digest(chain.name, &chain.rules)
+    let empty_table = NftTable::new(PORT_TABLE_PREFIX, String::new(), Vec::new());
+    empty_table.rule_comments_with_digest(chain.name, &chain.rules)
+}
+
+fn escape_table_name_char(c: char) -> String {
+    if c.is_ascii_alphanumeric() || "-_.".contains(c) {
+        c.to_string()
+    } else {
+        format!("/{:x}", u32::from(c))
+    }
 }
 
 /// Runs `query` on a new netfilter socket. Returns the default value if the kernel lacks nf_tables.
@@ -49,12 +60,13 @@ impl PortIngressTable<'_> {
         })
     }
 
+    fn port_name(&self) -> &str {
+        self.0.as_str()
+    }
+
     /// Returns the table's name, with characters that nft could not read back escaped.
     pub fn table_name(&self) -> String {
-        let escaped = self.0.as_str().chars().map(|c| match c {
-            _ if c.is_ascii_alphanumeric() || "-_.".contains(c) => c.to_string(),
-            _ => format!("/{:x}", u32::from(c)),
-        });
+        let escaped = self.port_name().chars().map(escape_table_name_char);
         format!("{PORT_TABLE_PREFIX}{}", String::from_iter(escaped))
     }
 
@@ -73,16 +85,18 @@ impl PortIngressTable<'_> {
     /// Returns whether the table is active and has exactly the rules of `chains`.
     pub fn has_exact_rules(&self, chains: &[NftChain]) -> KernelResult<bool> {
         let name = self.table_name();
-        let expected_comments = chains.iter().flat_map(rule_comments_with_digest);
+        let expected_comments: Vec<String> =
+            chains.iter().flat_map(rule_comments_with_digest).collect();
         query_or_default_if_no_nftables(|mut nf| {
             let mut table = nf.table_reader(NFPROTO_NETDEV, &name);
             let comments = table.list_objects(NFT_MSG_GETRULE, &|rule| {
                 Some(read::parse_rule_comment(rule))
             })?;
-            if !expected_comments.eq(comments) {
+            if comments != expected_comments {
                 return Ok(false);
             }
             let flags = table.get_table(&|table| table.find_be32(NFTA_TABLE_FLAGS))?;
+            // netpipe sets no flags, so an active table has none. A dormant table has one.
             Ok(flags == Some(0))
         })
     }
@@ -95,10 +109,10 @@ impl PortIngressTable<'_> {
         if self.is_present() {
             batch.delete_table();
         }
-        batch.add_table(Some(self.0.as_str()));
+        batch.add_table(Some(self.port_name()));
 
         for chain in chains {
-            batch.add_chain(chain.name, Some(chain), Some(self.0.as_str()));
+            batch.add_chain(chain.name, Some(chain), Some(self.port_name()));
             for (rule, comment) in chain.rules.iter().zip(rule_comments_with_digest(chain)) {
                 batch.add_rule(chain.name, &rule.terms, Some(&comment));
             }
@@ -111,11 +125,12 @@ impl PortIngressTable<'_> {
     pub fn delete_if_port_gone(&self, host: &mut NetlinkSocket) -> KernelResult<()> {
         // Delete by handle: if the port is recreated after this check, its new table has a
         // different handle.
-        let (Some(handle), None) = (self.get_table_handle()?, link::find(host, self.0.as_str())?)
-        else {
-            return Ok(());
-        };
-        self.delete_by_handle(handle)
+        let handle = self.get_table_handle()?;
+        let is_port_gone = link::find(host, self.port_name())?.is_none();
+        match handle {
+            Some(handle) if is_port_gone => self.delete_by_handle(handle),
+            _ => Ok(()),
+        }
     }
 
     pub fn delete(&self) -> KernelResult<()> {

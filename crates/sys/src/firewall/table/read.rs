@@ -1,4 +1,11 @@
-//! Reads one of netpipe's nftables tables from the kernel, whole or in parts.
+//! Reads one of netpipe's nftables tables from the kernel.
+//!
+//! A small table, which is replaced as a whole, is read at once by `NftTableSnapshot::read`. A
+//! large table is *patched* chain by chain, and is read in parts through `OpenNftTable`. Its
+//! *layout* is its sets and base chains.
+//!
+//! `AgentRecheck` says whether changes made through a socket make netpipe's daemon check the
+//! firewall. It matters only if the open table is later written.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -118,25 +125,19 @@ impl OpenNftTable {
         family: NftFamily,
         name: &'static str,
     ) -> KernelResult<Option<Self>> {
-        let header = nf.table_reader(family as u8, name).get_table(&|table| {
-            let owner = table
-                .find(NFTA_TABLE_USERDATA)
-                .and_then(parse_userdata_comment);
-            let flags = table.find_be32(NFTA_TABLE_FLAGS)?;
-            let size = table.find_be32(NFTA_TABLE_USE)?;
-            Some((owner.map(str::to_owned), flags, size))
-        })?;
-        let Some((owner, flags, size)) = header else {
+        let Some(header) = nf
+            .table_reader(family as u8, name)
+            .get_table(&TableHeader::parse)?
+        else {
             return Ok(None);
         };
-
         Ok(Some(Self {
             nf,
             family,
             name,
-            owner,
-            is_dormant: flags & NFT_TABLE_F_DORMANT != 0,
-            size: size as usize,
+            owner: header.owner,
+            is_dormant: header.flags & NFT_TABLE_F_DORMANT != 0,
+            size: header.object_count as usize,
         }))
     }
 
@@ -154,30 +155,28 @@ impl OpenNftTable {
                 .iter()
                 .find(|set| set.matches_kernel_set(kernel_set))
         };
-        let sets = self
+        let matching_sets = self
             .reader()
             .list_objects(NFT_MSG_GETSET, &find_in_layout)?;
-        let chains = self.reader().list_objects(NFT_MSG_GETCHAIN, &|chain| {
-            let name = chain.find_str(NFTA_CHAIN_NAME)?;
-            Some((name.to_owned(), has_hook_of_layout(chain, name, layout)))
-        })?;
+        let chains = self
+            .reader()
+            .list_objects(NFT_MSG_GETCHAIN, &|chain| KernelChain::parse(chain, layout))?;
 
-        let has_hooks = chains.iter().all(|(_, is_as_expected)| *is_as_expected);
-        if self.is_dormant || sets.len() != layout.sets.len() || !has_hooks {
+        let matches_layout = matching_sets.len() == layout.sets.len()
+            && chains.iter().all(|chain| chain.has_expected_hook);
+        if self.is_dormant || !matches_layout {
             return Ok(None);
         }
 
         let mut snapshot = NftTableSnapshot::default();
         // Read each chain separately, because a change to any table interrupts a dump that spans
         // several datagrams.
-        for (chain, _) in chains {
-            let comments = self
-                .reader()
-                .list_rules(&chain, &|rule| Some(parse_rule_comment(rule)))?;
-            snapshot.chains.insert(chain, comments);
+        for chain in chains {
+            let comments = self.list_rule_comments(&chain.name)?;
+            snapshot.chains.insert(chain.name, comments);
         }
 
-        for set in sets.into_iter().filter(|set| !set.expires) {
+        for set in matching_sets.into_iter().filter(|set| !set.expires) {
             snapshot.elements.extend(self.read_set_elements(set)?);
         }
         Ok(Some(snapshot))
@@ -185,12 +184,18 @@ impl OpenNftTable {
 
     /// Reads the comments of a chain's rules. Returns `None` if the chain does not exist.
     pub fn read_rule_comments(&mut self, chain: &str) -> KernelResult<Option<Vec<String>>> {
-        let comments = self
-            .reader()
-            .list_rules(chain, &|rule| Some(parse_rule_comment(rule)))?;
-        let exists =
-            !comments.is_empty() || self.reader().get_chain(chain, &|_| Some(()))?.is_some();
+        let comments = self.list_rule_comments(chain)?;
+        let exists = !comments.is_empty() || self.has_chain(chain)?;
         Ok(exists.then_some(comments))
+    }
+
+    fn list_rule_comments(&mut self, chain: &str) -> KernelResult<Vec<String>> {
+        self.reader()
+            .list_rules(chain, &|rule| Some(parse_rule_comment(rule)))
+    }
+
+    fn has_chain(&mut self, chain: &str) -> KernelResult<bool> {
+        Ok(self.reader().get_chain(chain, &|_| Some(()))?.is_some())
     }
 
     pub fn read_set_elements(&mut self, set: &NftSet) -> KernelResult<Vec<SetElement>> {
@@ -217,6 +222,42 @@ impl OpenNftTable {
                 .find_map(|(_, expression)| parse_counter_packets(AttributeReader(expression)))
         })?;
         Ok(counts.first().copied().unwrap_or(0))
+    }
+}
+
+/// The attributes of a table itself.
+struct TableHeader {
+    owner: Option<String>,
+    flags: u32,
+    object_count: u32,
+}
+
+impl TableHeader {
+    fn parse(table: AttributeReader<'_>) -> Option<Self> {
+        let owner = table
+            .find(NFTA_TABLE_USERDATA)
+            .and_then(parse_userdata_comment);
+        Some(Self {
+            owner: owner.map(str::to_owned),
+            flags: table.find_be32(NFTA_TABLE_FLAGS)?,
+            object_count: table.find_be32(NFTA_TABLE_USE)?,
+        })
+    }
+}
+
+/// A chain in the kernel, compared with a table's layout.
+struct KernelChain {
+    name: String,
+    has_expected_hook: bool,
+}
+
+impl KernelChain {
+    fn parse(chain: AttributeReader<'_>, layout: &NftTable) -> Option<Self> {
+        let name = chain.find_str(NFTA_CHAIN_NAME)?;
+        Some(Self {
+            name: name.to_owned(),
+            has_expected_hook: has_hook_of_layout(chain, name, layout),
+        })
     }
 }
 

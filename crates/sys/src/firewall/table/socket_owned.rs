@@ -26,13 +26,20 @@ pub struct SocketOwnedTable {
     name: String,
 }
 
+/// Returns `netpipe-PURPOSE` followed by a space, which keeps a saved ruleset loadable.
+fn table_name(purpose: &str) -> String {
+    format!("{TABLE_NAME_PREFIX}{purpose} ")
+}
+
 impl SocketOwnedTable {
     /// Creates the table `netpipe-PURPOSE` with empty sets, and returns the socket that owns it.
+    /// The caller keeps the table alive by holding that socket, and changes it with `from_socket`.
     pub fn create(purpose: &str, sets: &[NftSet], chains: &[NftChain]) -> KernelResult<OwnedFd> {
         let mut nf = NfnetlinkSocket::open()?;
-        let name = format!("{TABLE_NAME_PREFIX}{purpose} ");
+        let name = table_name(purpose);
 
         let mut batch = TableBatch::new(NftFamily::Inet, &name);
+        // A table without an owner comment belongs to the socket.
         batch.add_table(None);
         batch.add_sets(sets);
         for chain in chains {
@@ -47,7 +54,7 @@ impl SocketOwnedTable {
 
     /// Wraps the socket that `create` returned for this `purpose`.
     pub fn from_socket(purpose: &str, socket: OwnedFd) -> KernelResult<Self> {
-        let name = format!("{TABLE_NAME_PREFIX}{purpose} ");
+        let name = table_name(purpose);
         NetlinkSocket::from_fd(socket).map(|netlink| Self {
             nf: NfnetlinkSocket(netlink),
             name,

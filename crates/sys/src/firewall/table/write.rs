@@ -1,5 +1,8 @@
 //! Writes the nftables tables that outlive the process. Each change is one atomic batch, so no
-//! packet sees a missing or half-written table.
+//! packet sees a missing or half-written table. Start at `NftTablePatch::apply`, which writes both
+//! whole tables and single chains of large, *patched* ones.
+//!
+//! The *agent*, netpipe's daemon, checks the firewall again when it is notified of a change.
 
 use std::collections::BTreeSet;
 
@@ -15,27 +18,58 @@ use crate::firewall::set::{NftSet, SetElementChanges};
 use crate::firewall::uapi::NFT_MSG_NEWOBJ;
 use crate::netlink::KernelResult;
 
-/// A predicate for whether an expression needs a particular kernel feature.
-type NeedsFeatureFn = fn(&NftExpr) -> bool;
+/// An nf_tables feature that a kernel may lack.
+#[derive(Clone, Copy)]
+enum OptionalFeature {
+    Limits,
+    HeaderRewrite,
+    ConntrackHelper,
+    Reject,
+}
 
-/// One predicate for each nf_tables feature that a kernel may lack.
-const OPTIONAL_KERNEL_FEATURES: [NeedsFeatureFn; 4] = [
-    NftExpr::is_rate_or_conn_limit,
-    NftExpr::is_header_rewrite,
-    |term| term.conntrack_helper().is_some(),
-    NftExpr::is_reject,
-];
+impl OptionalFeature {
+    const ALL: [Self; 4] = [
+        Self::Limits,
+        Self::HeaderRewrite,
+        Self::ConntrackHelper,
+        Self::Reject,
+    ];
+
+    fn is_needed_by(self, rule: &NftRule) -> bool {
+        rule.terms.iter().any(|term| match self {
+            Self::Limits => term.is_rate_or_conn_limit(),
+            Self::HeaderRewrite => term.is_header_rewrite(),
+            Self::ConntrackHelper => term.conntrack_helper().is_some(),
+            Self::Reject => term.is_reject(),
+        })
+    }
+}
+
+/// The `omitted_features` with which every rule is written as it is.
+const OMIT_NOTHING: &[OptionalFeature] = &[];
 
 /// Returns whether `errno` may mean that the kernel lacks a feature. The kernel refuses header
 /// rewrites with `EPERM`.
 fn errno_may_mean_missing_feature(errno: i32, has_rewrites: bool) -> bool {
-    matches!(errno, libc::ENOENT | libc::EOPNOTSUPP) || errno == libc::EPERM && has_rewrites
+    matches!(errno, libc::ENOENT | libc::EOPNOTSUPP) || (errno == libc::EPERM && has_rewrites)
 }
 
-fn needs_any_feature(rule: &NftRule, features: &[NeedsFeatureFn]) -> bool {
-    features
-        .iter()
-        .any(|needs_feature| rule.terms.iter().any(needs_feature))
+fn needs_any_feature(rule: &NftRule, features: &[OptionalFeature]) -> bool {
+    features.iter().any(|feature| feature.is_needed_by(rule))
+}
+
+/// Returns the non-empty subsets of `features` in the order `a`, `b`, `ab`, `c`, `ac` and so on.
+fn non_empty_subsets(features: &[OptionalFeature]) -> Vec<Vec<OptionalFeature>> {
+    let mut subsets: Vec<Vec<OptionalFeature>> = Vec::new();
+    for &feature in features {
+        let earlier_subsets = subsets.clone();
+        subsets.push(vec![feature]);
+        for mut subset in earlier_subsets {
+            subset.push(feature);
+            subsets.push(subset);
+        }
+    }
+    subsets
 }
 
 impl NftTablePatch {
@@ -45,23 +79,21 @@ impl NftTablePatch {
     /// rule that needs a missing feature is replaced by a counter with the same comment, so that it
     /// still compares as equal. A table must therefore not rely on such a rule to block packets.
     pub fn apply(&self) -> KernelResult<()> {
-        let Err(error) = self.apply_without_features(&[]) else {
+        let Err(error) = self.apply_without_features(OMIT_NOTHING) else {
             return Ok(());
         };
 
+        // Only a patched table is searched for rewrites; any other is assumed to have some.
         let may_have_rewrites =
-            !self.table.is_patched || self.uses_feature(NftExpr::is_header_rewrite);
+            !self.table.is_patched || self.uses_feature(OptionalFeature::HeaderRewrite);
         if !errno_may_mean_missing_feature(error.errno, may_have_rewrites) {
             return Err(error);
         }
 
-        // The error does not say which feature is missing, so try omitting each combination. Each set
-        // bit of `choice` omits one of the used features.
-        let mut used_features = OPTIONAL_KERNEL_FEATURES.to_vec();
+        // The error does not say which feature is missing, so try omitting each combination.
+        let mut used_features = OptionalFeature::ALL.to_vec();
         used_features.retain(|feature| self.uses_feature(*feature));
-        for choice in 1..1_u8 << used_features.len() {
-            let chosen = (0..used_features.len()).filter(|bit| choice >> bit & 1 == 1);
-            let omitted_features = Vec::from_iter(chosen.map(|bit| used_features[bit]));
+        for omitted_features in non_empty_subsets(&used_features) {
             if self.apply_without_features(&omitted_features).is_ok() {
                 return Ok(());
             }
@@ -69,9 +101,8 @@ impl NftTablePatch {
         Err(error)
     }
 
-    fn uses_feature(&self, feature: NeedsFeatureFn) -> bool {
-        self.rules_to_write()
-            .any(|rule| needs_any_feature(rule, &[feature]))
+    fn uses_feature(&self, feature: OptionalFeature) -> bool {
+        self.rules_to_write().any(|rule| feature.is_needed_by(rule))
     }
 
     fn rules_to_write(&self) -> impl Iterator<Item = &NftRule> {
@@ -79,15 +110,17 @@ impl NftTablePatch {
     }
 
     /// Applies the patch, replacing each rule that needs one of `omitted_features` by a counter.
-    fn apply_without_features(&self, omitted_features: &[NeedsFeatureFn]) -> KernelResult<()> {
+    fn apply_without_features(&self, omitted_features: &[OptionalFeature]) -> KernelResult<()> {
         let recheck = if self.recreates_table {
             AgentRecheck::Trigger
         } else {
             AgentRecheck::Skip
         };
         let mut nf = NfnetlinkSocket::open_with(recheck)?;
-        let next_patch = self.with_next_generation(&mut nf)?;
-        let patch = next_patch.as_ref().unwrap_or(self);
+        // A patch that may forbid traffic is extended, so that allowed connections are filtered
+        // again (see `connmark_cache`).
+        let extended_patch = self.with_next_generation(&mut nf)?;
+        let patch = extended_patch.as_ref().unwrap_or(self);
         if patch.is_empty() && !patch.recreates_table {
             return Ok(());
         }
@@ -97,7 +130,7 @@ impl NftTablePatch {
     fn build_and_commit_batch(
         &self,
         mut nf: NfnetlinkSocket,
-        omitted_features: &[NeedsFeatureFn],
+        omitted_features: &[OptionalFeature],
     ) -> KernelResult<()> {
         let table = &self.table;
         let mut batch = TableBatch::new(table.family, table.name);
@@ -142,7 +175,7 @@ impl NftTablePatch {
     fn add_helpers_and_sets(
         &self,
         batch: &mut TableBatch<'_>,
-        omitted_features: &[NeedsFeatureFn],
+        omitted_features: &[OptionalFeature],
     ) {
         let terms: Vec<&NftExpr> = self
             .rules_to_write()
@@ -176,7 +209,7 @@ impl NftTablePatch {
     fn add_chains_and_rules(
         &self,
         batch: &mut TableBatch<'_>,
-        omitted_features: &[NeedsFeatureFn],
+        omitted_features: &[OptionalFeature],
     ) {
         for (name, _) in &self.written {
             if !self.flushed.contains(name) {
@@ -210,7 +243,7 @@ impl NftTable {
 
     /// Creates or replaces the table, and fails if the kernel lacks a feature that any rule needs.
     pub(in crate::firewall) fn write_requiring_all_features(self) -> KernelResult<()> {
-        NftTablePatch::from_whole_table(self).apply_without_features(&[])
+        NftTablePatch::from_whole_table(self).apply_without_features(OMIT_NOTHING)
     }
 
     /// Deletes a table of the family `inet`. Returns whether it existed.
@@ -279,7 +312,13 @@ impl NftFamily {
 
         let outcome =
             NfnetlinkSocket::open().and_then(|mut nf| nf.dry_run_batch(batch.requests.into_iter()));
-        !outcome.is_err_and(|error| error.errno == libc::ENOENT || is_nftables_unsupported(&error))
+        match outcome {
+            Ok(_) => true,
+            Err(error) => {
+                let is_unsupported = error.errno == libc::ENOENT || is_nftables_unsupported(&error);
+                !is_unsupported
+            }
+        }
     }
 }
 
@@ -288,7 +327,7 @@ mod tests {
     use super::errno_may_mean_missing_feature;
 
     #[test]
-    fn only_a_rewrite_is_left_out_because_it_is_forbidden() {
+    fn eperm_means_a_missing_feature_only_with_header_rewrites() {
         let may_mean_missing = |errno| {
             [false, true].map(|has_rewrites| errno_may_mean_missing_feature(errno, has_rewrites))
         };
