@@ -1,6 +1,11 @@
-//! Starts the DNS server, which is a separate process so that it outlives the agent. systemd
-//! supervises the server if it runs the agent, the server's unit is installed, and the server needs
-//! no command-line options. Otherwise the agent does.
+//! Starts netpipe's DNS server, which is a separate process so that it outlives the agent. Start at
+//! `start_or_stop_server`.
+//!
+//! The agent supervises the server in a thread. It leaves that to systemd only if systemd runs the
+//! agent, the server's unit is installed, and the server needs no command-line options.
+//!
+//! While the server runs, the engines' own DNS servers may be blocked in containers. Stopping it
+//! unblocks these fallbacks.
 
 use std::io::{BufRead as _, Write as _};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
@@ -25,6 +30,41 @@ use netpipe_sys::{process, watch, watchdog};
 
 /// The minimum time between two starts of the DNS server.
 const MIN_RESTART_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A function that writes one JSON log line to stdout. `None` if the log format is text, which goes
+/// to stderr.
+type JsonLogWriter = Option<fn(&serde_json::Value)>;
+
+/// Whether this host runs the DNS server.
+#[derive(Clone, Copy)]
+pub enum DnsServerMode {
+    Off,
+    On(JsonLogWriter),
+}
+
+/// Starts or stops the DNS server in a background thread. Nothing is sent on the returned channel:
+/// it disconnects when that thread has finished.
+pub(crate) fn start_or_stop_server(
+    mode: DnsServerMode,
+    options: &HostGlobalOptions,
+    settings: &ResolvedHostOptions,
+    interrupt: Interrupt,
+) -> mpsc::Receiver<()> {
+    let options = options.clone();
+    let settings = settings.clone();
+    let (done_tx, done_rx) = mpsc::channel();
+
+    thread::spawn(move || {
+        // Dropping the sender at the end of the thread disconnects the channel.
+        let _done_tx = done_tx;
+        let DnsServerMode::On(json_log) = mode else {
+            return stop_dns_and_unblock_fallbacks(&settings.state_dir);
+        };
+        ensure_server_running(&options, &settings, json_log, interrupt);
+        wait_until_server_responds(&settings.state_dir);
+    });
+    done_rx
+}
 
 /// The program and settings that a DNS server was started with.
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,47 +130,19 @@ impl DnsLaunchConfig {
     }
 }
 
-/// A function that writes one JSON log line to stdout. `None` if the log format is text, which goes
-/// to stderr.
-type JsonLogWriter = Option<fn(&serde_json::Value)>;
-
-/// Whether this host runs the DNS server.
-#[derive(Clone, Copy)]
-pub enum DnsServerMode {
-    Off,
-    On(JsonLogWriter),
-}
-
-/// Starts or stops the DNS server in a background thread. Nothing is sent on the returned channel:
-/// it disconnects when that thread has finished.
-pub(crate) fn start_or_stop_server(
-    mode: DnsServerMode,
-    options: &HostGlobalOptions,
-    settings: &ResolvedHostOptions,
-    interrupt: Interrupt,
-) -> mpsc::Receiver<()> {
-    let options = options.clone();
-    let settings = settings.clone();
-    let (done_tx, done_rx) = mpsc::channel();
-
-    thread::spawn(move || {
-        let _done_tx = done_tx;
-        let DnsServerMode::On(json_log) = mode else {
-            return stop_dns_and_unblock_fallbacks(&settings.state_dir);
-        };
-        ensure_server_running(&options, &settings, json_log, interrupt);
-        // Wait until the server responds.
-        query_running_server_config(&settings.state_dir);
-    });
-    done_rx
-}
-
 /// Stops the DNS server if the agent runs in a container. The server cannot outlive the agent
 /// there, so the engines' own DNS servers must take over.
 pub fn stop_server_if_agent_in_container(state_dir: &Path) {
-    if !is_same_file("/".as_ref(), "/proc/1/root".as_ref()) && Path::new("/proc/1/root").exists() {
+    if has_other_root_than_init() {
         stop_dns_and_unblock_fallbacks(state_dir);
     }
+}
+
+/// Returns whether this process has another root directory than PID 1, which is the case in a
+/// container that shares the host's processes.
+fn has_other_root_than_init() -> bool {
+    let init_root = Path::new("/proc/1/root");
+    !is_same_file("/".as_ref(), init_root) && init_root.exists()
 }
 
 /// Ensures that a DNS server runs with this agent's program and settings. A server that already has
@@ -145,33 +157,52 @@ fn ensure_server_running(
     let state_dir = settings.state_dir.clone();
     stop_or_restart_outdated_server(&state_dir, &desired);
 
-    if desired.is_unit {
-        if agent::dns_server_pid(&state_dir).is_some() {
-            return;
-        }
-        // Use `restart` instead of `start`: a unit that was just asked to stop may still count as
-        // active.
-        if systemd::run_systemctl(&["restart", "--no-block"], &[units::DNS_UNIT]).is_ok() {
-            return;
-        }
+    if desired.is_unit && ensure_unit_running(&state_dir) {
+        return;
     }
 
-    // Without a working systemd unit, supervise the server in a thread.
     let kv_user = options.remote.kv_user.clone();
     thread::spawn(move || {
-        while state_dir.exists() && interrupt.fail_if_interrupted().is_ok() {
-            let pid = match agent::dns_server_pid(&state_dir) {
-                Some(pid) => Ok(pid),
-                None => spawn_server(&desired.options, kv_user.as_deref(), json_log),
-            };
-            let started = std::time::Instant::now();
-            match pid.and_then(wait_for_exit_or_kill_if_hung) {
-                Ok(()) => tracing::info!("the DNS server has stopped, and is being restarted"),
-                Err(error) => tracing::warn!(%error, "cannot start the DNS server"),
-            }
-            thread::sleep(MIN_RESTART_INTERVAL.saturating_sub(started.elapsed()));
-        }
+        supervise_server(
+            &state_dir,
+            &desired.options,
+            kv_user.as_deref(),
+            json_log,
+            &interrupt,
+        );
     });
+}
+
+/// Has systemd start the server unless it runs already. Returns `false` if systemd refuses.
+fn ensure_unit_running(state_dir: &Path) -> bool {
+    if agent::dns_server_pid(state_dir).is_some() {
+        return true;
+    }
+    // Use `restart` instead of `start`: a unit that was just asked to stop may still count as active.
+    systemd::run_systemctl(&["restart", "--no-block"], &[units::DNS_UNIT]).is_ok()
+}
+
+/// Keeps a server running with the global options `args`, until the agent is interrupted or the
+/// state directory is removed.
+fn supervise_server(
+    state_dir: &Path,
+    args: &[String],
+    kv_user: Option<&str>,
+    json_log: JsonLogWriter,
+    interrupt: &Interrupt,
+) {
+    while state_dir.exists() && interrupt.fail_if_interrupted().is_ok() {
+        let pid = match agent::dns_server_pid(state_dir) {
+            Some(pid) => Ok(pid),
+            None => spawn_server(args, kv_user, json_log),
+        };
+        let started = std::time::Instant::now();
+        match pid.and_then(wait_for_exit_or_kill_if_hung) {
+            Ok(()) => tracing::info!("the DNS server has stopped, and is being restarted"),
+            Err(error) => tracing::warn!(%error, "cannot start the DNS server"),
+        }
+        thread::sleep(MIN_RESTART_INTERVAL.saturating_sub(started.elapsed()));
+    }
 }
 
 /// Stops a running DNS server that does not match `desired`. If its command line stays the same,
@@ -192,7 +223,7 @@ fn stop_or_restart_outdated_server(state_dir: &Path, desired: &DnsLaunchConfig) 
         && current.is_unit == desired.is_unit;
     if can_restart_in_place {
         agent::call_dns_server(state_dir, &DnsControlRequest::Restart);
-        query_running_server_config(state_dir);
+        wait_until_server_responds(state_dir);
     } else {
         agent::call_dns_server(state_dir, &DnsControlRequest::Stop);
     }
@@ -248,6 +279,10 @@ fn forward_server_output(fd: u8, write: impl Fn(String) + Send + 'static) -> io:
 /// starting.
 fn query_running_server_config(state_dir: &Path) -> Option<DnsLaunchConfig> {
     agent::call_dns_server_with_retries(state_dir, &DnsControlRequest::Identity)
+}
+
+fn wait_until_server_responds(state_dir: &Path) {
+    query_running_server_config(state_dir);
 }
 
 /// Waits until the DNS server exits, killing it if it hangs, and reaps it if it is a child.

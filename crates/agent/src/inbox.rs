@@ -1,9 +1,15 @@
 //! The keys of the agent's work queue, and the inbox that enqueues them: directly, or through the
 //! topics that a key subscribes to.
 //!
-//! A topic is something whose change the agent observes, such as a link, a file or a container. In
-//! the keys, a `PathBuf` is the socket of a container engine, and a `String` identifies a
-//! container.
+//! A topic (`WatchKey`) is something whose change the agent observes, such as a link, a file or a
+//! container. In the keys, a `PathBuf` is the socket of a container engine, and a `String`
+//! identifies a container.
+//!
+//! The keys use these terms. An attachment is an interface that netpipe gave to a container. A
+//! tenant is an isolated group of networks with its own router, which enforces the access lists
+//! (firewall rules). A fabric is a group of hosts that share one store. A backend is a container
+//! that receives a service's connections, and a drained host's backends get no new ones. A Compose
+//! project's hooks are `netpipe attach` commands that run when its containers start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -113,7 +119,8 @@ impl RankedWorkKey for WorkKey {
     }
 }
 
-/// What [`WorkKey::Endpoints`] may assume about its container, to avoid queries to the engine.
+/// What [`WorkKey::Endpoints`] may assume about its container, to avoid queries to the engine. The
+/// variants are ordered: each assumes less than the one before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ContainerStateHint {
     /// The container is running, and has not left any network.
@@ -148,8 +155,10 @@ impl WorkInbox {
         }
     }
 
-    // Ignore send errors here and in the methods below: a send fails only after the event loop has
-    // ended.
+    // The methods below ignore send errors: a send fails only after the event loop has ended.
+
+    /// Enqueues a key to run after `delay`. Unlike the other `add_*` methods, this also makes a
+    /// router's check compare all access lists.
     pub fn add(&self, key: WorkKey, delay: Duration) {
         self.request_full_router_check(&key);
         let _ = self
@@ -157,6 +166,7 @@ impl WorkInbox {
             .send(WorkQueueMessage::Add(key, delay, WorkPriority::Event));
     }
 
+    /// Enqueues a key with the lowest priority.
     pub fn add_in_background(&self, key: WorkKey) {
         let message = WorkQueueMessage::Add(key, Duration::ZERO, WorkPriority::Background);
         let _ = self.queue.send(message);
@@ -225,6 +235,7 @@ impl WorkInbox {
     /// Enqueues the keys that subscribe to any of the `changed` topics.
     pub fn enqueue_subscribers(&self, changed: &BTreeSet<WatchKey>) {
         for (key, topics) in lock_ignoring_poison(&self.subscriptions).iter() {
+            // The first changed topic in the key's list decides how urgent the key is.
             let (delay, priority) = match topics.iter().find(|topic| changed.contains(topic)) {
                 None => continue,
                 Some(WatchKey::Container(_) | WatchKey::Target(_)) => {

@@ -5,6 +5,10 @@
 //! The agent is level-triggered. The `event_sources` add keys to a single `queue`; the `work` for a
 //! key then compares the current record with the host's current state. netpipe's commands work
 //! without the agent.
+//!
+//! The store is the database of records. A fabric is a group of hosts that share a store, and the
+//! mesh is the tunnels between them. Each tenant, an isolated group of networks, has a router on
+//! each of its hosts. The heartbeat is the entry in the store that shows that this agent is alive.
 
 mod container_health;
 mod discovery;
@@ -46,37 +50,30 @@ use work::AgentSharedResources;
 const DNS_START_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs the agent until a signal arrives or its settings change. `settings` is what `options` and
-/// the host's settings file resolved to at the start. `docker_plugin` overrides the path of the
+/// the host's settings file resolved to at the start. `plugin_socket` overrides the path of the
 /// plugin's socket. `log` receives each event.
 pub fn run_agent(
     options: &HostGlobalOptions,
     mut settings: ResolvedHostOptions,
-    docker_plugin: Option<&Path>,
+    plugin_socket: Option<&Path>,
     interrupt: &Interrupt,
     log: impl Fn(&AgentEvent) + Send + Sync + 'static,
-    dns: dns::DnsServerMode,
+    dns_mode: dns::DnsServerMode,
 ) -> Result<()> {
     let watchdog_pings = watchdog::start_systemd_pings_and_hang_killer();
     settings
         .build_context(StoreAccessMode::Read, Interrupt::default())?
         .require_supported_kernel()?;
 
-    let (queue, messages) = tokio::sync::mpsc::unbounded_channel();
-    let inbox = Arc::new(WorkInbox::new(queue));
+    let (message_tx, message_rx) = tokio::sync::mpsc::unbounded_channel();
+    let inbox = Arc::new(WorkInbox::new(message_tx));
     let reporter = Arc::new(AgentReporter::new(log));
-    let retry_inbox = inbox.clone();
-    let warning_reporter = reporter.clone();
 
-    // Start serving Docker's plugin calls.
+    // Start serving Docker's plugin calls. The guard lets this process hold sockets that reserve the
+    // published ports, until the agent exits.
     let _port_guard =
         netpipe_tenants::ports::reservation_sockets::PortReservationGuard::enable_for_process();
-    let plugin = server::start_plugin_server_thread(
-        options,
-        &settings,
-        docker_plugin,
-        move |cleanup| queue_docker_cleanup(&retry_inbox, cleanup),
-        move |text| warning_reporter.warn(text),
-    )?;
+    let plugin = start_docker_plugin(options, &settings, plugin_socket, &inbox, &reporter)?;
     let docker = &plugin.driver;
 
     // Become the host's only agent, and start the helper processes.
@@ -85,13 +82,14 @@ pub fn run_agent(
             .with_hint("netpipe agent status")
     })?;
     process::mark_process_long_running();
-    let dns_ready = dns::start_or_stop_server(dns, options, &settings, interrupt.clone());
+    let dns_ready = dns::start_or_stop_server(dns_mode, options, &settings, interrupt.clone());
     #[cfg(feature = "cluster")]
     netpipe_fabric::controller_process::supervise(settings.state_dir.clone(), interrupt.clone());
 
     // Start the threads that follow the store.
     let cache = settings.start_cache()?;
     let ctx = settings.build_context(StoreAccessMode::Claim, Interrupt::default())?;
+    // Both are `None` unless this host is in a fabric.
     let (router_sync_tx, mesh_saver) =
         mesh_sync::start_router_sync_threads(&ctx, &settings, &cache, &inbox).unzip();
     let discovery = DiscoveryServer::start(&ctx, &cache, &inbox)?;
@@ -109,7 +107,7 @@ pub fn run_agent(
     // Start the event sources, which put work on the agent's queue.
     let engines = choose_engine_sockets(options, &settings)?;
     let watches = event_sources::kernel::spawn_watcher(inbox.clone())?;
-    let _socket = reporter.serve_status_socket(&settings, &engines, docker.is_serving)?;
+    let _status_socket = reporter.serve_status_socket(&settings, &engines, docker.is_serving)?;
 
     event_sources::store::start_queueing_work_on_changes(
         &cache,
@@ -127,7 +125,7 @@ pub fn run_agent(
         cache,
         interrupt: interrupt.clone(),
         engines,
-        inbox: inbox.clone(),
+        inbox,
         reporter,
         watches,
         docker: docker.clone(),
@@ -136,12 +134,7 @@ pub fn run_agent(
         memory: work::CrossRunWorkMemory::default(),
     });
 
-    // Ignore a failure: the agent's first full check retries the sync, and reports the error.
-    let _ = shared.resync_with_store(STORE_TIMEOUT_AT_BOOT);
-    let _ = dns_ready.recv_timeout(DNS_START_TIMEOUT);
-    start_engine_watchers(&shared)?;
-    inbox.add(WorkKey::All, Duration::ZERO);
-    inbox.add(WorkKey::Connections, Duration::ZERO);
+    prepare_first_check(&shared, &dns_ready)?;
 
     // Process the queue until the agent is asked to stop.
     let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
@@ -149,7 +142,7 @@ pub fn run_agent(
     let _ = sd_notify::notify(false, &[NotifyState::Ready]);
     let result = runtime.block_on(async {
         tokio::select! {
-            end = event_loop::run_work_queue_until_stopped(messages, &shared) => end,
+            end = event_loop::run_work_queue_until_stopped(message_rx, &shared) => end,
             () = wait_until_stop_blocks_on_store(&shared) => Ok(()),
         }
     });
@@ -161,6 +154,41 @@ pub fn run_agent(
     }
     shared.revoke_heartbeat();
     result
+}
+
+/// Starts the server for Docker's plugin calls. Its failed cleanups go to `inbox`, and its warnings
+/// to `reporter`.
+fn start_docker_plugin(
+    options: &HostGlobalOptions,
+    settings: &ResolvedHostOptions,
+    socket: Option<&Path>,
+    inbox: &Arc<WorkInbox>,
+    reporter: &Arc<AgentReporter>,
+) -> Result<server::DockerPluginServer> {
+    let inbox = Arc::clone(inbox);
+    let reporter = Arc::clone(reporter);
+    server::start_plugin_server_thread(
+        options,
+        settings,
+        socket,
+        move |cleanup| queue_docker_cleanup(&inbox, cleanup),
+        move |text| reporter.warn(text),
+    )
+}
+
+/// Waits briefly for the store and the DNS server, starts watching the engines, and queues a check
+/// of everything.
+fn prepare_first_check(
+    shared: &Arc<AgentSharedResources>,
+    dns_ready: &std::sync::mpsc::Receiver<()>,
+) -> Result<()> {
+    // Ignore a failure: the agent's first full check retries the sync, and reports the error.
+    let _ = shared.resync_with_store(STORE_TIMEOUT_AT_BOOT);
+    let _ = dns_ready.recv_timeout(DNS_START_TIMEOUT);
+    start_engine_watchers(shared)?;
+    shared.inbox.add(WorkKey::All, Duration::ZERO);
+    shared.inbox.add(WorkKey::Connections, Duration::ZERO);
+    Ok(())
 }
 
 fn queue_docker_cleanup(inbox: &WorkInbox, cleanup: DockerCleanupTask) {
@@ -209,9 +237,11 @@ fn start_engine_watchers(shared: &Arc<AgentSharedResources>) -> Result<()> {
     Ok(())
 }
 
+/// Spawns a thread that asks the agent to stop when a signal arrives.
 fn spawn_stop_on_signal(interrupt: Interrupt, inbox: Arc<WorkInbox>) {
     thread::spawn(move || {
         while interrupt.fail_if_interrupted().is_ok() {
+            // With no file descriptors and no deadline, only a signal ends the wait.
             if interrupt.wait_any_readable(&[], None).is_err() {
                 break;
             }

@@ -2,7 +2,9 @@
 //! when another program keeps undoing a repair. A key identifies something to check, and a run is
 //! one execution of that check.
 //!
-//! The queue has no clock and does no I/O; each call is passed the current time.
+//! The queue has no clock and does no I/O; each call is passed the current time. Start at
+//! `WorkQueue`, whose caller loops over `start_next` and `finish_run`. An idle run is one that
+//! found nothing to do.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -122,166 +124,6 @@ pub enum WorkHealthChange {
     Healthy,
 }
 
-/// The recent repairs of a key, used to detect that another program keeps undoing them.
-struct RepairHistory {
-    /// When the last repair happened, or when its backoff ends if that is later.
-    last: Instant,
-    /// The description of the differences that the last repair fixed.
-    differences: String,
-    identical_in_a_row: u32,
-    total: u32,
-    /// The number of repairs since the key became contested; 0 if it is not contested.
-    contested: u32,
-}
-
-#[derive(Default)]
-struct QueueEntry {
-    /// When the key should run next, and with which priority. `None` if it is not scheduled.
-    due: Option<(Instant, WorkPriority)>,
-    /// When the current run began, or `None` if the key is not running.
-    started: Option<Instant>,
-    /// The end of the key's backoff after a failure or a contested repair. No event makes the key
-    /// run earlier.
-    not_before: Option<Instant>,
-    ignore_events_until: Option<Instant>,
-    /// The number of consecutive failures, which determines the backoff. An event resets it, unless
-    /// the key is running.
-    failures: u32,
-    /// The number of recent runs that found nothing to do, and when the last of them ended.
-    idle: Option<(u32, Instant)>,
-    repairs: Option<RepairHistory>,
-    /// The key's current failure or contested state, as last recorded.
-    problem: Option<WorkHealthChange>,
-}
-
-impl QueueEntry {
-    /// Makes the key due at `at`, or later if a backoff or the throttle applies.
-    fn schedule(&mut self, at: Instant, priority: WorkPriority) {
-        let throttled_until = match self.idle {
-            Some((count, last)) if count >= IDLE_RUNS_BEFORE_THROTTLE => {
-                Some(last + THROTTLE_INTERVAL)
-            }
-            _ => None,
-        };
-        let not_before = self.not_before.max(throttled_until);
-        let at = not_before.map_or(at, |not_before| not_before.max(at));
-
-        // Keep an earlier time and a more urgent priority that are already set.
-        let (due_at, due_priority) = self.due.unwrap_or((at, priority));
-        self.due = Some((at.min(due_at), priority.min(due_priority)));
-    }
-
-    /// Schedules the retry after a failed run. `may_cause_events` says whether the run may have
-    /// changed links, and so may itself have queued the key again.
-    fn back_off_after_failure(&mut self, now: Instant, may_cause_events: bool) {
-        self.failures += 1;
-        // Forget earlier repairs unless the key is contested. With a flapping NIC, failures and
-        // repairs alternate, which must not look like another program undoing the repairs.
-        self.repairs.take_if(|history| history.contested == 0);
-        self.not_before = Some(now + FAILURE_BACKOFF.min);
-
-        // Drop the events that the failed run may itself have caused.
-        let pending = self
-            .due
-            .take()
-            .filter(|(_, priority)| !may_cause_events || *priority == WorkPriority::Engine);
-        self.ignore_events_until = may_cause_events.then(|| now + SELF_CAUSED_EVENT_WINDOW);
-
-        self.schedule(
-            now + FAILURE_BACKOFF.delay(self.failures),
-            WorkPriority::Event,
-        );
-        if let Some((at, priority)) = pending {
-            self.schedule(at, priority);
-        }
-    }
-
-    fn recent_idle_run_count(&self, now: Instant) -> u32 {
-        let recent = self
-            .idle
-            .filter(|(_, last)| now < *last + THROTTLE_INTERVAL * 2);
-        recent.map_or(0, |(count, _)| count)
-    }
-
-    /// Counts a run that found nothing to do, and applies the throttle to a run that is already
-    /// scheduled.
-    fn record_idle_run(&mut self, now: Instant) {
-        self.idle = Some((self.recent_idle_run_count(now) + 1, now));
-        if let Some((at, priority)) = self.due.take() {
-            self.schedule(at, priority);
-        }
-    }
-
-    /// Returns whether the key has just started, or is about to start.
-    fn is_active(&self, now: Instant) -> bool {
-        match (self.started, self.due) {
-            (Some(started), _) => now < started + RANK_ORDER_TIMEOUT,
-            (None, Some((at, WorkPriority::Background))) => at <= now,
-            (None, Some((at, _))) => at <= now + EVENT_COALESCE_DELAY,
-            (None, None) => false,
-        }
-    }
-
-    /// Returns whether the entry has any state that the queue must keep.
-    fn has_state_to_keep(&self, now: Instant) -> bool {
-        let is_queued = self.due.is_some() || self.started.is_some();
-        is_queued || self.repairs.is_some() || self.recent_idle_run_count(now) > 0
-    }
-
-    /// Adds a repair to the key's history, and starts a backoff if the key is contested.
-    fn record_repair(&mut self, now: Instant, differences: String) {
-        let previous = self
-            .repairs
-            .take()
-            .filter(|history| now < history.last + REPAIR_HISTORY_EXPIRY);
-        let identical = previous
-            .as_ref()
-            .filter(|history| history.differences == differences);
-        let identical_in_a_row = identical.map_or(0, |history| history.identical_in_a_row) + 1;
-        let (total, mut contested) =
-            previous.map_or((1, 0), |history| (history.total + 1, history.contested));
-
-        if contested > 0
-            || identical_in_a_row >= CONTESTED_IDENTICAL_REPAIRS
-            || total >= CONTESTED_TOTAL_REPAIRS
-        {
-            contested += 1;
-            self.not_before = Some(now + CONTESTED_BACKOFF.delay(contested));
-            self.due = None;
-        }
-
-        self.repairs = Some(RepairHistory {
-            // Count the history's expiry from the end of the backoff. No repair runs before then,
-            // so another program cannot undo one.
-            last: self.not_before.map_or(now, |floor| floor.max(now)),
-            differences,
-            identical_in_a_row,
-            total,
-            contested,
-        });
-
-        // Run again to confirm the repair, and to subscribe to the object's current dependencies.
-        self.schedule(now + EVENT_COALESCE_DELAY, WorkPriority::Event);
-    }
-
-    /// Forgets the key's repair history if it has expired. If the key still counts as contested
-    /// (another program keeps undoing its repair), schedules a run for the time of expiry and
-    /// returns `Contested`.
-    fn update_contested_state(&mut self, now: Instant) -> Option<WorkHealthChange> {
-        self.repairs
-            .take_if(|history| now >= history.last + REPAIR_HISTORY_EXPIRY);
-        let repairs = self
-            .repairs
-            .as_ref()
-            .filter(|history| history.contested > 0)?;
-
-        let expiry = repairs.last + REPAIR_HISTORY_EXPIRY;
-        let differences = repairs.differences.clone();
-        self.schedule(expiry, WorkPriority::Background);
-        Some(WorkHealthChange::Contested(differences))
-    }
-}
-
 pub struct WorkQueue<K> {
     entries: BTreeMap<K, QueueEntry>,
     /// When the latest slow run ended.
@@ -311,7 +153,7 @@ impl<K: RankedWorkKey> WorkQueue<K> {
     pub fn add(&mut self, key: K, delay: Duration, priority: WorkPriority, now: Instant) {
         let entry = self.entries.entry(key).or_default();
         if priority == WorkPriority::Engine {
-            entry.idle = None;
+            entry.idle_runs = None;
         } else if entry.ignore_events_until.is_some_and(|until| now < until) {
             return;
         }
@@ -344,51 +186,48 @@ impl<K: RankedWorkKey> WorkQueue<K> {
         NextWork::Run(key)
     }
 
-    /// Returns the keys that are scheduled and not running, each with its due time and priority.
-    fn waiting_keys(&self) -> impl Iterator<Item = (&K, Instant, WorkPriority)> {
+    /// Returns the keys that are scheduled and not running.
+    fn waiting_keys(&self) -> impl Iterator<Item = (&K, Due)> {
         self.entries
             .iter()
             .filter(|(_, entry)| entry.started.is_none())
-            .filter_map(|(key, entry)| entry.due.map(|(at, priority)| (key, at, priority)))
+            .filter_map(|(key, entry)| Some((key, entry.due?)))
     }
 
     /// Returns the most urgent key that is due, is not waiting for a key of a lower rank, and for
     /// which a slot is free.
     fn find_ready_key(&self, now: Instant) -> Option<&K> {
-        let starts = self.entries.values().filter_map(|entry| entry.started);
-        let running = starts.clone().count();
-        let busy = starts.filter(|at| now < *at + SLOW_RUN_THRESHOLD).count();
-        let is_cooling_down = self.slow_end.is_some_and(|at| now < at + SLOW_RUN_COOLDOWN);
-        let max_runs = if is_cooling_down {
-            MAX_RUNS_AFTER_SLOW_RUN
-        } else {
-            K::MAX_CONCURRENT_RUNS
-        };
-        let has_free_slot = |priority| match priority {
-            WorkPriority::Background => busy < MAX_BUSY_RUNS / 2 && running < max_runs / 2,
-            _ => busy < MAX_BUSY_RUNS && running < max_runs,
-        };
-
+        let slots = self.count_slots(now);
         let active_rank = self.lowest_active_rank(now);
-        let ready = self.waiting_keys().filter(|&(key, at, priority)| {
-            let has_turn = key.rank() <= active_rank || now >= at + RANK_ORDER_TIMEOUT;
-            at <= now && has_turn && has_free_slot(priority)
+        let ready = self.waiting_keys().filter(|(key, due)| {
+            // `None` is less than any rank, so a key without a rank always has its turn.
+            let has_turn = key.rank() <= active_rank || now >= due.at + RANK_ORDER_TIMEOUT;
+            due.at <= now && has_turn && slots.has_room_for(due.priority)
         });
-        let (key, _, _) = ready.min_by_key(|&(key, at, priority)| (priority, key.rank(), at))?;
+        let (key, _) = ready.min_by_key(|(key, due)| (due.priority, key.rank(), due.at))?;
         Some(key)
+    }
+
+    fn count_slots(&self, now: Instant) -> RunSlots {
+        let starts = self.entries.values().filter_map(|entry| entry.started);
+        let is_cooling_down = self.slow_end.is_some_and(|at| now < at + SLOW_RUN_COOLDOWN);
+        RunSlots {
+            running: starts.clone().count(),
+            busy: starts.filter(|at| now < *at + SLOW_RUN_THRESHOLD).count(),
+            max_running: if is_cooling_down {
+                MAX_RUNS_AFTER_SLOW_RUN
+            } else {
+                K::MAX_CONCURRENT_RUNS
+            },
+        }
     }
 
     /// Returns when to look for a ready key again. A key that is due but held back is retried
     /// shortly.
     fn next_check_time(&self, now: Instant) -> Option<Instant> {
+        let shortly = now + EVENT_COALESCE_DELAY;
         self.waiting_keys()
-            .map(|(_, at, _)| {
-                if at > now {
-                    at
-                } else {
-                    now + EVENT_COALESCE_DELAY
-                }
-            })
+            .map(|(_, due)| if due.at > now { due.at } else { shortly })
             .min()
     }
 
@@ -409,25 +248,256 @@ impl<K: RankedWorkKey> WorkQueue<K> {
             self.slow_end = Some(now);
         }
 
-        let mut failure = None;
-        match outcome {
-            WorkOutcome::Done | WorkOutcome::Again(_) => entry.record_idle_run(now),
-            WorkOutcome::Repaired(_) | WorkOutcome::Failed(_) => entry.idle = None,
-        }
-        match outcome {
-            WorkOutcome::Done => {}
-            WorkOutcome::Again(delay) => entry.schedule(now + delay, WorkPriority::Event),
-            WorkOutcome::Repaired(differences) => entry.record_repair(now, differences),
-            WorkOutcome::Failed(reason) => failure = Some(WorkHealthChange::Failed(reason)),
-        }
-        match failure {
-            Some(_) => entry.back_off_after_failure(now, key.rank().is_some()),
-            None => entry.failures = 0,
-        }
-
-        let problem = failure.or_else(|| entry.update_contested_state(now));
+        // Only a key with a rank changes links.
+        let may_cause_events = key.rank().is_some();
+        let problem = entry.apply_outcome(outcome, now, may_cause_events);
         let previous = std::mem::replace(&mut entry.problem, problem.clone());
         health_change_to_report(previous.as_ref(), problem)
+    }
+}
+
+/// The recent repairs of a key, used to detect that another program keeps undoing them.
+struct RepairHistory {
+    /// When the last repair happened, or when its backoff ends if that is later.
+    quiet_since: Instant,
+    /// The description of the differences that the last repair fixed.
+    differences: String,
+    identical_in_a_row: u32,
+    total: u32,
+    /// The number of repairs since the key became contested; 0 if it is not contested.
+    contested_repairs: u32,
+}
+
+impl RepairHistory {
+    fn empty(now: Instant) -> Self {
+        Self {
+            quiet_since: now,
+            differences: String::new(),
+            identical_in_a_row: 0,
+            total: 0,
+            contested_repairs: 0,
+        }
+    }
+
+    fn is_contested(&self) -> bool {
+        self.contested_repairs > 0
+    }
+
+    fn expiry(&self) -> Instant {
+        self.quiet_since + REPAIR_HISTORY_EXPIRY
+    }
+
+    /// Counts a repair of `differences`, which may make the key contested.
+    fn count_repair(&mut self, differences: String) {
+        if differences != self.differences {
+            self.identical_in_a_row = 0;
+        }
+        self.differences = differences;
+        self.identical_in_a_row += 1;
+        self.total += 1;
+
+        if self.is_contested()
+            || self.identical_in_a_row >= CONTESTED_IDENTICAL_REPAIRS
+            || self.total >= CONTESTED_TOTAL_REPAIRS
+        {
+            self.contested_repairs += 1;
+        }
+    }
+}
+
+/// When a key should run next, and with which priority.
+#[derive(Clone, Copy)]
+struct Due {
+    at: Instant,
+    priority: WorkPriority,
+}
+
+/// A key's recent runs that found nothing to do.
+#[derive(Clone, Copy)]
+struct IdleRuns {
+    count: u32,
+    last_end: Instant,
+}
+
+#[derive(Default)]
+struct QueueEntry {
+    /// `None` if the key is not scheduled.
+    due: Option<Due>,
+    /// When the current run began, or `None` if the key is not running.
+    started: Option<Instant>,
+    /// The end of the key's backoff after a failure or a contested repair. No event makes the key
+    /// run earlier.
+    not_before: Option<Instant>,
+    /// Until then, events are assumed to come from the key's own failed run.
+    ignore_events_until: Option<Instant>,
+    /// The number of consecutive failures, which determines the backoff. An event resets it, unless
+    /// the key is running.
+    failures: u32,
+    idle_runs: Option<IdleRuns>,
+    repairs: Option<RepairHistory>,
+    /// The key's current failure or contested state, as last recorded.
+    problem: Option<WorkHealthChange>,
+}
+
+impl QueueEntry {
+    /// Makes the key due at `at`, or later if a backoff or the throttle applies.
+    fn schedule(&mut self, mut at: Instant, mut priority: WorkPriority) {
+        if let Some(backoff_end) = self.not_before {
+            at = at.max(backoff_end);
+        }
+        if let Some(idle_runs) = self.idle_runs
+            && idle_runs.count >= IDLE_RUNS_BEFORE_THROTTLE
+        {
+            at = at.max(idle_runs.last_end + THROTTLE_INTERVAL);
+        }
+
+        // Keep an earlier time and a more urgent priority that are already set.
+        if let Some(due) = self.due {
+            at = at.min(due.at);
+            priority = priority.min(due.priority);
+        }
+        self.due = Some(Due { at, priority });
+    }
+
+    /// Schedules the retry after a failed run. `may_cause_events` says whether the run may have
+    /// changed links, and so may itself have queued the key again.
+    fn back_off_after_failure(&mut self, now: Instant, may_cause_events: bool) {
+        self.idle_runs = None;
+        self.failures += 1;
+        // Forget earlier repairs unless the key is contested. With a flapping NIC, failures and
+        // repairs alternate, which must not look like another program undoing the repairs.
+        self.repairs.take_if(|history| !history.is_contested());
+        self.not_before = Some(now + FAILURE_BACKOFF.min);
+        self.ignore_events_until = may_cause_events.then(|| now + SELF_CAUSED_EVENT_WINDOW);
+
+        let queued_during_run = self.due.take();
+        self.schedule(
+            now + FAILURE_BACKOFF.delay(self.failures),
+            WorkPriority::Event,
+        );
+        // An event that came during the run brings the retry forward, unless the run may have caused it.
+        if let Some(due) = queued_during_run
+            && (!may_cause_events || due.priority == WorkPriority::Engine)
+        {
+            self.schedule(due.at, due.priority);
+        }
+    }
+
+    fn recent_idle_run_count(&self, now: Instant) -> u32 {
+        match self.idle_runs {
+            Some(runs) if now < runs.last_end + THROTTLE_INTERVAL * 2 => runs.count,
+            _ => 0,
+        }
+    }
+
+    /// Counts a run that found nothing to do, and applies the throttle to a run that is already
+    /// scheduled.
+    fn record_idle_run(&mut self, now: Instant) {
+        self.idle_runs = Some(IdleRuns {
+            count: self.recent_idle_run_count(now) + 1,
+            last_end: now,
+        });
+        if let Some(due) = self.due.take() {
+            self.schedule(due.at, due.priority);
+        }
+    }
+
+    /// Returns whether the key has just started, or is about to start.
+    fn is_active(&self, now: Instant) -> bool {
+        if let Some(started) = self.started {
+            return now < started + RANK_ORDER_TIMEOUT;
+        }
+        match self.due {
+            Some(due) if due.priority == WorkPriority::Background => due.at <= now,
+            Some(due) => due.at <= now + EVENT_COALESCE_DELAY,
+            None => false,
+        }
+    }
+
+    /// Returns whether the entry has any state that the queue must keep.
+    fn has_state_to_keep(&self, now: Instant) -> bool {
+        let is_queued = self.due.is_some() || self.started.is_some();
+        is_queued || self.repairs.is_some() || self.recent_idle_run_count(now) > 0
+    }
+
+    /// Adds a repair to the key's history, and starts a backoff if the key is contested.
+    fn record_repair(&mut self, now: Instant, differences: String) {
+        self.idle_runs = None;
+        let mut history = match self.repairs.take() {
+            Some(history) if now < history.expiry() => history,
+            _ => RepairHistory::empty(now),
+        };
+        history.count_repair(differences);
+        if history.is_contested() {
+            self.not_before = Some(now + CONTESTED_BACKOFF.delay(history.contested_repairs));
+            self.due = None;
+        }
+
+        // Count the history's expiry from the end of the backoff. No repair runs before then, so
+        // another program cannot undo one.
+        history.quiet_since = self
+            .not_before
+            .map_or(now, |backoff_end| backoff_end.max(now));
+        self.repairs = Some(history);
+
+        // Run again to confirm the repair, and to subscribe to the object's current dependencies.
+        self.schedule(now + EVENT_COALESCE_DELAY, WorkPriority::Event);
+    }
+
+    /// Forgets the key's repair history if it has expired. If the key still counts as contested
+    /// (another program keeps undoing its repair), schedules a run for the time of expiry and
+    /// returns `Contested`.
+    fn update_contested_state(&mut self, now: Instant) -> Option<WorkHealthChange> {
+        self.repairs.take_if(|history| now >= history.expiry());
+        let history = self.repairs.as_ref()?;
+        if !history.is_contested() {
+            return None;
+        }
+
+        let expiry = history.expiry();
+        let differences = history.differences.clone();
+        self.schedule(expiry, WorkPriority::Background);
+        Some(WorkHealthChange::Contested(differences))
+    }
+
+    /// Schedules whatever follows a run with this outcome. Returns the key's current problem, if any.
+    fn apply_outcome(
+        &mut self,
+        outcome: WorkOutcome,
+        now: Instant,
+        may_cause_events: bool,
+    ) -> Option<WorkHealthChange> {
+        match outcome {
+            WorkOutcome::Done => self.record_idle_run(now),
+            WorkOutcome::Again(delay) => {
+                self.record_idle_run(now);
+                self.schedule(now + delay, WorkPriority::Event);
+            }
+            WorkOutcome::Repaired(differences) => self.record_repair(now, differences),
+            WorkOutcome::Failed(reason) => {
+                self.back_off_after_failure(now, may_cause_events);
+                return Some(WorkHealthChange::Failed(reason));
+            }
+        }
+        self.failures = 0;
+        self.update_contested_state(now)
+    }
+}
+
+/// The runs that are in progress, and their current limit.
+struct RunSlots {
+    running: usize,
+    /// The runs that are not yet assumed to be blocked.
+    busy: usize,
+    max_running: usize,
+}
+
+impl RunSlots {
+    fn has_room_for(&self, priority: WorkPriority) -> bool {
+        if priority == WorkPriority::Background {
+            return self.busy < MAX_BUSY_RUNS / 2 && self.running < self.max_running / 2;
+        }
+        self.busy < MAX_BUSY_RUNS && self.running < self.max_running
     }
 }
 

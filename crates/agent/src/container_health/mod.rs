@@ -1,5 +1,6 @@
 //! Keeps the health of this host's service backends, and their discovery listings, in sync with
-//! what the container engines report.
+//! what the container engines report. `handle_engine_event` queues `HealthJob`s, and `dispatch`
+//! names the method that runs each.
 //!
 //! A stopping container gets new connections until its record changes. Record writes therefore have
 //! their own queue, and never wait for an engine, which may have the container locked. Engine
@@ -53,6 +54,9 @@ const ENGINE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The interval for polling Podman for containers that are stopping.
 const PODMAN_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The ID prefix that matches every container.
+const ANY_CONTAINER_ID: &str = "";
 
 /// A job in one of the health tracker's queues. Containers are identified by their short IDs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -167,11 +171,12 @@ impl WorkRunner<HealthJob> for Arc<HealthTracker> {
         let tracker = Self::clone(self);
         let thread = std::thread::Builder::new()
             .spawn(move || drop(outcome_tx.send(tracker.dispatch(&job))));
-        let reason = thread.map_or_else(
-            |error| error.to_string(),
-            |_| "the worker has crashed".into(),
-        );
-        ((), outcome_rx.await.unwrap_or(WorkOutcome::Failed(reason)))
+        if let Err(error) = thread {
+            return ((), WorkOutcome::Failed(error.to_string()));
+        }
+
+        let crashed = |_| WorkOutcome::Failed("the worker has crashed".into());
+        ((), outcome_rx.await.unwrap_or_else(crashed))
     }
 
     fn report_health_change(&self, job: HealthJob, (): (), change: WorkHealthChange) {
@@ -237,7 +242,11 @@ impl HealthTracker {
 
     /// Handles an event from the engine at `socket`, without blocking.
     pub fn handle_engine_event(&self, socket: &Path, event: &EngineEvent) {
-        // Update the discovery clients and the sidecars.
+        self.update_clients_and_sidecars(socket, event);
+        self.update_tracked_health(socket, event);
+    }
+
+    fn update_clients_and_sidecars(&self, socket: &Path, event: &EngineEvent) {
         match event {
             EngineEvent::Removed { id, .. } => {
                 self.shared.discovery.remove_client(id);
@@ -252,8 +261,9 @@ impl HealthTracker {
             }
             _ => {}
         }
+    }
 
-        // Update the tracked health.
+    fn update_tracked_health(&self, socket: &Path, event: &EngineEvent) {
         match event {
             EngineEvent::Connected => {
                 for state in lock_ignoring_poison(&self.containers).values_mut() {
@@ -269,49 +279,52 @@ impl HealthTracker {
                     if !was_paused {
                         state.mark_started();
                     }
-                    true
+                    FollowUp::QueryEngine
                 });
             }
             EngineEvent::Stopped { id, .. } | EngineEvent::Removed { id, .. } => self
                 .update_container_state(id, |state| {
                     state.mark_stopped();
-                    // Returning true queues a query. Confirm a stop with Podman, which may report
-                    // the end of one run after the start of the next.
-                    lock_ignoring_poison(&self.polled).contains_key(socket)
+                    // Confirm a stop with Podman, which may report the end of one run after the start of
+                    // the next.
+                    let is_podman = lock_ignoring_poison(&self.polled).contains_key(socket);
+                    FollowUp::query_if(is_podman)
                 }),
             EngineEvent::Health {
                 id,
                 event: health_event,
             } => {
-                self.update_container_state(id, |state| state.apply_event(*health_event));
+                self.apply_health_event(id, *health_event);
             }
             EngineEvent::Changed { id } => {
-                self.update_container_state(id, |state| {
-                    state.apply_event(ContainerHealthEvent::Unclear)
-                });
+                self.apply_health_event(id, ContainerHealthEvent::Unclear);
             }
             _ => {}
         }
     }
 
-    /// Applies `change` to a container's state, and queues a record write. `change` returns whether
-    /// to query the engine too.
+    fn apply_health_event(&self, id: &str, event: ContainerHealthEvent) {
+        self.update_container_state(id, |state| FollowUp::query_if(state.apply_event(event)));
+    }
+
+    /// Applies `change` to a container's state, and queues a record write and the follow-up that
+    /// `change` returns.
     fn update_container_state(
         &self,
         id: &str,
-        change: impl FnOnce(&mut ContainerHealthState) -> bool,
+        change: impl FnOnce(&mut ContainerHealthState) -> FollowUp,
     ) {
         let Some(id) = id.get(..SHORT_ID_LEN) else {
             return;
         };
 
-        let needs_query = change(
+        let follow_up = change(
             lock_ignoring_poison(&self.containers)
                 .entry(id.into())
                 .or_default(),
         );
         self.enqueue(HealthJob::Write(id.into()), Duration::ZERO);
-        if needs_query {
+        if follow_up == FollowUp::QueryEngine {
             self.enqueue(HealthJob::Ask(id.into()), Duration::ZERO);
         }
     }
@@ -560,33 +573,20 @@ impl HealthTracker {
         };
 
         let is_main = record.short_container_id() == Some(id);
-        // Re-add the recorded sidecars, so that a restarted agent keeps them until their engine has
-        // responded.
         if is_main {
-            let recorded = attachments
-                .iter()
-                .flat_map(|attachment| &attachment.listing)
-                .flat_map(|listing| &listing.sidecars);
-            for (description, _) in recorded {
-                self.add_sidecar(short_container_id(&description.id), id);
-            }
+            self.restore_recorded_sidecars(id, &attachments);
         }
         for sidecar in self.sidecars_of(id) {
             self.enqueue(HealthJob::Ask(sidecar), Duration::ZERO);
         }
 
-        // Ask the record's engine, or each connected engine if the record names none.
-        let mut engines = lock_ignoring_poison(&self.connected).clone();
-        if let Some(record_engine) = &record.engine {
-            engines.retain(|socket| engine_socket::is_same_socket(socket, record_engine));
-        }
-
         let mut is_unknown_to_engine = false;
-        for socket in engines {
+        for socket in self.engines_to_ask(record) {
             if !engine_status::is_engine_running(&socket) {
                 continue;
             }
-            if self.refresh_from_socket(socket, id, record)? {
+            let is_known = self.refresh_from_socket(socket, id, record)?;
+            if is_known {
                 return Ok(WorkOutcome::Done);
             }
             is_unknown_to_engine = true;
@@ -595,6 +595,28 @@ impl HealthTracker {
             self.remove_sidecar(id);
         }
         Ok(WorkOutcome::Done)
+    }
+
+    /// Tracks the sidecars that the attachments of container `main` list, so that a restarted agent
+    /// keeps them until their engine has responded.
+    fn restore_recorded_sidecars(&self, main: &str, attachments: &[AttachmentRecord]) {
+        for listing in attachments
+            .iter()
+            .flat_map(|attachment| &attachment.listing)
+        {
+            for (description, _) in &listing.sidecars {
+                self.add_sidecar(short_container_id(&description.id), main);
+            }
+        }
+    }
+
+    /// Returns the record's engine if it is connected, or each connected engine if it names none.
+    fn engines_to_ask(&self, record: &AttachmentRecord) -> BTreeSet<PathBuf> {
+        let mut engines = lock_ignoring_poison(&self.connected).clone();
+        if let Some(record_engine) = &record.engine {
+            engines.retain(|socket| engine_socket::is_same_socket(socket, record_engine));
+        }
+        engines
     }
 
     /// Queries the engine at `socket` for the health of container `id`, and stores the answer.
@@ -624,7 +646,8 @@ impl HealthTracker {
         }
         let is_client = record.short_container_id() == Some(id)
             && self.shared.discovery.is_client_attachment(record);
-        let (pid, cookie) = (status.pid, status.cookie);
+        let pid = status.pid;
+        let cookie = status.cookie;
 
         // Query again if the answer cannot be applied, as when an event has overtaken it.
         let mut containers = lock_ignoring_poison(&self.containers);
@@ -664,7 +687,7 @@ impl HealthTracker {
 
         let engines = lock_ignoring_poison(&self.connected).clone();
         for socket in &engines {
-            self.queue_sidecar_search(socket, "");
+            self.queue_sidecar_search(socket, ANY_CONTAINER_ID);
         }
 
         for record in &records {
@@ -679,23 +702,26 @@ impl HealthTracker {
 
     /// Queues the engine query for one tracked container, unless it can wait for a later resync.
     fn queue_resync_of_container(&self, id: &str, record: &AttachmentRecord) {
-        let discovery = &self.shared.discovery;
-        let has_listing = record.listing.is_some();
+        // Remove an unneeded discovery entry right away, even while the container's engine is
+        // unreachable.
+        let needs_listing = self.shared.discovery.needs_listing(record);
+        if !needs_listing && record.listing.is_some() {
+            self.enqueue(HealthJob::Write(id.into()), Duration::ZERO);
+        }
 
-        let mut priority = WorkPriority::Background;
-        if !discovery.needs_listing(record) {
-            // Remove an unneeded discovery entry right away, even while the container's engine is
-            // unreachable.
-            if has_listing {
-                self.enqueue(HealthJob::Write(id.into()), Duration::ZERO);
-            }
-        } else if !has_listing || discovery.is_client_attachment(record) {
-            // Raise the query's priority: discovery clients are waiting for this container's
-            // missing entry, or for their own API port.
-            priority = WorkPriority::Event;
-        } else if record.backend.is_none() && !self.is_resync_due(id, record) {
+        // Discovery clients wait for a missing entry, or for their own API port.
+        let is_awaited = needs_listing
+            && (record.listing.is_none() || self.shared.discovery.is_client_attachment(record));
+        let is_only_listed = needs_listing && record.backend.is_none();
+        if !is_awaited && is_only_listed && !self.is_resync_due(id, record) {
             return;
         }
+
+        let priority = if is_awaited {
+            WorkPriority::Event
+        } else {
+            WorkPriority::Background
+        };
 
         let query = HealthJob::Ask(id.into());
         let _ = self
@@ -742,12 +768,27 @@ impl HealthTracker {
         });
 
         for id in stopping.unwrap_or_default() {
-            self.update_container_state(&id, |state| {
-                state.apply_event(ContainerHealthEvent::Unclear)
-            });
+            self.apply_health_event(&id, ContainerHealthEvent::Unclear);
         }
         self.enqueue(HealthJob::Poll(socket.into()), PODMAN_POLL_INTERVAL);
         WorkOutcome::Done
+    }
+}
+
+/// What a change of a container's tracked state calls for, besides a record write.
+#[derive(PartialEq, Eq)]
+enum FollowUp {
+    Nothing,
+    QueryEngine,
+}
+
+impl FollowUp {
+    fn query_if(needs_query: bool) -> Self {
+        if needs_query {
+            Self::QueryEngine
+        } else {
+            Self::Nothing
+        }
     }
 }
 

@@ -1,4 +1,5 @@
-//! Derives a container's health from its engine's events and query responses.
+//! Derives a container's health from its engine's events and query responses. The health decides
+//! whether a backend, a container's link in a load-balanced service, gets new connections.
 
 use std::sync::Arc;
 
@@ -48,21 +49,28 @@ impl ContainerHealthState {
 
     /// Applies a health event. Returns whether the engine must be queried.
     pub fn apply_event(&mut self, event: ContainerHealthEvent) -> bool {
-        use BackendHealth::{Healthy, Starting, Unhealthy};
-        match (event, self.reported) {
-            (ContainerHealthEvent::Unclear, _) => return true,
-            (ContainerHealthEvent::Signal(number), _) => self.signals.add(number),
-            (ContainerHealthEvent::Paused, _) => self.reported = Some(BackendHealth::Paused),
-            // A failed health check takes effect at once, even before the engine's first response.
-            (ContainerHealthEvent::Checked(result), Some(Starting | Healthy | Unhealthy))
-            | (ContainerHealthEvent::Checked(result @ Unhealthy), None) => {
-                self.reported = Some(result);
-            }
-            (ContainerHealthEvent::Checked(_), _) => {}
+        match event {
+            ContainerHealthEvent::Unclear => return true,
+            ContainerHealthEvent::Signal(number) => self.signals.add(number),
+            ContainerHealthEvent::Paused => self.reported = Some(BackendHealth::Paused),
+            ContainerHealthEvent::Checked(result) => self.apply_check_result(result),
         }
 
         self.event_count += 1;
         self.reported.is_none() || self.stop_signals.is_none()
+    }
+
+    /// Applies the result of a health check, unless the container is paused or stopping.
+    fn apply_check_result(&mut self, result: BackendHealth) {
+        use BackendHealth::{Healthy, Starting, Unhealthy};
+        let takes_effect = match self.reported {
+            Some(reported) => matches!(reported, Starting | Healthy | Unhealthy),
+            // A failed health check takes effect at once, even before the engine's first response.
+            None => result == Unhealthy,
+        };
+        if takes_effect {
+            self.reported = Some(result);
+        }
     }
 
     /// Applies the response to an engine query that was sent when `event_count_at_query` events had
@@ -93,12 +101,12 @@ impl ContainerHealthState {
     /// Returns whether the container was sent a signal that stops it. Other signals, such as SIGHUP
     /// for a reload, leave it running.
     fn has_had_stop_signal(&self) -> bool {
-        let mut stopping_signals = self
+        let mut fatal_signals = self
             .stop_signals
             .iter()
             .flatten()
             .chain(&ContainerHealthAndSignals::TERMINATION_SIGNALS);
-        stopping_signals.any(|number| self.signals.sent.contains(number))
+        fatal_signals.any(|number| self.signals.sent.contains(number))
     }
 
     /// Returns the health of a backend whose record says `recorded`, or `None` if too little is
@@ -114,19 +122,27 @@ impl ContainerHealthState {
             return Some(Stopping);
         }
 
-        Some(match (self.reported?, recorded) {
-            (Stopped, _) => Stopped,
-            // The container has restarted, and its link has yet to be restored.
-            _ if self.cookie.is_some_and(|cookie| !is_in_netns(cookie)) => Stopped,
-            (reported, _) if self.signals.is_complete => reported,
-            // Keep a recorded `Stopping` although no stop signal was seen: the engine may no longer
-            // have the event for that signal.
-            (_, Stopping) => Stopping,
-            // Stay healthy: when Docker restarts with `live-restore`, it starts the health checks
-            // of running containers over.
-            (Starting, Healthy) => Healthy,
-            (reported, _) => reported,
-        })
+        let reported = self.reported?;
+        // A container that has restarted counts as stopped until its link is restored.
+        if reported == Stopped || self.cookie.is_some_and(|cookie| !is_in_netns(cookie)) {
+            return Some(Stopped);
+        }
+        // With all signals since the container's start known, the engine's report can be trusted.
+        if self.signals.is_complete {
+            return Some(reported);
+        }
+
+        // Keep a recorded `Stopping` although no stop signal was seen: the engine may no longer have
+        // the event for that signal.
+        if recorded == Stopping {
+            return Some(Stopping);
+        }
+        // Stay healthy: when Docker restarts with `live-restore`, it starts the health checks of
+        // running containers over.
+        if reported == Starting && recorded == Healthy {
+            return Some(Healthy);
+        }
+        Some(reported)
     }
 }
 
@@ -137,12 +153,14 @@ mod tests {
         ContainerHealthAndSignals, ContainerHealthEvent, ContainerHealthState, SentSignals,
     };
 
+    const NETNS_COOKIE: u64 = 7;
+
     fn container_status(health: BackendHealth, signals: SentSignals) -> ContainerHealthAndSignals {
         ContainerHealthAndSignals {
             health,
             stop_signals: vec![libc::SIGQUIT],
             signals,
-            cookie: Some(7),
+            cookie: Some(NETNS_COOKIE),
             pid: None,
             is_podman: false,
             description: Default::default(),
@@ -153,11 +171,11 @@ mod tests {
         state: &ContainerHealthState,
         recorded: BackendHealth,
     ) -> Option<BackendHealth> {
-        state.effective_health(recorded, |cookie| cookie == 7)
+        state.effective_health(recorded, |cookie| cookie == NETNS_COOKIE)
     }
 
     #[test]
-    fn events_change_the_health_without_a_question() {
+    fn events_change_the_health_without_an_engine_query() {
         let mut state = ContainerHealthState::default();
         state.mark_started();
         assert_eq!(effective_health(&state, Starting), None);
@@ -209,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn the_record_counts_where_the_engine_has_lost_its_events() {
+    fn recorded_health_wins_if_signal_events_may_be_lost() {
         let lost = SentSignals::default();
         let started = SentSignals::empty_since_start();
         let mut signalled = lost.clone();

@@ -4,7 +4,11 @@
 //! A listing is the description of a container that its attachment record holds. A client is a
 //! container that uses the discovery API, and its view is the set of containers that it sees: those
 //! in its own networks. A host writes listings only once a network has a client, so a new view may
-//! have to wait for them.
+//! have to wait for them; once it no longer waits, it is complete, or settled. A sidecar is a
+//! container that shares the network namespace of a main container.
+//!
+//! `reload_records` and `apply_record_change` feed the index. `try_mark_view_complete` reads a
+//! view.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,23 +44,57 @@ struct ListingEntry {
     is_local_client: bool,
 }
 
+/// Which containers count as visible.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Visibility {
+    ReadyOnly,
+    /// Also a starting or unhealthy container, if it has a health check that reveals its state.
+    /// Without one, a client that lists all containers, as Traefik does, would take it for ready.
+    AlsoUnready,
+}
+
 impl ListingEntry {
-    /// Returns whether container `id` is shown to clients. Unless `ready_only` is set, a starting
-    /// or unhealthy container is shown too, but only if it has a health check that reveals its
-    /// state. Without one, a client that lists all containers, as Traefik does, would take it for
-    /// ready.
-    fn is_container_visible(&self, id: &str, ready_only: bool) -> bool {
+    /// Returns whether container `id`, the main container or a sidecar, is shown to clients.
+    fn is_container_visible(&self, id: &str, visibility: Visibility) -> bool {
         let mut matching = self
             .listing
             .container_and_sidecars()
             .filter(|(description, _)| description.id == id);
         matching.any(|(description, health)| match health {
             BackendHealth::Healthy => self.is_ready && !description.is_too_large,
-            BackendHealth::Starting | BackendHealth::Unhealthy if !ready_only => {
-                self.is_reachable && description.has_check
+            BackendHealth::Starting | BackendHealth::Unhealthy => {
+                visibility == Visibility::AlsoUnready && self.is_reachable && description.has_check
             }
             _ => false,
         })
+    }
+}
+
+/// The container whose entry was added or removed.
+struct TouchedContainer {
+    key: HostContainerKey,
+    is_client: bool,
+}
+
+/// Whether a network has a discovery client.
+#[derive(Debug, Clone, Copy)]
+enum ClientPresence {
+    Present,
+    /// The last client left at this time.
+    LeftAt(Instant),
+}
+
+impl ClientPresence {
+    /// Returns when the network stops counting as having a client, or `None` while it has one.
+    fn grace_end(self) -> Option<Instant> {
+        match self {
+            Self::Present => None,
+            Self::LeftAt(left_at) => Some(left_at + REMOVED_CONTAINER_GRACE),
+        }
+    }
+
+    fn counts_at(self, now: Instant) -> bool {
+        self.grace_end().is_none_or(|end| now < end)
     }
 }
 
@@ -75,9 +113,8 @@ pub struct ContainerDiscoveryIndex {
     sidecars: BTreeMap<HostContainerKey, BTreeSet<String>>,
     /// The hosts that are drained, unreachable or dead, whose containers are hidden.
     excluded_hosts: BTreeSet<String>,
-    /// The networks that have a discovery client, or recently had one. The value is `None` while
-    /// the network has a client, and otherwise the time when its last client left.
-    client_networks: BTreeMap<TenantNetworkKey, Option<Instant>>,
+    /// The networks that have a discovery client, or recently had one.
+    client_networks: BTreeMap<TenantNetworkKey, ClientPresence>,
     /// Whether `client_networks` has changed. This host must then recheck which of its containers
     /// need a discovery entry.
     pub needs_review: bool,
@@ -113,11 +150,9 @@ impl ContainerDiscoveryIndex {
     /// Returns whether an attachment's network has a discovery client. A client that left within
     /// the grace period still counts, because it may be a proxy that is being replaced.
     pub fn network_has_client(&self, record: &AttachmentRecord, now: Instant) -> bool {
-        let entry = attachment_tenant_network_key(record)
-            .and_then(|network| self.client_networks.get(&network));
-        entry.is_some_and(|left_at| {
-            left_at.is_none_or(|left_at| now < left_at + REMOVED_CONTAINER_GRACE)
-        })
+        attachment_tenant_network_key(record)
+            .and_then(|network| self.client_networks.get(&network))
+            .is_some_and(|presence| presence.counts_at(now))
     }
 
     /// Returns the time until the next grace period ends for a network that has lost its last
@@ -125,8 +160,7 @@ impl ContainerDiscoveryIndex {
     pub fn time_until_network_expiry(&self, now: Instant) -> Option<Duration> {
         self.client_networks
             .values()
-            .flatten()
-            .filter_map(|left_at| (*left_at + REMOVED_CONTAINER_GRACE).checked_duration_since(now))
+            .filter_map(|presence| presence.grace_end()?.checked_duration_since(now))
             .min()
     }
 
@@ -154,12 +188,12 @@ impl ContainerDiscoveryIndex {
 
         let removed = self.remove(key);
         let inserted = listed.and_then(|record| self.insert(key, record));
-        let changed = Vec::from_iter(removed.into_iter().chain(inserted));
-        if changed.iter().any(|(_, is_client)| *is_client) {
+        let touched = Vec::from_iter(removed.into_iter().chain(inserted));
+        if touched.iter().any(|container| container.is_client) {
             return self.rebuild_client_views();
         }
-        for (id, _) in &changed {
-            self.refresh_container_in_views(id);
+        for container in &touched {
+            self.refresh_container_in_views(&container.key);
         }
     }
 
@@ -183,31 +217,42 @@ impl ContainerDiscoveryIndex {
         }
 
         self.rebuild_client_views();
+        self.find_awaited_listings(pairs);
+        self.needs_load = false;
+    }
 
-        // For each client whose container list is not complete yet, find the attachments in its
-        // networks that still lack a discovery entry. The client's requests wait for those entries.
-        for (id, view) in self.views.iter_mut().filter(|(_, view)| !view.is_settled) {
+    /// For each view that is not complete yet, finds the attachments in its networks that still lack
+    /// a listing. The client's requests wait for those listings.
+    fn find_awaited_listings<'k, V: AsRef<[u8]>, I: Iterator<Item = (&'k [u8], V)>>(
+        &mut self,
+        pairs: impl Fn() -> I,
+    ) {
+        for (client_id, view) in self.views.iter_mut().filter(|(_, view)| !view.is_settled) {
             let networks = view
                 .networks
                 .keys()
                 .map(|(_, name)| AttachmentFilter::Network(name));
-            let filters = Vec::from_iter(networks.chain([AttachmentFilter::ShortId(id)]));
-            let missing_listing = |(key, value): (&[u8], V)| {
-                let record = filters
-                    .iter()
-                    .find_map(|filter| filter.decode_if_matches(key, value.as_ref()))?;
-                let needs_listing = record.is_discovery_candidate() && !record.is_unfinished();
-                (needs_listing && !self.by_key.contains_key(key))
-                    .then(|| (key.into(), record.owner.host))
-            };
+            let filters = Vec::from_iter(networks.chain([AttachmentFilter::ShortId(client_id)]));
 
-            view.awaited = pairs().filter_map(missing_listing).collect();
+            let mut awaited = BTreeMap::new();
+            for (key, value) in pairs() {
+                let decoded = filters
+                    .iter()
+                    .find_map(|filter| filter.decode_if_matches(key, value.as_ref()));
+                let Some(record) = decoded else { continue };
+                let needs_listing = record.is_discovery_candidate() && !record.is_unfinished();
+                if needs_listing && !self.by_key.contains_key(key) {
+                    awaited.insert(key.to_vec(), record.owner.host);
+                }
+            }
+            view.awaited = awaited;
             view.last_progress = Some(Instant::now());
-            // After an agent restart, do not make the client wait if it already sees other
-            // containers: the previous agent already served this client.
-            view.is_settled = !self.is_loaded && view.has_other_containers(id);
+
+            // A client that is found by the agent's first load and already sees other containers was
+            // served by the previous agent, so it does not have to wait.
+            let is_first_load = !self.is_loaded;
+            view.is_settled = is_first_load && view.has_other_containers(client_id);
         }
-        self.needs_load = false;
     }
 
     pub fn set_excluded_hosts(&mut self, hosts: BTreeSet<String>) {
@@ -238,8 +283,11 @@ impl ContainerDiscoveryIndex {
             .last_progress
             .is_none_or(|last| last + MISSING_LISTING_TIMEOUT <= now);
         // Give up waiting after the timeout, but only if the client would see more than itself.
-        let must_wait = !(view.is_settled || (is_stalled && view.has_other_containers(short_id)));
-        if must_wait && let Some(host) = awaited_host {
+        let gives_up_waiting = is_stalled && view.has_other_containers(short_id);
+        if !view.is_settled
+            && !gives_up_waiting
+            && let Some(host) = awaited_host
+        {
             return Err(format!(
                 "host `{}` has not described its containers; it needs a running agent of this \
                  release, the store, and for Podman also podman.socket",
@@ -251,25 +299,22 @@ impl ContainerDiscoveryIndex {
         Ok(view)
     }
 
-    /// Removes the entry at `key`. Returns its container, and whether that container is a discovery
-    /// client.
-    fn remove(&mut self, key: &[u8]) -> Option<(HostContainerKey, bool)> {
-        let id = self.by_key.remove(key)?;
-        let entries = self.containers.get_mut(&id)?;
+    /// Removes the entry at the store key `key`, if there is one.
+    fn remove(&mut self, key: &[u8]) -> Option<TouchedContainer> {
+        let container_key = self.by_key.remove(key)?;
+        let entries = self.containers.get_mut(&container_key)?;
         let entry = entries.remove(key)?;
         if entries.is_empty() {
-            self.containers.remove(&id);
+            self.containers.remove(&container_key);
         }
-        Some((id, entry.listing.uses_discovery))
+        Some(TouchedContainer {
+            key: container_key,
+            is_client: entry.listing.uses_discovery,
+        })
     }
 
-    /// Adds `record` to the index, if it has an entry for the discovery API. Returns its container,
-    /// and whether that container is a discovery client.
-    fn insert(
-        &mut self,
-        key: &[u8],
-        record: &AttachmentRecord,
-    ) -> Option<(HostContainerKey, bool)> {
+    /// Adds `record` to the index, if it has a listing and a network.
+    fn insert(&mut self, key: &[u8], record: &AttachmentRecord) -> Option<TouchedContainer> {
         let listing = record.listing.clone()?;
         let network = attachment_tenant_network_key(record)?;
         let network_name = record.network.as_ref()?.as_str();
@@ -294,7 +339,7 @@ impl ContainerDiscoveryIndex {
             self.in_fabric || record.router_port.is_none()
         };
 
-        let id = (record.owner.host.clone(), listing.container.id.clone());
+        let container_key = (record.owner.host.clone(), listing.container.id.clone());
         let is_client = listing.uses_discovery;
         let entry = ListingEntry {
             is_ready: is_reachable && record.is_discoverable() && !link.addresses.is_empty(),
@@ -304,10 +349,13 @@ impl ContainerDiscoveryIndex {
             listing,
         };
 
-        self.by_key.insert(key.to_vec(), id.clone());
-        let entries = self.containers.entry(id.clone()).or_default();
+        self.by_key.insert(key.to_vec(), container_key.clone());
+        let entries = self.containers.entry(container_key.clone()).or_default();
         entries.insert(key.to_vec(), entry);
-        Some((id, is_client))
+        Some(TouchedContainer {
+            key: container_key,
+            is_client,
+        })
     }
 
     /// Recomputes which networks have a client, and builds the view of each client on this host.
@@ -345,18 +393,20 @@ impl ContainerDiscoveryIndex {
     /// last client starts its grace period.
     fn update_client_networks(&mut self, current: BTreeSet<TenantNetworkKey>) {
         let now = Instant::now();
-        for (network, left_at) in &mut self.client_networks {
-            if left_at.is_none() && !current.contains(network) {
-                *left_at = Some(now);
+        for (network, presence) in &mut self.client_networks {
+            if matches!(presence, ClientPresence::Present) && !current.contains(network) {
+                *presence = ClientPresence::LeftAt(now);
                 self.needs_review = true;
             }
         }
-        self.client_networks.retain(|_, left_at| {
-            left_at.is_none_or(|left_at| now < left_at + REMOVED_CONTAINER_GRACE)
-        });
+        self.client_networks
+            .retain(|_, presence| presence.counts_at(now));
 
         for network in current {
-            let is_new = self.client_networks.insert(network, None).is_none();
+            let is_new = self
+                .client_networks
+                .insert(network, ClientPresence::Present)
+                .is_none();
             if is_new {
                 self.needs_review = true;
             }
@@ -383,45 +433,84 @@ impl ContainerDiscoveryIndex {
     }
 
     /// Updates one container and its sidecars in all views.
-    fn refresh_container_in_views(&mut self, id: &HostContainerKey) {
-        let container_entries = self.containers.get(id);
-        let entries = || container_entries.into_iter().flat_map(BTreeMap::values);
-        // Refresh the previous sidecars too, so that removed ones disappear.
-        let sidecars = entries().flat_map(|entry| &entry.listing.sidecars);
-        let current_sidecars =
-            BTreeSet::from_iter(sidecars.map(|(description, _)| description.id.clone()));
-        let sidecars = &self.sidecars.remove(id).unwrap_or_default() | &current_sidecars;
-        if !current_sidecars.is_empty() {
-            self.sidecars.insert(id.clone(), current_sidecars);
-        }
+    fn refresh_container_in_views(&mut self, key: &HostContainerKey) {
+        let sidecar_ids = self.update_sidecars(key);
+        let entries = Vec::from_iter(
+            self.containers
+                .get(key)
+                .into_iter()
+                .flat_map(BTreeMap::values),
+        );
 
-        let (host, main_id) = id;
+        let (host, main_id) = key;
         for (client_id, view) in &mut self.views {
             // Always show a client to itself. A proxy on a drained host still serves requests, and
             // its own labels often define settings that the routes to other hosts need.
             let is_itself = *host == self.host && main_id.starts_with(client_id);
             let is_excluded = self.excluded_hosts.contains(host) && !is_itself;
-            for container_id in sidecars.iter().chain([main_id]) {
-                let visible_entries = |ready_only| {
-                    entries().filter(move |entry| {
-                        entry.is_container_visible(container_id, ready_only) && !is_excluded
-                    })
+            for container_id in sidecar_ids.iter().chain([main_id]) {
+                let visible = if is_excluded {
+                    None
+                } else {
+                    build_ready_or_unready_container(view, container_id, &entries)
                 };
-                let visible = build_visible_container(view, container_id, visible_entries(true))
-                    .or_else(|| {
-                        build_visible_container(view, container_id, visible_entries(false))
-                    });
                 view.update_container(&(host.clone(), container_id.clone()), visible);
             }
         }
     }
+
+    /// Stores the IDs of a container's current sidecars. Returns these together with the previous
+    /// ones, which must be refreshed too, so that removed sidecars disappear.
+    fn update_sidecars(&mut self, key: &HostContainerKey) -> BTreeSet<String> {
+        let mut current = BTreeSet::new();
+        for entry in self
+            .containers
+            .get(key)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+        {
+            current.extend(
+                entry
+                    .listing
+                    .sidecars
+                    .iter()
+                    .map(|(description, _)| description.id.clone()),
+            );
+        }
+
+        let mut previous_and_current = self.sidecars.remove(key).unwrap_or_default();
+        previous_and_current.extend(current.iter().cloned());
+        if !current.is_empty() {
+            self.sidecars.insert(key.clone(), current);
+        }
+        previous_and_current
+    }
 }
 
-/// Builds the container whose ID starts with `id`, as the client of `view` sees it. Uses only the
+/// Builds container `id` from the `entries` in which it is ready. If the client shares no network
+/// with those, also uses the entries in which it is not ready.
+fn build_ready_or_unready_container(
+    view: &DiscoveryClientView,
+    id: &str,
+    entries: &[&ListingEntry],
+) -> Option<DiscoveredContainer> {
+    for visibility in [Visibility::ReadyOnly, Visibility::AlsoUnready] {
+        let visible = entries
+            .iter()
+            .copied()
+            .filter(|entry| entry.is_container_visible(id, visibility));
+        if let Some(container) = build_visible_container(view, id, visible) {
+            return Some(container);
+        }
+    }
+    None
+}
+
+/// Builds the container whose ID starts with `id_prefix`, as the client of `view` sees it. Uses only the
 /// `entries` that are in the client's networks.
 fn build_visible_container<'e>(
     view: &DiscoveryClientView,
-    id: &str,
+    id_prefix: &str,
     entries: impl Iterator<Item = &'e ListingEntry>,
 ) -> Option<DiscoveredContainer> {
     let mut container = None;
@@ -431,7 +520,7 @@ fn build_visible_container<'e>(
         };
         let (description, health) = listing
             .container_and_sidecars()
-            .find(|(description, _)| description.id.starts_with(id))?;
+            .find(|(description, _)| description.id.starts_with(id_prefix))?;
         let container = container.get_or_insert_with(|| DiscoveredContainer {
             description: Arc::clone(description),
             health,

@@ -20,17 +20,22 @@ use netpipe_sys::watch;
 /// How long a port stays open in a starting container whose process is not known yet.
 const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The open ports, keyed by network namespace cookie. Each value is a channel for the pidfd of the
-/// process whose exit closes the port.
+/// The start of a listening socket's name in systemd's file descriptor store. The whole name is
+/// `asker.<CLIENT>.<COOKIE>`, with the client's ID and the cookie of its network namespace.
+const STORED_LISTENER_PREFIX: &str = "asker.";
+
 #[derive(Default)]
-pub struct DiscoveryListeners(Mutex<BTreeMap<u64, Sender<OwnedFd>>>);
+pub struct DiscoveryListeners {
+    /// The open ports, keyed by network namespace cookie. Each value is a channel for the pidfd of
+    /// the process whose exit closes the port.
+    open_ports: Mutex<BTreeMap<u64, Sender<OwnedFd>>>,
+}
 
 impl DiscoveryListeners {
     /// Resumes serving the ports that the previous agent left in systemd's file descriptor store.
     pub fn serve_inherited_sockets(&self, discovery: &Arc<DiscoveryServer>) {
-        let mut open_ports = lock_ignoring_poison(&self.0);
-        for name in fd_store::list_unclaimed_names("asker.") {
-            // The name has the form `asker.<CLIENT>.<COOKIE>`.
+        let mut open_ports = lock_ignoring_poison(&self.open_ports);
+        for name in fd_store::list_unclaimed_names(STORED_LISTENER_PREFIX) {
             let Some(client_id) = name.split('.').nth(1) else {
                 continue;
             };
@@ -71,21 +76,10 @@ impl DiscoveryListeners {
             return Ok(());
         }
 
-        let mut open_ports = lock_ignoring_poison(&self.0);
+        let mut open_ports = lock_ignoring_poison(&self.open_ports);
         open_ports.retain(|_, sender| !sender.is_closed());
         if let Entry::Vacant(vacant) = open_ports.entry(actual_cookie) {
-            let context = || format!("cannot listen at {DISCOVERY_API_ADDR} in the container");
-            let listener = netns.run_inside(|| std::net::TcpListener::bind(DISCOVERY_API_ADDR))?;
-            let listener = listener.or_fail_with(context)?;
-            let stored_fd = fd_store::store_fd_for_next_process(
-                &format!("asker.{}.{actual_cookie:x}", handler.client_id),
-                listener.as_fd(),
-            );
-            vacant.insert(spawn_api_thread_for_container(
-                listener.into(),
-                stored_fd,
-                handler,
-            )?);
+            vacant.insert(open_port(&netns, actual_cookie, handler)?);
         }
         if let Some(pidfd) = pidfd {
             let _ = open_ports[&actual_cookie].try_send(pidfd);
@@ -94,10 +88,25 @@ impl DiscoveryListeners {
     }
 }
 
-/// Serves the API on `port` in a new thread, until the container exits. Returns the channel through
-/// which the thread receives the pidfd of the container's process.
+/// Binds the API's port in `netns`, and serves it. Returns the channel for the container's pidfd.
+fn open_port(
+    netns: &Netns,
+    cookie: u64,
+    handler: DiscoveryClientHandler,
+) -> Result<Sender<OwnedFd>> {
+    let context = || format!("cannot listen at {DISCOVERY_API_ADDR} in the container");
+    let bind_result = netns.run_inside(|| std::net::TcpListener::bind(DISCOVERY_API_ADDR))?;
+    let listener = bind_result.or_fail_with(context)?;
+
+    let name = format!("{STORED_LISTENER_PREFIX}{}.{cookie:x}", handler.client_id);
+    let stored_fd = fd_store::store_fd_for_next_process(&name, listener.as_fd());
+    spawn_api_thread_for_container(listener.into(), stored_fd, handler)
+}
+
+/// Serves the API on `socket` in a new thread, until the container exits. Returns the channel
+/// through which the thread receives the pidfd of the container's process.
 fn spawn_api_thread_for_container(
-    port: OwnedFd,
+    socket: OwnedFd,
     stored_fd: StoredFdGuard,
     handler: DiscoveryClientHandler,
 ) -> Result<Sender<OwnedFd>> {
@@ -105,16 +114,7 @@ fn spawn_api_thread_for_container(
     let (sender, mut pidfds) = channel(1);
     let serve = async move || {
         let _stored_fd = stored_fd;
-        let name = format!("end.{:x}", netns::socket_netns_cookie(&port));
-        let port = std::net::TcpListener::from(port);
-        port.set_nonblocking(true).ok()?;
-        tokio::select! {
-            // Poll `serve` first, so that it takes over the previous agent's connections, which
-            // then close with the port.
-            biased;
-            () = handler.serve(TcpListener::from_std(port).ok()?) => None,
-            ended = wait_for_container_exit(&name, &mut pidfds) => ended,
-        }
+        serve_until_container_exits(socket, handler, &mut pidfds).await;
     };
 
     let thread = std::thread::Builder::new().name("discovery".into());
@@ -123,22 +123,46 @@ fn spawn_api_thread_for_container(
     Ok(sender)
 }
 
+async fn serve_until_container_exits(
+    socket: OwnedFd,
+    handler: DiscoveryClientHandler,
+    pidfds: &mut Receiver<OwnedFd>,
+) {
+    let stored_pidfd_name = format!("end.{:x}", netns::socket_netns_cookie(&socket));
+    let listener = std::net::TcpListener::from(socket);
+    if listener.set_nonblocking(true).is_err() {
+        return;
+    }
+    let Ok(listener) = TcpListener::from_std(listener) else {
+        return;
+    };
+
+    tokio::select! {
+        // Poll `serve` first, so that it takes over the previous agent's connections, which then
+        // close with the port.
+        biased;
+        () = handler.serve(listener) => {}
+        () = wait_for_container_exit(&stored_pidfd_name, pidfds) => {}
+    }
+}
+
 /// Waits until the container's process exits. Its pidfd is the first one received from `pidfds`;
-/// returns `None` if none arrives in time. The pidfd is stored under `name`, so that the next agent
+/// returns early if none arrives in time. The pidfd is stored under `name`, so that the next agent
 /// finds the process without an engine.
-async fn wait_for_container_exit(name: &str, pidfds: &mut Receiver<OwnedFd>) -> Option<()> {
+async fn wait_for_container_exit(name: &str, pidfds: &mut Receiver<OwnedFd>) {
     let (pidfd, _stored_fd) = match fd_store::claim_inherited_fd(name) {
         Some(inherited) => inherited,
         None => {
-            let pidfd = tokio::time::timeout(CONTAINER_START_TIMEOUT, pidfds.recv())
-                .await
-                .ok()??;
+            let received = tokio::time::timeout(CONTAINER_START_TIMEOUT, pidfds.recv()).await;
+            let Ok(Some(pidfd)) = received else { return };
             let stored_fd = fd_store::store_fd_for_next_process(name, pidfd.as_fd());
             (pidfd, stored_fd)
         }
     };
 
     // A pidfd becomes readable when its process exits.
-    let pidfd = watch::register_async_fd(pidfd).ok()?;
-    pidfd.readable().await.ok().map(drop)
+    let Ok(pidfd) = watch::register_async_fd(pidfd) else {
+        return;
+    };
+    let _ = pidfd.readable().await;
 }

@@ -5,6 +5,12 @@
 //! The [health](crate::container_health) tracker writes this host's listings into the records. This
 //! module reads the listings of all hosts into the [`ContainerDiscoveryIndex`], from which [`api`]
 //! answers requests. See docs/design/discovery.md for the rationale.
+//!
+//! The index normally follows the cache of the store. During an outage, this host's records come
+//! from the local copy instead (`uses_local_copy`). After the store was wiped or restored, the
+//! index keeps records that the store lacks (`is_ahead_of_store`). A fabric is a group of hosts
+//! that share the store and probe each other; its mesh is saved on disk. A drained host gets no new
+//! connections.
 
 mod api;
 mod index;
@@ -130,6 +136,18 @@ impl DiscoveryState {
         self.index.set_excluded_hosts(excluded);
     }
 
+    /// Marks `host` as drained or not. A mark that the store may only have lost is kept.
+    fn apply_drain_change(&mut self, host: &str, is_drained: bool, contents: &CacheContents) {
+        if is_drained {
+            self.drained.insert(host.to_owned());
+        } else if self.store_may_lack_host(host, contents) {
+            self.is_ahead_of_store = true;
+        } else {
+            self.drained.remove(host);
+        }
+        self.update_excluded_hosts();
+    }
+
     fn apply_attachment_change(
         &mut self,
         key: &[u8],
@@ -181,19 +199,7 @@ impl DiscoveryServer {
             request_review: OnceLock::new(),
         });
 
-        // Load from the local copy first: a store that was wiped or restored meanwhile lacks
-        // containers that are still running.
-        if ctx.fabric_overlay().is_some()
-            && !mesh::read_cached_attachments_if_discovery_used(&ctx.state_dir).is_empty()
-        {
-            let copy = ctx.records.open_local_copy();
-            let own_records = copy.and_then(|copy| {
-                copy.get_prefix(&keys::one_host_attachments_prefix(&ctx.host))
-                    .ok()
-            });
-            discovery.load_from_local_copy(&ctx.host, &own_records.unwrap_or_default());
-            lock_ignoring_poison(&discovery.state).uses_local_copy = false;
-        }
+        discovery.preload_from_disk(ctx);
 
         let weak = Arc::downgrade(&discovery);
         cache.subscribe(move |event, contents| {
@@ -205,6 +211,25 @@ impl DiscoveryServer {
         });
         discovery.listeners.serve_inherited_sockets(&discovery);
         Ok(discovery)
+    }
+
+    /// Loads the index from disk, if this fabric host served discovery before. A store that was
+    /// wiped or restored meanwhile lacks containers that are still running.
+    fn preload_from_disk(&self, ctx: &Context) {
+        if ctx.fabric_overlay().is_none()
+            || mesh::read_cached_attachments_if_discovery_used(&ctx.state_dir).is_empty()
+        {
+            return;
+        }
+
+        let copy = ctx.records.open_local_copy();
+        let own_records = copy.and_then(|copy| {
+            copy.get_prefix(&keys::one_host_attachments_prefix(&ctx.host))
+                .ok()
+        });
+        self.load_from_local_copy(&ctx.host, &own_records.unwrap_or_default());
+        // This is no outage, so the store's records may replace those of the copy.
+        lock_ignoring_poison(&self.state).uses_local_copy = false;
     }
 
     /// Applies `change` to the state, and wakes the waiting requests. Also has the health tracker
@@ -227,6 +252,7 @@ impl DiscoveryServer {
     ) {
         let (key, change) = match event {
             RecordCacheEvent::Changed(key, change) => (key, change),
+            // The cache has read the whole store again.
             RecordCacheEvent::Listed => return state.reload_from_store(contents),
             RecordCacheEvent::Lost | RecordCacheEvent::Resumed => return,
         };
@@ -245,15 +271,9 @@ impl DiscoveryServer {
                 state.apply_attachment_change(key, &record.now, contents);
             }
             RecordChange::Drain(host, drain) => {
-                if drain.now.exists() {
-                    state.drained.insert(host.clone());
-                } else if state.store_may_lack_host(host, contents) {
-                    state.is_ahead_of_store = true;
-                } else {
-                    state.drained.remove(host);
-                }
-                state.update_excluded_hosts();
+                state.apply_drain_change(host, drain.now.exists(), contents);
             }
+            // A host that reappears in the store may have written its records back.
             RecordChange::Agent(..) | RecordChange::Fabric if state.is_ahead_of_store => {
                 state.reload_from_store(contents);
             }
@@ -282,22 +302,8 @@ impl DiscoveryServer {
         let needs_refresh = (is_store_unavailable && self.is_used())
             || lock_ignoring_poison(&self.state).uses_local_copy;
         if needs_refresh {
-            // Opening a context also replays the outage's changes to a store that is reachable
-            // again.
-            let ctx = open_context()?;
-            let own_records = ctx
-                .records
-                .kv()?
-                .get_prefix(&keys::one_host_attachments_prefix(&ctx.host))?;
-            if ctx.records.is_offline() || !self.cache.is_current() {
-                self.load_from_local_copy(&ctx.host, &own_records);
-            } else {
-                self.cache.wait_until_current()?;
-                lock_ignoring_poison(&self.state).uses_local_copy = false;
-                self.cache.read_contents(|contents| {
-                    self.update_state_and_notify(|state| state.reload_from_store(contents));
-                });
-            }
+            // Opening a context also replays the outage's changes to a store that is reachable again.
+            self.reload_from_copy_or_store(&open_context()?)?;
         }
 
         self.update_state_and_notify(DiscoveryState::update_excluded_hosts);
@@ -308,16 +314,34 @@ impl DiscoveryServer {
         Ok(state.liveness.time_until_next_grace_expiry(Instant::now()))
     }
 
+    /// Reads this host's records from the local copy while the outage lasts, and returns to the
+    /// store once it is over.
+    fn reload_from_copy_or_store(&self, ctx: &Context) -> Result<()> {
+        let own_prefix = keys::one_host_attachments_prefix(&ctx.host);
+        let own_records = ctx.records.kv()?.get_prefix(&own_prefix)?;
+        if ctx.records.is_offline() || !self.cache.is_current() {
+            self.load_from_local_copy(&ctx.host, &own_records);
+            return Ok(());
+        }
+
+        self.cache.wait_until_current()?;
+        lock_ignoring_poison(&self.state).uses_local_copy = false;
+        self.cache.read_contents(|contents| {
+            self.update_state_and_notify(|state| state.reload_from_store(contents));
+        });
+        Ok(())
+    }
+
     /// Loads this host's records into the index from `own_records`. If the index was never loaded,
     /// also loads the other hosts' records from disk, if they were saved there.
     fn load_from_local_copy(&self, host: &str, own_records: &[KeyValue]) {
         let is_loaded = lock_ignoring_poison(&self.state).index.is_loaded;
-        let saved = if is_loaded {
+        let saved_mesh = if is_loaded {
             None
         } else {
             mesh::read_saved_mesh(&self.state_dir)
         };
-        let remote_records = if saved.is_some() {
+        let remote_records = if saved_mesh.is_some() {
             mesh::read_cached_remote_attachments(&self.state_dir)
         } else {
             Default::default()
@@ -331,14 +355,14 @@ impl DiscoveryServer {
         let records = remote_pairs.chain(own_pairs);
 
         self.update_state_and_notify(|state| {
+            // Check again, because the store may have been loaded while the lock was released.
             let has_other_hosts_records = state.index.is_loaded;
-            state.index.reload_records(
-                || records.clone(),
-                |record_host| has_other_hosts_records && record_host != host,
-            );
+            let keeps_host = |record_host: &str| has_other_hosts_records && record_host != host;
+            state.index.reload_records(|| records.clone(), keeps_host);
             state.uses_local_copy = true;
-            if !has_other_hosts_records && let Some(saved) = saved {
-                state.drained = saved.services.drained;
+
+            if !has_other_hosts_records && let Some(saved_mesh) = saved_mesh {
+                state.drained = saved_mesh.services.drained;
                 state.index.is_loaded = true;
             }
         });
@@ -420,7 +444,13 @@ impl DiscoveryServer {
                 discovery.add_client(&container.id);
                 // Ignore a failure: the health tracker opens the port again once the container
                 // runs, and reports errors.
-                let _ = discovery.listen_in_client_netns(&container.id, path, container.pid, None);
+                let expected_cookie = None;
+                let _ = discovery.listen_in_client_netns(
+                    &container.id,
+                    path,
+                    container.pid,
+                    expected_cookie,
+                );
             }));
     }
 
@@ -445,7 +475,8 @@ impl DiscoveryServer {
             let path = recorded_path
                 .or_else(|| other_netns::find_path_by_cookie(cookie, std::time::Instant::now()));
             if let Some(path) = path {
-                let _ = discovery.listen_in_client_netns(&id, &path, None, Some(cookie));
+                let process = None;
+                let _ = discovery.listen_in_client_netns(&id, &path, process, Some(cookie));
             }
         });
     }

@@ -51,6 +51,21 @@ pub struct DiscoveredContainer {
     pub links: BTreeMap<String, Arc<DiscoveredLink>>,
 }
 
+impl DiscoveredContainer {
+    /// Hides the addresses of a container that is not ready. Some proxies list all containers and
+    /// ignore their health, but skip a container without an address.
+    fn hide_addresses(&mut self) {
+        for link in self.links.values_mut() {
+            Arc::make_mut(link).addresses.clear();
+        }
+    }
+
+    /// Returns the container's own ID, or for a sidecar the ID of its main container.
+    fn main_id(&self) -> &str {
+        self.main.as_ref().unwrap_or(&self.description.id)
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ContainerChangeKind {
     /// The container has become healthy, and so appears in the list.
@@ -87,6 +102,13 @@ pub struct ContainerChange {
     pub container: Arc<DiscoveredContainer>,
 }
 
+/// When a client listed its containers, and the next change's sequence number at that time.
+#[derive(Debug, Clone, Copy)]
+struct ListCursor {
+    time: Instant,
+    next_change: usize,
+}
+
 #[derive(Debug, Default)]
 pub struct DiscoveryClientView {
     /// The client's own links, keyed by network.
@@ -110,9 +132,8 @@ pub struct DiscoveryClientView {
     history: VecDeque<ContainerChange>,
     /// The sequence number of the first change in `history`.
     history_start: usize,
-    /// When the client last listed its containers, and the next change's sequence number at that
-    /// time.
-    last_list: Option<(Instant, usize)>,
+    /// The client's latest list of its containers.
+    last_list: Option<ListCursor>,
 }
 
 impl DiscoveryClientView {
@@ -123,21 +144,16 @@ impl DiscoveryClientView {
         id: &HostContainerKey,
         mut current: Option<DiscoveredContainer>,
     ) {
-        use BackendHealth::Healthy;
-        // Hide an unready container's addresses. Some proxies list all containers and ignore their
-        // health, but skip a container without an address.
         if let Some(container) = &mut current
-            && container.health != Healthy
+            && container.health != BackendHealth::Healthy
         {
-            for link in container.links.values_mut() {
-                Arc::make_mut(link).addresses.clear();
-            }
+            container.hide_addresses();
         }
+        let current = current.map(Arc::new);
 
         let previous = self.listed.remove(id).or_else(|| self.unready.remove(id));
-        let current = current.map(Arc::new);
         if let Some(container) = &current {
-            let containers = if container.health == Healthy {
+            let containers = if container.health == BackendHealth::Healthy {
                 &mut self.listed
             } else {
                 &mut self.unready
@@ -147,9 +163,17 @@ impl DiscoveryClientView {
 
         // Record no history until the view is complete: the containers of the client's first list
         // are not changes.
-        if !self.is_settled || previous == current {
-            return;
+        if self.is_settled && previous != current {
+            self.record_change(previous, current);
         }
+    }
+
+    /// Adds the change from `previous` to `current` to the history, if clients are told about it.
+    fn record_change(
+        &mut self,
+        previous: Option<Arc<DiscoveredContainer>>,
+        current: Option<Arc<DiscoveredContainer>>,
+    ) {
         let old_health = previous.as_ref().map(|container| container.health);
         let new_health = current.as_ref().map(|container| container.health);
         if let Some(kind) = ContainerChangeKind::between(old_health, new_health)
@@ -175,13 +199,9 @@ impl DiscoveryClientView {
     /// Returns whether the view lists any container besides the client `client_id` and its
     /// sidecars.
     pub fn has_other_containers(&self, client_id: &str) -> bool {
-        self.listed.values().any(|container| {
-            !container
-                .main
-                .as_ref()
-                .unwrap_or(&container.description.id)
-                .starts_with(client_id)
-        })
+        self.listed
+            .values()
+            .any(|container| !container.main_id().starts_with(client_id))
     }
 
     pub fn all_containers(&self) -> impl Iterator<Item = &Arc<DiscoveredContainer>> + Clone {
@@ -191,7 +211,10 @@ impl DiscoveryClientView {
     /// Returns the healthy containers, or with `with_unready` all containers, newest first.
     /// Remembers the position in the history for a following subscription.
     pub fn list_and_save_cursor(&mut self, with_unready: bool) -> Vec<Arc<DiscoveredContainer>> {
-        self.last_list = Some((Instant::now(), self.history_start + self.history.len()));
+        self.last_list = Some(ListCursor {
+            time: Instant::now(),
+            next_change: self.next_change_number(),
+        });
 
         let mut containers = Vec::from_iter(self.all_containers().cloned());
         containers.retain(|container| with_unready || container.health == BackendHealth::Healthy);
@@ -203,14 +226,18 @@ impl DiscoveryClientView {
     /// at or after `since`. Without `since`, that is the first change after a recent list, or else
     /// the next change.
     pub fn subscription_start_index(&self, since: Option<Duration>) -> usize {
-        let earlier = self
-            .history
-            .iter()
-            .take_while(|change| since.is_none_or(|since| change.time < since));
-        match self.last_list {
-            Some((at, next)) if since.is_none() && at.elapsed() < REPLAY_WINDOW_AFTER_LIST => next,
-            _ => self.history_start + earlier.count(),
+        if let Some(since) = since {
+            let earlier = self.history.iter().take_while(|change| change.time < since);
+            return self.history_start + earlier.count();
         }
+        match self.last_list {
+            Some(list) if list.time.elapsed() < REPLAY_WINDOW_AFTER_LIST => list.next_change,
+            _ => self.next_change_number(),
+        }
+    }
+
+    fn next_change_number(&self) -> usize {
+        self.history_start + self.history.len()
     }
 
     /// Returns the change with sequence number `number`. The inner `None` means that it has not

@@ -1,4 +1,5 @@
-//! Derives attach and detach events from record changes, including those made by other processes.
+//! Derives attach and detach events from changes of attachment records, including those made by
+//! other processes. A command marks a record as unfinished while it works on the link.
 
 use std::collections::HashMap;
 
@@ -9,13 +10,32 @@ use netpipe_spec::Mac;
 
 #[derive(Default)]
 pub struct AttachEventTracker {
-    /// For each record that a command is changing, keyed by store key: the boot ID and namespace
-    /// cookie that its link had before the change.
-    connected: HashMap<Vec<u8>, (String, u64)>,
-    /// The store key and MAC of the record that the previous change created, if that record was
-    /// active. Used to recognise a rename, which creates the new record and then deletes a record
-    /// with the same MAC under another key.
-    last_created: Option<(Vec<u8>, Mac)>,
+    /// For each record that a command is changing, keyed by store key: where its link was before.
+    locations_before_change: HashMap<Vec<u8>, LinkLocation>,
+    /// The record that the previous change created, if it was active. Used to recognise a rename,
+    /// which creates the new record and then deletes a record with the same MAC under another key.
+    last_created: Option<CreatedRecord>,
+}
+
+/// The network namespace that a link is in.
+#[derive(PartialEq, Eq)]
+struct LinkLocation {
+    boot_id: String,
+    netns_cookie: u64,
+}
+
+impl LinkLocation {
+    fn of(record: &AttachmentRecord) -> Self {
+        Self {
+            boot_id: record.boot_id.clone(),
+            netns_cookie: record.netns_cookie,
+        }
+    }
+}
+
+struct CreatedRecord {
+    key: Vec<u8>,
+    mac: Mac,
 }
 
 impl AttachEventTracker {
@@ -26,57 +46,51 @@ impl AttachEventTracker {
         key: &[u8],
         record: &RecordBeforeAndAfter<'_, AttachmentRecord>,
     ) -> Option<AgentEvent> {
-        let location = |record: &AttachmentRecord| (record.boot_id.clone(), record.netns_cookie);
         let [before, now] = record.before_and_after();
-        let active = before.filter(|record| !record.is_unfinished());
-        let previous_location = self.connected.remove(key).or(active.map(location));
-
-        let renamed_mac = self.track_creation(key, before, now);
-
-        let (kind, record) = match (before?, now) {
-            (_, Some(now)) if now.is_unfinished() => {
-                // Remember the link's boot and namespace, until the command has finished.
-                if let Some(location) = previous_location {
-                    self.connected.insert(key.to_vec(), location);
-                }
-                return None;
-            }
-            (_, Some(now))
-                if previous_location != Some(location(now)) && !now.is_docker_endpoint() =>
+        let previously_created = self.last_created.take();
+        let remembered_location = self.locations_before_change.remove(key);
+        let Some(before) = before else {
+            // A creation causes no event.
+            if let Some(created) = now
+                && !created.is_unfinished()
             {
-                (AgentEventKind::Attached, now)
+                self.last_created = Some(CreatedRecord {
+                    key: key.to_vec(),
+                    mac: created.mac,
+                });
             }
-            (before, None) if previous_location.is_some() && renamed_mac != Some(before.mac) => {
-                (AgentEventKind::Detached, before)
-            }
-            _ => return None,
+            return None;
         };
 
-        let network = record.network.as_ref().map(ToString::to_string);
-        let detail = network.unwrap_or_else(|| record.link.to_string());
-        Some(AgentEvent::for_attachment(kind, &record.owner, &detail))
-    }
+        // This is `None` if the link has never been connected.
+        let active_location = (!before.is_unfinished()).then(|| LinkLocation::of(before));
+        let previous_location = remembered_location.or(active_location);
 
-    /// Remembers whether this change creates an active record. Returns the MAC of the record that
-    /// the previous change created under another key; deleting a record with that MAC completes a
-    /// rename.
-    fn track_creation(
-        &mut self,
-        key: &[u8],
-        before: Option<&AttachmentRecord>,
-        now: Option<&AttachmentRecord>,
-    ) -> Option<Mac> {
-        let previous = self.last_created.take();
-        if before.is_none()
-            && let Some(created) = now
-            && !created.is_unfinished()
-        {
-            self.last_created = Some((key.to_vec(), created.mac));
+        let Some(now) = now else {
+            let completes_rename = previously_created
+                .is_some_and(|created| created.key != key && created.mac == before.mac);
+            let is_detached = previous_location.is_some() && !completes_rename;
+            return is_detached.then(|| build_event(AgentEventKind::Detached, before));
+        };
+
+        if now.is_unfinished() {
+            // Remember the link's location until the command has finished.
+            if let Some(location) = previous_location {
+                self.locations_before_change.insert(key.to_vec(), location);
+            }
+            return None;
         }
 
-        let (previous_key, mac) = previous?;
-        (previous_key != key).then_some(mac)
+        let is_in_new_location = previous_location != Some(LinkLocation::of(now));
+        (is_in_new_location && !now.is_docker_endpoint())
+            .then(|| build_event(AgentEventKind::Attached, now))
     }
+}
+
+fn build_event(kind: AgentEventKind, record: &AttachmentRecord) -> AgentEvent {
+    let network = record.network.as_ref().map(ToString::to_string);
+    let detail = network.unwrap_or_else(|| record.link.to_string());
+    AgentEvent::for_attachment(kind, &record.owner, &detail)
 }
 
 #[cfg(test)]
@@ -90,7 +104,7 @@ mod tests {
     }
 
     /// Returns the events for a record that goes through `states`, each given with its namespace
-    /// cookie.
+    /// cookie. A state is `none` (no record), `pending`, `active` or `detaching`.
     fn feed_states_to_tracker(
         tracker: &mut AttachEventTracker,
         target: &str,
@@ -119,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_link_that_comes_or_goes_is_told() {
+    fn only_attaching_and_detaching_cause_events() {
         let none = ("none", 0);
         let pending = ("pending", 1);
         let active = ("active", 1);
@@ -138,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn the_removal_of_a_recovered_record_is_no_rename() {
+    fn deletion_is_a_rename_only_right_after_a_creation_under_another_key() {
         let none = ("none", 0);
         let active = ("active", 1);
         assert_eq!(events_for_states(&[none, active, none]), "detached");

@@ -1,4 +1,5 @@
-//! Turns the events of Docker and Podman into work keys.
+//! Turns the events of Docker and Podman into work keys, the entries of the agent's queue that each
+//! name something to check. Start at `queue_work_for_event`.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -14,7 +15,7 @@ use netpipe_containers::{engine_socket, engine_status};
 use netpipe_context::agent::{self, AgentEventKind};
 use netpipe_plugins::docker::{API_UNREACHABLE_WARNING, DockerDriver};
 use netpipe_reconcile::WatchKey;
-use netpipe_spec::Target;
+use netpipe_spec::{ComposeName, Target};
 
 /// The delay before listing an engine's services, because containers often start several at a time.
 pub const SERVICE_LIST_DELAY: Duration = Duration::from_millis(300);
@@ -46,6 +47,7 @@ pub fn spawn_watcher(
                 });
             }
             queue_work_for_event(&socket, event, &docker, &inbox);
+            // Keep watching.
             true
         };
 
@@ -63,22 +65,36 @@ pub fn spawn_watcher(
 fn queue_service_label_and_hook_checks(socket: &Path, event: &EngineEvent, inbox: &WorkInbox) {
     inbox.add(WorkKey::Services(socket.into()), SERVICE_LIST_DELAY);
 
+    let all_containers = None;
     let queue_label_check = |id| inbox.add(WorkKey::Labels(socket.into(), id), LABEL_CHECK_DELAY);
     match event {
-        EngineEvent::Connected => queue_label_check(None),
+        EngineEvent::Connected => queue_label_check(all_containers),
         EngineEvent::Started { id, .. } | EngineEvent::Joined { id } => {
             queue_label_check(Some(id.clone()));
         }
         _ => {}
     }
 
-    if let EngineEvent::Started { project, .. }
-    | EngineEvent::Stopped { project, .. }
-    | EngineEvent::Removed { project, .. } = event
-        && let Some(project) = project
-    {
+    if let Some(project) = project_of_lifecycle_event(event) {
         inbox.add_urgent(WorkKey::Hooks(project.clone()));
     }
+}
+
+/// Returns the Compose project of a container that has started, stopped or been removed.
+fn project_of_lifecycle_event(event: &EngineEvent) -> Option<&ComposeName> {
+    match event {
+        EngineEvent::Started { project, .. }
+        | EngineEvent::Stopped { project, .. }
+        | EngineEvent::Removed { project, .. } => project.as_ref(),
+        _ => None,
+    }
+}
+
+/// Tells Docker's driver whether Docker's API responds, and clears the warning that it does not.
+fn note_docker_api_state(docker: &DockerDriver, event: &EngineEvent) {
+    let responds = *event != EngineEvent::Disconnected;
+    docker.api_responds.store(responds, Ordering::Relaxed);
+    agent::replace_active_warnings(API_UNREACHABLE_WARNING, None);
 }
 
 /// Queues the work for an engine event. The keys for a container's links run immediately, because
@@ -94,9 +110,7 @@ fn queue_work_for_event(
     }
 
     if !engine_socket::is_default_podman_socket_path(socket) {
-        let responds = event != EngineEvent::Disconnected;
-        docker.api_responds.store(responds, Ordering::Relaxed);
-        agent::replace_active_warnings(API_UNREACHABLE_WARNING, None);
+        note_docker_api_state(docker, &event);
     }
     queue_service_label_and_hook_checks(socket, &event, inbox);
 
@@ -116,9 +130,11 @@ fn queue_work_for_event(
             queue_endpoint_sync(id, ContainerStateHint::Started);
         }
         EngineEvent::Changed { id } => queue_endpoint_sync(id, ContainerStateHint::Changed),
+        // The container may be the owner of an address that was just reserved without a name.
         EngineEvent::Joined { id } if docker.has_addresses_without_owner() => {
             queue_endpoint_sync(id, ContainerStateHint::Changed);
         }
+        // Only netpipe's Docker driver has endpoint records that a disconnect can leave behind.
         EngineEvent::Left { id }
             if docker.is_serving && !engine_socket::is_default_podman_socket_path(socket) =>
         {

@@ -1,6 +1,10 @@
 //! Watches kernel events: the host's links, addresses, routes and firewall, changes in the watched
-//! namespaces of containers and routers, and files. Most events become topics, which name what has
-//! changed; the work keys that subscribe to a topic are then queued.
+//! namespaces of containers and routers, and files. Most events become topics (`WatchKey`), which
+//! name what has changed; the work keys (`WorkKey`) that subscribe to a topic are then queued.
+//! Start at `spawn_watcher`.
+//!
+//! A tenant, an isolated group of networks, has a namespace that is its router. An uplink is the
+//! veth pair between a router and the host.
 
 use std::collections::{BTreeSet, HashMap};
 use std::os::fd::AsFd;
@@ -66,17 +70,23 @@ impl WatchedNamespacesAndFiles {
     /// Watches a file, and returns the topic that reports its changes. If the file's directory is
     /// missing, watches for the creation of its topmost missing ancestor instead.
     pub fn add_file(&self, path: &Path) -> Option<WatchKey> {
-        path.ancestors().find_map(|path| {
-            let directory = path.parent()?.canonicalize().ok()?;
-            let topic = WatchKey::File(directory.join(path.file_name()?));
-            let mut directories = lock_ignoring_poison(&self.directories);
-            let watch = self
-                .inotify
-                .add_watch(&directory, watch::DIRECTORY_CHANGE_MASK)
-                .ok()?;
-            directories.insert(watch, directory);
-            Some(topic)
-        })
+        path.ancestors()
+            .find_map(|ancestor| self.watch_entry_of_directory(ancestor))
+    }
+
+    /// Watches the directory that contains `path`, and returns the topic of `path`. Returns `None`
+    /// if that directory cannot be watched.
+    fn watch_entry_of_directory(&self, path: &Path) -> Option<WatchKey> {
+        let directory = path.parent()?.canonicalize().ok()?;
+        let topic = WatchKey::File(directory.join(path.file_name()?));
+
+        let mut directories = lock_ignoring_poison(&self.directories);
+        let watch = self
+            .inotify
+            .add_watch(&directory, watch::DIRECTORY_CHANGE_MASK)
+            .ok()?;
+        directories.insert(watch, directory);
+        Some(topic)
     }
 
     /// Watches all files in an existing directory, and returns its topic.
@@ -94,7 +104,7 @@ impl WatchedNamespacesAndFiles {
 struct KernelEventSource {
     inbox: Arc<WorkInbox>,
     watches: Arc<WatchedNamespacesAndFiles>,
-    routes: RtnetlinkSubscription,
+    rtnetlink: RtnetlinkSubscription,
     firewall: FirewallSubscription,
     /// The last known state of the host's links, keyed by index.
     links: HashMap<u32, Link>,
@@ -115,11 +125,11 @@ pub fn spawn_watcher(inbox: Arc<WorkInbox>) -> Result<Arc<WatchedNamespacesAndFi
         directories: Mutex::default(),
     });
 
-    let routes = RtnetlinkSubscription::subscribe().or_fail_with(context)?;
+    let rtnetlink = RtnetlinkSubscription::subscribe().or_fail_with(context)?;
     let warning =
         "cannot watch for changes inside containers, so their repair takes up to 5 minutes";
     let hint = "give the agent CAP_NET_BROADCAST, as `netpipe setup` does";
-    let error = routes.listen_to_all_namespaces().err();
+    let error = rtnetlink.listen_to_all_namespaces().err();
     if let Some(text) = netpipe_context::agent::raise_or_clear_failure_warning(warning, error, hint)
     {
         tracing::warn!("{text}");
@@ -130,7 +140,7 @@ pub fn spawn_watcher(inbox: Arc<WorkInbox>) -> Result<Arc<WatchedNamespacesAndFi
     let mut source = KernelEventSource {
         inbox: Arc::clone(&inbox),
         watches: Arc::clone(&watches),
-        routes,
+        rtnetlink,
         firewall: FirewallSubscription::subscribe().or_fail_with(context)?,
         links: links
             .map(|link| (link.index, without_volatile_bridge_fields(link)))
@@ -190,35 +200,45 @@ impl KernelEventSource {
 
     /// Waits for kernel events, and adds their topics to `changed`.
     fn wait_and_collect_events(&mut self) -> io::Result<()> {
-        let mut fds = vec![self.routes.as_fd(), self.watches.inotify.as_fd()];
+        let mut fds = vec![self.rtnetlink.as_fd(), self.watches.inotify.as_fd()];
         fds.extend(self.firewall.fds());
         Interrupt::default().wait_any_readable(&fds, self.firewall.next_poll_deadline())?;
 
-        for event in self.routes.read_pending_events()? {
+        for event in self.rtnetlink.read_pending_events()? {
             self.handle_netlink_event(event);
         }
+        self.collect_firewall_events()?;
+        self.collect_file_events();
+        Ok(())
+    }
 
+    fn collect_firewall_events(&mut self) -> io::Result<()> {
         for nsid in self.firewall.take_changed_namespaces()? {
-            if let Some(nsid) = nsid.filter(|nsid| !self.routes.is_host_nsid(*nsid)) {
-                if let Some(watched) = lock_ignoring_poison(&self.watches.namespaces).get(&nsid) {
-                    self.changed.insert(WatchKey::FirewallOf(watched.cookie));
-                }
-            } else {
+            // A change on the host has no namespace ID, or the host's own.
+            let Some(other_nsid) = nsid.filter(|nsid| !self.rtnetlink.is_host_nsid(*nsid)) else {
                 self.changed.insert(WatchKey::Firewall);
+                continue;
+            };
+            if let Some(watched) = lock_ignoring_poison(&self.watches.namespaces).get(&other_nsid) {
+                self.changed.insert(WatchKey::FirewallOf(watched.cookie));
             }
         }
+        Ok(())
+    }
 
+    fn collect_file_events(&mut self) {
         for event in self.watches.inotify.read_events().unwrap_or_default() {
             if event.mask.contains(AddWatchFlags::IN_Q_OVERFLOW) {
                 self.overflowed = true;
             }
             let directories = lock_ignoring_poison(&self.watches.directories);
-            if let Some((directory, name)) = directories.get(&event.wd).zip(event.name) {
+            if let Some(directory) = directories.get(&event.wd)
+                && let Some(name) = event.name
+            {
                 self.changed.insert(WatchKey::File(directory.join(name)));
                 self.changed.insert(WatchKey::Directory(directory.clone()));
             }
         }
-        Ok(())
     }
 
     fn handle_netlink_event(&mut self, event: RtnetlinkEvent) {
@@ -239,6 +259,7 @@ impl KernelEventSource {
                     self.mark_link_changed(*link);
                 }
             }
+            // `WatchKey::Routing` also covers the forwarding settings, unlike `WatchKey::Routes`.
             RtnetlinkEvent::Forwarding => {
                 self.changed.insert(WatchKey::Routing);
             }
@@ -254,12 +275,14 @@ impl KernelEventSource {
                     self.mark_link_changed(link);
                 }
             }
-            RtnetlinkEvent::OtherNamespace(nsid, link) => {
+            RtnetlinkEvent::OtherNamespace(nsid, link_index) => {
                 let Some(WatchedNamespace { cookie, router }) = namespaces.get(&nsid) else {
                     return;
                 };
-                if let (Some(tenant), Some(link)) = (router, link) {
-                    let key = WorkKey::RouterPort(tenant.clone(), *cookie, link);
+                if let Some(tenant) = router
+                    && let Some(link_index) = link_index
+                {
+                    let key = WorkKey::RouterPort(tenant.clone(), *cookie, link_index);
                     self.inbox.add(key, EVENT_COALESCE_DELAY);
                 } else {
                     self.changed.insert(WatchKey::Namespace(*cookie));

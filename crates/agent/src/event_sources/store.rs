@@ -1,6 +1,13 @@
-//! Turns record changes, as the store's cache reports them, into work keys and events.
+//! Turns record changes, as the store's cache reports them, into work keys (entries of the agent's
+//! queue) and events. `handle_record_change` dispatches on the kind of record.
 //!
 //! The local copy is this host's copy of the records on disk, which is used during a store outage.
+//! A fabric is a group of hosts with one store, and its hub is the namespace with the tunnels
+//! between them. A tenant is an isolated group of networks with a router. A backend is a
+//! container's link in a load-balanced service. The host member is the host's own link in a
+//! network. Devices are the files through which engines select a network. `ObjectKind::Records`
+//! checks the records themselves, and `ObjectKind::Claim` the use of bridges and networks by
+//! Compose services.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -20,7 +27,7 @@ use netpipe_registry::record::{AddressRecord, AttachmentRecord, NetworkRecord};
 use netpipe_registry::record_change::{RecordBeforeAndAfter, RecordCacheEvent, RecordChange};
 use netpipe_registry::service::FabricPortClaims;
 use netpipe_registry::{host_records, keys};
-use netpipe_spec::{NetworkName, Target};
+use netpipe_spec::{NetworkName, NetworkSpec, PortMapping, Target};
 use netpipe_store::CacheContents;
 use netpipe_tenants::ipam::network_update::change_affects_attachments;
 
@@ -80,24 +87,13 @@ impl StoreEventSource {
         match change {
             RecordChange::Agent(host, RecordBeforeAndAfter { now, .. }) => {
                 self.report_joined_and_left_hosts(contents);
-                // Rewrite the key that marks this host's agent as running if it has disappeared, or
-                // if another boot of this host is asking whether this agent still runs.
+                // Another boot of this host sets `is_probed` to ask whether this agent still runs.
                 let needs_renewal = !now.exists() || now.get().is_some_and(|agent| agent.is_probed);
                 if *host == self.host && needs_renewal {
-                    self.inbox.add(WorkKey::Presence, Duration::ZERO);
-                    // Check the store too: this host's agent key also disappears when the store is
-                    // wiped.
-                    self.inbox.add(WorkKey::Store, Duration::ZERO);
+                    self.queue_presence_renewal();
                 }
             }
-            RecordChange::Fabric => {
-                for kind in [ObjectKind::Hub, ObjectKind::Router] {
-                    self.inbox.add(WorkKey::Kind(kind), Duration::ZERO);
-                }
-                if key == keys::last_restore_key() {
-                    self.inbox.add(WorkKey::Store, Duration::ZERO);
-                }
-            }
+            RecordChange::Fabric => self.handle_fabric_change(key),
             RecordChange::Network(name, record) => {
                 self.handle_network_change(name, record, contents);
             }
@@ -124,15 +120,7 @@ impl StoreEventSource {
                     self.reporter.emit_event(&event);
                 }
             }
-            RecordChange::FabricPorts => {
-                for key in [
-                    WorkKey::Kind(ObjectKind::Router),
-                    WorkKey::Kind(ObjectKind::Nat),
-                    WorkKey::Ports,
-                ] {
-                    self.inbox.add(key, Duration::ZERO);
-                }
-            }
+            RecordChange::FabricPorts => self.handle_fabric_ports_change(),
             // Refresh the local copy, which includes the tenant numbers already used.
             RecordChange::Other(_) if key == keys::tenant_numbers_key() => {
                 self.inbox.add(WorkKey::Store, Duration::ZERO);
@@ -147,6 +135,32 @@ impl StoreEventSource {
         if key.starts_with(&keys::services_ports_and_drains_prefix()) {
             self.inbox.add(WorkKey::Store, BATCH_DELAY);
         }
+    }
+
+    /// Queues a rewrite of the key that marks this host's agent as running.
+    fn queue_presence_renewal(&self) {
+        self.inbox.add(WorkKey::Presence, Duration::ZERO);
+        // Check the store too: this host's agent key also disappears when the store is wiped.
+        self.inbox.add(WorkKey::Store, Duration::ZERO);
+    }
+
+    fn handle_fabric_change(&self, key: &[u8]) {
+        self.inbox
+            .add(WorkKey::Kind(ObjectKind::Hub), Duration::ZERO);
+        self.inbox
+            .add(WorkKey::Kind(ObjectKind::Router), Duration::ZERO);
+        if key == keys::last_restore_key() {
+            self.inbox.add(WorkKey::Store, Duration::ZERO);
+        }
+    }
+
+    /// Queues the checks for a change of the ports that all hosts of the fabric publish.
+    fn handle_fabric_ports_change(&self) {
+        self.inbox
+            .add(WorkKey::Kind(ObjectKind::Router), Duration::ZERO);
+        self.inbox
+            .add(WorkKey::Kind(ObjectKind::Nat), Duration::ZERO);
+        self.inbox.add(WorkKey::Ports, Duration::ZERO);
     }
 
     /// Queues the work for `key`, if it holds a Compose project's hooks or another host's query.
@@ -182,46 +196,39 @@ impl StoreEventSource {
         self.inbox.add(WorkKey::Store, Duration::ZERO);
         self.inbox.add(WorkKey::UnusedNetworks, BATCH_DELAY);
 
-        let [old_dns_policy, new_dns_policy] = record.before_and_after().map(|network| {
-            network.map_or((&None, &None), |network| {
-                (&network.spec.outbound, &network.spec.exit)
-            })
-        });
-        let affects_members = matches!(
-            record.before_and_after(),
-            [Some(old), Some(new)] if change_affects_attachments(&old.spec, &new.spec)
-        );
-        // Recheck the attachments. Whether Docker's DNS server is blocked in a container depends on
-        // its network's outbound access list and `exit` setting, which may have changed.
-        if affects_members || old_dns_policy != new_dns_policy {
+        let [old_spec, new_spec] = record
+            .before_and_after()
+            .map(|network| network.map(|network| &network.spec));
+        if needs_attachment_check(old_spec, new_spec) {
             self.inbox
                 .add(WorkKey::Kind(ObjectKind::Attachment), COMMAND_SETTLE_DELAY);
         }
-
-        let specs = record
-            .before_and_after()
-            .into_iter()
-            .flatten()
-            .map(|network| &network.spec);
-        for spec in specs.filter(|spec| spec.is_managed()) {
-            for id in ObjectId::for_nat_and_router(spec.tenant.clone()) {
-                self.inbox.add(WorkKey::Object(id), COMMAND_SETTLE_DELAY);
+        for spec in [old_spec, new_spec].into_iter().flatten() {
+            if spec.is_managed() {
+                self.queue_checks_of_managed_network(spec, contents);
             }
-            let host_prefix = self.host_attachment_key_prefix();
-            let is_host_attached = contents.iter_prefix(&host_prefix).next().is_some();
-            if is_host_attached {
-                self.inbox.add(
-                    WorkKey::Object(ObjectId::for_host_member()),
-                    COMMAND_SETTLE_DELAY,
-                );
-            }
-            // Podman has a file for each managed network, which must be watched.
-            self.inbox
-                .add(WorkKey::Kind(ObjectKind::Devices), BATCH_DELAY);
         }
-
         self.inbox
             .add(WorkKey::MirroredNetwork(name.clone()), COMMAND_SETTLE_DELAY);
+    }
+
+    /// Queues the checks for a changed network whose gateway netpipe provides.
+    fn queue_checks_of_managed_network(&self, spec: &NetworkSpec, contents: &CacheContents) {
+        for id in ObjectId::for_nat_and_router(spec.tenant.clone()) {
+            self.inbox.add(WorkKey::Object(id), COMMAND_SETTLE_DELAY);
+        }
+
+        let host_prefix = self.host_attachment_key_prefix();
+        let is_host_attached = contents.iter_prefix(&host_prefix).next().is_some();
+        if is_host_attached {
+            self.inbox.add(
+                WorkKey::Object(ObjectId::for_host_member()),
+                COMMAND_SETTLE_DELAY,
+            );
+        }
+        // Podman has a file for each managed network, which must be watched.
+        self.inbox
+            .add(WorkKey::Kind(ObjectKind::Devices), BATCH_DELAY);
     }
 
     /// Queues the check of the object that is stored at `key`, and of whatever depended on a
@@ -337,11 +344,8 @@ impl StoreEventSource {
         }
 
         let [before, now] = record.before_and_after();
-        let [old_ports, new_ports] = [before, now].map(|attachment| {
-            attachment
-                .filter(|attachment| !attachment.detaching)
-                .map_or(&[][..], |attachment| &attachment.publish)
-        });
+        let old_ports = published_ports(before);
+        let new_ports = published_ports(now);
         if old_ports != new_ports || now.is_some_and(AttachmentRecord::is_host_target) {
             self.inbox.add_urgent(WorkKey::Ports);
         }
@@ -349,24 +353,17 @@ impl StoreEventSource {
         if !record.now.exists()
             && let Some(before) = before
         {
-            self.handle_attachment_deletion(before, event.is_some());
+            let was_connected = event.is_some();
+            self.handle_attachment_deletion(before, was_connected);
         }
 
         // Recheck the router: a command records access lists, names or health first, and may be
         // killed before it updates the router.
-        if let Some(now) =
-            now.filter(|attachment| attachment.tenant.is_some() && !attachment.is_unfinished())
+        if let Some(now) = now
+            && may_need_router_update(before, now)
         {
-            let differs = |previous: &AttachmentRecord| {
-                let is_backend = previous.backend.is_some() || now.backend.is_some();
-                is_backend
-                    || previous.own_access_lists() != now.own_access_lists()
-                    || previous.access_list_names() != now.access_list_names()
-            };
-            if before.is_none_or(differs) {
-                self.inbox
-                    .add(WorkKey::Lists(now.owner.clone()), BATCH_DELAY);
-            }
+            self.inbox
+                .add(WorkKey::Lists(now.owner.clone()), BATCH_DELAY);
         }
     }
 
@@ -421,13 +418,53 @@ impl StoreEventSource {
     }
 }
 
+/// Returns whether a network's change from `old` to `new` may affect its attachments. `None` means
+/// that the network does not exist.
+fn needs_attachment_check(old: Option<&NetworkSpec>, new: Option<&NetworkSpec>) -> bool {
+    if let Some(old) = old
+        && let Some(new) = new
+        && change_affects_attachments(old, new)
+    {
+        return true;
+    }
+
+    // Whether Docker's DNS server is blocked in a container depends on its network's outbound access
+    // list and `exit` setting.
+    let [old_outbound, new_outbound] = [old, new].map(|spec| spec?.outbound.as_ref());
+    let [old_exit, new_exit] = [old, new].map(|spec| spec?.exit.as_ref());
+    old_outbound != new_outbound || old_exit != new_exit
+}
+
+/// Returns the ports of an attachment, or none if it does not exist or is being detached.
+fn published_ports(attachment: Option<&AttachmentRecord>) -> &[PortMapping] {
+    match attachment {
+        Some(attachment) if !attachment.detaching => &attachment.publish,
+        _ => &[],
+    }
+}
+
+/// Returns whether a tenant's finished attachment is new, is or was a backend, or has other access
+/// lists or names than `before`.
+fn may_need_router_update(before: Option<&AttachmentRecord>, now: &AttachmentRecord) -> bool {
+    if now.tenant.is_none() || now.is_unfinished() {
+        return false;
+    }
+    let Some(before) = before else {
+        return true;
+    };
+    before.backend.is_some()
+        || now.backend.is_some()
+        || before.own_access_lists() != now.own_access_lists()
+        || before.access_list_names() != now.access_list_names()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::event_loop::WorkQueueMessage;
 
     #[test]
-    fn spent_tenant_numbers_reach_the_local_copy() {
+    fn change_of_used_tenant_numbers_queues_a_refresh_of_the_local_copy() {
         let (queue, mut queued) = tokio::sync::mpsc::unbounded_channel();
         let mut source = StoreEventSource {
             host: "h1".into(),

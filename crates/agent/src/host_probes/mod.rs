@@ -1,8 +1,13 @@
 //! Pings the other fabric hosts that have service backends or discovery listings, and takes the
 //! backends of an unresponsive host out of rotation. The pings run between the hosts' hubs, the
-//! network namespaces that hold each host's link to the fabric.
+//! network namespaces that hold each host's link to the fabric. `HostProber::run` is the loop.
+//!
+//! A fabric is a group of hosts joined by tunnels. A backend is a container's link in a
+//! load-balanced service, and a listing describes a container for the discovery API.
 //!
 //! The remote kernel answers the pings, so they depend on neither the store nor that host's agent.
+//! A host that has booted, but whose backends are not back yet, signals that with a special TTL in
+//! its replies.
 
 mod liveness;
 
@@ -27,6 +32,7 @@ use netpipe_registry::keys;
 use netpipe_registry::query::may_have_discovery_listing;
 use netpipe_registry::record::decode;
 use netpipe_registry::record_change::{RecordCacheEvent, RecordChange};
+use netpipe_store::CacheContents;
 use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::reachability;
 use netpipe_tenants::hub::desired::DesiredHub;
@@ -39,24 +45,58 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// For each other host, the store keys of its attachments that are service backends or are listed
 /// by the discovery API. Hosts with none have no entry.
 #[derive(Default)]
-struct RemoteBackendsByHost(BTreeMap<String, BTreeSet<Vec<u8>>>);
+struct RemoteBackendsByHost {
+    keys_by_host: BTreeMap<String, BTreeSet<Vec<u8>>>,
+}
 
 impl RemoteBackendsByHost {
+    fn apply_cache_event(
+        &mut self,
+        event: &RecordCacheEvent<'_>,
+        contents: &CacheContents,
+        local_host: &str,
+    ) {
+        match event {
+            RecordCacheEvent::Changed(key, change) => self.apply_record_change(key, change),
+            RecordCacheEvent::Listed => self.reload(contents, local_host),
+            _ => {}
+        }
+    }
+
+    /// Rebuilds the index, by treating each cached attachment as newly created.
+    fn reload(&mut self, contents: &CacheContents, local_host: &str) {
+        self.keys_by_host.clear();
+        let attachments = keys::all_attachments_prefix();
+        for (key, value) in contents.iter_prefix(&attachments) {
+            let previous_value = None;
+            let creation = RecordChange::new(local_host, key, previous_value, Some(&value));
+            self.apply_record_change(key, &creation);
+        }
+    }
+
     fn apply_record_change(&mut self, key: &[u8], change: &RecordChange<'_>) {
-        let (RecordChange::OtherAttachment(record), Some(owner)) =
-            (change, keys::parse_attachment_id(key))
-        else {
+        let RecordChange::OtherAttachment(record) = change else {
+            return;
+        };
+        let Some(owner) = keys::parse_attachment_id(key) else {
             return;
         };
 
         if record.now.get_if_backend().is_some() || record.now.get_if_has_listing().is_some() {
-            self.0.entry(owner.host).or_default().insert(key.to_vec());
-        } else if let Some(host_keys) = self.0.get_mut(&owner.host) {
+            self.keys_by_host
+                .entry(owner.host)
+                .or_default()
+                .insert(key.to_vec());
+        } else if let Some(host_keys) = self.keys_by_host.get_mut(&owner.host) {
             host_keys.remove(key);
             if host_keys.is_empty() {
-                self.0.remove(&owner.host);
+                self.keys_by_host.remove(&owner.host);
             }
         }
+    }
+
+    fn hosts(&self) -> BTreeSet<String> {
+        self.keys_by_host.keys().cloned().collect()
     }
 }
 
@@ -95,23 +135,10 @@ pub fn spawn_prober_thread(
 
     let index = backends.clone();
     let local_host = ctx.host.clone();
-    let attachments = keys::all_attachments_prefix();
     cache.subscribe(move |event, contents| {
         let mut index = lock_ignoring_poison(&index);
-        match event {
-            RecordCacheEvent::Changed(key, change) => index.apply_record_change(key, change),
-            RecordCacheEvent::Listed => {
-                index.0.clear();
-                for (key, value) in contents.iter_prefix(&attachments) {
-                    index.apply_record_change(
-                        key,
-                        &RecordChange::new(&local_host, key, None, Some(&value)),
-                    );
-                }
-            }
-            _ => {}
-        }
-        if !index.0.is_empty() {
+        index.apply_cache_event(event, contents, &local_host);
+        if !index.keys_by_host.is_empty() {
             let _ = wake_tx.try_send(());
         }
     });
@@ -139,25 +166,25 @@ fn load_saved_probe_targets(
     unreachable: &BTreeSet<String>,
 ) -> BTreeMap<String, ProbedHost> {
     let mesh = mesh::read_saved_mesh(&ctx.state_dir).unwrap_or_default();
-    let mut names = BTreeSet::from_iter(
+    let mut hosts_to_probe = BTreeSet::from_iter(
         mesh.services
             .backends
             .iter()
             .map(|backend| &backend.owner.host),
     );
-    names.extend(unreachable);
+    hosts_to_probe.extend(unreachable);
     let hosts_with_listings: BTreeSet<_> =
         mesh::read_cached_attachments_if_discovery_used(&ctx.state_dir)
             .into_iter()
             .filter(|(_, value)| may_have_discovery_listing(value.as_bytes()))
             .filter_map(|(key, _)| Some(keys::parse_attachment_id(key.as_bytes())?.host))
             .collect();
-    names.extend(&hosts_with_listings);
+    hosts_to_probe.extend(&hosts_with_listings);
 
     mesh.hosts
         .0
         .iter()
-        .filter(|(name, _)| **name != ctx.host && names.contains(name))
+        .filter(|(name, _)| **name != ctx.host && hosts_to_probe.contains(name))
         .map(|(name, (node, _))| {
             let number = node.number;
             let liveness = ProbedHostLiveness::new(unreachable.contains(name));
@@ -173,18 +200,23 @@ impl HostProber {
             self.update_probe_targets();
             self.ping_and_update_liveness();
 
-            let saved = self.publish_unreachable_hosts(routers);
+            let publish_result = self.publish_unreachable_hosts(routers);
             let warning = "cannot disable the backends of unreachable hosts";
-            if let Some(text) =
-                raise_or_clear_failure_warning(warning, saved.as_ref().err(), DISK_WRITE_HINT)
-            {
+            if let Some(text) = raise_or_clear_failure_warning(
+                warning,
+                publish_result.as_ref().err(),
+                DISK_WRITE_HINT,
+            ) {
                 self.reporter.warn(&text);
             }
 
-            // With nothing to probe, sleep until another host gets a backend.
-            if !self.probed.is_empty() || saved.is_err() {
+            let has_work = !self.probed.is_empty() || publish_result.is_err();
+            if has_work {
                 std::thread::sleep(round_end.saturating_duration_since(Instant::now()));
-            } else if wake_rx.recv().is_err() {
+                continue;
+            }
+            // With nothing to probe, sleep until another host gets a backend.
+            if wake_rx.recv().is_err() {
                 return;
             }
         }
@@ -195,19 +227,16 @@ impl HostProber {
         // Read this flag before `backends`. It becomes true only after the cache's subscriber has
         // filled `backends`, so a host is never dropped because `backends` was still empty.
         let is_listed = self.cache.has_initial_list();
-        let with_backends =
-            BTreeSet::from_iter(lock_ignoring_poison(&self.backends).0.keys().cloned());
+        let with_backends = lock_ignoring_poison(&self.backends).hosts();
 
         self.cache.read_contents(|contents| {
-            self.probed.retain(|host, _| {
-                // Keep probing a host whose records a wiped or restored store lacks, because the
-                // routers keep its backends too.
-                let is_complete = is_listed
-                    && is_store_complete_for_host(&self.host, host, |key| {
-                        contents.get(key).is_some()
-                    });
-                !is_complete || with_backends.contains(host)
-            });
+            // Keep probing a host whose records a wiped or restored store lacks, because the routers
+            // keep its backends too.
+            let has_key = |key: &[u8]| contents.get(key).is_some();
+            let may_lack_records =
+                |host: &str| !is_listed || !is_store_complete_for_host(&self.host, host, has_key);
+            self.probed
+                .retain(|host, _| may_lack_records(host) || with_backends.contains(host));
 
             for host in with_backends {
                 let key = keys::node_enrolment_key(&host);

@@ -1,5 +1,9 @@
 //! Translates a change in the store into actions for this host's routers. Each change costs only a
-//! few key lookups, whatever the size of the store.
+//! few key lookups, whatever the size of the store. Start at `handle_cache_event`.
+//!
+//! Each host of a fabric, a group of hosts joined by a VXLAN overlay, has an enrolment record and a
+//! VTEP record with its tunnel endpoint. After the store was restored from a backup, each host
+//! republishes its own records.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -12,7 +16,7 @@ use netpipe_plan::router::LocalOverlayConfig;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, AttachmentRecord, NetworkRecord, decode};
 use netpipe_registry::record_change::{RecordBeforeAndAfter, RecordCacheEvent, RecordChange};
-use netpipe_spec::NetworkName;
+use netpipe_spec::{NetworkName, TenantName};
 use netpipe_store::CacheContents;
 use netpipe_tenants::mesh::member::AttachmentIdAndAccessListNames;
 use netpipe_tenants::mesh::model::{MeshChange, remote_host_of_address};
@@ -132,10 +136,9 @@ impl MeshChangePlanner {
             RecordChange::Agent(..) if awaits_hosts => {
                 vec![MeshSyncAction::Reconcile, MeshSyncAction::Save]
             }
-            // While the address's host is republishing its records after a store restore, run a
-            // full comparison instead of updating one route. That host writes addresses whose
-            // routes already exist. It also deletes addresses that have moved to a host which has
-            // not republished yet.
+            // A host that republishes after a restore rewrites addresses whose routes exist. It also
+            // deletes addresses that have moved to a host that has yet to republish. Neither must
+            // change a route on its own, so compare everything instead.
             RecordChange::Address(_, _, record)
                 if awaits_hosts && is_owner_agent_absent(record, contents) =>
             {
@@ -183,13 +186,6 @@ impl MeshChangePlanner {
         record: &RecordBeforeAndAfter<'_, AddressRecord>,
         contents: &CacheContents,
     ) -> Option<RouterWorkerMessage> {
-        fn decode_cached_record<T: serde::de::DeserializeOwned>(
-            contents: &CacheContents,
-            key: &[u8],
-        ) -> Option<T> {
-            decode(key, &contents.get(key)?).ok()
-        }
-
         let overlay = self.overlay?;
         let [before, now] = record
             .before_and_after()
@@ -201,16 +197,17 @@ impl MeshChangePlanner {
         let tenant = decode_cached_record::<NetworkRecord>(contents, &keys::network_key(network))?
             .spec
             .tenant?;
-        let peer = now.and_then(|host| {
-            decode_cached_record(contents, &keys::node_enrolment_key(host))
-                .zip(decode_cached_record(contents, &keys::vtep_key(host)))
+        let remote_host = now.and_then(|host| {
+            let node = decode_cached_record(contents, &keys::node_enrolment_key(host));
+            let vtep = decode_cached_record(contents, &keys::vtep_key(host));
+            node.zip(vtep)
         });
+        // Without a known remote host, the route is removed.
+        let route =
+            remote_host.map(|node_and_vtep| overlay.remote_container_route(ip, &node_and_vtep));
         Some(RouterWorkerMessage::Apply(
             tenant,
-            MeshChange::Route(
-                ip,
-                peer.map(|peer| overlay.remote_container_route(ip, &peer)),
-            ),
+            MeshChange::Route(ip, route),
         ))
     }
 
@@ -229,17 +226,29 @@ impl MeshChangePlanner {
         let is_complete =
             is_store_complete_for_host(&self.host, &host, |key| contents.get(key).is_some());
 
-        let mut actions = plan_access_list_name_changes(record.before_and_after(), is_complete);
+        // A record that disappears from an incomplete store may still be valid.
+        let may_remove_names = is_complete;
+        let is_doubtful_deletion = !is_complete && !record.now.exists();
+
+        let mut actions =
+            plan_access_list_name_changes(record.before_and_after(), may_remove_names);
         if !is_complete {
             actions.push(MeshSyncAction::ReconcileLater);
         }
-        if is_complete || record.now.exists() {
+        if !is_doubtful_deletion {
             let tasks = plan_backend_changes(record.backend_before_and_after());
             actions.extend(tasks.into_iter().map(MeshSyncAction::Backend));
         }
         actions.push(MeshSyncAction::Save);
         actions
     }
+}
+
+fn decode_cached_record<T: serde::de::DeserializeOwned>(
+    contents: &CacheContents,
+    key: &[u8],
+) -> Option<T> {
+    decode(key, &contents.get(key)?).ok()
 }
 
 /// Returns whether an event may change which store revisions this host, or another, has applied.
@@ -278,31 +287,27 @@ fn plan_access_list_name_changes(
     may_remove: bool,
 ) -> Vec<MeshSyncAction> {
     let [before, now] = records.map(|record| {
-        Some((
-            record?.tenant.as_ref()?,
-            AttachmentIdAndAccessListNames::address_map_from_record(record?),
-        ))
+        let record = record?;
+        let tenant = record.tenant.as_ref()?;
+        let names_by_ip = AttachmentIdAndAccessListNames::address_map_from_record(record);
+        Some((tenant, names_by_ip))
     });
     let mut actions = Vec::new();
     if before == now {
         return actions;
     }
-    if may_remove && let Some((tenant, members)) = before {
-        for (ip, member) in members {
-            let change = MeshChange::Unnamed(ip, member.owner);
-            actions.push(MeshSyncAction::Name(RouterWorkerMessage::Apply(
-                tenant.clone(),
-                change,
-            )));
+
+    let name_action = |tenant: &TenantName, change| {
+        MeshSyncAction::Name(RouterWorkerMessage::Apply(tenant.clone(), change))
+    };
+    if may_remove && let Some((tenant, names_by_ip)) = before {
+        for (ip, member) in names_by_ip {
+            actions.push(name_action(tenant, MeshChange::Unnamed(ip, member.owner)));
         }
     }
-    if let Some((tenant, members)) = now {
-        for (ip, member) in members {
-            let change = MeshChange::Named(ip, member);
-            actions.push(MeshSyncAction::Name(RouterWorkerMessage::Apply(
-                tenant.clone(),
-                change,
-            )));
+    if let Some((tenant, names_by_ip)) = now {
+        for (ip, member) in names_by_ip {
+            actions.push(name_action(tenant, MeshChange::Named(ip, member)));
         }
     }
     actions

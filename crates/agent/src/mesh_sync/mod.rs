@@ -3,7 +3,13 @@
 //! applied.
 //!
 //! The mesh is what this host knows of the other hosts' records; it is saved to disk for starts
-//! without the store. Names are the container names that access lists refer to.
+//! without the store. Names are the container names that access lists refer to. A fabric is a group
+//! of hosts joined by tunnels, and each tenant (an isolated group of networks) has a router on each
+//! of its hosts. The reconciler is the agent's work queue, which repairs objects from their
+//! records.
+//!
+//! `changes` turns store events into actions, the worker threads here apply them, and `progress`
+//! confirms to the other hosts how far this host has got.
 
 mod changes;
 mod progress;
@@ -16,7 +22,7 @@ use std::sync::mpsc::{self, Sender, SyncSender};
 use std::time::Duration;
 
 use crate::inbox::{WorkInbox, WorkKey};
-use changes::{MeshChangePlanner, MeshSyncAction};
+use changes::{MeshChangePlanner, MeshSyncAction, PendingSaveAndResyncFlags};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, ResolvedHostOptions, StoreAccessMode};
 use netpipe_reconcile::ObjectKind;
@@ -62,57 +68,17 @@ pub(crate) fn start_router_sync_threads(
     let saver = Arc::new(MeshSaver::new(ctx, cache, &planner.shared));
 
     // Routes, names and backends each get their own thread, because updates of names and backends
-    // may each wait for a different lock. With `affects_confirmation`, a failure means that the
-    // routers must be verified before this host reports the changes as applied.
-    let spawn_worker = |affects_confirmation: bool, on_failure: fn(&Error, &WorkInbox)| {
-        let shared = Arc::clone(&planner.shared);
-        let settings = settings.clone();
-        let cache = cache.clone();
-        let inbox = Arc::clone(inbox);
-        let (sender, tasks) = mpsc::channel();
-        std::thread::spawn(move || {
-            run_router_worker(&tasks, &settings, &cache, |error| {
-                if affects_confirmation {
-                    shared.needs_verification.store(true, SeqCst);
-                }
-                on_failure(error, &inbox);
-            });
-        });
-        sender
+    // may each wait for a different lock.
+    let spawner = WorkerSpawner {
+        settings,
+        cache,
+        inbox,
+        shared: &planner.shared,
     };
-
-    let backends = spawn_worker(true, |error, inbox| {
-        tracing::debug!(target: "netpipe::agent::backends", %error, "leaving the change of these backends to the reconciler");
-        inbox.add(ROUTERS_WORK_KEY, Duration::ZERO);
-    });
-    let fabric_channels = ctx.fabric_overlay().map(|_| {
-        let routes = spawn_worker(false, |error, _| {
-            // No retry is needed: whatever prevents adding the route also causes an event for the
-            // reconciler.
-            tracing::debug!(target: "netpipe::agent::mesh", %error, "leaving this route to the reconciler");
-        });
-        let names = spawn_worker(true, |error, inbox| {
-            tracing::debug!(target: "netpipe::agent::members", %error, "leaving these DNS names to the reconciler");
-            inbox.add(ROUTERS_WORK_KEY, Duration::ZERO);
-        });
-        let publisher = AppliedRevisionPublisher {
-            settings: settings.clone(),
-            cache: cache.clone(),
-            shared: Arc::clone(&planner.shared),
-            workers: [names.clone(), backends.clone()],
-            saver: Arc::clone(&saver),
-        };
-        let (publisher_wake, wake_rx) = mpsc::sync_channel(1);
-        std::thread::spawn(move || publisher.run(&wake_rx));
-        FabricWorkerChannels { routes, names, publisher_wake }
-    });
-
-    let probes = ctx.fabric_overlay().map(|_| {
-        spawn_worker(false, |error, inbox| {
-            tracing::debug!(target: "netpipe::agent::probes", %error, "leaving the unreachable hosts to the reconciler");
-            inbox.add(ROUTERS_WORK_KEY, Duration::ZERO);
-        })
-    });
+    let backends = spawner.spawn(Worker::Backends);
+    let is_in_fabric = ctx.fabric_overlay().is_some();
+    let fabric_channels = is_in_fabric.then(|| spawner.spawn_fabric_threads(&backends, &saver));
+    let probes = is_in_fabric.then(|| spawner.spawn(Worker::Probes));
 
     let inbox = Arc::clone(inbox);
     cache.subscribe(move |event, contents| {
@@ -123,15 +89,110 @@ pub(crate) fn start_router_sync_threads(
                     planner.shared.needs_verification.store(true, SeqCst);
                     inbox.add(ROUTERS_WORK_KEY, RECONCILE_DELAY);
                 }
-                action => {
+                fabric_action => {
                     if let Some(channels) = &fabric_channels {
-                        channels.dispatch(action, &planner, &inbox);
+                        channels.dispatch(fabric_action, &planner, &inbox);
                     }
                 }
             }
         }
     });
-    probes.zip(Some(saver))
+    Some((probes?, saver))
+}
+
+/// A thread that updates the routers, named after what it updates.
+#[derive(Clone, Copy)]
+enum Worker {
+    Backends,
+    Routes,
+    Names,
+    /// Disables the backends of the hosts that the prober finds unreachable.
+    Probes,
+}
+
+impl Worker {
+    /// Leaves the changes of a failed batch to the reconciler.
+    fn handle_failure(self, error: &Error, shared: &PendingSaveAndResyncFlags, inbox: &WorkInbox) {
+        // Other hosts wait for names and backends, so the routers must be verified before this host
+        // reports these changes as applied.
+        if matches!(self, Self::Backends | Self::Names) {
+            shared.needs_verification.store(true, SeqCst);
+        }
+        self.log_failure(error);
+
+        // A route needs no retry: whatever prevents adding it also causes an event for the reconciler.
+        if !matches!(self, Self::Routes) {
+            inbox.add(ROUTERS_WORK_KEY, Duration::ZERO);
+        }
+    }
+
+    fn log_failure(self, error: &Error) {
+        match self {
+            Self::Backends => {
+                tracing::debug!(target: "netpipe::agent::backends", %error, "leaving the change of these backends to the reconciler");
+            }
+            Self::Routes => {
+                tracing::debug!(target: "netpipe::agent::mesh", %error, "leaving this route to the reconciler");
+            }
+            Self::Names => {
+                tracing::debug!(target: "netpipe::agent::members", %error, "leaving these DNS names to the reconciler");
+            }
+            Self::Probes => {
+                tracing::debug!(target: "netpipe::agent::probes", %error, "leaving the unreachable hosts to the reconciler");
+            }
+        }
+    }
+}
+
+/// What each thread gets a copy of.
+struct WorkerSpawner<'a> {
+    settings: &'a ResolvedHostOptions,
+    cache: &'a RecordCache,
+    inbox: &'a Arc<WorkInbox>,
+    shared: &'a Arc<PendingSaveAndResyncFlags>,
+}
+
+impl WorkerSpawner<'_> {
+    /// Starts a worker thread, and returns the channel for its tasks.
+    fn spawn(&self, worker: Worker) -> Sender<RouterWorkerMessage> {
+        let shared = Arc::clone(self.shared);
+        let settings = self.settings.clone();
+        let cache = self.cache.clone();
+        let inbox = Arc::clone(self.inbox);
+
+        let (sender, tasks) = mpsc::channel();
+        std::thread::spawn(move || {
+            run_router_worker(&tasks, &settings, &cache, |error| {
+                worker.handle_failure(error, &shared, &inbox);
+            });
+        });
+        sender
+    }
+
+    /// Starts the workers for routes and names, and the thread that publishes this host's progress.
+    fn spawn_fabric_threads(
+        &self,
+        backends: &Sender<RouterWorkerMessage>,
+        saver: &Arc<MeshSaver>,
+    ) -> FabricWorkerChannels {
+        let routes = self.spawn(Worker::Routes);
+        let names = self.spawn(Worker::Names);
+
+        let publisher = AppliedRevisionPublisher {
+            settings: self.settings.clone(),
+            cache: self.cache.clone(),
+            shared: Arc::clone(self.shared),
+            workers: [names.clone(), backends.clone()],
+            saver: Arc::clone(saver),
+        };
+        let (publisher_wake, wake_rx) = mpsc::sync_channel(1);
+        std::thread::spawn(move || publisher.run(&wake_rx));
+        FabricWorkerChannels {
+            routes,
+            names,
+            publisher_wake,
+        }
+    }
 }
 
 /// Applies `tasks` in batches, until all their senders are dropped.

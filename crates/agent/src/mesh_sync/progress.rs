@@ -2,6 +2,11 @@
 //! the other hosts' changes.
 //!
 //! This runs on its own thread, so that neither the disk nor the store can delay a route update.
+//!
+//! A host publishes two store revisions. `members` says up to where its routers have the other
+//! hosts' names and backends; a freed address may be reused once all hosts are past its record.
+//! `networks` says up to where they have the changes of networks. 0 means that nothing was
+//! published yet.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -106,59 +111,54 @@ impl AppliedRevisionPublisher {
             return Ok(cache.is_current());
         }
 
-        // Find the freed addresses and changed networks since the revisions last published.
+        // Find what has changed since the revisions last published.
         let revision = cache.read_contents(netpipe_store::CacheContents::revision);
         let freed = cache.get_prefix(&keys::freed_addresses_prefix())?;
-        let networks = cache.get_prefix(&keys::networks_prefix())?;
+        let mut changed_networks = cache.get_prefix(&keys::networks_prefix())?;
         let published = AppliedRevisionsByHost::read(&*cache)?.revisions_reported_by(&ctx.host);
-        let is_new = |pair: &KeyValue, applied: Revision| pair.mod_revision > applied;
-        let networks = Vec::from_iter(
-            networks
+        changed_networks.retain(|pair| pair.mod_revision > published.networks);
+        let is_first_report = published.members == 0;
+        let members_are_due = is_first_report
+            || freed
                 .iter()
-                .filter(|pair| is_new(pair, published.networks)),
-        );
-        let has_freed =
-            published.members == 0 || freed.iter().any(|pair| is_new(pair, published.members));
+                .any(|pair| pair.mod_revision > published.members);
+        let networks_are_due = !changed_networks.is_empty();
 
-        // Advance this host's applied revisions, for freed addresses and for networks, if the
-        // routers now have those changes.
-        let mut applied_now = published;
-        if has_freed && self.flush_and_verify_routers(ctx)? {
+        // Advance each revision if the routers now have its changes.
+        let mut applied = published;
+        if members_are_due && self.flush_and_verify_routers(ctx)? {
             self.saver.save_if_changed()?;
-            applied_now.members = revision;
+            applied.members = revision;
         }
-
-        let changed_tenants = networks.iter().filter_map(|pair| {
-            let (_, record) = NetworkRecord::from_key_value(&pair.key, &pair.value)?;
-            record.spec.tenant
-        });
-        if !networks.is_empty()
-            && lagging_hosts::has_this_host_applied_networks(
-                ctx,
-                &BTreeSet::from_iter(changed_tenants),
-            )?
-        {
-            applied_now.networks = revision;
+        if networks_are_due && routers_have_networks(ctx, &changed_networks)? {
+            applied.networks = revision;
         }
-
-        if applied_now != published {
-            let put = Op::put(
-                keys::applied_revisions_key(&ctx.host),
-                encode(&AppliedRevisions::new(
-                    applied_now.members,
-                    applied_now.networks,
-                ))?,
-            );
-            ctx.records
-                .open_unjournaled_store()?
-                .txn(&Txn::unconditional([put]))?;
-            cache.wait_until_current()?;
+        if applied != published {
+            self.write_applied_revisions(ctx, applied.members, applied.networks)?;
         }
 
         self.delete_freed_address_records(ctx, freed)?;
-        let has_applied_members = !has_freed || applied_now.members == revision;
-        let has_applied_networks = networks.is_empty() || applied_now.networks == revision;
+        let has_applied_members = !members_are_due || applied.members == revision;
+        let has_applied_networks = !networks_are_due || applied.networks == revision;
         Ok(has_applied_members && has_applied_networks)
+    }
+
+    /// Writes this host's revisions to the store, and waits until the cache has them.
+    fn write_applied_revisions(
+        &self,
+        ctx: &Context,
+        members: Revision,
+        networks: Revision,
+    ) -> Result<()> {
+        let put = Op::put(
+            keys::applied_revisions_key(&ctx.host),
+            encode(&AppliedRevisions::new(members, networks))?,
+        );
+        ctx.records
+            .open_unjournaled_store()?
+            .txn(&Txn::unconditional([put]))?;
+        self.cache.wait_until_current()?;
+        Ok(())
     }
 
     /// Waits for the router threads to finish their queued tasks. Returns whether the routers then
@@ -170,6 +170,7 @@ impl AppliedRevisionPublisher {
             let _ = worker.send(RouterWorkerMessage::Finish(done_tx.clone()));
         }
         drop(done_tx);
+        // Nothing is ever sent. `recv` returns once each worker has dropped its copy of the sender.
         let _ = done_rx.recv();
 
         if !self.shared.needs_verification.swap(false, SeqCst) {
@@ -198,7 +199,8 @@ impl AppliedRevisionPublisher {
             .iter()
             .map(|host| progress.revisions_of_host(host).members)
             .min();
-        freed.retain(|pair| Some(pair.mod_revision) <= applied_by_all);
+        freed.retain(|pair| applied_by_all.is_some_and(|applied| pair.mod_revision <= applied));
+        // Each deletion takes a comparison and an operation.
         for chunk in freed.chunks(MAX_TXN_OPS / 2) {
             let unchanged = chunk
                 .iter()
@@ -209,4 +211,13 @@ impl AppliedRevisionPublisher {
         }
         Ok(())
     }
+}
+
+/// Returns whether this host's routers match the records of the tenants that own `networks`.
+fn routers_have_networks(ctx: &Context, networks: &[KeyValue]) -> Result<bool> {
+    let tenants = networks.iter().filter_map(|pair| {
+        let (_, record) = NetworkRecord::from_key_value(&pair.key, &pair.value)?;
+        record.spec.tenant
+    });
+    lagging_hosts::has_this_host_applied_networks(ctx, &BTreeSet::from_iter(tenants))
 }

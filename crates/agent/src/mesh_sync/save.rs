@@ -1,5 +1,8 @@
 //! Saves the mesh (the other hosts' records) to disk, so that the agent can start without the
 //! store.
+//!
+//! After the store was restored from a backup, each host republishes its own records. The hosts
+//! that have yet to do so are the awaited hosts, and their list is saved too.
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::SeqCst;
@@ -7,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::changes::PendingSaveAndResyncFlags;
-use netpipe_base::{Result, lock_ignoring_poison};
+use netpipe_base::{Error, Result, lock_ignoring_poison};
 use netpipe_context::Context;
 use netpipe_registry::cache::RecordCache;
 use netpipe_tenants::mesh::restore_pending::HostsPendingRepublish;
@@ -65,45 +68,25 @@ impl MeshSaver {
 
         let state_dir = &self.state_dir;
         let host = &self.host;
-        let mesh_copy = self.cache.read_contents(|contents| {
-            // `true`: always include the attachments.
-            let mesh_copy = UndecodedMesh::copy_from_cache(contents, state_dir, host, true);
-            let awaits_hosts = mesh_copy
-                .awaited
-                .as_ref()
-                .is_some_and(|hosts| !hosts.is_empty());
-            self.shared.awaits_hosts.store(awaits_hosts, SeqCst);
-            mesh_copy
-        });
-
-        let attachments = mesh_copy.remote_attachments(host);
-        let (saved, awaited) = mesh_copy.decode(&self.cache, state_dir, host);
+        let snapshot = self.take_snapshot();
+        let attachments = snapshot.remote_attachments(host);
+        let (decoded, awaited) = snapshot.decode(&self.cache, state_dir, host);
         last.at = Some(Instant::now());
 
         // Do not overwrite the saved copy from a store that lacks this host.
-        if !saved.mesh.hosts.0.contains_key(host) {
+        if !decoded.mesh.hosts.0.contains_key(host) {
             return Ok(());
         }
 
-        let changed_awaited = if awaited == last.awaited {
-            None
-        } else {
-            awaited.as_ref()
-        };
+        // `None` leaves the saved list of awaited hosts as it is.
+        let awaited_to_write = awaited.as_ref().filter(|_| awaited != last.awaited);
         let result = mesh::write_mesh_and_attachment_caches(
             state_dir,
-            &saved,
+            &decoded,
             &attachments,
-            changed_awaited,
+            awaited_to_write,
         );
-        let warning = "cannot save the list of hosts for a boot without the store";
-        if let Some(text) = netpipe_context::agent::raise_or_clear_failure_warning(
-            warning,
-            result.as_ref().err(),
-            crate::status::DISK_WRITE_HINT,
-        ) {
-            tracing::warn!(target: "netpipe::agent::mesh", "{text}");
-        }
+        raise_or_clear_save_warning(result.as_ref().err());
         if let Err(error) = result {
             self.shared.is_unsaved.store(true, SeqCst);
             return Err(error);
@@ -111,5 +94,35 @@ impl MeshSaver {
 
         last.awaited = awaited;
         Ok(())
+    }
+
+    /// Copies the mesh out of the cache. Also notes whether any host is still awaited.
+    fn take_snapshot(&self) -> UndecodedMesh {
+        self.cache.read_contents(|contents| {
+            let with_attachments = true;
+            let snapshot = UndecodedMesh::copy_from_cache(
+                contents,
+                &self.state_dir,
+                &self.host,
+                with_attachments,
+            );
+            let awaits_hosts = snapshot
+                .awaited
+                .as_ref()
+                .is_some_and(|hosts| !hosts.is_empty());
+            self.shared.awaits_hosts.store(awaits_hosts, SeqCst);
+            snapshot
+        })
+    }
+}
+
+fn raise_or_clear_save_warning(error: Option<&Error>) {
+    let warning = "cannot save the list of hosts for a boot without the store";
+    if let Some(text) = netpipe_context::agent::raise_or_clear_failure_warning(
+        warning,
+        error,
+        crate::status::DISK_WRITE_HINT,
+    ) {
+        tracing::warn!(target: "netpipe::agent::mesh", "{text}");
     }
 }

@@ -1,5 +1,7 @@
-//! Collects the services that this host's containers announce by label, for publishing in a shared
-//! store.
+//! Collects the services that this host's containers announce by label
+//! (`netpipe.service=NAME:PORT`), for publishing in a shared store. An announced service, or
+//! endpoint, is a name with the container's address and port. Start at
+//! `rescan_engine_and_queue_publish`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -50,12 +52,13 @@ impl AnnouncedEndpointsByEngine {
         let mut engine = ctx.connect_engine()?;
         let mut services = AnnouncedServiceAddresses::new();
 
-        let candidates = lock_ignoring_poison(&self.candidates).insert(socket.into(), Vec::new());
-        let ids = Vec::from_iter(candidates.iter().flatten().map(String::as_str));
-        let listed = match candidates {
-            None => engine.list_containers(&[], &ctx.interrupt),
-            Some(_) if ids.is_empty() => return Ok(services),
-            Some(_) => engine.list_containers(&[("id", &ids)], &ctx.interrupt),
+        let listed = match self.take_scan_scope(socket) {
+            ScanScope::AllContainers => engine.list_containers(&[], &ctx.interrupt),
+            ScanScope::Only(ids) if ids.is_empty() => return Ok(services),
+            ScanScope::Only(ids) => {
+                let ids = Vec::from_iter(ids.iter().map(String::as_str));
+                engine.list_containers(&[("id", &ids)], &ctx.interrupt)
+            }
         };
 
         // Keep only the containers whose service label has a port. If the query failed, forget all
@@ -73,10 +76,10 @@ impl AnnouncedEndpointsByEngine {
             self.add_candidate_container(socket, &container.id);
         }
 
-        let names = containers
+        let ids_and_names = containers
             .iter()
             .flat_map(|container| [&*container.id, &*container.name]);
-        let filters = Vec::from_iter(names.map(AttachmentFilter::AnyId));
+        let filters = Vec::from_iter(ids_and_names.map(AttachmentFilter::AnyId));
         let mut records = ctx.registry()?.find_attachments(&filters)?;
         records.retain(|record| {
             record
@@ -93,6 +96,33 @@ impl AnnouncedEndpointsByEngine {
             services.extend(endpoints_announced_by_label(container, &records));
         }
         Ok(services)
+    }
+
+    /// Returns which containers this scan covers, and starts an empty list for the next scan.
+    fn take_scan_scope(&self, socket: &Path) -> ScanScope {
+        let previous = lock_ignoring_poison(&self.candidates).insert(socket.into(), Vec::new());
+        previous.map_or(ScanScope::AllContainers, ScanScope::Only)
+    }
+}
+
+enum ScanScope {
+    AllContainers,
+    /// The containers with these IDs.
+    Only(Vec<String>),
+}
+
+/// Scans the engine at `socket`. Returns `None` if that engine is down.
+fn rescan_if_engine_is_up(
+    shared: &AgentSharedResources,
+    ctx: &Context,
+    socket: &Path,
+) -> Result<Option<AnnouncedServiceAddresses>> {
+    if !shared.probe_engine_or_queue_recheck(socket) {
+        return Ok(None);
+    }
+    match shared.memory.services.rescan_engine(ctx, socket) {
+        Err(error) if error.kind() == ErrorKind::Unreachable => Ok(None),
+        result => result.map(Some),
     }
 }
 
@@ -111,20 +141,14 @@ pub(super) fn rescan_engine_and_queue_publish(
         .get(socket)
         .cloned();
     let previous_services = previous_services.unwrap_or_default();
-    let scan = if shared.probe_engine_or_queue_recheck(socket) {
-        Some(memory.rescan_engine(&ctx, socket))
-    } else {
-        None
-    };
-    let (current_services, outcome) = match scan {
-        Some(Ok(services)) => (services, WorkOutcome::Done),
-        Some(Err(error)) if error.kind() != ErrorKind::Unreachable => return Err(error),
-        // In the remaining cases, the engine is down.
-        _ if previous_services.is_empty() => return Ok(WorkOutcome::Done),
-        _ => (
-            services_with_live_netns(&ctx, &previous_services)?,
-            WorkOutcome::Again(ENGINE_DOWN_POLL_INTERVAL),
-        ),
+    let mut outcome = WorkOutcome::Done;
+    let current_services = match rescan_if_engine_is_up(shared, &ctx, socket)? {
+        Some(services) => services,
+        None if previous_services.is_empty() => return Ok(WorkOutcome::Done),
+        None => {
+            outcome = WorkOutcome::Again(ENGINE_DOWN_POLL_INTERVAL);
+            services_with_live_netns(&ctx, &previous_services)?
+        }
     };
 
     if current_services != previous_services {
@@ -165,15 +189,16 @@ fn endpoints_announced_by_label(
             record.container.as_ref() == Some(&container.id) || record.owner.target == target;
         is_same_container && !record.is_unfinished()
     };
-    let address = records
+    let ips: Vec<_> = records
         .iter()
         .filter(is_active_attachment)
         .flat_map(AttachmentRecord::static_and_leased_addresses)
         .map(|address| address.ip())
-        .min_by_key(|ip| !ip.is_ipv4());
-    let (Some(address), Some(label)) =
-        (address, container.labels.get(ParsedServiceLabel::LABEL_KEY))
-    else {
+        .collect();
+    let Some(&address) = ips.iter().find(|ip| ip.is_ipv4()).or(ips.first()) else {
+        return AnnouncedServiceAddresses::new();
+    };
+    let Some(label) = container.labels.get(ParsedServiceLabel::LABEL_KEY) else {
         return AnnouncedServiceAddresses::new();
     };
 

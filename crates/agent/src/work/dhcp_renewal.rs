@@ -1,4 +1,6 @@
-//! Renews each DHCP lease that has no renewer process of its own, with one thread per attachment.
+//! Renews DHCP leases, with one thread per attachment (a container's interface). Skips an
+//! attachment that has a renewer process, a separate netpipe process that does the same job. Start
+//! at `start_or_stop_renewer`.
 //!
 //! A thread takes its timers from the attachment record, so the agent may stop and start at any
 //! moment.
@@ -11,7 +13,7 @@ use std::time::Duration;
 use super::AgentSharedResources;
 use crate::inbox::WorkKey;
 use crate::queue::{EVENT_COALESCE_DELAY, WorkOutcome};
-use crate::status::WorkSubject;
+use crate::status::{AgentReporter, WorkSubject};
 use netpipe_attach::dhcp::renewer::{
     LeaseRenewer, RenewerMode, find_link_index, find_target_by_netns_cookie, needs_engine_lookup,
 };
@@ -23,16 +25,18 @@ use netpipe_context::{Context, StoreAccessMode};
 use netpipe_lookup::ResolvedTarget;
 use netpipe_reconcile::ObjectId;
 use netpipe_registry::lease::AddressLease;
-use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_sys::procfile;
 
 /// The delay before restarting a failed thread, because a DHCP server may keep sending an unusable
 /// reply.
 const FAILURE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The attachments that use DHCP, each with its renewer thread if the agent runs one.
 #[derive(Default)]
-pub struct DhcpRenewerThreads(Mutex<BTreeMap<ObjectId, Option<RenewerThread>>>);
+pub struct DhcpRenewerThreads {
+    /// The attachments that use DHCP, each with its renewer thread if the agent runs one.
+    by_attachment: Mutex<BTreeMap<ObjectId, Option<RenewerThread>>>,
+}
 
 /// A handle to a renewer thread, which stops when the handle is dropped.
 struct RenewerThread {
@@ -50,8 +54,8 @@ impl RenewerThread {
     fn is_current_for(&self, record: &AttachmentRecord) -> bool {
         let old = &self.record;
         let new = record;
-        // A repair that found no DHCP server marks its lease as due immediately. The running thread
-        // has the old timers, so it must be replaced.
+        // A repair that found no DHCP server marks its lease as due immediately, with a `rebind`
+        // time of 0. The running thread has the old timers, so it must be replaced.
         let is_newly_due =
             |lease: &AddressLease| lease.rebind == 0 && !old.leasing.leases.contains(lease);
 
@@ -70,7 +74,7 @@ pub(super) fn queue_if_using_dhcp(
     record: Option<&AttachmentRecord>,
 ) {
     let uses_dhcp = record.is_some_and(|record| !record.leasing.requested_kinds.is_empty());
-    if uses_dhcp || lock_ignoring_poison(&shared.memory.leases.0).contains_key(id) {
+    if uses_dhcp || lock_ignoring_poison(&shared.memory.leases.by_attachment).contains_key(id) {
         shared
             .inbox
             .add(WorkKey::Leases(id.clone()), Duration::ZERO);
@@ -86,7 +90,7 @@ pub(super) fn start_or_stop_renewer(
 ) -> Result<WorkOutcome> {
     let ctx = shared.open_read_context(None)?;
     let object = id.load_object(&ctx)?;
-    let threads = || lock_ignoring_poison(&shared.memory.leases.0);
+    let threads = || lock_ignoring_poison(&shared.memory.leases.by_attachment);
     let previous = threads().remove(id).flatten();
 
     let record = object
@@ -124,27 +128,57 @@ fn resolve_target_if_link_exists(
         return Ok(None);
     }
 
-    let engine_responds = |socket: &String| {
-        shared.probe_engine_or_queue_recheck(ctx.resolve_engine_socket(socket).as_ref())
-    };
-    let may_query =
-        !needs_engine_lookup(record) || record.engine.as_ref().is_some_and(engine_responds);
-    let resolved_target =
-        if may_query && let Ok(state) = target_state::query_for_record(ctx, record) {
-            match state {
-                TargetState::Here(resolved_target) => Some(*resolved_target),
-                _ => None,
-            }
-        } else {
-            find_target_by_netns_cookie(ctx, record)?
-        };
-    let Some(resolved_target) = resolved_target else {
+    let Some(resolved_target) = find_running_target(shared, ctx, record)? else {
         return Ok(None);
     };
 
     let link_exists = record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?)
         && find_link_index(&resolved_target, record)?.is_some();
     Ok(link_exists.then_some(resolved_target))
+}
+
+/// Finds an attachment's target through its engine, or by its namespace cookie if the engine cannot
+/// tell. Returns `None` if the target is not running.
+fn find_running_target(
+    shared: &AgentSharedResources,
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<Option<ResolvedTarget>> {
+    let engine_responds = |socket: &String| {
+        shared.probe_engine_or_queue_recheck(ctx.resolve_engine_socket(socket).as_ref())
+    };
+    let may_query =
+        !needs_engine_lookup(record) || record.engine.as_ref().is_some_and(engine_responds);
+    if !may_query {
+        return find_target_by_netns_cookie(ctx, record);
+    }
+
+    match target_state::query_for_record(ctx, record) {
+        Ok(TargetState::Here(resolved_target)) => Ok(Some(*resolved_target)),
+        Ok(_) => Ok(None),
+        Err(_) => find_target_by_netns_cookie(ctx, record),
+    }
+}
+
+/// Reports the `result` of a renewal loop if it is a failure. Returns how long to wait before the
+/// attachment is checked again.
+fn report_end_of_renewal<T>(
+    reporter: &AgentReporter,
+    owner: &AttachmentId,
+    result: Result<T>,
+) -> Duration {
+    match result {
+        Err(error) if !matches!(error.kind(), ErrorKind::Interrupted(_)) => {
+            let message = format!("cannot renew its leases: {error}");
+            reporter.emit_event(&AgentEvent::for_attachment(
+                AgentEventKind::Warning,
+                owner,
+                &message,
+            ));
+            FAILURE_RETRY_DELAY
+        }
+        _ => EVENT_COALESCE_DELAY,
+    }
 }
 
 /// Spawns a renewer thread. Returns only once the thread's sockets are open, so that the queue
@@ -192,18 +226,8 @@ fn spawn_renewer_thread(
 
         // Renew until the loop ends, then have the queue check the attachment again.
         let log = |text: &str| tracing::info!(target = %owner.target, "{text}");
-        let delay = match renewer.run_renewal_loop(&ctx, &log) {
-            Err(error) if !matches!(error.kind(), ErrorKind::Interrupted(_)) => {
-                let message = format!("cannot renew its leases: {error}");
-                reporter.emit_event(&AgentEvent::for_attachment(
-                    AgentEventKind::Warning,
-                    &owner,
-                    &message,
-                ));
-                FAILURE_RETRY_DELAY
-            }
-            _ => EVENT_COALESCE_DELAY,
-        };
+        let delay = report_end_of_renewal(&reporter, &owner, renewer.run_renewal_loop(&ctx, &log));
+        // Disconnect the channel first, so that the check sees that this thread has ended.
         drop(startup_tx);
         inbox.add(key, delay);
     };
@@ -211,7 +235,8 @@ fn spawn_renewer_thread(
     std::thread::Builder::new()
         .spawn(renew)
         .or_fail_with(context)?;
-    startup_rx.recv().map_err(|_| Error::failed(context()))??;
+    let startup_result = startup_rx.recv().map_err(|_| Error::failed(context()))?;
+    startup_result?;
     Ok(RenewerThread {
         record: record.clone(),
         _stop: stop_socket,

@@ -1,4 +1,5 @@
-//! The discovery work that needs a container engine or the store.
+//! The discovery work that needs a container engine or the store. A discovery client is a container
+//! labelled `netpipe.discovery`, inside which the agent serves a read-only Docker API.
 
 use std::path::Path;
 
@@ -13,7 +14,8 @@ pub(super) fn register_labelled_discovery_clients(
     shared: &AgentSharedResources,
     socket: &Path,
 ) -> Result<WorkOutcome> {
-    if !shared.probe_engine_or_queue_recheck(socket) {
+    let may_query_engine = shared.probe_engine_or_queue_recheck(socket);
+    if !may_query_engine {
         return Ok(WorkOutcome::Done);
     }
 
@@ -29,9 +31,11 @@ pub(super) fn register_labelled_discovery_clients(
     };
 
     let mut ignored = Vec::new();
-    for (id, is_client) in containers {
-        match is_client {
+    for (id, label_verdict) in containers {
+        match label_verdict {
             Ok(true) => shared.discovery.add_client(&id),
+            // The image is gone, so it is unknown whether the label is the container's own. The
+            // `Err` holds the container's name.
             Err(name) if !shared.discovery.is_client(&id) => {
                 let detail =
                     format!("container `{name}` gets no discovery: its image no longer exists");
@@ -52,14 +56,16 @@ pub(super) fn register_labelled_discovery_clients(
     Ok(WorkOutcome::Done)
 }
 
+/// Refreshes what discovery cannot learn from the cache, and repeats when the next absent host
+/// counts as dead.
 pub(super) fn refresh_store_outage_state(shared: &AgentSharedResources) -> Result<WorkOutcome> {
-    match shared
-        .discovery
-        .refresh_outage_state(|| shared.open_write_context(None))
-    {
+    let open_context = || shared.open_write_context(None);
+    match shared.discovery.refresh_outage_state(open_context) {
+        Ok(Some(delay)) => Ok(WorkOutcome::Again(delay)),
+        Ok(None) => Ok(WorkOutcome::Done),
         // The outage is reported under `WorkKey::Store`, and a full pass follows when the store
         // returns.
         Err(error) if error.kind() == ErrorKind::Unreachable => Ok(WorkOutcome::Done),
-        again => Ok(again?.map_or(WorkOutcome::Done, WorkOutcome::Again)),
+        Err(error) => Err(error),
     }
 }

@@ -1,5 +1,10 @@
 //! Runs the Docker driver's background work, and postpones it while the engine or the store is
-//! unavailable.
+//! unavailable. Each `pub(super)` function that returns a `WorkOutcome` does the work of one
+//! `WorkKey`.
+//!
+//! A mirror is a Docker network that the agent creates for a netpipe network. A declared network is
+//! a Docker network with the `tenant` option. A hung, or silent, engine accepts connections but
+//! does not respond. `flush_context` logs a context's warnings, and passes its result through.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -34,6 +39,12 @@ const UNREACHABLE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The number of hexadecimal digits in a container ID.
 const CONTAINER_ID_LEN: usize = 64;
+
+/// Returns the outcome that retries after a pause of the whole agent, if one is in force.
+fn retry_outcome_if_host_paused(shared: &AgentSharedResources) -> Result<Option<WorkOutcome>> {
+    let object_names = [];
+    shared.retry_outcome_if_paused(&object_names)
+}
 
 /// Retries a cleanup that failed when Docker requested it. While the store is unavailable, only
 /// postpones the retry: `WorkKey::Store` reports that outage.
@@ -124,7 +135,7 @@ fn resync_and_free_unclaimed(
         shared.inbox.add(key, Duration::ZERO);
     }
 
-    if let Some(paused) = shared.retry_outcome_if_paused(&[])? {
+    if let Some(paused) = retry_outcome_if_host_paused(shared)? {
         return Ok(paused);
     }
     let keeps_addresses = || remaining_boot_address_grace(shared).is_some();
@@ -147,22 +158,26 @@ pub(super) fn requeue_and_free_ips_on_connect(
     shared: &AgentSharedResources,
     socket: &Path,
 ) -> Result<WorkOutcome> {
+    // The engine may have restarted, so have the DNS server reload all containers.
     agent::connect_and_write_dns_request(&shared.settings.state_dir, &DnsControlRequest::FollowAll);
     for key in std::mem::take(&mut *lock_ignoring_poison(&shared.memory.docker.postponed)) {
         shared.inbox.add(key, Duration::ZERO);
     }
 
-    if shared.retry_outcome_if_paused(&[])?.is_none()
-        && engine_status::is_engine_running(socket)
-        && remaining_boot_address_grace(shared).is_none()
+    let is_paused = retry_outcome_if_host_paused(shared)?.is_some();
+    if is_paused
+        || !engine_status::is_engine_running(socket)
+        || remaining_boot_address_grace(shared).is_some()
     {
-        let ctx = shared.open_write_context(Some(socket))?;
-        // Ignore a failure: `WorkKey::Engine` repeats this later, and reports errors.
-        let _ = shared.flush_context(
-            &ctx,
-            address_owner::free_or_retain_unused_addresses(&ctx, &[], true),
-        );
+        return Ok(WorkOutcome::Done);
     }
+
+    let ctx = shared.open_write_context(Some(socket))?;
+    let previously_unused = [];
+    let at_once = true;
+    let result = address_owner::free_or_retain_unused_addresses(&ctx, &previously_unused, at_once);
+    // Ignore a failure: `WorkKey::Engine` repeats this later, and reports errors.
+    let _ = shared.flush_context(&ctx, result);
     Ok(WorkOutcome::Done)
 }
 
@@ -176,20 +191,25 @@ pub(super) fn sync_or_postpone_endpoints(
     let hint = shared.inbox.take_container_hint(container);
     let ctx = shared.open_write_context(Some(socket))?;
 
-    if !engine_status::is_only_systemd_listening(socket) {
-        let synced = sync_container_endpoints(shared, &ctx, container, hint);
-        match shared.flush_context(&ctx, synced) {
-            Ok(()) => return Ok(WorkOutcome::Done),
-            // The container has been removed.
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(WorkOutcome::Done),
-            Err(error) if engine_status::is_engine_running(socket) => return Err(error),
-            // The engine has just stopped.
-            Err(_) => {}
-        }
+    let postpone = || {
+        let key = WorkKey::Endpoints(socket.into(), container.into());
+        lock_ignoring_poison(&shared.memory.docker.postponed).insert(key);
+    };
+    // A query would make systemd start the stopped engine.
+    if engine_status::is_only_systemd_listening(socket) {
+        postpone();
+        return Ok(WorkOutcome::Done);
     }
 
-    let key = WorkKey::Endpoints(socket.into(), container.into());
-    lock_ignoring_poison(&shared.memory.docker.postponed).insert(key);
+    let synced = sync_container_endpoints(shared, &ctx, container, hint);
+    match shared.flush_context(&ctx, synced) {
+        Ok(()) => {}
+        // The container has been removed.
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Err(error) if engine_status::is_engine_running(socket) => return Err(error),
+        // The engine has just stopped.
+        Err(_) => postpone(),
+    }
     Ok(WorkOutcome::Done)
 }
 
@@ -211,13 +231,16 @@ pub(super) fn sync_container_endpoints(
     }
 
     let results = shared.docker.sync_container(ctx, container)?;
-    let has_new_link = hint == ContainerStateHint::Nothing || results.iter().any(Result::is_ok);
-    let mut outcome = if has_new_link || hint == ContainerStateHint::Changed {
+    let has_synced_link = results.iter().any(Result::is_ok);
+    let has_new_link = has_synced_link || hint == ContainerStateHint::Nothing;
+    let may_have_left_network = hint != ContainerStateHint::Started;
+    let mut outcome = if has_new_link || may_have_left_network {
         dns::refresh_container_nameserver(ctx, container, has_new_link)
     } else {
         Ok(())
     };
 
+    // Report each synced link. Of several errors, the last one is returned.
     for synced in results {
         match synced {
             Ok(record) => {
@@ -257,7 +280,7 @@ pub(super) fn free_removed_container_ips(
     socket: &Path,
     container: &str,
 ) -> Result<WorkOutcome> {
-    if let Some(paused) = shared.retry_outcome_if_paused(&[])? {
+    if let Some(paused) = retry_outcome_if_host_paused(shared)? {
         return Ok(paused);
     }
 
@@ -324,7 +347,7 @@ fn run_store_write_unless_paused(
     shared: &AgentSharedResources,
     change: fn(&Context) -> Result<()>,
 ) -> Result<WorkOutcome> {
-    if let Some(paused) = shared.retry_outcome_if_paused(&[])? {
+    if let Some(paused) = retry_outcome_if_host_paused(shared)? {
         return Ok(paused);
     }
 

@@ -1,5 +1,10 @@
 //! Maintains the lease in a shared store through which other hosts see this agent and its announced
-//! services.
+//! services. The agent's key exists under that lease while the agent runs. Start at
+//! `AgentLivenessLease::renew`.
+//!
+//! A fabric is a group of hosts with one store. After that store was restored from a backup, each
+//! host republishes its records. The removal fence keeps a host that was removed from the fabric
+//! from writing.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -18,6 +23,9 @@ use netpipe_store::{CacheContents, Compare, Kv, LeaseId, Op, Txn};
 
 /// The lease's TTL: a dead host's keys disappear this many seconds after its last renewal.
 const LEASE_TTL_SECS: i64 = 10;
+
+/// The lease ID that names no lease. Granting it lets the store choose an ID.
+const NO_LEASE: LeaseId = 0;
 
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -39,12 +47,21 @@ struct LeaseSession {
     /// A connection to the store without netpipe's key prefix, because announced services live
     /// outside it.
     kv: Option<Box<dyn Kv>>,
-    /// The current lease, or 0 before the first is granted.
+    /// The current lease, or `NO_LEASE` before the first is granted.
     lease: LeaseId,
     /// The key and value of this agent's record.
     agent: Option<(Vec<u8>, Vec<u8>)>,
     /// The services published under this lease, or `None` until the agent's own key is written.
     published: Option<AnnouncedServiceAddresses>,
+}
+
+/// The inputs of one renewal.
+struct Renewal {
+    host: String,
+    boot_id: String,
+    remote: SharedStoreConfig,
+    cache: Option<RecordCache>,
+    services: AnnouncedServiceAddresses,
     /// On a fabric host, the time of the latest store restore for which this host has republished
     /// its records.
     handled_restore_time: Option<u64>,
@@ -74,26 +91,22 @@ impl AgentLivenessLease {
 
         // Renew on another thread, so that this call can give up while the store hangs.
         let session = Arc::clone(&self.0);
-        let host = ctx.host.clone();
-        let cache = ctx.records.config().cache.clone();
-        let boot_id = ctx.boot_id().ok()?.to_owned();
-        let handled_restore_time = ctx
-            .fabric_overlay()
-            .map(|_| ctx.records.last_handled_restore_time());
+        let renewal = Renewal {
+            host: ctx.host.clone(),
+            cache: ctx.records.config().cache.clone(),
+            boot_id: ctx.boot_id().ok()?.to_owned(),
+            handled_restore_time: ctx
+                .fabric_overlay()
+                .map(|_| ctx.records.last_handled_restore_time()),
+            remote,
+            services,
+        };
         let fence = ctx.records.removal_fence();
         let (result_tx, result_rx) = mpsc::channel();
 
         std::thread::spawn(move || {
             let mut session = lock_ignoring_poison(&session);
-            session.handled_restore_time = handled_restore_time;
-            let result = session.renew_and_publish(
-                &host,
-                &boot_id,
-                &remote,
-                fence,
-                cache.as_ref(),
-                &services,
-            );
+            let result = session.renew_and_publish(&renewal, fence);
             if result.is_err() {
                 // Reconnect next time, because the store's members may have changed.
                 session.kv = None;
@@ -143,81 +156,116 @@ impl LeaseSession {
     /// Renews the lease, and writes the agent's key and the announced `services` under it. Writes
     /// nothing while this host has yet to republish after a store restore, or while an agent from
     /// another boot holds the key.
-    fn renew_and_publish(
-        &mut self,
-        host: &str,
-        boot_id: &str,
-        remote: &SharedStoreConfig,
-        fence: Option<RemovalFence>,
-        cache: Option<&RecordCache>,
-        services: &AnnouncedServiceAddresses,
-    ) -> Result<()> {
-        let with_prefix = |key: &[u8]| [remote.prefix.as_bytes(), key].concat();
+    fn renew_and_publish(&mut self, renewal: &Renewal, fence: Option<RemovalFence>) -> Result<()> {
+        // Connect, and build the agent's record, on first use.
         let kv = match &mut self.kv {
             Some(kv) => kv,
-            slot => {
-                let kv = remote
-                    .access
-                    .open_store("", with_prefix(&keys::agent_last_write_key(host)))?;
-                slot.insert(RemovalFence::wrap_store(fence, kv, &remote.prefix))
-            }
+            slot => slot.insert(renewal.open_store(fence)?),
         };
         let (key, value) = match &mut self.agent {
             Some(agent) => agent,
-            slot => slot.insert(host::build_running_agent_key_value(host, boot_id)?),
+            slot => slot.insert(host::build_running_agent_key_value(
+                &renewal.host,
+                &renewal.boot_id,
+            )?),
         };
 
         // A new lease is needed at first, and after the old one has expired with all its keys.
-        let has_expired = self.lease == 0 || kv.lease_keepalive(self.lease)? == 0;
-        if has_expired {
-            self.lease = kv.lease_grant(LEASE_TTL_SECS, 0)?.id;
+        if !keep_lease_alive(&**kv, self.lease)? {
+            self.lease = kv.lease_grant(LEASE_TTL_SECS, NO_LEASE)?.id;
             self.published = None;
         }
-        let lease = self.lease;
 
-        // Rewrite the agent's key if it was deleted, or if another boot of this host has asked
-        // whether this agent still runs.
-        let decode_agent = |value: &[u8]| decode::<AgentRecord>(key, value).unwrap_or_default();
-        let needs_rewrite = |contents: &CacheContents| {
-            contents
-                .get(key)
-                .is_none_or(|current| decode_agent(&current).is_probed)
-        };
-        let cache = cache.filter(|cache| cache.is_current());
-        if self.published.is_none() || cache.is_some_and(|cache| cache.read_contents(needs_rewrite))
-        {
-            // After a store restore, do not write the agent's key before this host has republished
-            // its records. Other hosts take the key as the sign that republishing is done.
-            if let Some(handled_restore_time) = self.handled_restore_time
-                && let Some(restore) = kv.get(&with_prefix(&keys::last_restore_key()))?
-                && restore_record::decode_restore_time(Some(restore.value)) != handled_restore_time
-            {
-                return Ok(());
-            }
-
-            let current = kv.get(&with_prefix(key))?;
-            // Do not overwrite an agent from another boot. The next process that opens the store
-            // checks whether it still runs, and reports or removes it.
-            if current
-                .as_ref()
-                .is_some_and(|current| decode_agent(&current.value).is_from_other_boot(boot_id))
-            {
-                return Ok(());
-            }
-
-            let unchanged = Compare::mod_revision_equals(
-                with_prefix(key),
-                current.map_or(0, |current| current.mod_revision),
-            );
-            let put = Op::put_leased(with_prefix(key), value.clone(), lease);
-            if !kv.txn(&Txn::when([unchanged]).then([put]))?.succeeded {
-                return Ok(());
-            }
+        let is_key_written = self.published.is_some() && !renewal.is_key_lost_or_probed(key);
+        if !is_key_written && !renewal.try_write_agent_key(&**kv, self.lease, key, value)? {
+            return Ok(());
         }
 
         let published = self.published.get_or_insert_default();
-        publish_service_changes(&**kv, lease, published, services)
+        publish_service_changes(&**kv, self.lease, published, &renewal.services)
     }
+}
+
+impl Renewal {
+    /// Returns the store's full key for one of netpipe's keys.
+    fn with_prefix(&self, key: &[u8]) -> Vec<u8> {
+        [self.remote.prefix.as_bytes(), key].concat()
+    }
+
+    fn open_store(&self, fence: Option<RemovalFence>) -> Result<Box<dyn Kv>> {
+        let no_prefix = "";
+        let last_write_key = self.with_prefix(&keys::agent_last_write_key(&self.host));
+        let kv = self.remote.access.open_store(no_prefix, last_write_key)?;
+        Ok(RemovalFence::wrap_store(fence, kv, &self.remote.prefix))
+    }
+
+    /// Returns whether the cache shows that the agent's key was deleted, or that another boot of this
+    /// host has asked whether this agent still runs. Either calls for rewriting the key.
+    fn is_key_lost_or_probed(&self, key: &[u8]) -> bool {
+        let Some(cache) = self.cache.as_ref().filter(|cache| cache.is_current()) else {
+            return false;
+        };
+        cache.read_contents(|contents: &CacheContents| {
+            contents
+                .get(key)
+                .is_none_or(|current| decode_agent(key, &current).is_probed)
+        })
+    }
+
+    /// Writes the agent's key under `lease`. Returns `false` if it must not be written now, or has
+    /// just changed.
+    fn try_write_agent_key(
+        &self,
+        kv: &dyn Kv,
+        lease: LeaseId,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<bool> {
+        // Other hosts take the key as the sign that this host has republished its records.
+        if self.has_unhandled_restore(kv)? {
+            return Ok(false);
+        }
+
+        // Do not overwrite an agent from another boot. The next process that opens the store checks
+        // whether it still runs, and reports or removes it.
+        let current = kv.get(&self.with_prefix(key))?;
+        if let Some(current) = &current
+            && decode_agent(key, &current.value).is_from_other_boot(&self.boot_id)
+        {
+            return Ok(false);
+        }
+
+        let unchanged = Compare::mod_revision_equals(
+            self.with_prefix(key),
+            current.map_or(0, |current| current.mod_revision),
+        );
+        let put = Op::put_leased(self.with_prefix(key), value.to_vec(), lease);
+        Ok(kv.txn(&Txn::when([unchanged]).then([put]))?.succeeded)
+    }
+
+    /// Returns whether the store was restored, and this host has yet to republish its records.
+    fn has_unhandled_restore(&self, kv: &dyn Kv) -> Result<bool> {
+        let Some(handled_restore_time) = self.handled_restore_time else {
+            return Ok(false);
+        };
+        let Some(restore) = kv.get(&self.with_prefix(&keys::last_restore_key()))? else {
+            return Ok(false);
+        };
+        Ok(restore_record::decode_restore_time(Some(restore.value)) != handled_restore_time)
+    }
+}
+
+/// Renews `lease`. Returns `false` if there is none yet, or it has expired.
+fn keep_lease_alive(kv: &dyn Kv, lease: LeaseId) -> Result<bool> {
+    if lease == NO_LEASE {
+        return Ok(false);
+    }
+    let remaining_ttl = kv.lease_keepalive(lease)?;
+    Ok(remaining_ttl != 0)
+}
+
+fn decode_agent(key: &[u8], value: &[u8]) -> AgentRecord {
+    decode(key, value).unwrap_or_default()
 }
 
 /// Adds and deletes announcements under `lease`, until `published` equals `services`.

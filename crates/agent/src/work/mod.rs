@@ -1,8 +1,10 @@
 //! The work that the agent does for each key of its queue. Each run has its own thread, and opens
-//! its own contexts.
+//! its own contexts. Start at `AgentSharedResources::dispatch`.
 //!
 //! The local copy is this host's copy of the records on disk, which is used during a store outage.
-//! A topic names something whose change queues the keys that subscribe to it.
+//! A topic names something whose change queues the keys that subscribe to it. A fabric is a group
+//! of hosts with one store, which its managers run. The `engine` argument of the `open_*_context`
+//! methods is the socket of the engine to query, or `None` for the configured one.
 
 mod announced_services;
 mod boot_grace;
@@ -103,13 +105,12 @@ impl WorkRunner<WorkKey> for Arc<AgentSharedResources> {
         let fallback_subject = describe_work_key(&key);
         let thread =
             std::thread::Builder::new().spawn(move || drop(outcome_tx.send(shared.dispatch(&key))));
-        let reason = thread.map_or_else(
-            |error| error.to_string(),
-            |_| "the worker has crashed".into(),
-        );
-        outcome_rx
-            .await
-            .unwrap_or((fallback_subject, WorkOutcome::Failed(reason)))
+        if let Err(error) = thread {
+            return (fallback_subject, WorkOutcome::Failed(error.to_string()));
+        }
+
+        let crashed = WorkOutcome::Failed("the worker has crashed".into());
+        outcome_rx.await.unwrap_or((fallback_subject, crashed))
     }
 
     fn report_health_change(&self, key: WorkKey, subject: WorkSubject, change: WorkHealthChange) {
@@ -245,19 +246,48 @@ impl AgentSharedResources {
     /// checks: of each kind of object, of each engine, and of the store. Also renews the DNS claims
     /// of stopped Compose containers.
     fn queue_full_pass(&self) -> WorkOutcome {
-        let state_dir = &self.settings.state_dir;
-        // Also watch the files of the local store member: when a member takes over the store, the
-        // cache may switch to it without any event.
-        let member = local_member::host_store_socket_path(state_dir);
-        let members = member.with_extension("members");
-        let files = [pause::pause_file_path(state_dir), member, members];
-        self.subscribe_key_to_topics(WorkKey::All, files.map(WatchKey::File).into());
-        let cdi_spec = WatchKey::File(cdi_devices::spec_symlink_path(state_dir));
-        self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Devices), vec![cdi_spec]);
-        self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Rules), vec![WatchKey::Firewall]);
+        self.subscribe_full_pass_topics();
 
         // Make the next scan for announced services cover all containers.
         lock_ignoring_poison(&self.memory.services.candidates).clear();
+        self.queue_periodic_checks();
+
+        for socket in &self.engines {
+            if !engine_status::is_only_systemd_listening(socket) {
+                crate::dns_name_claims::claim_stopped_compose_services(
+                    &self.settings.state_dir,
+                    socket,
+                );
+            }
+        }
+
+        self.inbox.add(WorkKey::Ports, Duration::ZERO);
+        self.inbox
+            .add(WorkKey::UnusedPorts, REMOVED_CONTAINER_GRACE);
+        WorkOutcome::Again(FULL_PASS_INTERVAL)
+    }
+
+    /// Subscribes the full pass, and the checks of devices and rules, to what may call for them.
+    fn subscribe_full_pass_topics(&self) {
+        let state_dir = &self.settings.state_dir;
+        // Also watch the files of the local store member: when a member takes over the store, the
+        // cache may switch to it without any event.
+        let member_socket = local_member::host_store_socket_path(state_dir);
+        let member_list = member_socket.with_extension("members");
+        let files = [
+            pause::pause_file_path(state_dir),
+            member_socket,
+            member_list,
+        ];
+        self.subscribe_key_to_topics(WorkKey::All, files.map(WatchKey::File).into());
+
+        let cdi_spec = WatchKey::File(cdi_devices::spec_symlink_path(state_dir));
+        self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Devices), vec![cdi_spec]);
+        self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Rules), vec![WatchKey::Firewall]);
+    }
+
+    /// Queues the checks of the store, of each kind of object, and of each engine.
+    fn queue_periodic_checks(&self) {
         let keys = [
             WorkKey::Settings,
             WorkKey::Store,
@@ -283,17 +313,6 @@ impl AgentSharedResources {
                 self.inbox.add(key, Duration::ZERO);
             }
         }
-
-        for socket in &self.engines {
-            if !engine_status::is_only_systemd_listening(socket) {
-                crate::dns_name_claims::claim_stopped_compose_services(state_dir, socket);
-            }
-        }
-
-        self.inbox.add(WorkKey::Ports, Duration::ZERO);
-        self.inbox
-            .add(WorkKey::UnusedPorts, REMOVED_CONTAINER_GRACE);
-        WorkOutcome::Again(FULL_PASS_INTERVAL)
     }
 
     /// Finishes the conntrack cleanups that killed commands left behind. The kernel closes a killed
@@ -376,6 +395,7 @@ impl AgentSharedResources {
     /// Opens a context that may write. While a shared store is unreachable, it uses the local copy.
     pub(super) fn open_write_context(&self, engine: Option<&Path>) -> Result<Context> {
         let ctx = self.open_context(StoreAccessMode::RESTORE, engine)?;
+        // Do not wait for a store that is known to be down, unless it may be back in a moment.
         if self.cache.is_store_unavailable() && !ctx.records.store_may_be_restarting() {
             return self.open_context(
                 StoreAccessMode::restore_with_timeout(Duration::ZERO),
@@ -416,8 +436,8 @@ impl AgentSharedResources {
     }
 
     /// Returns whether the engine at `socket` may be queried, which requires that it runs and is
-    /// not marked as hung. Otherwise the caller skips its work until the full pass that follows the
-    /// engine's return.
+    /// not marked as silent (hung). Otherwise the caller skips its work until the full pass that
+    /// follows the engine's return. For a silent engine, queues a probe.
     fn probe_engine_or_queue_recheck(&self, socket: &Path) -> bool {
         let is_silent = lock_ignoring_poison(&self.memory.silent_engines)
             .contains(&canonical_socket_path(socket));

@@ -1,8 +1,11 @@
 //! Decides when the agent has the reconciler repair or prune an object, and when it waits instead.
+//! Start at `reconcile_one_object`.
 //!
 //! An object is something recorded, such as an attachment, a bridge or a router. To repair it is to
 //! make the host match its record. To prune it is to release it because it is no longer needed, as
-//! when its container is gone.
+//! when its container is gone. If an attachment is a veth pair between two containers, `peer_view`
+//! is the record as seen from the other end. A record has a `sandbox` if an engine's plugin or hook
+//! created it.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -13,7 +16,7 @@ use crate::queue::{EVENT_COALESCE_DELAY, WorkOutcome};
 use crate::status::WorkSubject;
 use netpipe_attach::check::DriftChecker;
 use netpipe_attach::services::backend;
-use netpipe_base::{ErrorKind, Result, lock_ignoring_poison};
+use netpipe_base::{Error, ErrorKind, Result, lock_ignoring_poison};
 use netpipe_context::Context;
 use netpipe_context::agent::AgentEventKind;
 use netpipe_context::targets::target_state::{self, TargetState};
@@ -37,52 +40,208 @@ enum ReconcileAction {
     Report,
 }
 
+/// Reconciles one object with its record. The first comparison reads the record from the cache, and
+/// usually finds nothing to do. A requested full check stays requested until a run finds nothing
+/// more to do.
+pub(super) fn reconcile_one_object(
+    shared: &AgentSharedResources,
+    id: &ObjectId,
+    subject: &mut WorkSubject,
+) -> Result<WorkOutcome> {
+    if !shared.inbox.take_full_check_request(id) {
+        return compare_to_depth_and_repair_one(shared, id, subject, ComparisonDepth::Skeleton);
+    }
+
+    let outcome = compare_to_depth_and_repair_one(shared, id, subject, ComparisonDepth::Full);
+    if !matches!(outcome, Ok(WorkOutcome::Done)) {
+        shared
+            .inbox
+            .request_full_router_check(&WorkKey::Object(id.clone()));
+    }
+    outcome
+}
+
+/// Compares one object on the host with its record, in as much detail as `depth` says. If they
+/// differ, waits until running commands, pauses and grace periods have ended. Then repairs the
+/// object, prunes it, or reports the difference.
+fn compare_to_depth_and_repair_one(
+    shared: &AgentSharedResources,
+    id: &ObjectId,
+    subject: &mut WorkSubject,
+    depth: ComparisonDepth,
+) -> Result<WorkOutcome> {
+    let key = WorkKey::Object(id.clone());
+    // The entry is put back below only if the container is still gone.
+    let gone_since = lock_ignoring_poison(&shared.memory.gone_since).remove(id);
+    let reader = shared.open_read_context(None)?;
+    let Some(object) = id.load_object(&reader)? else {
+        shared.inbox.unsubscribe(&key);
+        dhcp_renewal::queue_if_using_dhcp(shared, id, None);
+        return Ok(WorkOutcome::Done);
+    };
+
+    // Subscribe to the object's events before comparing, so that no change is missed.
+    subject.label = object.label();
+    let has_new_subscription = shared.subscribe_key_to_topics(key, object.watch_keys(&reader));
+    watch_netns_and_queue_related_checks(shared, &reader, id, &*object)?;
+
+    let mut engines = Vec::new();
+    if let Some(record) = object.attachment_record() {
+        subject.owner = Some(record.owner.clone());
+        engines = attachment_engine_sockets(&reader, record);
+        let may_query_engines = engines
+            .iter()
+            .all(|socket| shared.probe_engine_or_queue_recheck(socket));
+        if !may_query_engines {
+            mark_dead_backend_stopped(shared, &reader, record)?;
+            return Ok(WorkOutcome::Done);
+        }
+        watch_and_detect_dead_namespace(shared, &reader, record, has_new_subscription)?;
+    }
+
+    // Compare the object with the host, and stop if nothing needs to be done.
+    let Some((action, diff)) =
+        shared.flush_context(&reader, diff_and_choose_action(&reader, &*object, depth))?
+    else {
+        return Ok(WorkOutcome::Done);
+    };
+
+    if diff.remedy == Some(DriftRemedy::Unknown) && report_hung_engine(shared, &engines) {
+        return Ok(WorkOutcome::Done);
+    }
+    if action == ReconcileAction::PruneAfterGrace {
+        let since = gone_since.unwrap_or_else(Instant::now);
+        lock_ignoring_poison(&shared.memory.gone_since).insert(id.clone(), since);
+        if let Some(remaining) = remaining_prune_grace(shared, &reader, &*object, since)? {
+            return Ok(WorkOutcome::Again(remaining));
+        }
+    }
+
+    act_when_undisturbed(shared, id, &*object, depth, action, subject)
+}
+
+/// Watches an attachment's namespaces, and marks it as stopped if its namespace has died.
+fn watch_and_detect_dead_namespace(
+    shared: &AgentSharedResources,
+    reader: &Context,
+    record: &AttachmentRecord,
+    has_new_subscription: bool,
+) -> Result<()> {
+    // Detection scans all namespaces unless this one is watched, but watching may wait for an
+    // engine. So watch first only when the namespace is probably not watched yet.
+    if has_new_subscription && record.tracked_health().is_some() {
+        watch_attachment_namespaces(shared, reader, record)?;
+    }
+    mark_dead_backend_stopped(shared, reader, record)?;
+    watch_attachment_namespaces(shared, reader, record)
+}
+
+/// Performs `action` once running commands have finished, unless the agent is paused.
+fn act_when_undisturbed(
+    shared: &AgentSharedResources,
+    id: &ObjectId,
+    object: &dyn ReconciledObject,
+    depth: ComparisonDepth,
+    action: ReconcileAction,
+    subject: &WorkSubject,
+) -> Result<WorkOutcome> {
+    let ctx = shared.open_write_context(None)?;
+    match object.wait_for_running_commands(&ctx) {
+        Err(error) if error.kind() == ErrorKind::Unreachable => {
+            return Ok(WorkOutcome::Again(LOCK_BUSY_RETRY_DELAY));
+        }
+        waited => waited?,
+    }
+    let names = netpipe_reconcile::list_names_referring_to_object(&ctx, object);
+    if let Some(paused) = shared.retry_outcome_if_paused(&names)? {
+        return Ok(paused);
+    }
+
+    if action == ReconcileAction::Repair
+        && let Some(record) = docker_endpoint_record(object)
+    {
+        let container_exists = sync_with_docker_before_repair(shared, &ctx, record)?;
+        if !container_exists {
+            return Ok(WorkOutcome::Done);
+        }
+    }
+
+    let result = recheck_then_repair_or_prune(shared, &ctx, id, depth, action, subject);
+    shared.flush_context(&ctx, result)
+}
+
+fn docker_endpoint_record(object: &dyn ReconciledObject) -> Option<&AttachmentRecord> {
+    object
+        .attachment_record()
+        .filter(|record| record.is_docker_endpoint())
+}
+
+/// Syncs the endpoint's container with Docker, which may be removing the link. Docker responds only
+/// once it has finished, and the sync then deletes the record. Returns whether the container exists.
+fn sync_with_docker_before_repair(
+    shared: &AgentSharedResources,
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<bool> {
+    let container = record.owner.target.to_string();
+    match docker::sync_container_endpoints(shared, ctx, &container, ContainerStateHint::Started) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        Err(error) if error.kind() == ErrorKind::Unreachable => Err(error),
+        // Ignore other errors: a single link's failure is reported under the container's own key.
+        synced => {
+            drop(shared.flush_context(ctx, synced));
+            Ok(true)
+        }
+    }
+}
+
 fn is_container_attachment(record: &AttachmentRecord) -> bool {
     matches!(record.owner.target, Target::Container(_))
 }
 
-/// Returns the action for a difference, or `None` if nothing should be done for now.
-fn choose_reconcile_action_for_diff(
+/// Returns the action for a difference, or `None` if nothing should be done for now. `record` is
+/// `None` unless the object is an attachment.
+fn action_for_remedy(
     diff: &ObjectDiff,
     record: Option<&AttachmentRecord>,
     boot_id: &str,
 ) -> Option<ReconcileAction> {
-    Some(match (diff.remedy.as_ref()?, record) {
-        (DriftRemedy::Repair, _) if diff.may_be_intentional => return None,
-        (DriftRemedy::Repair, _) => ReconcileAction::Repair,
-        (
-            DriftRemedy::Unknown
-            | DriftRemedy::Unreadable
-            | DriftRemedy::ChooseAddressOwner
-            | DriftRemedy::FreePort,
-            _,
-        ) => ReconcileAction::Report,
-        (DriftRemedy::Start(_), record) => {
-            let record = record?;
-            let needs_cleanup =
-                record.is_unfinished() || matches!(record.kind, LinkKind::Phys | LinkKind::Ovs);
-            if !needs_cleanup {
-                return None;
-            }
-            ReconcileAction::Prune
-        }
-        (DriftRemedy::Prune, None) => ReconcileAction::Prune,
-        // Keep a record from an earlier boot: an engine that connects its containers through a
-        // plugin or hook requests the same addresses after a reboot. Docker's endpoints are the
-        // exception.
-        (DriftRemedy::Prune, Some(record))
-            if record.sandbox.is_some()
-                && record.boot_id != boot_id
-                && !record.is_docker_endpoint() =>
-        {
-            return None;
-        }
-        (DriftRemedy::Prune, Some(record)) if is_container_attachment(record) => {
-            ReconcileAction::PruneAfterGrace
-        }
-        // Do not prune: a named namespace may be recreated. `netpipe gc` releases its attachments.
-        (DriftRemedy::Prune, Some(_)) => ReconcileAction::Report,
-    })
+    match diff.remedy.as_ref()? {
+        DriftRemedy::Repair if diff.may_be_intentional => None,
+        DriftRemedy::Repair => Some(ReconcileAction::Repair),
+        DriftRemedy::Unknown
+        | DriftRemedy::Unreadable
+        | DriftRemedy::ChooseAddressOwner
+        | DriftRemedy::FreePort => Some(ReconcileAction::Report),
+        DriftRemedy::Start(_) => action_for_stopped_container(record?),
+        DriftRemedy::Prune => match record {
+            Some(record) => action_for_gone_target(record, boot_id),
+            None => Some(ReconcileAction::Prune),
+        },
+    }
+}
+
+/// A stopped container's attachment waits for the next start, unless a command left it unfinished,
+/// or a moved NIC or an Open vSwitch port has to be cleaned up.
+fn action_for_stopped_container(record: &AttachmentRecord) -> Option<ReconcileAction> {
+    let needs_cleanup =
+        record.is_unfinished() || matches!(record.kind, LinkKind::Phys | LinkKind::Ovs);
+    needs_cleanup.then_some(ReconcileAction::Prune)
+}
+
+fn action_for_gone_target(record: &AttachmentRecord, boot_id: &str) -> Option<ReconcileAction> {
+    // Keep a record from an earlier boot: an engine that connects its containers through a plugin or
+    // hook requests the same addresses after a reboot. Docker's endpoints are the exception.
+    let is_from_plugin_or_hook = record.sandbox.is_some() && !record.is_docker_endpoint();
+    if is_from_plugin_or_hook && record.boot_id != boot_id {
+        return None;
+    }
+
+    if is_container_attachment(record) {
+        return Some(ReconcileAction::PruneAfterGrace);
+    }
+    // Do not prune: a named namespace may be recreated. `netpipe gc` releases its attachments.
+    Some(ReconcileAction::Report)
 }
 
 /// Returns the sockets of the engines that must be queried about an attachment and its peer.
@@ -172,8 +331,7 @@ fn diff_and_choose_action(
     checker.depth = depth;
     let diff = netpipe_reconcile::compare_object_with_host(&mut checker, object)?;
 
-    let action =
-        choose_reconcile_action_for_diff(&diff, object.attachment_record(), ctx.boot_id()?);
+    let action = action_for_remedy(&diff, object.attachment_record(), ctx.boot_id()?);
     Ok(action.map(|action| (action, diff)))
 }
 
@@ -188,130 +346,6 @@ fn reload_and_choose_action(
         Some(object) => diff_and_choose_action(ctx, &*object, depth),
         None => Ok(None),
     }
-}
-
-/// Reconciles one object with its record. The first comparison reads the record from the cache, and
-/// usually finds nothing to do. A requested full check stays requested until a run finds nothing
-/// more to do.
-pub(super) fn reconcile_one_object(
-    shared: &AgentSharedResources,
-    id: &ObjectId,
-    subject: &mut WorkSubject,
-) -> Result<WorkOutcome> {
-    if !shared.inbox.take_full_check_request(id) {
-        return compare_to_depth_and_repair_one(shared, id, subject, ComparisonDepth::Skeleton);
-    }
-
-    let outcome = compare_to_depth_and_repair_one(shared, id, subject, ComparisonDepth::Full);
-    if !matches!(outcome, Ok(WorkOutcome::Done)) {
-        shared
-            .inbox
-            .request_full_router_check(&WorkKey::Object(id.clone()));
-    }
-    outcome
-}
-
-/// Compares one object on the host with its record, in as much detail as `depth` says. If they
-/// differ, waits until running commands, pauses and grace periods have ended. Then repairs the
-/// object, prunes it, or reports the difference.
-fn compare_to_depth_and_repair_one(
-    shared: &AgentSharedResources,
-    id: &ObjectId,
-    subject: &mut WorkSubject,
-    depth: ComparisonDepth,
-) -> Result<WorkOutcome> {
-    let key = WorkKey::Object(id.clone());
-    let gone_since = lock_ignoring_poison(&shared.memory.gone_since).remove(id);
-    let reader = shared.open_read_context(None)?;
-    let Some(object) = id.load_object(&reader)? else {
-        shared.inbox.unsubscribe(&key);
-        dhcp_renewal::queue_if_using_dhcp(shared, id, None);
-        return Ok(WorkOutcome::Done);
-    };
-
-    // Subscribe to the object's events before comparing, so that no change is missed.
-    subject.label = object.label();
-    let has_new_subscription = shared.subscribe_key_to_topics(key, object.watch_keys(&reader));
-    watch_netns_and_queue_related_checks(shared, &reader, id, &*object)?;
-
-    let mut engines = Vec::new();
-    if let Some(record) = object.attachment_record() {
-        subject.owner = Some(record.owner.clone());
-        engines = self::attachment_engine_sockets(&reader, record);
-        let may_query_engines = engines
-            .iter()
-            .all(|socket| shared.probe_engine_or_queue_recheck(socket));
-        // Check whether the container's namespace has died. On the first check, or after the
-        // subscriptions have changed, watch the namespace first, which saves a scan of all
-        // namespaces. Otherwise watch it afterwards, so that detecting a dead namespace does not
-        // wait for an engine.
-        if has_new_subscription && may_query_engines && record.tracked_health().is_some() {
-            watch_attachment_namespaces(shared, &reader, record)?;
-        }
-        mark_dead_backend_stopped(shared, &reader, record)?;
-        if !may_query_engines {
-            return Ok(WorkOutcome::Done);
-        }
-        watch_attachment_namespaces(shared, &reader, record)?;
-    }
-
-    // Compare the object with the host, and stop if nothing needs to be done.
-    let Some((action, diff)) =
-        shared.flush_context(&reader, diff_and_choose_action(&reader, &*object, depth))?
-    else {
-        return Ok(WorkOutcome::Done);
-    };
-
-    if diff.remedy == Some(DriftRemedy::Unknown) && report_hung_engine(shared, &engines) {
-        return Ok(WorkOutcome::Done);
-    }
-    if action == ReconcileAction::PruneAfterGrace {
-        let since = gone_since.unwrap_or_else(Instant::now);
-        lock_ignoring_poison(&shared.memory.gone_since).insert(id.clone(), since);
-        if let Some(remaining) = remaining_prune_grace(shared, &reader, &*object, since)? {
-            return Ok(WorkOutcome::Again(remaining));
-        }
-    }
-
-    // Let running commands finish, and respect a pause.
-    let ctx = shared.open_write_context(None)?;
-    match object.wait_for_running_commands(&ctx) {
-        Err(error) if error.kind() == ErrorKind::Unreachable => {
-            return Ok(WorkOutcome::Again(LOCK_BUSY_RETRY_DELAY));
-        }
-        waited => waited?,
-    }
-    if let Some(paused) = shared.retry_outcome_if_paused(
-        &netpipe_reconcile::list_names_referring_to_object(&ctx, &*object),
-    )? {
-        return Ok(paused);
-    }
-
-    if let Some(record) = object
-        .attachment_record()
-        .filter(|record| record.is_docker_endpoint())
-        && action == ReconcileAction::Repair
-    {
-        // Sync with Docker first, because Docker may be removing the link. Docker responds only
-        // once it has finished, and the sync then deletes the record.
-        match docker::sync_container_endpoints(
-            shared,
-            &ctx,
-            &record.owner.target.to_string(),
-            ContainerStateHint::Started,
-        ) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(WorkOutcome::Done),
-            Err(error) if error.kind() == ErrorKind::Unreachable => return Err(error),
-            // Ignore other errors: a single link's failure is reported under the container's own
-            // key.
-            synced => drop(shared.flush_context(&ctx, synced)),
-        }
-    }
-
-    shared.flush_context(
-        &ctx,
-        recheck_then_repair_or_prune(shared, &ctx, id, depth, action, subject),
-    )
 }
 
 /// Watches the object's own namespace, if it has one. Also queues the checks of its DHCP leases,
@@ -392,20 +426,24 @@ fn wait_and_confirm_diff(
 /// Returns whether a running container has a veth pair to a namespace that still exists but has
 /// lost its name.
 fn has_live_peer_in_unnamed_netns(ctx: &Context, object: &dyn ReconciledObject) -> Result<bool> {
-    let Some((local_end, peer_end)) = object
-        .attachment_record()
-        .and_then(|record| Some((record, record.peer_view()?)))
-    else {
+    let Some(local_end) = object.attachment_record() else {
+        return Ok(false);
+    };
+    let Some(peer_end) = local_end.peer_view() else {
         return Ok(false);
     };
 
-    let state = target_state::query_for_record(ctx, &peer_end)?;
-    Ok(matches!(state, TargetState::Gone(_))
-        && !target_state::may_reclaim_addresses_and_ports(ctx, &peer_end, &state)?
-        && matches!(
-            target_state::query_for_record(ctx, local_end)?,
-            TargetState::Here(_)
-        ))
+    // A namespace that cannot be found by name still exists if its addresses must not be reclaimed.
+    let peer_state = target_state::query_for_record(ctx, &peer_end)?;
+    let is_peer_unnamed = matches!(peer_state, TargetState::Gone(_));
+    if !is_peer_unnamed
+        || target_state::may_reclaim_addresses_and_ports(ctx, &peer_end, &peer_state)?
+    {
+        return Ok(false);
+    }
+
+    let local_state = target_state::query_for_record(ctx, local_end)?;
+    Ok(matches!(local_state, TargetState::Here(_)))
 }
 
 /// Compares the object again, now that no command is running, and performs `planned_action` if it
@@ -433,54 +471,71 @@ fn recheck_then_repair_or_prune(
     }
 
     let differences = diff.lines.join("; ");
-    let report = |kind, detail: &str| {
-        shared
-            .reporter
-            .emit_event(&subject.build_event(kind, detail));
-    };
-
     match planned_action {
         ReconcileAction::Report => Ok(WorkOutcome::Failed(differences)),
         ReconcileAction::PruneAfterGrace if has_live_peer_in_unnamed_netns(ctx, &*object)? => {
             Ok(WorkOutcome::Failed(differences))
         }
         ReconcileAction::Prune | ReconcileAction::PruneAfterGrace => {
-            let docker_endpoint = object
-                .attachment_record()
-                .filter(|record| record.is_docker_endpoint());
-            let engines = docker_endpoint.map(|record| attachment_engine_sockets(ctx, record));
-            match object.prune(ctx)? {
-                Some(PruneOutcome::Released(reason)) => report(AgentEventKind::Released, reason),
-                Some(PruneOutcome::Other(detail)) => report(AgentEventKind::Released, &detail),
-                None => return Ok(WorkOutcome::Done),
-            }
-            // Queue a check of the engine, because the pruned endpoint's addresses are still
-            // reserved for Docker.
-            for socket in engines.into_iter().flatten() {
-                shared.inbox.add(WorkKey::Engine(socket), Duration::ZERO);
-            }
+            prune_and_report(shared, ctx, object, subject)?;
             Ok(WorkOutcome::Done)
         }
-        ReconcileAction::Repair => match object.repair(ctx, &diff) {
-            Ok(()) => {
-                report(AgentEventKind::Repaired, &differences);
-                // After a container restart, return `Again` instead of `Repaired`. The queue would
-                // otherwise take repeated restarts for another program undoing the repair.
-                Ok(if diff.restarted {
-                    WorkOutcome::Again(EVENT_COALESCE_DELAY)
-                } else {
-                    WorkOutcome::Repaired(differences)
-                })
+        ReconcileAction::Repair => {
+            if let Err(error) = object.repair(ctx, &diff) {
+                return fail_if_repair_is_still_needed(ctx, id, depth, error);
             }
-            Err(error) => {
-                // Compare again before failing: the object may have been removed, or its target may
-                // have exited.
-                match reload_and_choose_action(ctx, id, depth)? {
-                    Some((ReconcileAction::Repair, _)) => Err(error),
-                    _ => Ok(WorkOutcome::Again(EVENT_COALESCE_DELAY)),
-                }
+            let event = subject.build_event(AgentEventKind::Repaired, &differences);
+            shared.reporter.emit_event(&event);
+
+            // After a container restart, return `Again` instead of `Repaired`. The queue would
+            // otherwise take repeated restarts for another program undoing the repair.
+            if diff.restarted {
+                return Ok(WorkOutcome::Again(EVENT_COALESCE_DELAY));
             }
-        },
+            Ok(WorkOutcome::Repaired(differences))
+        }
+    }
+}
+
+/// Prunes the object, and emits an event if that has released anything.
+fn prune_and_report(
+    shared: &AgentSharedResources,
+    ctx: &Context,
+    object: Box<dyn ReconciledObject>,
+    subject: &WorkSubject,
+) -> Result<()> {
+    let engines = match docker_endpoint_record(&*object) {
+        Some(record) => attachment_engine_sockets(ctx, record),
+        None => Vec::new(),
+    };
+    let event = match object.prune(ctx)? {
+        Some(PruneOutcome::Released(reason)) => {
+            subject.build_event(AgentEventKind::Released, reason)
+        }
+        Some(PruneOutcome::Other(detail)) => subject.build_event(AgentEventKind::Released, &detail),
+        None => return Ok(()),
+    };
+    shared.reporter.emit_event(&event);
+
+    // Queue a check of the engine, because a pruned endpoint's addresses are still reserved for
+    // Docker.
+    for socket in engines {
+        shared.inbox.add(WorkKey::Engine(socket), Duration::ZERO);
+    }
+    Ok(())
+}
+
+/// Compares again after a repair has failed with `error`: the object may have been removed, or its
+/// target may have exited.
+fn fail_if_repair_is_still_needed(
+    ctx: &Context,
+    id: &ObjectId,
+    depth: ComparisonDepth,
+    error: Error,
+) -> Result<WorkOutcome> {
+    match reload_and_choose_action(ctx, id, depth)? {
+        Some((ReconcileAction::Repair, _)) => Err(error),
+        _ => Ok(WorkOutcome::Again(EVENT_COALESCE_DELAY)),
     }
 }
 

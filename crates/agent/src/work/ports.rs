@@ -1,5 +1,6 @@
 //! Binds the host's published ports, and triggers the reconciler when a fabric-wide port must be
-//! opened or closed. A fabric-wide port is published on every host of the fabric.
+//! opened or closed. A fabric is a group of hosts joined by tunnels. A fabric-wide port is
+//! published on each of them, and leads to the backends (containers) of a service.
 
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use crate::inbox::WorkKey;
 use crate::queue::WorkOutcome;
 use netpipe_attach::fabric_port;
 use netpipe_base::Result;
+use netpipe_context::Context;
 use netpipe_reconcile::{ObjectKind, WatchKey};
 use netpipe_tenants::mesh::port_claims;
 use netpipe_tenants::ports::{fabric_ports::LocalFabricPorts, reservation_sockets};
@@ -25,34 +27,15 @@ pub(super) fn save_and_bind_published_ports(shared: &AgentSharedResources) -> Re
     port_claims::write_port_claims_file(&ctx, &port_claims::read_fabric_port_claims(&ctx)?)?;
 
     let local_ports = LocalFabricPorts::read_for_host(&ctx)?;
+    // The host is connected if it has an attachment of its own in a netpipe network.
     let host_is_connected = !host_member::compare::list_host_attachments(&ctx)?.is_empty();
-    let needs_firewall_watch =
-        host_is_connected || !local_ports.forwards.is_empty() || !local_ports.conflicts.is_empty();
-    let topics = if needs_firewall_watch {
-        vec![WatchKey::Firewall]
-    } else {
-        Vec::new()
-    };
-    shared.subscribe_key_to_topics(WorkKey::Ports, topics);
+    subscribe_to_firewall_if_needed(shared, &local_ports, host_is_connected);
     if local_ports.needs_nat_update {
         shared
             .inbox
             .add(WorkKey::Kind(ObjectKind::Nat), Duration::ZERO);
     }
-
-    // Re-read from the store under the lock before changing sockets: the cache may lag behind a
-    // Docker call that just bound or freed a port.
-    if !reservation_sockets::sockets_match_published_ports(
-        &ctx,
-        &ctx.registry()?.attachments_publishing_ports()?,
-    )? {
-        let ctx = shared.open_write_context(None)?;
-        let _lock = ctx.lock_routes()?;
-        reservation_sockets::sync_sockets_with_published_ports(
-            &ctx,
-            &ctx.registry()?.attachments_publishing_ports()?,
-        )?;
-    }
+    sync_reservation_sockets(shared, &ctx)?;
 
     if host_is_connected
         && !host_member::compare::plan_host_gateway_dnat_changes(&ctx, &[])?.is_empty()
@@ -77,6 +60,38 @@ pub(super) fn save_and_bind_published_ports(shared: &AgentSharedResources) -> Re
     } else {
         WorkOutcome::Again(BUSY_PORT_RETRY_INTERVAL)
     })
+}
+
+/// Makes firewall changes queue this check, if the host has any rules that depend on its ports.
+fn subscribe_to_firewall_if_needed(
+    shared: &AgentSharedResources,
+    local_ports: &LocalFabricPorts,
+    host_is_connected: bool,
+) {
+    let has_fabric_ports = !local_ports.forwards.is_empty() || !local_ports.conflicts.is_empty();
+    let topics = if host_is_connected || has_fabric_ports {
+        vec![WatchKey::Firewall]
+    } else {
+        Vec::new()
+    };
+    shared.subscribe_key_to_topics(WorkKey::Ports, topics);
+}
+
+/// Binds a socket to each published port, which keeps other programs from taking it, and closes the
+/// sockets of ports that are no longer published.
+fn sync_reservation_sockets(shared: &AgentSharedResources, reader: &Context) -> Result<()> {
+    let cached_attachments = reader.registry()?.attachments_publishing_ports()?;
+    if reservation_sockets::sockets_match_published_ports(reader, &cached_attachments)? {
+        return Ok(());
+    }
+
+    // Re-read from the store under the lock before changing sockets: the cache may lag behind a
+    // Docker call that just bound or freed a port.
+    let ctx = shared.open_write_context(None)?;
+    let _lock = ctx.lock_routes()?;
+    let attachments = ctx.registry()?.attachments_publishing_ports()?;
+    reservation_sockets::sync_sockets_with_published_ports(&ctx, &attachments)?;
+    Ok(())
 }
 
 /// Removes the fabric-wide ports that no backend has any more. Every host does this, because the

@@ -1,5 +1,8 @@
 //! Cleans up what the previous boot left in the service records: backends still marked healthy, and
 //! the drain that its shutdown began.
+//!
+//! A backend is a container's link in a load-balanced service. While a host is drained, its
+//! backends get no new connections.
 
 use std::time::Duration;
 
@@ -8,6 +11,7 @@ use crate::queue::WorkOutcome;
 use netpipe_attach::services::backend;
 use netpipe_base::Result;
 use netpipe_context::Context;
+use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::HostDrainRecord;
 use netpipe_spec::BackendHealth;
 use netpipe_sys::boot::{self, BootPhase};
@@ -17,17 +21,18 @@ use netpipe_tenants::{ConvergeComponentId, ConvergeScope, drain, hub, lookup};
 /// How often to recheck the backends that start while the store is unreachable.
 const READINESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Runs the cleanup, unless the previous boot has left nothing behind.
 pub(super) fn stop_old_backends_if_rebooted(shared: &AgentSharedResources) -> Result<WorkOutcome> {
-    if !has_pre_reboot_drain_or_health(&shared.open_read_context(None)?)? {
+    if !has_leftovers_of_previous_boot(&shared.open_read_context(None)?)? {
         return Ok(WorkOutcome::Done);
     }
     let ctx = shared.open_write_context(None)?;
-    shared.flush_context(&ctx, stop_old_backends_and_end_drain(&ctx))
+    shared.flush_context(&ctx, clean_up_previous_boot(&ctx))
 }
 
 /// Returns whether this host's hub, its namespace for the fabric's links, still answers the other
 /// hosts' probes with "not ready".
-fn does_hub_tell_peers_not_ready(ctx: &Context) -> Result<bool> {
+fn is_hub_not_ready(ctx: &Context) -> Result<bool> {
     if ctx.fabric_overlay().is_none() {
         return Ok(false);
     }
@@ -37,35 +42,47 @@ fn does_hub_tell_peers_not_ready(ctx: &Context) -> Result<bool> {
     }
 }
 
-fn has_pre_reboot_drain_or_health(ctx: &Context) -> Result<bool> {
+fn has_leftovers_of_previous_boot(ctx: &Context) -> Result<bool> {
+    // Only a drain that a shutdown began records a boot ID.
     let host_drain = drain::list_drained_hosts(ctx)?.remove(&ctx.host);
-    Ok(host_drain.is_some_and(|drain| drain.boot.is_some())
-        || !readiness::has_no_stale_pre_reboot_health(ctx)?
-        || does_hub_tell_peers_not_ready(ctx)?)
+    let is_drained_by_shutdown = host_drain.is_some_and(|drain| drain.boot.is_some());
+    Ok(is_drained_by_shutdown || has_stale_health(ctx)? || is_hub_not_ready(ctx)?)
 }
 
-/// Marks the service backends from the previous boot as stopped. Once no record has a health from
-/// that boot, lets this host answer the other hosts' probes with "ready", and ends the drain that
-/// the shutdown began.
-fn stop_old_backends_and_end_drain(ctx: &Context) -> Result<WorkOutcome> {
-    let boot_id = ctx.boot_id()?;
+/// Returns whether any record still has a health from the previous boot.
+fn has_stale_health(ctx: &Context) -> Result<bool> {
+    Ok(!readiness::has_no_stale_pre_reboot_health(ctx)?)
+}
+
+/// Marks the service backends from a boot other than `boot_id` as stopped.
+fn stop_old_backends(ctx: &Context, boot_id: &str) -> Result<()> {
+    let is_old =
+        |record: &AttachmentRecord| readiness::is_healthy_record_of_old_boot(record, boot_id);
     let records = ctx.registry()?.health_tracked_attachments()?;
-    for unlocked in records
-        .iter()
-        .filter(|record| readiness::is_healthy_record_of_old_boot(record, boot_id))
-    {
+    for unlocked in &records {
+        if !is_old(unlocked) {
+            continue;
+        }
+
         // Re-read the record under the lock, because its container may be starting.
         let _lock = ctx.lock_target(&unlocked.owner.target)?;
         let record = ctx.registry()?.attachment(&unlocked.owner)?;
-        if record.is_some_and(|record| readiness::is_healthy_record_of_old_boot(&record, boot_id)) {
+        if record.as_ref().is_some_and(is_old) {
             backend::record_health_and_sync_router(ctx, &unlocked.owner, BackendHealth::Stopped)?;
         }
     }
+    Ok(())
+}
 
-    if !readiness::has_no_stale_pre_reboot_health(ctx)? {
+/// Stops the old backends. Once no record has a health from the previous boot, lets this host answer
+/// the other hosts' probes with "ready", and ends the drain that the shutdown began.
+fn clean_up_previous_boot(ctx: &Context) -> Result<WorkOutcome> {
+    let boot_id = ctx.boot_id()?;
+    stop_old_backends(ctx, boot_id)?;
+    if has_stale_health(ctx)? {
         return Ok(WorkOutcome::Again(READINESS_POLL_INTERVAL));
     }
-    if does_hub_tell_peers_not_ready(ctx)? {
+    if is_hub_not_ready(ctx)? {
         netpipe_tenants::converge(ctx, ConvergeScope::Component(&ConvergeComponentId::Hub))?;
     }
 

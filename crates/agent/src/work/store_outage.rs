@@ -1,5 +1,9 @@
 //! The agent's handling of a store outage: it detects the outage, signals it to other processes,
 //! and catches up afterwards.
+//!
+//! `Unreachable` is the error of a single request. A context is offline once it has fallen back on
+//! the local copy of the records. The store is marked unresponsive, for the whole agent, after a
+//! context has waited for it in vain.
 
 use std::time::{Duration, Instant};
 
@@ -21,51 +25,67 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long the cache may take to reconnect to a store that is reachable again.
 const WATCH_RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
+fn back_up_cdi_file_or_warn(ctx: &Context) {
+    let warning = "cannot back up the CDI file";
+    let backup = cdi_devices::ensure_spec_backup_in_state_dir(ctx);
+    if let Some(text) =
+        agent::raise_or_clear_failure_warning(warning, backup.err(), DISK_WRITE_HINT)
+    {
+        tracing::warn!("{text}");
+    }
+}
+
 impl AgentSharedResources {
     /// Opens the store, and updates the agent's outage state. Opening a shared store also replays
     /// the changes that were made while it was unreachable.
     pub fn resync_with_store(&self, timeout: Duration) -> Result<WorkOutcome> {
         let ctx = self.open_context(StoreAccessMode::restore_with_timeout(timeout), None)?;
-        let warning = "cannot back up the CDI file";
-        let backup = cdi_devices::ensure_spec_backup_in_state_dir(&ctx);
-        if let Some(text) =
-            agent::raise_or_clear_failure_warning(warning, backup.err(), DISK_WRITE_HINT)
-        {
-            tracing::warn!("{text}");
-        }
-
-        // Test the store with a read.
-        let read = migration::backfill_host_addresses(&ctx)
-            .and_then(|()| ObjectKind::Bridge.list_objects(&ctx));
-        let is_unreachable = |error: &Error| error.kind() == netpipe_base::ErrorKind::Unreachable;
-        if read.as_ref().is_err_and(is_unreachable) {
-            self.mark_store_unreachable(&ctx);
-        } else if read.is_ok() && ctx.records.is_shared() && !ctx.records.is_offline() {
-            self.update_cdi_devices(&ctx);
-            ctx.records.queue_stale_copy_addresses();
-        }
-
-        self.flush_context(&ctx, read)?;
+        back_up_cdi_file_or_warn(&ctx);
+        self.probe_store(&ctx)?;
         if let Some(outage) = ctx.records.outage_error() {
             *lock_ignoring_poison(&self.memory.watch_failing_since) = None;
             return Err(outage);
         }
 
-        // The store responds. If an outage has just ended, check everything.
+        self.mark_store_responsive();
+        self.queue_heartbeat_if_lost_in_restore(&ctx);
+        self.track_store_watch_failure()
+    }
+
+    /// Uses the store, to see whether it responds. If a shared store does, also catches up with it.
+    fn probe_store(&self, ctx: &Context) -> Result<()> {
+        // The list of bridges is not used: any read serves as the test.
+        let read = migration::backfill_host_addresses(ctx)
+            .and_then(|()| ObjectKind::Bridge.list_objects(ctx));
+
+        let is_unreachable = |error: &Error| error.kind() == netpipe_base::ErrorKind::Unreachable;
+        if read.as_ref().is_err_and(is_unreachable) {
+            self.mark_store_unreachable(ctx);
+        } else if read.is_ok() && ctx.records.is_shared() && !ctx.records.is_offline() {
+            self.update_cdi_devices(ctx);
+            ctx.records.queue_stale_copy_addresses();
+        }
+        self.flush_context(ctx, read)?;
+        Ok(())
+    }
+
+    /// Records that the store responds. If that ends an outage, queues a check of everything.
+    fn mark_store_responsive(&self) {
         *lock_ignoring_poison(&self.memory.store_outage_marker) = None;
         let was_unresponsive = self.cache.set_store_unresponsive(false);
         if was_unresponsive {
             self.inbox.add(WorkKey::All, Duration::ZERO);
         }
+    }
 
-        // After a store restore, this host's agent key is missing, so have it written again.
+    /// Has this host's agent key written again, if it is missing after a restore of the store.
+    fn queue_heartbeat_if_lost_in_restore(&self, ctx: &Context) {
+        let has_been_restored = ctx.records.last_handled_restore_time() > 0;
         let lacks_agent_key =
             |contents: &CacheContents| contents.get(&keys::running_agent_key(&ctx.host)).is_none();
-        if ctx.records.last_handled_restore_time() > 0 && self.cache.read_contents(lacks_agent_key)
-        {
+        if has_been_restored && self.cache.read_contents(lacks_agent_key) {
             self.inbox.add(WorkKey::Presence, Duration::ZERO);
         }
-        self.track_store_watch_failure()
     }
 
     /// Fails if the store responds, but the cache's watch has been failing for a while.
@@ -89,8 +109,9 @@ impl AgentSharedResources {
     /// not reported as a repair. Queues the reconciler instead if the agent is paused or the update
     /// fails.
     fn update_cdi_devices(&self, ctx: &Context) {
-        let is_unpaused = matches!(self.retry_outcome_if_paused(&["devices".into()]), Ok(None));
-        if !is_unpaused || cdi_devices::sync_cdi_and_podman_networks(ctx).is_err() {
+        let may_update = matches!(self.retry_outcome_if_paused(&["devices".into()]), Ok(None));
+        let is_updated = may_update && cdi_devices::sync_cdi_and_podman_networks(ctx).is_ok();
+        if !is_updated {
             self.inbox
                 .add(WorkKey::Kind(ObjectKind::Devices), Duration::ZERO);
         }
@@ -103,7 +124,8 @@ impl AgentSharedResources {
         // A false outage would trigger a check of all objects when it ends, which could cause the
         // next false outage.
         let mut was_known_unresponsive = self.cache.is_store_unresponsive();
-        if !ctx.records.purpose().skips_shared_store() {
+        let has_waited_for_store = !ctx.records.purpose().skips_shared_store();
+        if has_waited_for_store {
             let mut outage_lock = lock_ignoring_poison(&self.memory.store_outage_marker);
             if outage_lock.is_none() {
                 *outage_lock = ctx.records.try_take_outage_lock();
@@ -124,7 +146,8 @@ impl AgentSharedResources {
         let outcome = self.memory.heartbeat.renew(&ctx, services);
 
         let has_responded = outcome.is_some();
-        let contradicts_known_state = has_responded == self.cache.is_store_unresponsive();
+        let was_responding = !self.cache.is_store_unresponsive();
+        let contradicts_known_state = has_responded != was_responding;
         if contradicts_known_state && ctx.records.is_shared() {
             self.inbox.add(WorkKey::Store, Duration::ZERO);
         }

@@ -76,18 +76,14 @@ impl DiscoveryClientHandler {
         let mut connections = JoinSet::new();
         let mut rejections = JoinSet::new();
         let mut inherited = ConnectionKeptAcrossRestart::claim_inherited(&self.client_id);
-        let mut accept = async || {
-            if let Some(stream) = inherited.next() {
-                return Ok(stream);
-            }
-            let (stream, _) = listener.accept().await?;
-            let stream = stream.into_std()?;
-            let _ = stream.set_nodelay(true);
-            ConnectionKeptAcrossRestart::register_in_fd_store(&self.client_id, stream)
-        };
 
         loop {
-            let Ok(stream) = accept().await else {
+            // Serve the connections that the previous agent left open before any new one.
+            let accepted = match inherited.next() {
+                Some(stream) => Ok(stream),
+                None => self.accept(&listener).await,
+            };
+            let Ok(stream) = accepted else {
                 // Probably out of file descriptors, so pause instead of spinning.
                 tokio::time::sleep(REJECTED_CONNECTION_TIMEOUT).await;
                 continue;
@@ -115,6 +111,14 @@ impl DiscoveryClientHandler {
                 rejections.join_next().await;
             }
         }
+    }
+
+    /// Accepts a connection, and stores it so that it survives a restart of the agent.
+    async fn accept(&self, listener: &TcpListener) -> std::io::Result<ConnectionKeptAcrossRestart> {
+        let (stream, _) = listener.accept().await?;
+        let stream = stream.into_std()?;
+        let _ = stream.set_nodelay(true);
+        ConnectionKeptAcrossRestart::register_in_fd_store(&self.client_id, stream)
     }
 
     /// Answers one request. `has_room` is false on a connection that exceeds the client's limit.
@@ -165,33 +169,9 @@ impl DiscoveryClientHandler {
 
                 container_list_body(containers, limit)
             }
-            DiscoveryRequest::Container(name) => {
-                let container = self
-                    .read_view_when_ready(|view| find_container_by_name_or_id(view, &name))
-                    .await??;
-                json_body(&responses::container_inspect_json(&container))
-            }
-            DiscoveryRequest::Image(name) => {
-                let find_image = |view: &mut DiscoveryClientView| {
-                    view.all_containers()
-                        .find_map(|container| responses::image_json_if_matching(container, &name))
-                };
-                let image = self.read_view_when_ready(find_image).await?;
-                json_body(&image.ok_or_else(|| DiscoveryApiError::not_found("image", &name))?)
-            }
-            DiscoveryRequest::Networks(filters) => {
-                let networks = self
-                    .read_view_when_ready(|view| view.networks.clone())
-                    .await?;
-                let networks = networks
-                    .values()
-                    .filter(|link| filters.matches_network(link));
-                json_body(
-                    &networks
-                        .map(|link| responses::network_json(link, &[]))
-                        .collect(),
-                )
-            }
+            DiscoveryRequest::Container(name) => self.build_container_body(&name).await?,
+            DiscoveryRequest::Image(name) => self.build_image_body(&name).await?,
+            DiscoveryRequest::Networks(filters) => self.build_network_list_body(&filters).await?,
             DiscoveryRequest::Network(name) => self.build_network_body(&name).await?,
             DiscoveryRequest::Events(filters, [since, until]) => {
                 let first = self
@@ -204,18 +184,59 @@ impl DiscoveryClientHandler {
         })
     }
 
+    async fn build_container_body(&self, name: &str) -> Result<ResponseBody, DiscoveryApiError> {
+        let search_result = self
+            .read_view_when_ready(|view| find_container_by_name_or_id(view, name))
+            .await?;
+        let container = search_result?;
+        Ok(json_body(&responses::container_inspect_json(&container)))
+    }
+
+    async fn build_image_body(&self, name: &str) -> Result<ResponseBody, DiscoveryApiError> {
+        let find_image = |view: &mut DiscoveryClientView| {
+            view.all_containers()
+                .find_map(|container| responses::image_json_if_matching(container, name))
+        };
+        match self.read_view_when_ready(find_image).await? {
+            Some(image) => Ok(json_body(&image)),
+            None => Err(DiscoveryApiError::not_found("image", name)),
+        }
+    }
+
+    async fn build_network_list_body(
+        &self,
+        filters: &filters::DockerFilters,
+    ) -> Result<ResponseBody, DiscoveryApiError> {
+        let networks = self
+            .read_view_when_ready(|view| view.networks.clone())
+            .await?;
+        let no_containers = [];
+        let list: Value = networks
+            .values()
+            .filter(|link| filters.matches_network(link))
+            .map(|link| responses::network_json(link, &no_containers))
+            .collect();
+        Ok(json_body(&list))
+    }
+
     /// Describes the network with this name or, failing that, with this ID prefix.
     async fn build_network_body(&self, name: &str) -> Result<ResponseBody, DiscoveryApiError> {
+        let with_unready = false;
         let (networks, containers) = self
-            .read_view_when_ready(|view| (view.networks.clone(), view.list_and_save_cursor(false)))
+            .read_view_when_ready(|view| {
+                (
+                    view.networks.clone(),
+                    view.list_and_save_cursor(with_unready),
+                )
+            })
             .await?;
-        let is_requested = |link: &&Arc<DiscoveredLink>| {
-            link.name == name || hash_network_name_to_id(link).starts_with(name)
-        };
+
+        let has_id_prefix =
+            |link: &&Arc<DiscoveredLink>| hash_network_name_to_id(link).starts_with(name);
         let link = networks
             .values()
-            .filter(is_requested)
-            .max_by_key(|link| link.name == name)
+            .rfind(|link| link.name == name)
+            .or_else(|| networks.values().rfind(has_id_prefix))
             .ok_or_else(|| DiscoveryApiError::not_found("network", name))?;
         Ok(json_body(&responses::network_json(link, &containers)))
     }
@@ -241,6 +262,8 @@ impl DiscoveryClientHandler {
             let remaining = VIEW_READY_TIMEOUT.checked_sub(started.elapsed());
             let remaining =
                 remaining.ok_or(DiscoveryApiError(StatusCode::SERVICE_UNAVAILABLE, reason))?;
+            // Check again after `MISSING_LISTING_TIMEOUT`: the view may then be complete without
+            // any change.
             let _ = timeout(remaining.min(MISSING_LISTING_TIMEOUT), changed.changed()).await;
         }
     }

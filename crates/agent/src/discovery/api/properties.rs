@@ -14,7 +14,7 @@ use super::error::DiscoveryApiError;
 use super::request::{DiscoveryRequest, MAX_URI_BYTES};
 use super::{find_container_by_name_or_id, responses};
 use crate::discovery::tests::build_index;
-use crate::discovery::view::{ContainerChange, ContainerChangeKind};
+use crate::discovery::view::{ContainerChange, ContainerChangeKind, DiscoveryClientView};
 
 const SAMPLE_REQUESTS: [&str; 9] = [
     "/_ping",
@@ -28,11 +28,39 @@ const SAMPLE_REQUESTS: [&str; 9] = [
     "/info",
 ];
 
+/// The short ID of container `a`. Each line given to `build_index` describes one container, as
+/// `HOST NAME NETWORK HEALTH`.
+const CLIENT_ID: &str = "aaaaaaaaaaaa";
+
+const FUZZ_CASES: u32 = 2000;
+const MAX_ERROR_BYTES: usize = 1024;
+
+/// Parses a GET request, and applies its name or filters to `view`. The results of the filters do
+/// not matter; they only must not panic.
+fn parse_and_evaluate(view: &DiscoveryClientView, target: &str) -> Result<(), DiscoveryApiError> {
+    match DiscoveryRequest::parse(&Method::GET, target)? {
+        DiscoveryRequest::Container(name) => {
+            find_container_by_name_or_id(view, &name)?;
+        }
+        DiscoveryRequest::Containers(filters, ..)
+        | DiscoveryRequest::Networks(filters)
+        | DiscoveryRequest::Events(filters, _) => {
+            for container in view.listed.values() {
+                filters.matches_container(container);
+                filters.matches_event(container, "start");
+                filters.matches_network(&container.links["shop"]);
+            }
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
 #[test]
 fn fuzz_request_parser_and_filters() {
     let mut index = build_index(&["h1 a shop healthy", "h2 b shop healthy"]);
     let view = &*index
-        .try_mark_view_complete("aaaaaaaaaaaa", Instant::now())
+        .try_mark_view_complete(CLIENT_ID, Instant::now())
         .unwrap();
     assert!(
         SAMPLE_REQUESTS
@@ -40,32 +68,13 @@ fn fuzz_request_parser_and_filters() {
             .all(|target| DiscoveryRequest::parse(&Method::GET, target).is_ok())
     );
 
-    netpipe_fuzz::fuzz_text(2000, &SAMPLE_REQUESTS, &|target| {
+    netpipe_fuzz::fuzz_text(FUZZ_CASES, &SAMPLE_REQUESTS, &|target| {
         for method in [Method::POST, Method::PUT, Method::DELETE, Method::CONNECT] {
             assert!(DiscoveryRequest::parse(&method, target).is_err());
         }
-        let result = DiscoveryRequest::parse(&Method::GET, target).and_then(|request| {
-            match request {
-                DiscoveryRequest::Container(name) => {
-                    drop(find_container_by_name_or_id(view, &name)?);
-                }
-                DiscoveryRequest::Containers(filters, ..)
-                | DiscoveryRequest::Networks(filters)
-                | DiscoveryRequest::Events(filters, _) => {
-                    for container in view.listed.values() {
-                        filters.matches_container(container);
-                        filters.matches_event(container, "start");
-                        filters.matches_network(&container.links["shop"]);
-                    }
-                }
-                _ => {}
-            }
-            Ok(())
-        });
-
-        if let Err(DiscoveryApiError(status, text)) = result {
+        if let Err(DiscoveryApiError(status, text)) = parse_and_evaluate(view, target) {
             assert!(
-                status.is_client_error() && text.len() < 1024,
+                status.is_client_error() && text.len() < MAX_ERROR_BYTES,
                 "{status} {text}"
             );
             assert!(!text.contains(char::is_control), "{text:?}");
@@ -74,7 +83,7 @@ fn fuzz_request_parser_and_filters() {
 }
 
 #[test]
-fn each_limit_and_each_other_call_has_its_refusal() {
+fn oversized_invalid_and_unsupported_requests_are_rejected() {
     let filters = |values: Value| format!("/containers/json?filters={values}");
     for (target, status, expected_text) in [
         ("/".repeat(MAX_URI_BYTES + 1), 414, "8192 bytes"),
@@ -122,10 +131,10 @@ fn assert_matches_docker_schema<T: Serialize + DeserializeOwned>(response: &Valu
 }
 
 #[test]
-fn the_answers_are_those_of_the_specification() {
+fn responses_match_dockers_api_schema() {
     let mut index = build_index(&["h1 a shop healthy"]);
     let containers = index
-        .try_mark_view_complete("aaaaaaaaaaaa", Instant::now())
+        .try_mark_view_complete(CLIENT_ID, Instant::now())
         .unwrap()
         .list_and_save_cursor(false);
 
