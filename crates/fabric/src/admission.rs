@@ -1,5 +1,9 @@
 //! Adds a host and its records to the fabric (a cluster of hosts), and rolls both back after a
-//! failure. This runs on a manager.
+//! failure. This runs on a manager, a host that keeps a copy of the store. Start at
+//! `add_joining_host`.
+//!
+//! Each host has a `NodeRecord` with its number and key, and a `VtepRecord` with its tunnel
+//! endpoint and what its release supports. `FabricHosts` maps each name to that pair.
 
 use std::sync::Mutex;
 
@@ -60,11 +64,15 @@ fn check_join_token_usable(
     claimed_expiry: u64,
     now: u64,
 ) -> Result<()> {
-    let message = match token {
-        _ if token.map_or(claimed_expiry, |token| token.expires) < now => "the token has expired",
-        None => "the token does not belong to this fabric, or was revoked",
-        Some(token) if token.uses == Some(0) => "the token has no uses left",
-        Some(_) => return Ok(()),
+    let expiry = token.map_or(claimed_expiry, |token| token.expires);
+    let message = if expiry < now {
+        "the token has expired"
+    } else {
+        match token {
+            None => "the token does not belong to this fabric, or was revoked",
+            Some(token) if token.uses == Some(0) => "the token has no uses left",
+            Some(_) => return Ok(()),
+        }
     };
     Err(Error::failed(message).with_hint("get a new one on a manager: netpipe fabric token"))
 }
@@ -85,7 +93,7 @@ fn check_clock_skew(host_clock: u64, now: u64) -> Result<()> {
 }
 
 /// Returns the host's number if it has joined before, or `None` if its name and key are both
-/// unused.
+/// unused. Fails if the name is invalid, or if another host has the name or the key.
 fn find_rejoining_host_number(
     hosts: &FabricHosts,
     name: &str,
@@ -197,6 +205,7 @@ impl FabricAdminClient {
         }
         check_clock_skew(hello.clock, now)?;
         let hosts = self.read_hosts()?;
+        // Only the checks of the name and the key matter here.
         find_rejoining_host_number(&hosts, &hello.name, key)?;
         Ok(hosts)
     }
@@ -221,19 +230,7 @@ impl FabricAdminClient {
             &stored,
             STORE_LABEL_IN_ERRORS,
         )?;
-        // Reject the join if the fabric would then use access lists, the `exit` setting or services
-        // while any host, including the new one, runs a release without them.
-        if !request.vtep.supports_access_lists()
-            && let Some(network) = find_network_with_acl_or_exit(&stored)
-        {
-            FabricHosts::require_access_list_support(&[joining_host.name.to_owned()], &network)?;
-        }
-        if let Some(network) = find_network_with_acl_or_exit(&host_records) {
-            FabricHosts::require_access_list_support(
-                &self.read_hosts()?.hosts_on_old_release(),
-                &network,
-            )?;
-        }
+        self.require_access_list_support(joining_host, &request.vtep, &host_records, &stored)?;
         self.require_service_support(joining_host, &request.vtep, &host_records)?;
 
         // Register the host, grant it access, and import its records.
@@ -263,6 +260,27 @@ impl FabricAdminClient {
         })
     }
 
+    /// Fails if, after this join, the fabric would use access lists or the `exit` setting while any
+    /// host, including the new one, runs a release without them.
+    fn require_access_list_support(
+        &self,
+        joining_host: &JoiningHost<'_>,
+        vtep: &VtepRecord,
+        host_records: &KeyValueMap,
+        stored_records: &KeyValueMap,
+    ) -> Result<()> {
+        if !vtep.supports_access_lists()
+            && let Some(network) = find_network_with_acl_or_exit(stored_records)
+        {
+            FabricHosts::require_access_list_support(&[joining_host.name.to_owned()], &network)?;
+        }
+        if let Some(network) = find_network_with_acl_or_exit(host_records) {
+            let old_hosts = self.read_hosts()?.hosts_on_old_release();
+            FabricHosts::require_access_list_support(&old_hosts, &network)?;
+        }
+        Ok(())
+    }
+
     /// Fails if, after this join, the fabric would have both services and a host whose release does
     /// not support them.
     fn require_service_support(
@@ -277,6 +295,7 @@ impl FabricAdminClient {
                 &service,
             )?;
         }
+        // Support for access lists marks a release that has services too.
         if vtep.supports_access_lists() {
             return Ok(());
         }
@@ -331,20 +350,7 @@ impl FabricAdminClient {
             txn.success
                 .push(Op::put(keys::vtep_key(joining_host.name), encode(vtep)?));
             if existing_number.is_none() {
-                let node = NodeRecord {
-                    version: RECORD_VERSION,
-                    number,
-                    key: joining_host.key,
-                    manager: joining_host.token.is_none(),
-                    member: None,
-                };
-                txn.success.push(Op::put(
-                    keys::node_enrolment_key(joining_host.name),
-                    encode(&node)?,
-                ));
-                if let Some(key) = &joining_host.token {
-                    self.add_token_use_to_txn(key, &mut txn)?;
-                }
+                self.add_enrolment_to_txn(joining_host, number, &mut txn)?;
             }
 
             if self.kv.txn(&txn)?.succeeded {
@@ -358,15 +364,44 @@ impl FabricAdminClient {
         Err(too_many_conflicts_error())
     }
 
+    /// Makes `txn` enrol a new host under `number`, and count the use of its token.
+    fn add_enrolment_to_txn(
+        &self,
+        joining_host: &JoiningHost<'_>,
+        number: u16,
+        txn: &mut Txn,
+    ) -> Result<()> {
+        // The fabric's first host needs no token, and is its first manager.
+        let is_first_host = joining_host.token.is_none();
+        let node = NodeRecord {
+            version: RECORD_VERSION,
+            number,
+            key: joining_host.key,
+            manager: is_first_host,
+            member: None,
+        };
+        txn.success.push(Op::put(
+            keys::node_enrolment_key(joining_host.name),
+            encode(&node)?,
+        ));
+
+        if let Some(key) = &joining_host.token {
+            self.add_token_use_to_txn(key, txn)?;
+        }
+        Ok(())
+    }
+
     /// Makes `txn` count one use of the token stored under `key`. Fails if the token is not usable.
     fn add_token_use_to_txn(&self, key: &[u8], txn: &mut Txn) -> Result<()> {
+        // No claimed expiry is known here, so a missing token is reported as revoked.
+        let never_expires = u64::MAX;
         let now = netpipe_base::unix_now_secs;
         let Some(pair) = self.kv.get(key)? else {
-            return check_join_token_usable(None, u64::MAX, now());
+            return check_join_token_usable(None, never_expires, now());
         };
 
         let mut token: JoinTokenRecord = decode(key, &pair.value)?;
-        check_join_token_usable(Some(&token), u64::MAX, now())?;
+        check_join_token_usable(Some(&token), never_expires, now())?;
         token.uses = token.uses.map(|uses_left| uses_left - 1);
         txn.compares
             .push(Compare::mod_revision_equals(key, pair.mod_revision));
@@ -410,6 +445,7 @@ mod tests {
     #[test]
     fn a_host_that_joins_after_a_restore_leaves_the_low_numbers_free() {
         let used = [1, 3, 2700].into();
+        // The restore time 307 selects block 7, which starts at 2700.
         assert_eq!(
             [0, 307].map(|at| pick_free_host_number(&used, at)),
             [Some(2), Some(2701)]

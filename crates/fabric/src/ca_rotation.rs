@@ -1,6 +1,6 @@
-//! Rotates the fabric's CA. A command only marks the rotation as due. The acting manager, the one
-//! that currently maintains the fabric, creates the new CA between two changes of the store's
-//! voting members. The other hosts fetch it (see `membership_check`).
+//! Rotates the fabric's CA. A command (`rotate_ca`) only marks the rotation as due. The acting
+//! manager, the one that currently maintains the fabric, creates the new CA between two changes of
+//! the store's voting members (`reconcile_ca`). The other hosts fetch it (see `membership_check`).
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -55,9 +55,11 @@ fn should_rotate_now(
     // The CA in the store's record differs from the local CA. Rotate if the recorded CA is
     // outdated, or was lost together with the manager that created it. Otherwise this manager is
     // about to receive the recorded CA.
-    let mut others = hosts.managers().filter(|other| *other != name);
-    Ok(local_ca.is_successor_of(record.digest)
-        || others.all(|other| Some(other) != record.maker.as_deref()))
+    let maker_can_send_ca = record
+        .maker
+        .as_deref()
+        .is_some_and(|maker| maker != name && hosts.managers().any(|manager| manager == maker));
+    Ok(local_ca.is_successor_of(record.digest) || !maker_can_send_ca)
 }
 
 /// Fails if any host runs a release that cannot follow a CA rotation.
@@ -96,14 +98,14 @@ impl FabricAdminClient {
         record: &CaRecord,
         extra_op: Option<Op>,
     ) -> Result<bool> {
-        let txn = Txn::when([
-            Compare::mod_revision_equals(keys::ca_record_key(), revision),
-            Compare::new(
-                keys::fabric_settings_key(),
-                CompareOp::Greater,
-                CompareTarget::Mod(0),
-            ),
-        ]);
+        // A key's modification revision is 0 only if the key does not exist.
+        let fabric_exists = Compare::new(
+            keys::fabric_settings_key(),
+            CompareOp::Greater,
+            CompareTarget::Mod(0),
+        );
+        let is_unchanged = Compare::mod_revision_equals(keys::ca_record_key(), revision);
+        let txn = Txn::when([is_unchanged, fabric_exists]);
         let ops = [Op::put(keys::ca_record_key(), encode(record)?)]
             .into_iter()
             .chain(extra_op);
@@ -143,19 +145,7 @@ impl FabricAdminClient {
         let files = LockedCaFiles::lock_and_recover(state_dir)?;
         let local_ca = files.read()?;
         if may_replace && should_rotate_now(&record, name, &local_ca, hosts)? {
-            let next = local_ca.generate_successor(managers.clone())?;
-            let record = CaRecord {
-                version: RECORD_VERSION,
-                digest: next.digest()?,
-                maker: Some(name.into()),
-                holders: managers,
-                due: false,
-            };
-            let revoke_tokens = Op::delete_prefix(keys::join_tokens_prefix());
-            if self.compare_and_swap_ca_record(revision, &record, Some(revoke_tokens))? {
-                files.install(&next, None)?;
-                tracing::warn!("the fabric's CA has been replaced");
-            }
+            self.replace_ca(&files, &local_ca, name, managers, revision)?;
             return Ok(true);
         }
         drop(files);
@@ -167,6 +157,33 @@ impl FabricAdminClient {
         record.holders.extend(managers);
         self.compare_and_swap_ca_record(revision, &record, None)?;
         Ok(true)
+    }
+
+    /// Creates the successor of `local_ca` for `managers`, and revokes all join tokens. Installs it
+    /// only if the CA record is still at `revision`. `maker` is this manager's name.
+    fn replace_ca(
+        &self,
+        files: &LockedCaFiles<'_>,
+        local_ca: &FabricCa,
+        maker: &str,
+        managers: BTreeSet<HexBytes32>,
+        revision: Revision,
+    ) -> Result<()> {
+        let next = local_ca.generate_successor(managers.clone())?;
+        let record = CaRecord {
+            version: RECORD_VERSION,
+            digest: next.digest()?,
+            maker: Some(maker.into()),
+            holders: managers,
+            due: false,
+        };
+
+        let revoke_tokens = Op::delete_prefix(keys::join_tokens_prefix());
+        if self.compare_and_swap_ca_record(revision, &record, Some(revoke_tokens))? {
+            files.install(&next, None)?;
+            tracing::warn!("the fabric's CA has been replaced");
+        }
+        Ok(())
     }
 
     /// Requests a CA rotation, and waits up to `ROLLOUT_TIMEOUT` until the running hosts have the
@@ -181,22 +198,19 @@ impl FabricAdminClient {
     /// must be upgraded first, the rotation stays marked as due, whereas `rotate_ca` fails without
     /// a change.
     pub(super) fn request_ca_rotation_and_wait(&self, ctx: &Context) -> Result<CaRotationOutcome> {
-        let (hosts, running_hosts, old_record) = self.retry_while_unreachable(ctx, |admin| {
+        let (hosts, running_hosts, old_ca) = self.retry_while_unreachable(ctx, |admin| {
             let hosts = admin.read_hosts()?;
             let agents = host::list_running_agents(&admin.kv)?;
             let running_hosts: BTreeSet<_> = agents.into_keys().chain([ctx.host.clone()]).collect();
-            Ok((
-                hosts,
-                running_hosts,
-                admin.update_ca_record(|record| record.due = true)?,
-            ))
+            let marked_record = admin.update_ca_record(|record| record.due = true)?;
+            Ok((hosts, running_hosts, marked_record.digest))
         })?;
 
         let retry_hint = "the managers replace the CA as soon as they can; `netpipe fabric status` has a \
              fault until then";
         require_rotation_support(&hosts).map_err(|error| error.with_hint(retry_hint))?;
 
-        let outcome = wait_for_rollout(ctx, &hosts, &running_hosts, old_record.digest)?;
+        let outcome = wait_for_rollout(ctx, &hosts, &running_hosts, old_ca)?;
         let finished = outcome.filter(|rotated| !rotated.outdated_hosts.contains(&ctx.host));
         finished.ok_or_else(|| {
             Error::failed("the CA is not replaced yet")
@@ -230,15 +244,16 @@ fn wait_for_rollout(
             continue;
         }
 
-        let are_updated = progress
+        let awaits_update = progress
             .outdated_hosts
             .iter()
-            .all(|name| !running_hosts.contains(name));
-        let have_reconnected = hosts.0.keys().all(|name| {
-            !running_hosts.contains(name) || agents.contains(name) || *name == ctx.host
+            .any(|name| running_hosts.contains(name));
+        // The rotation closes each host's connection, so its agent is missing until it reconnects.
+        let awaits_reconnect = hosts.0.keys().any(|name| {
+            running_hosts.contains(name) && !agents.contains(name) && *name != ctx.host
         });
         outcome = Some(progress);
-        if are_updated && have_reconnected {
+        if !awaits_update && !awaits_reconnect {
             break;
         }
     }

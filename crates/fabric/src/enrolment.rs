@@ -1,8 +1,10 @@
 //! The steps that `init` and `join` share: reading the host's records, preparing its tunnel
 //! endpoint (VTEP), and switching to the fabric's store.
 //!
-//! The underlay is the network that carries the tunnels. The hub is the namespace that holds the
-//! host's end of them.
+//! A fabric is a group of hosts joined by tunnels and one store. The underlay is the network that
+//! carries the tunnels. The hub is the namespace that holds the host's end of them. The controller
+//! is the process that keeps a host in its fabric, and a store member is one process of the store.
+//! The membership is the file that says that this host is in a fabric.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -33,6 +35,10 @@ use netpipe_tenants::{ConvergeComponentId, ConvergeScope, lookup, mesh};
 
 /// How long to wait for a store that was just started.
 const STORE_START_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a host without a store member waits: only for an election or a busy manager.
+const NON_VOTER_STORE_TIMEOUT: Duration = Duration::from_millis(7500);
+/// The timeout of one attempt. It can be short, because a starting member refuses at once.
+const STORE_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The options `--advertise`, `--mtu` and `--port`, as they apply to this host's underlay. Each is
 /// `None` if it was not given.
@@ -41,6 +47,89 @@ pub struct UnderlayOptions {
     pub advertise: Option<IpAddr>,
     pub mtu: Option<u32>,
     pub port: Option<u16>,
+}
+
+impl UnderlayOptions {
+    /// Returns the local source address and the advertised address. `source` returns the source
+    /// address that the kernel would choose.
+    pub(super) fn local_and_advertised_addresses(
+        &self,
+        source: impl FnOnce() -> Result<IpAddr>,
+    ) -> Result<(IpAddr, IpAddr)> {
+        let Some(address) = self.advertise else {
+            return source().map(|local| (local, local));
+        };
+        if !underlay::is_routable_unicast(address) {
+            return Err(Error::usage(format!("other hosts cannot reach {address}"))
+                .with_hint("pass an address that they can reach to --advertise"));
+        }
+
+        let local = if underlay::is_local_address(address)? {
+            address
+        } else {
+            source()?
+        };
+        if local.is_ipv6() == address.is_ipv6() {
+            Ok((local, address))
+        } else {
+            Err(Error::usage(format!(
+                "{address} is not an address of this host, and has a different IP version than \
+                 {local}"
+            )))
+        }
+    }
+
+    /// Builds the underlay settings that a new host keeps fixed: its WireGuard port, and whether
+    /// its source address `local` was given with `--advertise`.
+    pub(super) fn choose_pinned_underlay(
+        &self,
+        host: &LockedLocalHost<'_>,
+        fabric: &FabricRecord,
+        local: IpAddr,
+    ) -> Result<PinnedUnderlay> {
+        Ok(PinnedUnderlay {
+            is_given: self.advertise == Some(local),
+            link: None,
+            port: underlay::choose_wireguard_port(&host.standalone_ctx, fabric, self.port)?,
+        })
+    }
+
+    /// Saves `--advertise` and `--mtu` of a repeated `init` or `join` to the membership file.
+    pub(super) fn save_to_membership(
+        &self,
+        state_dir: &Path,
+        membership: &FabricMembership,
+    ) -> Result<()> {
+        let new_addresses = match self.advertise {
+            Some(_) => Some(self.local_and_advertised_addresses(|| Ok(membership.local))?),
+            None => None,
+        };
+        if new_addresses.is_some_and(|(local, _)| local.is_ipv6() != membership.local.is_ipv6()) {
+            return Err(Error::usage(format!(
+                "the fabric uses addresses of the same IP version as {}",
+                membership.address
+            )));
+        }
+
+        let result = FabricMembership::update_file(state_dir, |stored| {
+            // Also update `chosen`, the preferred address and MTU, to which the host returns
+            // whenever it can.
+            let (chosen_local, chosen_mtu) = &mut stored.chosen;
+            if let Some((local, address)) = new_addresses {
+                *chosen_local = local;
+                stored.local = local;
+                stored.address = address;
+                stored.behind_nat = false;
+                stored.fixed.is_given = local == address;
+                stored.fixed.link = None;
+            }
+            if let Some(mtu) = self.mtu {
+                *chosen_mtu = mtu;
+                stored.mtu = mtu;
+            }
+        });
+        result.map(drop)
+    }
 }
 
 pub struct EnrolmentOutcome {
@@ -195,11 +284,12 @@ impl<'o> LockedLocalHost<'o> {
             ..self.options.clone()
         };
 
-        // `None` and `false`: no store member settings, and no runtime in Docker's daemon.json.
+        let store_member_settings = None;
+        let adds_docker_runtime = false;
         SetupPlan::new(
             &options,
-            None,
-            false,
+            store_member_settings,
+            adds_docker_runtime,
             paths,
             self.standalone_ctx.interrupt.clone(),
         )
@@ -219,6 +309,7 @@ impl<'o> LockedLocalHost<'o> {
         if self.membership.is_none() {
             membership.write(state_dir)?;
         }
+        // Tests can make the command fail here.
         fault_injection::inject_if_due("the membership")?;
 
         // Start the controller, unless a running agent under systemd will, and wait for the store.
@@ -231,19 +322,8 @@ impl<'o> LockedLocalHost<'o> {
         let ctx = wait_for_store(&ctx)?;
         netpipe_tenants::converge(&ctx, ConvergeScope::Component(&ConvergeComponentId::Hub))?;
 
-        // Install and start the agent.
         if let Some(plan) = setup {
-            let was_running = agent::running_pid(state_dir).is_some();
-            plan.run(has_units)?;
-            for text in plan.ctx.take_warnings() {
-                ctx.warn(text);
-            }
-            if has_units && !was_running {
-                // Stop the controller, so that the agent restarts it in the agent's systemd unit,
-                // where a logout does not kill it.
-                controller_process::stop(state_dir)?;
-                wait_for_store(&ctx)?;
-            }
+            install_and_start_agent(&ctx, state_dir, &plan, has_units)?;
         }
 
         converge_host_or_warn(&ctx);
@@ -286,6 +366,7 @@ impl<'o> LockedLocalHost<'o> {
     /// rollback succeeded.
     pub fn roll_back_after_error(&self, error: Error, remote_rollback: Result<()>) -> Error {
         match remote_rollback.and(self.delete_membership()) {
+            // Do not add the hint below to an error that already says that nothing has changed.
             Ok(()) if error.hints().iter().any(|hint| hint.starts_with("nothing")) => error,
             Ok(()) => error.with_hint("nothing has changed"),
             Err(rollback_error) => {
@@ -293,6 +374,29 @@ impl<'o> LockedLocalHost<'o> {
             }
         }
     }
+}
+
+/// Runs the setup `plan`. With `has_units`, systemd starts the agent, which then takes over the
+/// controller.
+fn install_and_start_agent(
+    ctx: &Context,
+    state_dir: &Path,
+    plan: &SetupPlan,
+    has_units: bool,
+) -> Result<()> {
+    let was_running = agent::running_pid(state_dir).is_some();
+    plan.run(has_units)?;
+    for text in plan.ctx.take_warnings() {
+        ctx.warn(text);
+    }
+
+    if has_units && !was_running {
+        // Stop the controller, so that the agent restarts it in the agent's systemd unit, where a
+        // logout does not kill it.
+        controller_process::stop(state_dir)?;
+        wait_for_store(ctx)?;
+    }
+    Ok(())
 }
 
 /// Warns if the host's firewall would block the fabric's traffic, or its networks' outbound access.
@@ -319,6 +423,19 @@ pub(super) fn probe_ports_and_kernel_and_build_vtep(
     membership: &FabricMembership,
 ) -> Result<(VtepRecord, Option<HexBytes32>)> {
     ctx.require_supported_kernel()?;
+    require_free_ports(membership)?;
+
+    let private_key = wireguard_sync::generate_private_key()?;
+    let mut vtep = build_vtep_without_wireguard_key(membership)?;
+    vtep.wireguard = try_out_tunnels(membership, &vtep, private_key)?;
+
+    let uses_wireguard = vtep.wireguard.is_some();
+    Ok((vtep, uses_wireguard.then_some(private_key)))
+}
+
+/// Fails unless the control port can be bound, and for the fabric's own store also that store's
+/// ports, which follow it.
+fn require_free_ports(membership: &FabricMembership) -> Result<()> {
     let control_port = membership.fabric.control_port;
     let last_port = match membership.etcd {
         None => membership.fabric.peer_port(),
@@ -327,9 +444,11 @@ pub(super) fn probe_ports_and_kernel_and_build_vtep(
     for port in control_port..=last_port {
         listener::bind_control_port(membership.local, port)?;
     }
+    Ok(())
+}
 
-    let private_key = wireguard_sync::generate_private_key()?;
-    let mut vtep = VtepRecord {
+fn build_vtep_without_wireguard_key(membership: &FabricMembership) -> Result<VtepRecord> {
+    Ok(VtepRecord {
         version: RECORD_VERSION,
         address: membership.address,
         mtu: membership.mtu,
@@ -344,9 +463,17 @@ pub(super) fn probe_ports_and_kernel_and_build_vtep(
         port: underlay::wireguard_port(membership),
         local: underlay::local_address_behind_nat(membership),
         reachable_hosts: BTreeSet::new(),
-    };
+    })
+}
 
-    // Try out the tunnels that this host would have to an imaginary second host.
+/// Creates, in a scratch namespace, the tunnels that this host would have to an imaginary second
+/// host. Returns the public key for `private_key` if one of them is a WireGuard tunnel.
+fn try_out_tunnels(
+    membership: &FabricMembership,
+    vtep: &VtepRecord,
+    private_key: HexBytes32,
+) -> Result<Option<HexBytes32>> {
+    // The imaginary host's name and key do not matter, and it borrows this host's endpoint.
     let dummy_peer = NodeRecord {
         version: RECORD_VERSION,
         number: membership.number + 1,
@@ -354,24 +481,23 @@ pub(super) fn probe_ports_and_kernel_and_build_vtep(
         manager: false,
         member: None,
     };
+    let hosts = FabricHosts([(String::new(), (dummy_peer, vtep.clone()))].into());
     let hub = netpipe_tenants::hub::desired::build_desired_hub_netns_config(
         &membership.overlay_config(),
-        &FabricHosts([(String::new(), (dummy_peer, vtep.clone()))].into()),
+        &hosts,
         netpipe_spec::StoreId::random(),
     );
-    for tunnel in &hub.tunnels {
-        vtep.wireguard =
-            overlay::try_tunnel_in_scratch_netns(tunnel, private_key)?.or(vtep.wireguard);
-    }
 
-    let private_key = vtep.wireguard.map(|_| private_key);
-    Ok((vtep, private_key))
+    let mut public_key = None;
+    for tunnel in &hub.tunnels {
+        public_key = overlay::try_tunnel_in_scratch_netns(tunnel, private_key)?.or(public_key);
+    }
+    Ok(public_key)
 }
 
 /// Waits until the store responds, and returns a context for it.
 pub(super) fn wait_for_store(base_ctx: &Context) -> Result<Context> {
-    // Wait longer on a voter, whose own store member may still be starting. Other hosts only wait
-    // for an election or a busy manager.
+    // Wait longer on a voter, whose own store member may still be starting.
     let is_voter = base_ctx
         .membership
         .as_ref()
@@ -379,7 +505,7 @@ pub(super) fn wait_for_store(base_ctx: &Context) -> Result<Context> {
     let timeout = if is_voter {
         STORE_START_TIMEOUT
     } else {
-        STORE_START_TIMEOUT / 4
+        NON_VOTER_STORE_TIMEOUT
     };
     let retry_timer = base_ctx
         .interrupt
@@ -387,10 +513,9 @@ pub(super) fn wait_for_store(base_ctx: &Context) -> Result<Context> {
 
     loop {
         let ctx = base_ctx.with_new_store_connection(base_ctx.interrupt.clone());
-        // A starting member refuses connections at once, so a short timeout is enough.
         let connected = match &ctx.records.config().remote {
             Some(remote) => remote
-                .connect(&ctx.host, Some(STORE_START_TIMEOUT / 10))
+                .connect(&ctx.host, Some(STORE_CONNECT_TIMEOUT))
                 .map(drop),
             None => Ok(()),
         };
@@ -438,87 +563,4 @@ pub(super) fn count_attachments_and_networks(records: &[(String, String)]) -> us
             keys::parse_attachment_id(key).is_some() || keys::parse_network_name(key).is_some()
         })
         .count()
-}
-
-impl UnderlayOptions {
-    /// Returns the local source address and the advertised address. `source` returns the source
-    /// address that the kernel would choose.
-    pub(super) fn local_and_advertised_addresses(
-        &self,
-        source: impl FnOnce() -> Result<IpAddr>,
-    ) -> Result<(IpAddr, IpAddr)> {
-        let Some(address) = self.advertise else {
-            return source().map(|local| (local, local));
-        };
-        if !underlay::is_routable_unicast(address) {
-            return Err(Error::usage(format!("other hosts cannot reach {address}"))
-                .with_hint("pass an address that they can reach to --advertise"));
-        }
-
-        let local = if underlay::is_local_address(address)? {
-            address
-        } else {
-            source()?
-        };
-        if local.is_ipv6() == address.is_ipv6() {
-            Ok((local, address))
-        } else {
-            Err(Error::usage(format!(
-                "{address} is not an address of this host, and has a different IP version than \
-                 {local}"
-            )))
-        }
-    }
-
-    /// Builds the underlay settings that a new host keeps fixed: its WireGuard port, and whether
-    /// its source address `local` was given with `--advertise`.
-    pub(super) fn choose_pinned_underlay(
-        &self,
-        host: &LockedLocalHost<'_>,
-        fabric: &FabricRecord,
-        local: IpAddr,
-    ) -> Result<PinnedUnderlay> {
-        Ok(PinnedUnderlay {
-            is_given: self.advertise == Some(local),
-            link: None,
-            port: underlay::choose_wireguard_port(&host.standalone_ctx, fabric, self.port)?,
-        })
-    }
-
-    /// Saves `--advertise` and `--mtu` of a repeated `init` or `join` to the membership file.
-    pub(super) fn save_to_membership(
-        &self,
-        state_dir: &Path,
-        membership: &FabricMembership,
-    ) -> Result<()> {
-        let new_addresses = match self.advertise {
-            Some(_) => Some(self.local_and_advertised_addresses(|| Ok(membership.local))?),
-            None => None,
-        };
-        if new_addresses.is_some_and(|(local, _)| local.is_ipv6() != membership.local.is_ipv6()) {
-            return Err(Error::usage(format!(
-                "the fabric uses addresses of the same IP version as {}",
-                membership.address
-            )));
-        }
-
-        let result = FabricMembership::update_file(state_dir, |stored| {
-            // Also update `chosen`, the preferred address and MTU, to which the host returns
-            // whenever it can.
-            let (chosen_local, chosen_mtu) = &mut stored.chosen;
-            if let Some((local, address)) = new_addresses {
-                *chosen_local = local;
-                stored.local = local;
-                stored.address = address;
-                stored.behind_nat = false;
-                stored.fixed.is_given = local == address;
-                stored.fixed.link = None;
-            }
-            if let Some(mtu) = self.mtu {
-                *chosen_mtu = mtu;
-                stored.mtu = mtu;
-            }
-        });
-        result.map(drop)
-    }
 }

@@ -1,4 +1,6 @@
-//! Removes a host from the fabric, and revokes its access.
+//! Removes a host from the fabric, and revokes its access. Commands call `remove_stopped_host` or
+//! `force_remove_host`. Both use `remove_host`, which bans the host's key and then has
+//! `deregister_host` delete its records.
 //!
 //! A manager is a host that administers the fabric and has the CA's key. A voter is a host whose
 //! store member votes in Raft.
@@ -46,6 +48,7 @@ impl FabricAdminClient {
             self.kv.txn(&Txn::unconditional(
                 self.save_ca_owner_and_plan_removal(host, &node)?,
             ))?;
+            // Tests can make the command fail at points like this one.
             fault_injection::inject_if_due("the record of the removal")?;
         }
 
@@ -66,7 +69,7 @@ impl FabricAdminClient {
         }
         fault_injection::inject_if_due("the revocation")?;
 
-        delete_records(&Registry::new(&self.kv, ""))?;
+        delete_records(&self.hostless_registry())?;
         let ops = [
             keys::node_enrolment_key(host),
             keys::vtep_key(host),
@@ -83,12 +86,19 @@ impl FabricAdminClient {
         Ok(node.is_some())
     }
 
+    /// Returns a registry that belongs to no host, for deleting another host's records.
+    fn hostless_registry(&self) -> Registry<'_> {
+        Registry::new(&self.kv, "")
+    }
+
     /// Prepares a host's removal. If the host is a manager, first records that it holds the CA's
     /// key. Returns the store operations that write its removal record and prune old removal
     /// records.
     fn save_ca_owner_and_plan_removal(&self, host: &str, node: &NodeRecord) -> Result<Vec<Op>> {
         if node.manager {
-            self.update_ca_record(|record| _ = record.holders.insert(node.key))?;
+            self.update_ca_record(|record| {
+                record.holders.insert(node.key);
+            })?;
         }
 
         let vtep = fabric::get_and_decode_by_key::<VtepRecord>(&self.kv, &keys::vtep_key(host));
@@ -145,7 +155,8 @@ impl FabricAdminClient {
         let agents = host::list_running_agents(&self.kv)?;
 
         self.retry_while_unreachable(ctx, |admin| {
-            admin.remove_host(host, |_| Ok(()))?;
+            // The host's records are deleted last, below, once the other hosts drop its packets.
+            admin.remove_host(host, |_registry| Ok(()))?;
             admin.revoke_removed_managers(&RemovedHosts::read(&admin.kv)?)?;
 
             // Revoke the agent's lease, which also deletes the host's announced services.
@@ -155,7 +166,7 @@ impl FabricAdminClient {
                     Err(error) => return Err(error.into()),
                 }
             }
-            admin.delete_host_records(&Registry::new(&admin.kv, ""), host)
+            admin.delete_host_records(&admin.hostless_registry(), host)
         })?;
         Ok(remaining_hosts_without_agent(hosts, &agents, host))
     }
@@ -184,24 +195,23 @@ impl FabricAdminClient {
             let mut voters = hosts.0;
             voters.retain(|_, (node, _)| node.member.is_some_and(is_voter));
             let majority = members.iter().filter(|member| !member.is_learner).count() / 2 + 1;
-            if voters.remove(host).is_none() {
+            let Some(_removed_voter) = voters.remove(host) else {
                 return Ok(());
-            }
+            };
 
             // Probe the store member of each other voter, and collect those that do not respond.
-            let unresponsive: Vec<_> = voters
-                .iter()
-                .filter(|(name, (_, vtep))| {
-                    let responds = **name == membership.name
-                        || membership.probe_store_member(
-                            &ctx.state_dir,
-                            FabricFileName::Certificate,
-                            vtep.address,
-                        );
-                    !responds
-                })
-                .map(|(name, _)| name)
-                .collect();
+            let mut unresponsive = Vec::new();
+            for (name, (_, vtep)) in &voters {
+                let responds = *name == membership.name
+                    || membership.probe_store_member(
+                        &ctx.state_dir,
+                        FabricFileName::Certificate,
+                        vtep.address,
+                    );
+                if !responds {
+                    unresponsive.push(name);
+                }
+            }
             if voters.len() - unresponsive.len() >= majority {
                 return Ok(());
             }

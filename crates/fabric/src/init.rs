@@ -1,4 +1,8 @@
-//! `netpipe fabric init`: creates a fabric with this host as its first manager.
+//! `netpipe fabric init`: creates a fabric with this host as its first manager. Start at `init`.
+//!
+//! A fabric is a group of hosts joined by tunnels and one store. That store is an external etcd, or
+//! the fabric's own, in which each manager runs a member process; a voter's member votes in Raft. A
+//! host's `local` address is its source address, and `address` is the one that it advertises.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -131,56 +135,39 @@ pub fn init(
         return Err(crate::not_in_fabric_error());
     }
 
+    create_fabric(&host, init_options, underlay_options)
+}
+
+/// Creates a new fabric on a host that is in none, and rolls back after a failure.
+fn create_fabric(
+    host: &LockedLocalHost<'_>,
+    init_options: FabricInitOptions,
+    underlay_options: UnderlayOptions,
+) -> Result<EnrolmentOutcome> {
     // Plan the fabric and check the host, without changing anything.
     let authority = CaSigner::generate()?;
     let records = host.read_local_records()?;
-    let (local, address) =
-        underlay_options.local_and_advertised_addresses(underlay::choose_default_address)?;
-    let remote = host.standalone_ctx.records.shared_store_config();
-    let etcd = remote.map(EtcdCredentials::from_store_config).transpose()?;
-
-    let mtu = underlay_options
-        .mtu
-        .map_or_else(|| underlay::link_mtu_or_default(local), Ok)?;
-    let fabric = init_options.build_fabric_record(authority.certificate_digest()?, address)?;
-    let membership = FabricMembership {
-        fixed: init_options
-            .underlay_with_wireguard_port(underlay_options)
-            .choose_pinned_underlay(&host, &fabric, local)?,
-        etcd: etcd.as_ref().map(|credentials| credentials.etcd.clone()),
-        address,
-        votes: etcd.is_none(),
-        ..FabricMembership::new(fabric, &host.standalone_ctx.host, local, mtu)
-    };
-
-    let (vtep, wireguard) =
+    let (membership, etcd) = plan_membership(host, init_options, underlay_options, &authority)?;
+    let (vtep, wireguard_key) =
         enrolment::probe_ports_and_kernel_and_build_vtep(&host.standalone_ctx, &membership)?;
     let setup = host.plan_setup()?;
     let imported_count = enrolment::count_attachments_and_networks(&records);
-    let key = host.load_or_generate_key()?;
-    let public_key = PublicKey::from_pair(&key);
+    let host_key = host.load_or_generate_key()?;
     let joining_host = JoiningHost {
         name: &membership.name,
-        key: public_key.digest(),
+        key: PublicKey::from_pair(&host_key).digest(),
         token: None,
     };
 
     // Write the host's files and the store's first records, then switch to that store.
     let mut created: Option<CreatedFabric> = None;
-    let create_fabric = || {
+    let write_and_switch = || {
         let state_dir = host.state_dir();
         // Move aside any member data that an earlier, killed attempt has left.
         crate::member_process::archive_data_dir(state_dir)?;
-        FabricFileName::Key.write(state_dir, key.serialize_pem())?;
-        FabricCa::from_initial_signer(&authority).install(state_dir)?;
-        FabricFileName::Certificate
-            .write(state_dir, authority.issue_host_certificate(&public_key)?)?;
-        FabricFileName::ManagerCertificate.write(
-            state_dir,
-            authority.issue_manager_certificate(&public_key, address)?,
-        )?;
-        if let Some(key) = &wireguard {
-            FabricFileName::WireguardKey.write(state_dir, key.to_string())?;
+        write_keys_and_certificates(state_dir, &authority, &host_key, membership.address)?;
+        if let Some(wireguard_key) = &wireguard_key {
+            FabricFileName::WireguardKey.write(state_dir, wireguard_key.to_string())?;
         }
         if let Some(credentials) = etcd {
             credentials.save(state_dir)?;
@@ -188,7 +175,7 @@ pub fn init(
 
         let join_request = JoinRequest { vtep, records };
         bootstrap_store_with_first_host(
-            &host,
+            host,
             &membership,
             &joining_host,
             &join_request,
@@ -197,15 +184,64 @@ pub fn init(
         host.switch_to_fabric_store(&membership, setup, imported_count)
     };
 
-    create_fabric().map_err(|error| {
+    write_and_switch().map_err(|error| {
         // Only an external etcd needs a rollback; the fabric's own store is deleted with the
         // member's files.
         let undone = match created.filter(|_| membership.etcd.is_some()) {
             Some(created) => created.delete_from_store(&joining_host),
             None => Ok(()),
         };
-        roll_back_init(&host, &membership, error, undone)
+        roll_back_init(host, &membership, error, undone)
     })
+}
+
+/// Builds the first host's membership. Also returns the credentials of the external etcd, if the
+/// host is configured to use one.
+fn plan_membership(
+    host: &LockedLocalHost<'_>,
+    init_options: FabricInitOptions,
+    underlay_options: UnderlayOptions,
+    authority: &CaSigner,
+) -> Result<(FabricMembership, Option<EtcdCredentials>)> {
+    let (local, address) =
+        underlay_options.local_and_advertised_addresses(underlay::choose_default_address)?;
+    let remote = host.standalone_ctx.records.shared_store_config();
+    let etcd = remote.map(EtcdCredentials::from_store_config).transpose()?;
+    let mtu = match underlay_options.mtu {
+        Some(mtu) => mtu,
+        None => underlay::link_mtu_or_default(local)?,
+    };
+
+    let fabric = init_options.build_fabric_record(authority.certificate_digest()?, address)?;
+    let pinned_underlay = init_options
+        .underlay_with_wireguard_port(underlay_options)
+        .choose_pinned_underlay(host, &fabric, local)?;
+    let membership = FabricMembership {
+        fixed: pinned_underlay,
+        etcd: etcd.as_ref().map(|credentials| credentials.etcd.clone()),
+        address,
+        votes: etcd.is_none(),
+        ..FabricMembership::new(fabric, &host.standalone_ctx.host, local, mtu)
+    };
+    Ok((membership, etcd))
+}
+
+/// Writes the host's key, the fabric's CA, and the certificates as a host and as a manager.
+fn write_keys_and_certificates(
+    state_dir: &Path,
+    authority: &CaSigner,
+    host_key: &rcgen::KeyPair,
+    address: IpAddr,
+) -> Result<()> {
+    FabricFileName::Key.write(state_dir, host_key.serialize_pem())?;
+    FabricCa::from_initial_signer(authority).install(state_dir)?;
+
+    let public_key = PublicKey::from_pair(host_key);
+    let host_certificate = authority.issue_host_certificate(&public_key)?;
+    FabricFileName::Certificate.write(state_dir, host_certificate)?;
+    let manager_certificate = authority.issue_manager_certificate(&public_key, address)?;
+    FabricFileName::ManagerCertificate.write(state_dir, manager_certificate)?;
+    Ok(())
 }
 
 /// Rolls back a failed `init` on this host. Also deletes the first daily backup, which the
@@ -233,25 +269,29 @@ pub(super) fn start_or_open_store(
         membership,
         host.standalone_ctx.records.shared_store_config(),
     )?;
-    let mut member = None;
-    if membership.etcd.is_none() {
-        let log = controller_process::open_log(state_dir)?;
-        member = Some(MemberProcess::start(state_dir, membership, &[], log)?);
+    if membership.etcd.is_some() {
+        let connect_timeout = None;
+        let _connection = remote.connect(&membership.name, connect_timeout)?;
+        let runs_own_store = false;
+        return Ok((FabricAdminClient::open(&remote, runs_own_store)?, None));
     }
 
+    let log = controller_process::open_log(state_dir)?;
+    let mut member = MemberProcess::start(state_dir, membership, &[], log)?;
     let retry_timer = (host.standalone_ctx.interrupt)
         .retry_timer(MEMBER_START_TIMEOUT, Duration::from_millis(10));
-    let timeout = member.is_some().then_some(MEMBER_CONNECT_TIMEOUT);
     loop {
-        let connection = remote.connect(&membership.name, timeout);
-        let is_running = member
-            .as_mut()
-            .is_some_and(|MemberProcess(child)| matches!(child.try_wait(), Ok(None)));
+        let connection = remote.connect(&membership.name, Some(MEMBER_CONNECT_TIMEOUT));
+        let MemberProcess(child) = &mut member;
+        let is_running = matches!(child.try_wait(), Ok(None));
         let error = match connection {
             Ok(_connection) => {
-                return Ok((FabricAdminClient::open(&remote, member.is_some())?, member));
+                let runs_own_store = true;
+                return Ok((
+                    FabricAdminClient::open(&remote, runs_own_store)?,
+                    Some(member),
+                ));
             }
-            Err(error) if member.is_none() => return Err(error),
             Err(error) => error,
         };
 
@@ -292,6 +332,7 @@ fn bootstrap_store_with_first_host(
             .with_hint("if all its hosts are lost: netpipe kv del --prefix /netpipe/v1/fabric/"));
     }
 
+    // From here on, a failure must remove the fabric again, so tell the caller what exists.
     let CreatedFabric { admin, admission } = created.insert(CreatedFabric {
         admin,
         admission: None,

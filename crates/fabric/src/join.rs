@@ -1,4 +1,9 @@
-//! `netpipe fabric join`: adds this host to a fabric.
+//! `netpipe fabric join`: adds this host to a fabric, a group of hosts joined by tunnels and one
+//! store. Start at `join`.
+//!
+//! The host presents a token to a manager, which answers with an offer: the fabric's settings and
+//! CA. The host then requests admission, sending its records and its tunnel endpoint (VTEP).
+//! Finally it tells the manager whether to keep or to undo the admission.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -16,27 +21,9 @@ use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_context::{HostGlobalOptions, StoreAccessMode};
 use netpipe_registry::fabric;
 use netpipe_registry::host_records::KeyValueMap;
-use netpipe_spec::FabricTransport;
+use netpipe_spec::{FabricTransport, HexBytes32};
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::mesh;
-
-/// Fails if `records` include anything that a manager of release 0.2.0 and its hosts would not
-/// understand.
-fn check_older_manager_can_import(records: &KeyValueMap) -> Result<()> {
-    let feature = if let Some(network) =
-        netpipe_host::record_transfer::merge::find_network_with_acl_or_exit(records)
-    {
-        format!("network `{network}` has default access lists or an exit")
-    } else if let Some(service) =
-        netpipe_host::record_transfer::services::find_first_service_name(records.keys())
-    {
-        format!("this host has the service `{service}`")
-    } else {
-        return Ok(());
-    };
-    let message = format!("{feature}, and the fabric's manager runs an earlier release");
-    Err(Error::conflict(message).with_hint("upgrade netpipe on all hosts of the fabric first"))
-}
 
 /// Adds this host to the token's fabric. On a host that is already in it, applies the options
 /// instead.
@@ -74,6 +61,7 @@ pub fn join(
         &hello,
     )?;
     offer.check_ca(&channel.peer_certificate_chain())?;
+    // A manager that does not know access lists runs release 0.2.0.
     if !offer.knows_lists {
         let pairs = records
             .iter()
@@ -85,7 +73,7 @@ pub fn join(
     // Check that this host can run the offered configuration.
     let mut membership =
         build_membership_from_offer(&host, &offer, channel.local, underlay_options)?;
-    let (vtep, wireguard) =
+    let (vtep, wireguard_key) =
         enrolment::probe_ports_and_kernel_and_build_vtep(&host.standalone_ctx, &membership)?;
     let setup = host.plan_setup()?;
     let imported_count = enrolment::count_attachments_and_networks(&records);
@@ -98,39 +86,74 @@ pub fn join(
         let response: JoinResponse = channel.send_and_receive(&JoinRequest { vtep, records })?;
         is_admitted = true;
 
-        FabricFileName::Ca.write(state_dir, &offer.ca)?;
-        offer.ca_history.write(state_dir)?;
-        FabricFileName::Certificate.write(state_dir, &response.certificate)?;
-        if let Some(key) = &wireguard {
-            FabricFileName::WireguardKey.write(state_dir, key.to_string())?;
-        }
-        membership.etcd = response
-            .etcd
-            .map(|credentials| credentials.save(state_dir))
-            .transpose()?;
-        membership.number = response.number;
+        save_admission(state_dir, &offer, response, wireguard_key, &mut membership)?;
 
         require_same_store(&host, &membership)?;
         host.switch_to_fabric_store(&membership, setup, imported_count)
     };
 
-    match enrol() {
+    let error = match enrol() {
         Ok(outcome) => {
             // Ignore a send error: the manager keeps the host even if this message is lost.
             let _ = channel.send(&JoinCommitOrRollback::Done);
-            Ok(outcome)
+            return Ok(outcome);
         }
-        // Do not roll back: the manager may have admitted this host's key, so the next attempt
-        // needs the same key.
-        Err(error) if !is_admitted && error.kind() == netpipe_base::ErrorKind::Unreachable => {
-            Err(error.with_hint("run the same command again"))
-        }
-        Err(error) if is_admitted => {
-            let remote_rollback = channel.send_and_receive(&JoinCommitOrRollback::Undo);
-            Err(host.roll_back_after_error(error, remote_rollback))
-        }
-        Err(error) => Err(host.roll_back_after_error(error, Ok(()))),
+        Err(error) => error,
+    };
+
+    if is_admitted {
+        let remote_rollback = channel.send_and_receive(&JoinCommitOrRollback::Undo);
+        return Err(host.roll_back_after_error(error, remote_rollback));
     }
+    // Do not roll back if the manager's response was lost: it may have admitted this host's key, so
+    // the next attempt needs the same key.
+    if error.kind() == netpipe_base::ErrorKind::Unreachable {
+        return Err(error.with_hint("run the same command again"));
+    }
+    let nothing_to_undo_remotely = Ok(());
+    Err(host.roll_back_after_error(error, nothing_to_undo_remotely))
+}
+
+/// Writes the certificates, keys and credentials of an admitted host, and completes `membership`
+/// with what the manager has assigned.
+fn save_admission(
+    state_dir: &Path,
+    offer: &JoinOffer,
+    response: JoinResponse,
+    wireguard_key: Option<HexBytes32>,
+    membership: &mut FabricMembership,
+) -> Result<()> {
+    FabricFileName::Ca.write(state_dir, &offer.ca)?;
+    offer.ca_history.write(state_dir)?;
+    FabricFileName::Certificate.write(state_dir, &response.certificate)?;
+    if let Some(key) = wireguard_key {
+        FabricFileName::WireguardKey.write(state_dir, key.to_string())?;
+    }
+
+    membership.etcd = response
+        .etcd
+        .map(|credentials| credentials.save(state_dir))
+        .transpose()?;
+    membership.number = response.number;
+    Ok(())
+}
+
+/// Fails if `records` include anything that a manager of release 0.2.0 and its hosts would not
+/// understand.
+fn check_older_manager_can_import(records: &KeyValueMap) -> Result<()> {
+    let feature = if let Some(network) =
+        netpipe_host::record_transfer::merge::find_network_with_acl_or_exit(records)
+    {
+        format!("network `{network}` has default access lists or an exit")
+    } else if let Some(service) =
+        netpipe_host::record_transfer::services::find_first_service_name(records.keys())
+    {
+        format!("this host has the service `{service}`")
+    } else {
+        return Ok(());
+    };
+    let message = format!("{feature}, and the fabric's manager runs an earlier release");
+    Err(Error::conflict(message).with_hint("upgrade netpipe on all hosts of the fabric first"))
 }
 
 /// Asks the token's and the known managers for the current fabric record, and saves it if it is
@@ -187,6 +210,7 @@ fn update_managers_from_token(
 }
 
 /// Builds this host's membership from a manager's offer. The host's number is assigned later.
+/// `source` is this host's address on the connection to the manager.
 fn build_membership_from_offer(
     host: &LockedLocalHost<'_>,
     offer: &JoinOffer,
@@ -205,29 +229,13 @@ fn build_membership_from_offer(
     // than this host's source address. Only a WireGuard fabric supports such hosts.
     let behind_nat = underlay_options.advertise.is_none() && offer.observed_address != source;
     if behind_nat && offer.fabric.transport != FabricTransport::Wireguard {
-        let seen = offer.observed_address;
-        return Err(Error::failed(format!(
-            "this host is behind NAT: it has {source}, and the manager sees {seen}"
-        ))
-        .with_hint(format!(
-            "if {seen} leads to this host alone, repeat the command with --advertise {seen}"
-        ))
-        .with_hint(
-            "otherwise it can join only a fabric that is created with --transport wireguard",
-        ));
+        return Err(behind_nat_error(source, offer.observed_address));
     }
     if behind_nat {
         address = offer.observed_address;
     }
 
-    // A shared store that is already configured must be this fabric's.
-    if let Some(remote) = host.standalone_ctx.records.shared_store_config() {
-        let stored =
-            fabric::read_fabric_record(&*remote.connect(&host.standalone_ctx.host, None)?)?;
-        if stored.is_none_or(|fabric| fabric.id != offer.fabric.id) {
-            return Err(other_store_configured_error());
-        }
-    }
+    require_configured_store_has_fabric(host, &offer.fabric)?;
 
     let mtu = underlay_options
         .mtu
@@ -238,6 +246,33 @@ fn build_membership_from_offer(
         fixed: underlay_options.choose_pinned_underlay(host, &offer.fabric, local)?,
         ..FabricMembership::new(offer.fabric.clone(), &host.standalone_ctx.host, local, mtu)
     })
+}
+
+/// Builds the error for a host with the address `source`, which the manager has `seen` as another.
+fn behind_nat_error(source: IpAddr, seen: IpAddr) -> Error {
+    Error::failed(format!(
+        "this host is behind NAT: it has {source}, and the manager sees {seen}"
+    ))
+    .with_hint(format!(
+        "if {seen} leads to this host alone, repeat the command with --advertise {seen}"
+    ))
+    .with_hint("otherwise it can join only a fabric that is created with --transport wireguard")
+}
+
+/// Fails if the host is configured with a shared store that does not hold the `offered` fabric.
+/// Unlike `require_same_store`, this works before the host has the fabric's files.
+fn require_configured_store_has_fabric(
+    host: &LockedLocalHost<'_>,
+    offered: &fabric::FabricRecord,
+) -> Result<()> {
+    let Some(remote) = host.standalone_ctx.records.shared_store_config() else {
+        return Ok(());
+    };
+    let stored = fabric::read_fabric_record(&*remote.connect(&host.standalone_ctx.host, None)?)?;
+    if stored.is_none_or(|fabric| fabric.id != offered.id) {
+        return Err(other_store_configured_error());
+    }
+    Ok(())
 }
 
 fn other_store_configured_error() -> Error {
@@ -328,6 +363,6 @@ pub(super) fn apply_options_and_finish_enrolment(
 
     let updated =
         FabricMembership::read(host.state_dir())?.ok_or_else(crate::not_in_fabric_error)?;
-    // 0: a repeated run imports no records.
-    host.switch_to_fabric_store(&updated, host.plan_setup()?, 0)
+    let imported_count = 0;
+    host.switch_to_fabric_store(&updated, host.plan_setup()?, imported_count)
 }

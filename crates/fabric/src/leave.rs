@@ -3,7 +3,11 @@
 //! get no new connections.
 //!
 //! The local membership ends before the fabric removes the host. In between, a file records what
-//! remains to be done, in case the command is interrupted.
+//! remains to be done, in case the command is interrupted. That file is not the `leaving` flag in
+//! the host's store record, which asks the other managers to take over its role.
+//!
+//! The local, or embedded, store is the host's own database. The local copy is something else: its
+//! copy of the fabric's store for outages. Start at `leave`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -71,15 +75,8 @@ pub fn leave(
     let is_removed = match &host.membership {
         Some(membership) => {
             let ctx = options.build_context(StoreAccessMode::Claim, interrupt.clone())?;
-            let has_left = if force {
-                false
-            } else {
-                drain_and_leave(&host, membership, &ctx, wait)
-                    .map_err(|error| add_force_hint(error, membership.votes))?
-            };
-            if !has_left {
-                switch_to_embedded_store(&host, || save_local_copy_to_embedded_store(&host, &ctx))?;
-            }
+            leave_as_member(&host, membership, &ctx, force, wait)?;
+            // A forced leave tells no manager.
             !force
         }
         None if was_in_fabric && !force => finish_interrupted_leave(&host)?,
@@ -97,15 +94,7 @@ pub fn leave(
     }
 
     if force {
-        // Keep the store's data and backups, because nothing has confirmed that the store survives
-        // elsewhere.
-        controller_process::stop(state_dir)?;
-        if let Some(path) = member_process::archive_data_dir(state_dir)? {
-            host.standalone_ctx.warn(format!(
-                "this host's copy of the store is now in `{}`",
-                path.display()
-            ));
-        }
+        set_store_data_aside(&host)?;
     }
 
     host.delete_membership()?;
@@ -113,6 +102,37 @@ pub fn leave(
         daily::remove_all(state_dir, membership)?;
     }
     Ok((was_in_fabric, host.standalone_ctx.take_warnings()))
+}
+
+/// Ends the membership: with the managers' consent, or else from the local copy alone.
+fn leave_as_member(
+    host: &LockedLocalHost<'_>,
+    membership: &FabricMembership,
+    ctx: &Context,
+    force: bool,
+    wait: DrainWaitOptions<'_>,
+) -> Result<()> {
+    if !force {
+        let departure = drain_and_leave(host, membership, ctx, wait)
+            .map_err(|error| add_force_hint(error, membership.votes))?;
+        if departure == Departure::Completed {
+            return Ok(());
+        }
+    }
+    switch_to_embedded_store(host, || save_local_copy_to_embedded_store(host, ctx))
+}
+
+/// Stops the controller, and archives its store member's data: after a forced leave, nothing has
+/// confirmed that the store survives elsewhere.
+fn set_store_data_aside(host: &LockedLocalHost<'_>) -> Result<()> {
+    controller_process::stop(host.state_dir())?;
+    if let Some(path) = member_process::archive_data_dir(host.state_dir())? {
+        host.standalone_ctx.warn(format!(
+            "this host's copy of the store is now in `{}`",
+            path.display()
+        ));
+    }
+    Ok(())
 }
 
 fn add_force_hint(error: Error, is_voter: bool) -> Error {
@@ -142,7 +162,8 @@ fn save_local_copy_to_embedded_store(host: &LockedLocalHost<'_>, ctx: &Context) 
         None => Vec::new(),
     };
     let pairs = pairs.into_iter().map(|pair| (pair.key, pair.value));
-    replace_embedded_store_records(host, pairs.collect(), false)
+    let all_networks = false;
+    replace_embedded_store_records(host, pairs.collect(), all_networks)
 }
 
 /// Runs `save`, which puts the host's records into the local store, and then ends the fabric
@@ -175,55 +196,59 @@ fn switch_to_embedded_store(
     Ok(())
 }
 
-/// Drains this host and leaves with the managers' consent. Returns false if the managers have
-/// already removed this host.
+#[derive(PartialEq, Eq)]
+enum Departure {
+    /// The host has left, and uses its local store.
+    Completed,
+    /// The managers had removed the host before, so it has yet to switch to its local store.
+    AlreadyRemoved,
+}
+
+/// Drains this host and leaves with the managers' consent.
 fn drain_and_leave(
     host: &LockedLocalHost<'_>,
     membership: &FabricMembership,
     ctx: &Context,
     wait: DrainWaitOptions<'_>,
-) -> Result<bool> {
+) -> Result<Departure> {
     let state_dir = host.state_dir();
+    if ctx.records.is_host_removed() {
+        return Ok(Departure::AlreadyRemoved);
+    }
     // On a voter, also ask the managers whether this host was removed: a removed voter's own store
     // member may still respond with stale data.
-    if ctx.records.is_host_removed()
-        || membership.votes
-            && crate::sync_ca_and_detect_own_removal(state_dir, membership).is_some()
-    {
-        return Ok(false);
+    if membership.votes && crate::sync_ca_and_detect_own_removal(state_dir, membership).is_some() {
+        return Ok(Departure::AlreadyRemoved);
     }
 
     // Read the fabric's hosts. If that fails, the reason may be that this host was removed.
     controller_process::start(state_dir)?;
     let hosts_and_ctx =
         wait_for_store(ctx).and_then(|ctx| Ok((FabricHosts::read(ctx.records.kv()?)?, ctx)));
-    let (hosts, ctx) = match hosts_and_ctx {
-        Ok((hosts, _)) if !hosts.0.contains_key(&membership.name) => return Ok(false),
+    let (FabricHosts(hosts), ctx) = match hosts_and_ctx {
         Ok(hosts_and_ctx) => hosts_and_ctx,
-        Err(error) => {
-            let removal = crate::query_removal_via_cert_renewal(state_dir, membership);
-            return if removal.is_some() {
-                Ok(false)
-            } else {
-                Err(error)
-            };
+        Err(_) if crate::query_removal_via_cert_renewal(state_dir, membership).is_some() => {
+            return Ok(Departure::AlreadyRemoved);
         }
+        Err(error) => return Err(error),
     };
+    if !hosts.contains_key(&membership.name) {
+        return Ok(Departure::AlreadyRemoved);
+    }
 
-    // The last host has no other host to take over its role, so it leaves directly. `true` marks it
-    // as the last host.
-    if hosts.0.len() == 1 {
-        switch_store_and_deregister(host, &ctx, membership, true)?;
-        return Ok(true);
+    // The last host has no other host to take over its role, so it leaves directly.
+    let is_last = hosts.len() == 1;
+    if is_last {
+        switch_store_and_deregister(host, &ctx, membership, is_last)?;
+        return Ok(Departure::Completed);
     }
 
     let impact = HostDrainImpactOnServices::read(&ctx, &membership.name)?;
     let has_drained =
         !impact.awaited.is_empty() && drain::begin_host_drain(&ctx, &membership.name, None)?;
-    match hand_over_and_leave(host, &ctx, &impact, wait) {
-        Ok(()) => Ok(true),
-        Err(error) => Err(cancel_leave(host, membership, has_drained, error)),
-    }
+    hand_over_and_leave(host, &ctx, &impact, wait)
+        .map_err(|error| cancel_leave(host, membership, has_drained, error))?;
+    Ok(Departure::Completed)
 }
 
 /// Waits until the other hosts no longer need this host, and then leaves.
@@ -242,7 +267,8 @@ fn hand_over_and_leave(
         &membership,
         &ControlRequest::Renew,
     )?;
-    switch_store_and_deregister(host, &ctx, &membership, false)
+    let is_last = false;
+    switch_store_and_deregister(host, &ctx, &membership, is_last)
 }
 
 /// Clears the leaving flag after `error`, and ends the drain if this command began it. Returns
@@ -321,6 +347,7 @@ fn switch_store_and_deregister(
         FabricFileName::Leaving.write(state_dir, encode(&leaving)?)
     })?;
 
+    // Tests can make the command fail here.
     let removed = fault_injection::inject_if_due("the membership")
         .and_then(|()| deregister_and_delete_key(host, &leaving));
     if removed.is_err() {
@@ -373,31 +400,42 @@ fn deregister_and_delete_key(
             result => result?,
         }
     } else if membership.etcd.is_some() {
-        let remote = admin::store_client_config_as_manager(
-            state_dir,
-            membership,
-            host.standalone_ctx.records.shared_store_config(),
-        )?;
-        let admin = FabricAdminClient::open(&remote, false)?;
-        admin.remove_host(&membership.name, |registry| {
-            if keeps_records {
-                Ok(())
-            } else {
-                admin.delete_host_records(registry, &membership.name)
-            }
-        })?;
-
-        let fabric_ops = [keys::fabric_prefix(), keys::join_tokens_prefix()].map(Op::delete_prefix);
-        admin.kv.txn(&Txn::unconditional(
-            fabric_ops
-                .into_iter()
-                .chain([Op::delete(keys::tenant_numbers_key())]),
-        ))?;
+        delete_fabric_from_etcd(host, membership, keeps_records)?;
     }
 
     // Delete the host's key, so that no later join reuses it: the fabric never admits a removed key
     // again.
     FabricFileName::Key.remove(state_dir)
+}
+
+/// Removes the last host, and the fabric's own records, from an external etcd. With `keeps_records`,
+/// the host's other records stay there.
+fn delete_fabric_from_etcd(
+    host: &LockedLocalHost<'_>,
+    membership: &FabricMembership,
+    keeps_records: bool,
+) -> Result<()> {
+    let remote = admin::store_client_config_as_manager(
+        host.state_dir(),
+        membership,
+        host.standalone_ctx.records.shared_store_config(),
+    )?;
+    let runs_own_store = false;
+    let admin = FabricAdminClient::open(&remote, runs_own_store)?;
+    admin.remove_host(&membership.name, |registry| {
+        if keeps_records {
+            Ok(())
+        } else {
+            admin.delete_host_records(registry, &membership.name)
+        }
+    })?;
+
+    admin.kv.txn(&Txn::unconditional([
+        Op::delete_prefix(keys::fabric_prefix()),
+        Op::delete_prefix(keys::join_tokens_prefix()),
+        Op::delete(keys::tenant_numbers_key()),
+    ]))?;
+    Ok(())
 }
 
 fn write_leaving_flag(ctx: &Context, is_leaving: bool) -> Result<()> {

@@ -2,9 +2,9 @@
 //! are.
 //!
 //! Any host asks while it cannot reach the store. A voter (a host that runs a voting member of the
-//! store) also asks before its store member starts, and asks the hosts that seem unreachable.
-//! Otherwise the former voters might keep a quorum of their own, and never notice that the real
-//! store has moved.
+//! store) also asks before its store member starts. It also asks each host that seems unreachable,
+//! because that host may have moved to another store. Otherwise the former voters might keep a
+//! quorum of their own, and never notice that the real store has moved.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -45,26 +45,18 @@ impl MovedStoreAddressPoller {
         is_refused: bool,
         wait: Duration,
     ) {
-        if hosts.is_empty()
-            || self
-                .last_round
-                .is_some_and(|at| at.elapsed() < QUERY_INTERVAL)
-        {
+        let is_throttled = self
+            .last_round
+            .is_some_and(|at| at.elapsed() < QUERY_INTERVAL);
+        if hosts.is_empty() || is_throttled {
             return;
         }
 
-        let (running_tx, finished_rx) = mpsc::channel::<()>();
+        // Nothing is sent on this channel. It disconnects once all query threads have ended.
+        let (done_tx, done_rx) = mpsc::channel::<()>();
         let rotation = hosts.iter().cycle().skip(self.next_index % hosts.len());
         for &ip in rotation.take(MAX_HOSTS_PER_ROUND.min(hosts.len())) {
-            let state_dir = state_dir.to_owned();
-            let membership = membership.clone();
-            let running_tx = running_tx.clone();
-            let _ = std::thread::Builder::new().spawn(move || {
-                if let Err(error) = adopt_newer_fabric_record(&state_dir, &membership, ip) {
-                    tracing::debug!(%error, "{ip} did not report the managers' addresses");
-                }
-                drop(running_tx);
-            });
+            spawn_query(state_dir, membership, ip, done_tx.clone());
         }
 
         // A restored store may not know this host, so also ask to be readmitted.
@@ -72,22 +64,39 @@ impl MovedStoreAddressPoller {
             && membership.fabric.epoch() > 0
             && !removed_hosts::is_this_host_removed(state_dir)
         {
-            let state_dir = state_dir.to_owned();
-            let membership = membership.clone();
-            let managers =
-                membership_check::other_manager_addresses(&membership, std::iter::empty());
-            let _ = std::thread::Builder::new().spawn(move || {
-                request_readmission_after_restore(&state_dir, &membership, &managers)
-            });
+            spawn_readmission_request(state_dir, membership);
         }
 
         self.last_round = Some(Instant::now());
         self.next_index += MAX_HOSTS_PER_ROUND;
-
-        // The channel disconnects once all query threads have dropped their senders.
-        drop(running_tx);
-        let _ = finished_rx.recv_timeout(wait);
+        drop(done_tx);
+        let _ = done_rx.recv_timeout(wait);
     }
+}
+
+/// Asks the host at `ip` for the managers' addresses in a thread, which drops `done_tx` at its end.
+fn spawn_query(
+    state_dir: &Path,
+    membership: &FabricMembership,
+    ip: IpAddr,
+    done_tx: mpsc::Sender<()>,
+) {
+    let state_dir = state_dir.to_owned();
+    let membership = membership.clone();
+    let _ = std::thread::Builder::new().spawn(move || {
+        if let Err(error) = update_fabric_record_from_peer(&state_dir, &membership, ip) {
+            tracing::debug!(%error, "{ip} did not report the managers' addresses");
+        }
+        drop(done_tx);
+    });
+}
+
+fn spawn_readmission_request(state_dir: &Path, membership: &FabricMembership) {
+    let state_dir = state_dir.to_owned();
+    let membership = membership.clone();
+    let managers = membership_check::other_manager_addresses(&membership, std::iter::empty());
+    let _ = std::thread::Builder::new()
+        .spawn(move || request_readmission_after_restore(&state_dir, &membership, &managers));
 }
 
 /// Asks `managers` to readmit this host, in case their store was restored from a backup that lacks
@@ -97,6 +106,7 @@ pub fn request_readmission_after_restore(
     membership: &FabricMembership,
     managers: &[SocketAddr],
 ) -> Result<()> {
+    // Send this host's own records, as last saved, so that the managers can enrol it again.
     let records =
         mesh::read_saved_mesh(state_dir).and_then(|mut mesh| mesh.hosts.0.remove(&membership.name));
     let records = Box::new(records.ok_or_else(removed_hosts::host_removed_error)?);
@@ -106,24 +116,22 @@ pub fn request_readmission_after_restore(
 
 /// Adopts a newer fabric record from the host at `ip`. Only a manager's record is trusted; any
 /// other host's record merely names the managers to ask.
-fn adopt_newer_fabric_record(
+fn update_fabric_record_from_peer(
     state_dir: &Path,
     membership: &FabricMembership,
     ip: IpAddr,
 ) -> Result<()> {
-    let (fabric, is_manager) = sync_ca_and_ask_peer_for_fabric_record(state_dir, membership, ip)?;
-    if fabric.id != membership.fabric.id || fabric.generation <= membership.fabric.generation {
+    let answer = sync_ca_and_ask_peer_for_fabric_record(state_dir, membership, ip)?;
+    let is_newer = answer.fabric.id == membership.fabric.id
+        && answer.fabric.generation > membership.fabric.generation;
+    if !is_newer {
         return Ok(());
     }
 
-    let confirmed = if is_manager {
-        Some(fabric)
+    let confirmed = if answer.is_from_manager {
+        Some(answer.fabric)
     } else {
-        let managers = fabric.managers.into_iter().take(MAX_HOSTS_PER_ROUND);
-        let mut responses = managers.filter_map(|ip| {
-            sync_ca_and_ask_peer_for_fabric_record(state_dir, membership, ip).ok()
-        });
-        responses.find_map(|(fabric, is_manager)| is_manager.then_some(fabric))
+        ask_managers(state_dir, membership, &answer.fabric.managers)
     };
     if let Some(fabric) = confirmed {
         FabricMembership::update_file(state_dir, |stored| {
@@ -133,13 +141,34 @@ fn adopt_newer_fabric_record(
     Ok(())
 }
 
-/// Returns the fabric record of the host at `ip`, and whether that host is a manager that has not
-/// been removed.
+/// Returns the fabric record of the first of `managers` that answers and really is a manager.
+fn ask_managers(
+    state_dir: &Path,
+    membership: &FabricMembership,
+    managers: &[IpAddr],
+) -> Option<FabricRecord> {
+    for &ip in managers.iter().take(MAX_HOSTS_PER_ROUND) {
+        if let Ok(answer) = sync_ca_and_ask_peer_for_fabric_record(state_dir, membership, ip)
+            && answer.is_from_manager
+        {
+            return Some(answer.fabric);
+        }
+    }
+    None
+}
+
+struct PeerAnswer {
+    fabric: FabricRecord,
+    /// Whether the peer is a manager that has not been removed.
+    is_from_manager: bool,
+}
+
+/// Asks the host at `ip` for its fabric record.
 fn sync_ca_and_ask_peer_for_fabric_record(
     state_dir: &Path,
     membership: &FabricMembership,
     ip: IpAddr,
-) -> Result<(FabricRecord, bool)> {
+) -> Result<PeerAnswer> {
     let peer = SocketAddr::new(ip, membership.fabric.control_port);
     let mut channel =
         ControlChannel::connect_unverified(peer, &protocol::read_tls_identity(state_dir)?)?;
@@ -163,8 +192,8 @@ fn sync_ca_and_ask_peer_for_fabric_record(
         membership_check::sync_ca_and_removal_from_managers(state_dir, &[peer]);
     }
 
-    Ok((
-        channel.send_and_receive(&ControlRequest::Fabric)?,
-        is_manager,
-    ))
+    Ok(PeerAnswer {
+        fabric: channel.send_and_receive(&ControlRequest::Fabric)?,
+        is_from_manager: is_manager,
+    })
 }
