@@ -1,5 +1,9 @@
 //! Translates the options of Docker's and Podman's built-in bridge, macvlan and ipvlan drivers, so
-//! that a network can switch to netpipe by changing only its driver name.
+//! that a network can switch to netpipe by changing only its driver name. Start at
+//! `rewrite_as_netpipe_options`.
+//!
+//! The second half of the file checks the subnets that the engine (Docker or Podman) chose for a
+//! network against the host's addresses, and against the network that netpipe has registered.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -38,6 +42,7 @@ const VALUES_MEANING_UNSET: [(&str, &str); 9] = [
 /// Renames the built-in options common to Docker and Podman to netpipe's names. Returns the value
 /// of the bridge name option, if set.
 pub(super) fn rewrite_as_netpipe_options(options: &mut DriverOptionMap) -> Result<Option<IfName>> {
+    drop_unset_options(options);
     rewrite_mode_options(options)?;
     if let Some(mtu) = options.remove(MTU_OPTION) {
         options.entry("mtu".into()).or_insert(mtu);
@@ -52,22 +57,33 @@ pub(super) fn rewrite_as_netpipe_options(options: &mut DriverOptionMap) -> Resul
     Ok(Some(name))
 }
 
-/// Drops the options that are unset, and rewrites the macvlan and ipvlan options as `mode`.
-fn rewrite_mode_options(options: &mut DriverOptionMap) -> Result<()> {
+/// Removes the options whose value means "use the default".
+fn drop_unset_options(options: &mut DriverOptionMap) {
     options.retain(|key, value| {
         !VALUES_MEANING_UNSET.contains(&(key.as_str(), json_to_string(value).as_str()))
     });
+}
 
+/// Replaces `macvlan_mode`, `ipvlan_mode` and `ipvlan_flag` with netpipe's single option `mode`.
+fn rewrite_mode_options(options: &mut DriverOptionMap) -> Result<()> {
     for kind in [LinkKind::Macvlan, LinkKind::Ipvlan] {
         rename_macvlan_or_ipvlan_mode_key(options, kind)?;
     }
+    take_ipvlan_flag(options)
+}
 
-    let has_flag = options.contains_key("ipvlan_flag");
+/// Removes Docker's `ipvlan_flag`, which says whether the ipvlans of one parent reach each other.
+/// netpipe's always do, so only the value `bridge` is accepted.
+fn take_ipvlan_flag(options: &mut DriverOptionMap) -> Result<()> {
+    if !options.contains_key("ipvlan_flag") {
+        return Ok(());
+    }
+
     let hint = "netpipe's ipvlans reach each other; a macvlan has the modes `private` and `vepa`";
     take_option_with_one_allowed_value(options, "ipvlan_flag", "bridge", hint)?;
-    if has_flag {
-        options.entry("mode".into()).or_insert_with(|| "l2".into());
-    }
+
+    // The flag shows that an ipvlan is wanted, and `l2` is Docker's default ipvlan mode.
+    options.entry("mode".into()).or_insert_with(|| "l2".into());
     Ok(())
 }
 
@@ -162,47 +178,67 @@ pub(super) fn unsupported_option_error(key: &str, value: &str, hint: &str) -> Er
 /// Rewrites `parent=eth0.10` as VLAN 10 on `eth0`, so that netpipe creates the VLAN link for the
 /// first container and deletes it after the last. Leaves `parent` unchanged if the `vlan` option is
 /// set, if `eth0` does not exist, or if an `eth0.10` exists that is not a VLAN link created by
-/// netpipe.
+/// netpipe. In every case, first drops the unset options and rewrites the mode options.
 pub(super) fn split_vlan_from_parent_option(
     ctx: &Context,
     options: &mut DriverOptionMap,
 ) -> Result<()> {
+    drop_unset_options(options);
     rewrite_mode_options(options)?;
     if options.contains_key("vlan") {
         return Ok(());
     }
 
-    let parent = options
-        .get("parent")
-        .map(json_to_string)
-        .unwrap_or_default();
-    let Some((lower_name, vlan_id)) = parent.rsplit_once('.') else {
+    let Some(parent) = VlanParent::from_options(options) else {
         return Ok(());
     };
-    let (Ok(lower_name), Ok(vlan_id)) = (lower_name.parse::<IfName>(), vlan_id.parse::<VlanId>())
-    else {
-        return Ok(());
-    };
-
-    let mut host = ctx.open_host_netlink()?;
-    let existing_link = match parent.parse::<IfName>() {
-        Ok(name) => links::find(&mut host, &name)?,
-        // No link can have a name that is too long for the kernel.
-        Err(_) => None,
-    };
-    let is_foreign =
-        existing_link.is_some_and(|link| link.vlan.is_none() || !links::has_owner_mark(&link));
-    if is_foreign || links::find(&mut host, &lower_name)?.is_none() {
+    if !parent.can_be_managed_by_netpipe(ctx)? {
         return Ok(());
     }
 
-    options.insert("parent".into(), lower_name.as_str().into());
-    options.insert("vlan".into(), vlan_id.to_string().into());
+    options.insert("parent".into(), parent.lower_name.as_str().into());
+    options.insert("vlan".into(), parent.vlan_id.to_string().into());
     // Setting a mode makes the container's link a macvlan, even if the parent is a bridge.
     options
         .entry("mode".into())
         .or_insert_with(|| "bridge".into());
     Ok(())
+}
+
+/// A `parent` option of the form `eth0.10`.
+struct VlanParent {
+    /// The whole value, `eth0.10`.
+    full_name: String,
+    /// The link that carries the VLAN, `eth0`.
+    lower_name: IfName,
+    vlan_id: VlanId,
+}
+
+impl VlanParent {
+    /// Returns `None` if `parent` is missing or has another form.
+    fn from_options(options: &DriverOptionMap) -> Option<Self> {
+        let full_name = json_to_string(options.get("parent")?);
+        let (lower_name, vlan_id) = full_name.rsplit_once('.')?;
+        Some(Self {
+            lower_name: lower_name.parse().ok()?,
+            vlan_id: vlan_id.parse().ok()?,
+            full_name,
+        })
+    }
+
+    /// Returns whether the lower link exists, and the VLAN link is either absent or netpipe's.
+    fn can_be_managed_by_netpipe(&self, ctx: &Context) -> Result<bool> {
+        let mut host = ctx.open_host_netlink()?;
+
+        // The full name may be too long for the kernel, and then no link has it.
+        if let Ok(name) = self.full_name.parse::<IfName>()
+            && let Some(link) = links::find(&mut host, &name)?
+            && (link.vlan.is_none() || !links::has_owner_mark(&link))
+        {
+            return Ok(false);
+        }
+        Ok(links::find(&mut host, &self.lower_name)?.is_some())
+    }
 }
 
 /// Returns the address that Docker and Podman use as the gateway if a subnet specifies none.
@@ -269,28 +305,41 @@ pub(super) fn require_subnets_in_network(
     Err(Error::usage(message).with_hint(format!("pass {hint_prefix}{}", subnet_args.join(" "))))
 }
 
-/// Returns the first of `subnets` that lies outside `network_subnets`. A subnet is exempt if
-/// `network_subnets` has none of its address family, provided that `network_subnets` is empty or
-/// contains another of `subnets`.
+/// Returns the first of `engine_subnets` that does not lie inside one of `network_subnets`.
+///
+/// Two exceptions apply. A network without subnets accepts everything. And once one of the engine's
+/// subnets fits, the engine may add an address family that the network lacks: the network
+/// `10.7.0.0/24` accepts `10.7.0.0/24` with `fd00::/64`, but not `fd00::/64` alone.
 fn find_subnet_outside_network(
     network_subnets: &[IpNetwork],
-    subnets: &[IpNetwork],
+    engine_subnets: &[IpNetwork],
 ) -> Option<IpNetwork> {
-    let is_inside = |subnet: &IpNetwork| {
-        network_subnets
-            .iter()
-            .any(|outer| outer.contains(subnet.network()) && outer.prefix() <= subnet.prefix())
-    };
-    let is_other_family = |subnet: &IpNetwork| {
-        network_subnets
-            .iter()
-            .all(|outer| outer.is_ipv4() != subnet.is_ipv4())
-    };
+    if network_subnets.is_empty() {
+        return None;
+    }
 
-    let allows_other_family = network_subnets.is_empty() || subnets.iter().any(is_inside);
-    let is_accepted =
-        |subnet: &IpNetwork| is_inside(subnet) || (allows_other_family && is_other_family(subnet));
-    subnets.iter().copied().find(|subnet| !is_accepted(subnet))
+    let any_subnet_fits = engine_subnets
+        .iter()
+        .any(|subnet| is_inside_any(*subnet, network_subnets));
+    for &subnet in engine_subnets {
+        let is_extra_family = any_subnet_fits && !shares_family_with_any(subnet, network_subnets);
+        if !is_inside_any(subnet, network_subnets) && !is_extra_family {
+            return Some(subnet);
+        }
+    }
+    None
+}
+
+fn is_inside_any(subnet: IpNetwork, outer_subnets: &[IpNetwork]) -> bool {
+    outer_subnets
+        .iter()
+        .any(|outer| outer.contains(subnet.network()) && outer.prefix() <= subnet.prefix())
+}
+
+fn shares_family_with_any(subnet: IpNetwork, others: &[IpNetwork]) -> bool {
+    others
+        .iter()
+        .any(|other| other.is_ipv4() == subnet.is_ipv4())
 }
 
 #[cfg(test)]
@@ -305,6 +354,8 @@ mod tests {
                 .collect()
         };
 
+        // Each row has the network's subnets, the engine's subnets, and the subnet that must be
+        // reported as outside, which is empty if all fit.
         for (network_subnets, subnets, stray) in [
             ("10.7.0.0/24", "10.7.0.0/24 fd00::/64", ""),
             ("10.7.0.0/24", "10.7.0.128/25", ""),

@@ -1,6 +1,9 @@
-//! Has the agent open the discovery API's port in a container labelled `netpipe.discovery` before
-//! the container's process starts. The OCI hook and the Podman plugin request the port, because the
-//! agent cannot inspect a starting container: the engine keeps the container locked.
+//! Makes the discovery API available in a container before the container's process starts.
+//!
+//! The discovery API is a read-only Docker API that lists the containers of the same networks. The
+//! agent, netpipe's daemon, serves it on a port inside each container labelled `netpipe.discovery`.
+//! The agent cannot inspect a starting container, because the engine keeps it locked. So the OCI
+//! hook and the Podman plugin request the port through the container's attachment record.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,8 +40,22 @@ pub(crate) fn grant_api_access_or_warn(ctx: &Context, id: &str, record: &Attachm
 /// Marks the attachment as a user of the discovery API, and waits for the agent to open the port.
 /// Fails if no agent watches the container's engine, but a timeout is not an error.
 fn register_and_await_port(ctx: &Context, id: &str, record: &AttachmentRecord) -> Result<()> {
-    let mut container = ContainerDescription::default();
-    id.clone_into(&mut container.id);
+    mark_as_discovery_user(ctx, id, record)?;
+
+    if !agent_watches_engine(ctx, record.engine.as_deref()) {
+        // The caller logs this after "... has no discovery yet", which says what failed.
+        let remedy = "start netpipe-agent.service, and for Podman also podman.socket";
+        return Err(Error::failed(remedy));
+    }
+    wait_for_open_port(ctx, record)
+}
+
+/// Notes in the stored attachment record that container `id` wants the discovery API.
+fn mark_as_discovery_user(ctx: &Context, id: &str, record: &AttachmentRecord) -> Result<()> {
+    let container = ContainerDescription {
+        id: id.to_owned(),
+        ..ContainerDescription::default()
+    };
     let listing = ContainerDiscoveryRecord {
         container: Arc::new(container),
         health: BackendHealth::Starting,
@@ -48,19 +65,20 @@ fn register_and_await_port(ctx: &Context, id: &str, record: &AttachmentRecord) -
     record_update::update_attachment_record_only(ctx, &record.owner, |stored| {
         stored.listing = Some(listing);
     })?;
+    Ok(())
+}
 
-    if !agent_watches_engine(ctx, record.engine.as_deref()) {
-        let remedy = "start netpipe-agent.service, and for Podman also podman.socket";
-        return Err(Error::failed(remedy));
-    }
+/// Waits until the API's port is bound in the container, or `PORT_OPEN_TIMEOUT` has passed.
+fn wait_for_open_port(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    let container_start_timeout = None;
+    let container = ctx.resolve_target(&record.owner.target, container_start_timeout)?;
 
-    let resolved_target = ctx.resolve_target(&record.owner.target, None)?;
     let retry_timer = ctx
         .interrupt
         .retry_timer(PORT_OPEN_TIMEOUT, PORT_POLL_INTERVAL);
     let is_open =
         || listeners::list_bound_ports(L4Protocol::Tcp).contains(&DISCOVERY_API_ADDR.port());
-    while !resolved_target.netns.run_inside(is_open)? {
+    while !container.netns.run_inside(is_open)? {
         if !retry_timer.sleep_before_retry()? {
             break;
         }

@@ -1,5 +1,8 @@
 //! Parses the driver options of an engine's network: a link, plus the options of `netpipe attach`
-//! under the same names.
+//! under the same names. Start at `PluginNetworkOptions::parse`.
+//!
+//! The link is what containers are attached to. It is parsed like the `LINK` argument of
+//! `netpipe attach`: a name with an optional kind, such as `eth0`, `bridge:br0` or `net:lan`.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +35,7 @@ pub(super) struct PluginNetworkOptions {
     /// The link to attach containers to, or `None` if no option names one.
     pub link: Option<LinkArg>,
     pub attach: AttachLinkOptions,
-    /// The global options, such as `state-dir` and `kv`.
+    /// The options that every netpipe command on this host takes, such as `state-dir` and `kv`.
     pub host: HostGlobalOptions,
 }
 
@@ -100,12 +103,7 @@ pub(super) fn take_link_option(options: &mut DriverOptions) -> Result<Option<Str
         let Some(name) = options.take_text(key)? else {
             continue;
         };
-        let link_arg = match mode {
-            Some(mode) if key == "parent" && !name.contains(':') => {
-                format!("{}:{name}", mode.link_kind())
-            }
-            _ => format!("{prefix}{name}"),
-        };
+        let link_arg = to_link_arg(key, prefix, &name, mode);
         if let Some(previous) = link.replace(link_arg) {
             let message = format!(
                 "`{key}` specifies a second link in addition to `{}`",
@@ -122,10 +120,23 @@ pub(super) fn take_link_option(options: &mut DriverOptions) -> Result<Option<Str
     Ok(network.map(|name| format!("net:{name}")))
 }
 
+/// Turns the option `key=name` into a `LINK` argument, by putting the link's kind before `name`.
+fn to_link_arg(key: &str, prefix: &str, name: &str, mode: Option<NicSubinterfaceMode>) -> String {
+    // The kind of a `parent` follows from `mode`, unless the user wrote one, as in `ipvlan:eth0`.
+    let has_explicit_kind = name.contains(':');
+    if key == "parent"
+        && !has_explicit_kind
+        && let Some(mode) = mode
+    {
+        return format!("{}:{name}", mode.link_kind());
+    }
+    format!("{prefix}{name}")
+}
+
 /// Removes the options of `netpipe attach`, and parses them. Fails on an option that is valid only
 /// on the command line.
 pub(super) fn take_attach_options(options: &mut DriverOptions) -> Result<AttachLinkOptions> {
-    // Reject `dry-run` only if it is true: `dry-run=false` is harmless.
+    // `dry-run=false` is harmless. Taking the flag here hides it from the check below.
     if options.take_flag("dry-run")? {
         return Err(cli_only_option_error("dry-run"));
     }
@@ -180,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn they_are_those_of_attach_and_the_global_ones() {
+    fn attach_options_and_global_options_are_parsed() {
         let json = json!({
             "bridge": "br0", "vlan": 10, "default-route": true, "no-probe": "false",
             "route": ["10.9.0.0/16,via=10.0.0.9", "10.8.0.0/16"], "mtu": [], "dry-run": false,
@@ -202,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_is_the_link_or_has_the_addresses() {
+    fn network_option_is_the_link_unless_another_key_names_one() {
         let options = parse_json_options(json!({ "network": "lan" })).unwrap();
         assert_eq!(options.link, "net:lan".parse().ok());
 
@@ -212,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn every_other_one_is_refused() {
+    fn unknown_and_invalid_options_are_refused() {
         for (json, message) in [
             (
                 json!({ "vlann": 1 }),

@@ -1,7 +1,12 @@
 //! The CNI ADD command. A failed ADD is rolled back, including addresses reserved by the IPAM
-//! plugin.
+//! plugin. `AddOperation::run` and `AddOperation::connect` list the steps.
 //!
-//! A managed network is a network whose gateway netpipe provides, for a tenant or with NAT.
+//! The configuration becomes `AttachLinkArgs`, the arguments of a `netpipe attach` command. The
+//! steps fill these in, and then build the `AttachRequest` that creates the container's link.
+//!
+//! A managed network is a network whose gateway netpipe provides, for a tenant (an isolated group
+//! of networks with its own router) or with NAT. `ipMasq` and `isGateway` are keys of CNI's
+//! reference `bridge` plugin, which netpipe accepts too.
 
 use serde_json::{Value, json};
 
@@ -14,6 +19,7 @@ use super::network::{
 use super::reference_keys::HostGatewayOptions;
 use super::result::CniResult;
 use super::{labels, managed_network, routes};
+use ipnetwork::IpNetwork;
 use netpipe_attach::access::save_compose_identity;
 use netpipe_attach::services::service_labels;
 use netpipe_attach::{cni_ipmasq, engine_network, multihomed};
@@ -26,10 +32,9 @@ use netpipe_plan::router::allocation;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{
     AddressRange, AddressSpec, AttachLinkArgs, AttachRequest, LinkArg, LinkKind, NetworkName,
-    NetworkSpec, PortVlanMode, ServicesAndPorts,
+    NetworkSpec, PortVlanMode, ServicesAndPorts, Target,
 };
 use netpipe_sys::link::Link;
-use netpipe_sys::lock::FileLock;
 
 /// Handles ADD: connects the container and returns the CNI result, or rolls back on failure.
 pub fn connect_container(
@@ -41,7 +46,7 @@ pub fn connect_container(
         ctx,
         cni_env,
         config,
-        network: CniNetworkOptions::from_config(cni_env, config)?,
+        network_options: CniNetworkOptions::from_config(cni_env, config)?,
         delegate: IpamDelegate::from_config(config),
         is_connected: false,
         has_called_ipam: false,
@@ -55,7 +60,7 @@ struct AddOperation<'a> {
     ctx: &'a Context,
     cni_env: &'a CniEnvParameters,
     config: &'a CniConfig,
-    network: CniNetworkOptions<'a>,
+    network_options: CniNetworkOptions<'a>,
     /// The separate IPAM plugin that allocates the addresses, if the configuration names one.
     delegate: Option<IpamDelegate<'a>>,
     /// Whether this command has created the container's link.
@@ -66,34 +71,56 @@ struct AddOperation<'a> {
     is_managed: bool,
 }
 
+/// The outcome of attaching the container.
+struct Connection {
+    record: AttachmentRecord,
+    /// The gateways, routes and DNS settings that came with the addresses.
+    ipam_result: CniResult,
+}
+
+/// The addresses chosen for the container.
+struct Addressing {
+    plan: CniAddressPlan,
+    /// The container's links and routes, if they had to be read for the IPAM plugin.
+    netns_state: Option<NetnsSnapshot>,
+}
+
+/// The netpipe network that contains the container's addresses.
+struct ResolvedNetwork {
+    name: NetworkName,
+    spec: NetworkSpec,
+    /// A request with only the link and the addresses, without routes or ports.
+    link_request: AttachRequest,
+}
+
 impl AddOperation<'_> {
     /// Connects the container, and returns the CNI result.
     fn run(&mut self) -> Result<Value, CniError> {
         let ctx = self.ctx;
         let config = self.config;
         let prev_result = CniResult::parse_prev_result(config)?;
-        for key in &self.network.keys.ineffective_keys {
+        for key in &self.network_options.keys.ineffective_keys {
             ctx.warn(format!(
                 "`{key}` has no effect: it applies only to a bridge"
             ));
         }
 
-        let (record, ipam_result) = self.connect()?;
+        let Connection {
+            record,
+            ipam_result,
+        } = self.connect()?;
         let bridge = match record.kind {
             LinkKind::Bridge => links::find(&mut ctx.open_host_netlink()?, &record.link)?,
             _ => None,
         };
 
-        let mut result = CniResult::from_attachment(
-            &record,
-            &self.cni_env.netns,
-            bridge.as_ref().and_then(|link| link.mac),
-        );
+        let bridge_mac = bridge.as_ref().and_then(|link| link.mac);
+        let mut result = CniResult::from_attachment(&record, &self.cni_env.netns, bridge_mac);
         result.copy_gateways_from(&ipam_result);
         if !self.is_managed
-            && let Some(gateway) = self.network.keys.gateway
+            && let Some(gateway_options) = self.network_options.keys.gateway
         {
-            self.configure_host_as_gateway(&record, bridge.as_ref(), &result, gateway)?;
+            self.configure_host_as_gateway(&record, bridge.as_ref(), &result, gateway_options)?;
         }
 
         // The chain is lazy: netpipe's nameserver is looked up only if no other source has DNS
@@ -112,84 +139,42 @@ impl AddOperation<'_> {
         Ok(result.into_json(config.require_supported_version()?))
     }
 
-    /// Attaches the container. Returns the attachment record, and the IPAM result with its
-    /// gateways, routes and DNS settings.
-    fn connect(&mut self) -> Result<(AttachmentRecord, CniResult), CniError> {
+    /// Chooses the addresses, sets up NAT, and attaches the container.
+    fn connect(&mut self) -> Result<Connection, CniError> {
         let ctx = self.ctx;
-        let config = self.config;
         let target = self.cni_env.container_target()?;
-        let (labels, compose_identity) =
-            labels::read_container_labels(self.cni_env, config, &|text| {
-                ctx.warn_once(text.into());
-            })?;
-        let mut args = self.network.build_attach_args(ctx, labels.lists?)?;
-
-        // Choose the addresses, through the IPAM plugin if there is one.
-        let mut netns_state = None;
-        let CniAddressPlan {
-            mut ipam_result,
-            pool,
-        } = if self.delegate.is_some() {
-            let snapshot = engine_network::read_container_netns_snapshot(ctx, &target)?;
-            self.allocate_from_ipam_plugin(netns_state.insert(snapshot), &mut args)?
-        } else {
-            self.network.fill_address_args(ctx, &mut args)?
+        let warn = |text: &str| {
+            ctx.warn_once(text.into());
         };
+        // Each group of labels has its own parse result, which fails only where the group is used.
+        let (labels, compose_identity) =
+            labels::read_container_labels(self.cni_env, self.config, &warn)?;
+        let mut args = self.network_options.build_attach_args(ctx, labels.lists?)?;
 
-        // Set up the network's NAT, and choose the ports to publish.
-        let (network_name, network, nat_lock) =
-            self.resolve_network_and_ensure_nat(&args, &mut ipam_result)?;
-        self.is_managed = network.is_managed();
+        let Addressing { plan, netns_state } = self.choose_addresses(&target, &mut args)?;
+        let mut ipam_result = plan.ipam_result;
+        reject_port_security_without_addresses(&args)?;
+
+        // Lock before resolving the network, so that a concurrent DEL cannot unregister it.
+        let nat_lock = if self.needs_nat(&args) {
+            Some(cni_ipmasq::lock_ipmasq_networks(ctx)?)
+        } else {
+            None
+        };
+        let network = self.prepare_network(&args, &mut ipam_result)?;
+        self.is_managed = network.spec.is_managed();
         let _ports_lock = managed_network::lock_and_fill_port_and_alias_options(
             ctx,
             self.cni_env,
-            config,
-            &network_name,
-            &network,
+            self.config,
+            &network.name,
+            &network.spec,
             &mut args.options,
         )?;
 
-        // On a managed network with `ipMasq`, add no implicit default route: the reference `bridge`
-        // plugin also adds only the routes that the configuration names.
-        let engine_sets_routes = self.is_managed
-            && (self.network.keys.masquerades
-                || cni_ipmasq::is_ipmasq_network(ctx, &network_name)?);
-        // If the link was created before the IPAM call, `default-route` does not discover its
-        // router. In that case, add default routes via the gateways of the IPAM result.
-        let needs_router = self.is_connected && args.options.default_route;
-        let gateway = self.network.keys.gateway;
-        if needs_router || gateway.is_some_and(|gateway| gateway.is_default) {
-            ipam_result.add_default_routes();
-        }
-
-        // If the container already has default routes, give the new default route a higher metric,
-        // so that the existing routes stay preferred.
-        let needs_netns_state = self.is_managed || !ipam_result.routes.is_empty();
-        let netns_state = match netns_state {
-            Some(netns_state) => netns_state,
-            None if needs_netns_state => {
-                engine_network::read_container_netns_snapshot(ctx, &target)?
-            }
-            None => NetnsSnapshot::default(),
-        };
-        let fallback_metric = multihomed::metric_after_default_routes(&netns_state);
-        let lacks_default_route =
-            network.has_outbound_nat() && !engine_sets_routes && !args.options.default_route;
-        if lacks_default_route && fallback_metric.is_some() {
-            args.options.metric = args.options.metric.or(fallback_metric);
-            args.options.default_route = true;
-        }
-
-        // Build the request, and attach the container.
-        let default_routes =
-            routes::merge_ipam_routes_into_options(&ipam_result, &netns_state, &mut args.options)?;
-        let mut request = self.network.build_attach_request(ctx, args)?;
-        request.routes.extend(default_routes);
-        request.engine_sets_routes = engine_sets_routes;
-        if fallback_metric.is_some() {
-            multihomed::add_reply_routes_to_request(&mut request, &network);
-        }
-        if let Some(pool) = pool {
+        let mut request =
+            self.build_request_with_routes(&target, &network, args, &mut ipam_result, netns_state)?;
+        if let Some(pool) = plan.pool {
             restrict_request_to_pool(&mut request, pool);
         }
 
@@ -198,12 +183,101 @@ impl AddOperation<'_> {
             &target,
             &labels.services_and_ports?,
             |services_and_ports| {
-                self.attach_with_services(request.clone(), &network, services_and_ports)
+                self.attach_with_services(request.clone(), &network.spec, services_and_ports)
             },
         )?;
         drop(nat_lock);
         save_compose_identity(ctx, &mut record, compose_identity);
-        Ok((record, ipam_result))
+        Ok(Connection {
+            record,
+            ipam_result,
+        })
+    }
+
+    /// Fills in `args.addresses`, through the IPAM plugin if there is one.
+    fn choose_addresses(
+        &mut self,
+        target: &Target,
+        args: &mut AttachLinkArgs,
+    ) -> Result<Addressing, CniError> {
+        if self.delegate.is_none() {
+            let plan = self.network_options.fill_address_args(self.ctx, args)?;
+            return Ok(Addressing {
+                plan,
+                netns_state: None,
+            });
+        }
+
+        let netns_state = engine_network::read_container_netns_snapshot(self.ctx, target)?;
+        let plan = self.allocate_from_ipam_plugin(&netns_state, args)?;
+        Ok(Addressing {
+            plan,
+            netns_state: Some(netns_state),
+        })
+    }
+
+    /// Builds the attach request, with the routes of `ipam_result` and the default routes.
+    /// `known_netns_state` saves reading the container's routes a second time.
+    fn build_request_with_routes(
+        &self,
+        target: &Target,
+        network: &ResolvedNetwork,
+        mut args: AttachLinkArgs,
+        ipam_result: &mut CniResult,
+        known_netns_state: Option<NetnsSnapshot>,
+    ) -> Result<AttachRequest, CniError> {
+        let engine_sets_routes = self.adds_only_configured_routes(&network.name)?;
+        if self.wants_default_routes_via_ipam_gateways(&args) {
+            ipam_result.add_default_routes();
+        }
+
+        let may_add_routes = self.is_managed || !ipam_result.routes.is_empty();
+        let netns_state = match known_netns_state {
+            Some(netns_state) => netns_state,
+            None if may_add_routes => {
+                engine_network::read_container_netns_snapshot(self.ctx, target)?
+            }
+            None => NetnsSnapshot::default(),
+        };
+
+        // If the container already has default routes, give the new default route a higher metric,
+        // so that the existing routes stay preferred.
+        let fallback_metric = multihomed::metric_after_default_routes(&netns_state);
+        let has_other_default_route = fallback_metric.is_some();
+        let gets_implicit_default_route =
+            network.spec.has_outbound_nat() && !engine_sets_routes && !args.options.default_route;
+        if gets_implicit_default_route && has_other_default_route {
+            args.options.metric = args.options.metric.or(fallback_metric);
+            args.options.default_route = true;
+        }
+
+        let default_routes =
+            routes::merge_ipam_routes_into_options(ipam_result, &netns_state, &mut args.options)?;
+        let mut request = self.network_options.build_attach_request(self.ctx, args)?;
+        request.routes.extend(default_routes);
+        request.engine_sets_routes = engine_sets_routes;
+        if has_other_default_route {
+            multihomed::add_reply_routes_to_request(&mut request, &network.spec);
+        }
+        Ok(request)
+    }
+
+    /// Returns whether the container gets no implicit default route. That is so on a managed
+    /// network with `ipMasq`: the reference `bridge` plugin also adds only the configured routes.
+    fn adds_only_configured_routes(&self, network: &NetworkName) -> Result<bool, CniError> {
+        if !self.is_managed {
+            return Ok(false);
+        }
+        Ok(self.network_options.keys.masquerades
+            || cni_ipmasq::is_ipmasq_network(self.ctx, network)?)
+    }
+
+    /// Returns whether the gateways of the IPAM result become the container's default routes.
+    fn wants_default_routes_via_ipam_gateways(&self, args: &AttachLinkArgs) -> bool {
+        // If the link was created before the IPAM call, `default-route` does not discover its router.
+        let lacks_router = self.is_connected && args.options.default_route;
+        let host_gateway = self.network_options.keys.gateway;
+        lacks_router || host_gateway.is_some_and(|options| options.is_default)
     }
 
     /// Creates the container's link, or adds addresses and routes if it was already created. Also
@@ -215,14 +289,15 @@ impl AddOperation<'_> {
         services_and_ports: &ServicesAndPorts,
     ) -> Result<AttachmentRecord> {
         let ctx = self.ctx;
-        // Pass `true` to treat this network as the container's last, which gets the remaining
-        // services and ports: CNI does not say whether more networks will follow.
+        // CNI does not say whether more networks will follow. So treat this network as the
+        // container's last, which gets the remaining services and ports.
+        let is_last_network = true;
         let other_links = service_labels::add_services_and_ports_to_request(
             ctx,
             services_and_ports,
             &mut request,
             network,
-            true,
+            is_last_network,
         )?;
 
         let record = if self.is_connected {
@@ -236,66 +311,57 @@ impl AddOperation<'_> {
         Ok(record)
     }
 
-    /// Resolves the container's network, and sets up NAT if `ipMasq` is set and the container gets
-    /// addresses. Also fills in the gateways of `ipam_result` if netpipe or the host is the
-    /// gateway. The returned lock keeps the NAT network from being removed.
-    fn resolve_network_and_ensure_nat(
+    /// Returns whether `ipMasq` is set and the container gets addresses to masquerade.
+    fn needs_nat(&self, args: &AttachLinkArgs) -> bool {
+        self.network_options.keys.masquerades && !has_no_addresses(args)
+    }
+
+    /// Resolves the container's network, fills in the gateways of `ipam_result`, and sets up NAT if
+    /// needed. For NAT, the caller must hold the lock of the `ipMasq` networks.
+    fn prepare_network(
         &self,
         args: &AttachLinkArgs,
         ipam_result: &mut CniResult,
-    ) -> Result<(NetworkName, NetworkSpec, Option<FileLock>), CniError> {
-        let ctx = self.ctx;
-        let keys = &self.network.keys;
-        let has_no_addresses = args
-            .addresses
-            .iter()
-            .all(|address| *address == AddressSpec::None);
-        if has_no_addresses && args.options.port_security {
-            let message =
-                "port security passes only known addresses, and this network assigns none";
-            return Err(Error::usage(message)
-                .with_hint("add `ipam`, or omit `macspoofchk`")
-                .into());
+    ) -> Result<ResolvedNetwork, CniError> {
+        let keys = &self.network_options.keys;
+        let needs_nat = self.needs_nat(args);
+        let mut network = self.resolve_network(args)?;
+
+        let host_is_gateway = keys.gateway.is_some() || needs_nat;
+        fill_in_gateways(ipam_result, &network.spec, host_is_gateway);
+        if !needs_nat {
+            return Ok(network);
         }
 
-        // Lock before resolving the network, so that a concurrent DEL cannot unregister the
-        // network.
-        let masquerades = keys.masquerades && !has_no_addresses;
-        let lock = if masquerades {
-            Some(cni_ipmasq::lock_ipmasq_networks(ctx)?)
-        } else {
-            None
-        };
-        let (bare_request, name, mut network) = self.network.resolve_link_and_network(ctx, args)?;
-
-        // Fill in the gateways. A managed network's own gateway overrides the IPAM result's.
-        for ip in &mut ipam_result.ips {
-            if network.is_managed() {
-                ip.gateway = network.gateway_for(ip.address).or(ip.gateway);
-            }
-            let host_is_gateway = keys.gateway.is_some() || masquerades;
-            if ip.gateway.is_none() && host_is_gateway {
-                ip.gateway = Some(allocation::default_gateway_for_subnet(ip.address));
-            }
+        let delegates_dhcp = false;
+        managed_network::check_link_supports_nat(
+            &network.link_request,
+            &network.spec,
+            delegates_dhcp,
+        )?;
+        // A tenant's network already has a router. Register any other network for NAT, and reload it.
+        if network.spec.tenant.is_none() {
+            managed_network::ensure_nat_network(
+                self.ctx,
+                keys,
+                &network.name,
+                &network.link_request.link.name,
+                ipam_result,
+            )?;
+            network.spec = self.resolve_network(args)?.spec;
         }
+        Ok(network)
+    }
 
-        // A tenant's network already has a router. Register any other network for NAT, and reload
-        // it.
-        if masquerades {
-            managed_network::check_link_supports_nat(&bare_request, &network, false)?;
-            if network.tenant.is_none() {
-                managed_network::ensure_nat_network(
-                    ctx,
-                    keys,
-                    &name,
-                    &bare_request.link.name,
-                    ipam_result,
-                )?;
-                (_, _, network) = self.network.resolve_link_and_network(ctx, args)?;
-            }
-        }
-
-        Ok((name, network, lock))
+    fn resolve_network(&self, args: &AttachLinkArgs) -> Result<ResolvedNetwork, CniError> {
+        let (link_request, name, spec) = self
+            .network_options
+            .resolve_link_and_network(self.ctx, args)?;
+        Ok(ResolvedNetwork {
+            name,
+            spec,
+            link_request,
+        })
     }
 
     /// Calls ADD on the IPAM plugin, and stores the allocated addresses in `args`. May first create
@@ -309,10 +375,14 @@ impl AddOperation<'_> {
             return Ok(CniAddressPlan::default());
         };
 
-        let masquerades = self.network.keys.masquerades;
-        let (bare_request, _, network) = self.network.resolve_link_and_network(self.ctx, args)?;
+        let masquerades = self.network_options.keys.masquerades;
+        let network = self.resolve_network(args)?;
         if masquerades {
-            managed_network::check_link_supports_nat(&bare_request, &network, delegate.is_dhcp())?;
+            managed_network::check_link_supports_nat(
+                &network.link_request,
+                &network.spec,
+                delegate.is_dhcp(),
+            )?;
         }
 
         // Check for an existing interface before calling IPAM: the rollback's DEL would free that
@@ -326,9 +396,9 @@ impl AddOperation<'_> {
         // Some IPAM plugins, such as `dhcp`, need the link to exist first. A managed network is the
         // exception: its links are created together with their addresses, and it has no DHCP server
         // to query.
-        if delegate.needs_existing_link() && !masquerades && !network.is_managed() {
+        if delegate.needs_existing_link() && !masquerades && !network.spec.is_managed() {
             let request = self
-                .network
+                .network_options
                 .build_attach_request(self.ctx, args_without_addresses(args))?;
             engine_network::attach_for_plugin_call(self.ctx, &request)?;
             self.is_connected = true;
@@ -361,54 +431,69 @@ impl AddOperation<'_> {
         gateway_options: HostGatewayOptions,
     ) -> Result<(), CniError> {
         let gateways = result.gateways();
+        if let Some(hint) = self.explain_why_gateway_cannot_be_added(record, bridge) {
+            return self.use_existing_host_gateways(&gateways, hint);
+        }
+
+        let replaces_addresses = gateway_options.replaces_addresses;
+        gateway::configure_host_as_gateway(self.ctx, &record.link, &gateways, replaces_addresses)
+            .map_err(|error| explain_gateway_error(error, replaces_addresses))
+    }
+
+    /// Returns a hint for the user if netpipe cannot give the gateway's address to the bridge.
+    fn explain_why_gateway_cannot_be_added(
+        &self,
+        record: &AttachmentRecord,
+        bridge: Option<&Link>,
+    ) -> Option<&'static str> {
+        let Some(bridge) = bridge else {
+            return Some(
+                "netpipe gives the gateway's address to a Linux bridge only: omit the key",
+            );
+        };
+
         let is_leased = !record.leasing.requested_kinds.is_empty()
             || self.delegate.as_ref().is_some_and(IpamDelegate::is_dhcp);
+        if is_leased {
+            return Some("the DHCP server specifies another router: omit the key");
+        }
+
         let untagged_vlan = match &record.vlan {
             Some(PortVlanMode::Trunk(trunk)) if let Some(id) = trunk.native() => {
                 Some(PortVlanMode::Access(id))
             }
             vlan => vlan.clone(),
         };
-
-        // Add the gateway addresses to the bridge and return, if netpipe can do that. Otherwise
-        // pick the hint to show if the host turns out to lack those addresses.
-        let unsupported_hint = match bridge {
-            None => "netpipe gives the gateway's address to a Linux bridge only: omit the key",
-            Some(_) if is_leased => "the DHCP server specifies another router: omit the key",
-            Some(link) if !is_host_in_vlan(untagged_vlan.as_ref(), link) => {
-                "give the host the gateway's address in the VLAN first: netpipe vlan add"
-            }
-            Some(_) => {
-                let replaces_addresses = gateway_options.replaces_addresses;
-                return gateway::configure_host_as_gateway(
-                    self.ctx,
-                    &record.link,
-                    &gateways,
-                    replaces_addresses,
-                )
-                .map_err(|error| explain_gateway_error(error, replaces_addresses));
-            }
-        };
-
-        // netpipe cannot add the gateway addresses here, so the host must have them already.
-        let host_addresses = links::list_addresses(&mut self.ctx.open_host_netlink()?)?;
-        let host_has_gateways = gateways.iter().all(|ip| {
-            host_addresses
-                .iter()
-                .any(|address| address.ip.ip() == ip.ip())
-        });
-        if !host_has_gateways {
-            return Err(CniError::unsupported_field(
-                "isGateway",
-                true,
-                unsupported_hint,
-            ));
+        if !is_host_in_vlan(untagged_vlan.as_ref(), bridge) {
+            return Some("give the host the gateway's address in the VLAN first: netpipe vlan add");
         }
-        Ok(gateway::enable_forwarding_then(
-            self.ctx,
-            &gateways,
-            || Ok(()),
-        )?)
+        None
+    }
+
+    /// Enables forwarding if the host already has all of `gateways`. Otherwise fails with `hint`.
+    fn use_existing_host_gateways(
+        &self,
+        gateways: &[IpNetwork],
+        hint: &str,
+    ) -> Result<(), CniError> {
+        let host_addresses = links::list_addresses(&mut self.ctx.open_host_netlink()?)?;
+        for wanted in gateways {
+            if !host_addresses
+                .iter()
+                .any(|address| address.ip.ip() == wanted.ip())
+            {
+                let configured_value = true;
+                return Err(CniError::unsupported_field(
+                    "isGateway",
+                    configured_value,
+                    hint,
+                ));
+            }
+        }
+
+        let do_nothing = || Ok(());
+        gateway::enable_forwarding_then(self.ctx, gateways, do_nothing)?;
+        Ok(())
     }
 
     /// Undoes a failed ADD. Returns `error` with a hint for each step that could not be undone.
@@ -429,7 +514,7 @@ impl AddOperation<'_> {
         {
             error = error.with_failed_undo_hint("the interface was not removed", &undo_error);
         }
-        if self.network.keys.masquerades
+        if self.network_options.keys.masquerades
             && let Err(undo_error) =
                 cni_ipmasq::unregister_unused_networks(&self.ctx.to_uninterruptible())
         {
@@ -445,6 +530,33 @@ impl AddOperation<'_> {
             &self.cni_env.container_target()?,
             &self.cni_env.parse_ifname()?,
         )?)
+    }
+}
+
+fn has_no_addresses(args: &AttachLinkArgs) -> bool {
+    args.addresses
+        .iter()
+        .all(|address| *address == AddressSpec::None)
+}
+
+fn reject_port_security_without_addresses(args: &AttachLinkArgs) -> Result<()> {
+    if has_no_addresses(args) && args.options.port_security {
+        let message = "port security passes only known addresses, and this network assigns none";
+        return Err(Error::usage(message).with_hint("add `ipam`, or omit `macspoofchk`"));
+    }
+    Ok(())
+}
+
+/// Sets the gateway of each address. A managed network's own gateway overrides the IPAM result's.
+/// With `host_is_gateway`, an address that still has none gets its subnet's default gateway.
+fn fill_in_gateways(ipam_result: &mut CniResult, network: &NetworkSpec, host_is_gateway: bool) {
+    for ip in &mut ipam_result.ips {
+        if network.is_managed() {
+            ip.gateway = network.gateway_for(ip.address).or(ip.gateway);
+        }
+        if ip.gateway.is_none() && host_is_gateway {
+            ip.gateway = Some(allocation::default_gateway_for_subnet(ip.address));
+        }
     }
 }
 

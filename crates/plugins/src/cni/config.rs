@@ -1,5 +1,8 @@
 //! The CNI network configuration that the runtime passes on standard input, including its
-//! per-container settings.
+//! per-container settings. Start at `CniConfig::read_from_stdin`.
+//!
+//! The reference plugins are the CNI project's own, such as `bridge`, `macvlan` and `host-local`.
+//! netpipe accepts their configurations, so it has to read JSON as leniently as they do.
 
 use std::collections::BTreeMap;
 
@@ -12,26 +15,6 @@ use netpipe_base::{Error, Result, file};
 use netpipe_spec::escape_and_truncate;
 
 const MAX_CONFIG_BYTES: u64 = 4 << 20;
-
-/// The keys of the CNI specification and of the reference plugins. The reference plugins are
-/// written in Go, which matches JSON keys case-insensitively and treats an empty string as unset.
-const CASE_INSENSITIVE_KEYS: &str =
-    "advmss aliases args bcqueuelen bridge capabilities cniVersion containerPort dataDir
-    device deviceID disableContainerInterface dns dst enabledad forceAddress gateway gw hairpinMode
-    hostIP hostPort hwaddr id ipam portMappings protocol
-    ipMasq ipMasqBackend ipRanges ips isDefaultGateway isGateway kernelpath linkInContainer mac
-    macspoofchk master maxID minID mode mtu name pciBusID portIsolation preserveDefaultVlan priority
-    promiscMode rangeEnd ranges rangeStart resolvConf routes runtimeConfig scope subnet table type
-    vlan vlanId vlanTrunk";
-
-/// Keys that netpipe ignores: they belong to runtimes and meta plugins, or are commonly used for
-/// comments.
-const IGNORED_KEYS: &str =
-    "capabilities cniVersions comment description deviceID disableCheck disableGC
-    loadOnlyInlinedPlugins nerdctlID nerdctlLabels plugins";
-
-/// The keys and values of one section of a CNI configuration.
-pub type CniConfigMap = BTreeMap<String, Value>;
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -62,114 +45,6 @@ pub struct CniConfig {
     /// The raw configuration, to pass unchanged to a delegated IPAM plugin.
     #[serde(skip)]
     pub text: Vec<u8>,
-}
-
-/// The runtime's settings for one container, from `runtimeConfig` or `args.cni`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(crate) struct CniRuntimeConfig {
-    ips: Vec<String>,
-    mac: Option<String>,
-    pub ip_ranges: Option<Value>,
-    pub port_mappings: Option<Value>,
-    pub aliases: Option<Value>,
-    #[serde(rename = "deviceID")]
-    pub device: Option<String>,
-    labels: Option<Value>,
-    /// A pod's annotations, which containerd passes if the configuration enables the capability
-    /// `io.kubernetes.cri.pod-annotations`.
-    #[serde(rename = "io.kubernetes.cri.pod-annotations")]
-    pub annotations: Option<Value>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct ArgsSection {
-    cni: CniRuntimeConfig,
-}
-
-#[derive(Debug, Deserialize)]
-struct GcValidAttachment {
-    #[serde(rename = "containerID")]
-    container: String,
-    ifname: String,
-}
-
-/// Rewrites keys to their spelling in [`CASE_INSENSITIVE_KEYS`], recursively. Drops keys whose
-/// value is `null`, and listed keys whose value is an empty string. An empty `master` is kept,
-/// because it shows that the link is on a NIC.
-fn normalize_like_go_json(value: Value) -> Value {
-    match value {
-        Value::Object(object) => Value::Object(
-            object
-                .into_iter()
-                .filter_map(normalize_json_entry)
-                .collect(),
-        ),
-        Value::Array(items) => items.into_iter().map(normalize_like_go_json).collect(),
-        value => value,
-    }
-}
-
-/// Normalizes one entry of a JSON object. Returns `None` if the entry counts as unset.
-fn normalize_json_entry((key, value): (String, Value)) -> Option<(String, Value)> {
-    let known_key = CASE_INSENSITIVE_KEYS
-        .split_whitespace()
-        .find(|known_key| known_key.eq_ignore_ascii_case(&key));
-    let empty_means_unset = known_key.is_some_and(|key| key != "master");
-    if value.is_null() || (empty_means_unset && value == "") {
-        return None;
-    }
-
-    let key = known_key.map_or(key, str::to_owned);
-    Some((key, normalize_like_go_json(value)))
-}
-
-/// Deserializes the JSON `value` of the configuration key `key`. An error message names the key.
-pub fn deserialize_json_value_of_key<T: DeserializeOwned>(key: &str, value: Value) -> Result<T> {
-    serde_json::from_value(value).map_err(|error| {
-        Error::usage(format!(
-            "`{key}`: {}",
-            escape_and_truncate(&error.to_string())
-        ))
-    })
-}
-
-/// Removes `key` from a configuration section, and deserializes its value.
-pub fn take_typed_key<T: DeserializeOwned>(
-    section: &mut CniConfigMap,
-    key: &str,
-) -> Result<Option<T>> {
-    section
-        .remove(key)
-        .map(|value| deserialize_json_value_of_key(key, value))
-        .transpose()
-}
-
-/// Returns a copy of `section` with only the keys that are meant for netpipe.
-fn without_ignored_keys(section: &CniConfigMap) -> CniConfigMap {
-    let is_ignored = |key: &str| {
-        key.contains('.')
-            || key.starts_with(['_', '#', '/'])
-            || IGNORED_KEYS
-                .split_whitespace()
-                .any(|ignored| ignored == key)
-    };
-
-    let mut section = section.clone();
-    section.retain(|key, _| !is_ignored(key));
-    section
-}
-
-/// Splits comma-separated `lists` of addresses, and returns the addresses of one family.
-fn split_ips_of_family(lists: &[String], is_ipv6: bool) -> Vec<String> {
-    lists
-        .iter()
-        .flat_map(|text| text.split(','))
-        .map(str::trim)
-        .filter(|text| !text.is_empty() && text.contains(':') == is_ipv6)
-        .map(str::to_owned)
-        .collect()
 }
 
 impl CniConfig {
@@ -226,8 +101,8 @@ impl CniConfig {
     }
 
     /// Returns the top-level entries whose key contains a dot. These belong to other programs,
-    /// unless they are netpipe labels. A non-string value becomes an empty string, so that an
-    /// access list of the wrong type is rejected instead of ignored.
+    /// unless they are netpipe labels. A non-string value becomes an empty string, so that a
+    /// firewall label (an access list) of the wrong type is rejected instead of ignored.
     pub fn dotted_keys_as_labels(&self) -> BTreeMap<String, String> {
         self.others
             .iter()
@@ -265,10 +140,10 @@ impl CniConfig {
         let sources = [&self.runtime_config.ips, &self.args.cni.ips, &env_ips];
 
         let mut requested_ips = Vec::new();
-        for is_ipv6 in [false, true] {
+        for family in [Family::V4, Family::V6] {
             let first_ips = sources
                 .iter()
-                .map(|source| split_ips_of_family(source, is_ipv6))
+                .map(|source| split_ips_of_family(source, family))
                 .find(|ips| !ips.is_empty());
             requested_ips.extend(first_ips.unwrap_or_default());
         }
@@ -289,4 +164,154 @@ impl CniConfig {
             .chain(&self.also_valid)
             .any(|attachment| attachment.container == container && attachment.ifname == ifname)
     }
+}
+
+/// The keys of the CNI specification and of the reference plugins, separated by whitespace. The
+/// reference plugins are written in Go, so these keys match in any case, and an empty string as
+/// their value means unset.
+const GO_PLUGIN_KEYS: &str =
+    "advmss aliases args bcqueuelen bridge capabilities cniVersion containerPort dataDir
+    device deviceID disableContainerInterface dns dst enabledad forceAddress gateway gw hairpinMode
+    hostIP hostPort hwaddr id ipam portMappings protocol
+    ipMasq ipMasqBackend ipRanges ips isDefaultGateway isGateway kernelpath linkInContainer mac
+    macspoofchk master maxID minID mode mtu name pciBusID portIsolation preserveDefaultVlan priority
+    promiscMode rangeEnd ranges rangeStart resolvConf routes runtimeConfig scope subnet table type
+    vlan vlanId vlanTrunk";
+
+/// Keys that netpipe ignores: they belong to runtimes and meta plugins, or are commonly used for
+/// comments.
+const IGNORED_KEYS: &str =
+    "capabilities cniVersions comment description deviceID disableCheck disableGC
+    loadOnlyInlinedPlugins nerdctlID nerdctlLabels plugins";
+
+/// The keys and values of one section of a CNI configuration.
+pub type CniConfigMap = BTreeMap<String, Value>;
+
+/// The runtime's settings for one container, from `runtimeConfig` or `args.cni`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct CniRuntimeConfig {
+    ips: Vec<String>,
+    mac: Option<String>,
+    pub ip_ranges: Option<Value>,
+    pub port_mappings: Option<Value>,
+    pub aliases: Option<Value>,
+    #[serde(rename = "deviceID")]
+    pub device: Option<String>,
+    labels: Option<Value>,
+    /// A pod's annotations, which containerd passes if the configuration enables the capability
+    /// `io.kubernetes.cri.pod-annotations`.
+    #[serde(rename = "io.kubernetes.cri.pod-annotations")]
+    pub annotations: Option<Value>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct ArgsSection {
+    cni: CniRuntimeConfig,
+}
+
+#[derive(Debug, Deserialize)]
+struct GcValidAttachment {
+    #[serde(rename = "containerID")]
+    container: String,
+    ifname: String,
+}
+
+/// Rewrites keys to their spelling in `GO_PLUGIN_KEYS`, recursively. Drops keys whose value is
+/// `null`, and listed keys whose value is an empty string.
+fn normalize_like_go_json(value: Value) -> Value {
+    match value {
+        Value::Object(object) => Value::Object(
+            object
+                .into_iter()
+                .filter_map(normalize_json_entry)
+                .collect(),
+        ),
+        Value::Array(items) => items.into_iter().map(normalize_like_go_json).collect(),
+        value => value,
+    }
+}
+
+/// Normalizes one entry of a JSON object. Returns `None` if the entry counts as unset.
+fn normalize_json_entry((key, value): (String, Value)) -> Option<(String, Value)> {
+    let known_key = GO_PLUGIN_KEYS
+        .split_whitespace()
+        .find(|known_key| known_key.eq_ignore_ascii_case(&key));
+    // `master` names the parent NIC. Even if empty, it asks for a link on a NIC, so it is kept.
+    let empty_means_unset = known_key.is_some_and(|key| key != "master");
+    if value.is_null() || (empty_means_unset && value == "") {
+        return None;
+    }
+
+    let key = known_key.map_or(key, str::to_owned);
+    Some((key, normalize_like_go_json(value)))
+}
+
+/// Deserializes the JSON `value` of the configuration key `key`. An error message names the key.
+pub fn deserialize_json_value_of_key<T: DeserializeOwned>(key: &str, value: Value) -> Result<T> {
+    serde_json::from_value(value).map_err(|error| {
+        Error::usage(format!(
+            "`{key}`: {}",
+            escape_and_truncate(&error.to_string())
+        ))
+    })
+}
+
+/// Removes `key` from a configuration section, and deserializes its value.
+pub fn take_typed_key<T: DeserializeOwned>(
+    section: &mut CniConfigMap,
+    key: &str,
+) -> Result<Option<T>> {
+    section
+        .remove(key)
+        .map(|value| deserialize_json_value_of_key(key, value))
+        .transpose()
+}
+
+/// Returns a copy of `section` with only the keys that are meant for netpipe.
+fn without_ignored_keys(section: &CniConfigMap) -> CniConfigMap {
+    let mut section = section.clone();
+    section.retain(|key, _| !is_ignored_key(key));
+    section
+}
+
+fn is_ignored_key(key: &str) -> bool {
+    // A dotted key, such as `cni.dev/attachments`, is a label or belongs to another program.
+    let is_dotted = key.contains('.');
+    // JSON has no comments, so people write keys such as `_note`, `#` or `//`.
+    let is_comment = key.starts_with(['_', '#', '/']);
+    is_dotted
+        || is_comment
+        || IGNORED_KEYS
+            .split_whitespace()
+            .any(|ignored| ignored == key)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Family {
+    V4,
+    V6,
+}
+
+impl Family {
+    /// Tells the family of an address that has not been validated yet.
+    fn of_text(address: &str) -> Self {
+        if address.contains(':') {
+            Self::V6
+        } else {
+            Self::V4
+        }
+    }
+}
+
+/// Splits comma-separated `lists` of addresses, and returns the addresses of one family.
+fn split_ips_of_family(lists: &[String], family: Family) -> Vec<String> {
+    lists
+        .iter()
+        .flat_map(|text| text.split(','))
+        .map(str::trim)
+        .filter(|text| !text.is_empty() && Family::of_text(text) == family)
+        .map(str::to_owned)
+        .collect()
 }

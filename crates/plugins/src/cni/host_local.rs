@@ -1,5 +1,5 @@
 //! Interprets the `host-local` plugin's keys in the `ipam` section, for configurations in which
-//! netpipe replaces that plugin.
+//! netpipe replaces that plugin. Start at `HostLocalConfig`.
 //!
 //! A range set is a list of address ranges, from which a container gets one address. A pool is a
 //! `NetworkSpec` that holds only the subnets, ranges, gateways and exclusions to allocate from.
@@ -26,6 +26,128 @@ const DEFAULT_DATA_DIR: &str = "/var/lib/cni/networks";
 /// The maximum number of bytes read from the `resolvConf` file.
 const MAX_RESOLV_CONF_BYTES: u64 = 64 << 10;
 
+/// The `host-local` settings of an `ipam` section.
+#[derive(Debug, Default)]
+pub(crate) struct HostLocalConfig {
+    /// The range sets, none of them empty. A container gets one address per set.
+    sets: Vec<RangeSet>,
+    pub routes: Vec<CniRoute>,
+    /// The file from which the DNS settings of the CNI result are read.
+    resolv_conf: Option<PathBuf>,
+    /// The directory in which `host-local` keeps one file per allocated address.
+    allocations_dir: PathBuf,
+}
+
+impl HostLocalConfig {
+    /// Removes the `host-local` keys from `ipam`, and parses them.
+    pub fn take_from_ipam_section(ipam: &mut CniConfigMap, config: &CniConfig) -> Result<Self> {
+        let sets = Self::take_range_sets(ipam, config)?;
+
+        let data_dir: PathBuf =
+            take_typed_key(ipam, "dataDir")?.unwrap_or_else(|| PathBuf::from(DEFAULT_DATA_DIR));
+        let network_dir = Path::new(&config.name).file_name().unwrap_or_default();
+        Ok(Self {
+            sets,
+            routes: take_typed_key(ipam, "routes")?.unwrap_or_default(),
+            resolv_conf: take_typed_key(ipam, "resolvConf")?,
+            allocations_dir: data_dir.join(network_dir),
+        })
+    }
+
+    /// Collects and validates the range sets of the runtime's `ipRanges`, `subnet` and `ranges`.
+    fn take_range_sets(ipam: &mut CniConfigMap, config: &CniConfig) -> Result<Vec<RangeSet>> {
+        let mut sets: Vec<RangeSet> = match config.runtime_config.ip_ranges.clone() {
+            Some(runtime_sets) => deserialize_json_value_of_key("ipRanges", runtime_sets)?,
+            None => Vec::new(),
+        };
+        if let Some(range) = IpamRange::take_from_subnet_key(ipam)? {
+            sets.push(vec![range]);
+        }
+        sets.extend(take_typed_key::<Vec<RangeSet>>(ipam, "ranges")?.unwrap_or_default());
+
+        sets.retain(|set| !set.is_empty());
+        for range in sets.iter().flatten() {
+            range.validate()?;
+        }
+        Ok(sets)
+    }
+
+    pub fn has_no_ranges(&self) -> bool {
+        self.sets.is_empty()
+    }
+
+    /// Returns the gateway of the range that contains `ip`, or else of the first range whose subnet
+    /// contains it.
+    pub fn gateway_for(&self, ip: IpAddr) -> Option<IpAddr> {
+        let ranges = || self.sets.iter().flatten();
+        ranges()
+            .find(|range| range.address_range().contains(ip))
+            .or_else(|| ranges().find(|range| range.subnet.contains(ip)))
+            .map(IpamRange::gateway)
+    }
+
+    /// Returns the addresses that `host-local` allocated before netpipe replaced it. Their
+    /// containers may still be running.
+    fn read_existing_allocations(&self) -> Vec<AddressRange> {
+        let Ok(files) = fs::read_dir(&self.allocations_dir) else {
+            return Vec::new();
+        };
+        files
+            .flatten()
+            .filter_map(|file| file.file_name().to_str()?.parse::<IpAddr>().ok())
+            .map(AddressRange::from)
+            .collect()
+    }
+
+    /// Builds a pool with one subnet from each range set: the subnet of a requested address, or
+    /// else the first subnet with a free address, or else the last subnet. Fails if a requested
+    /// address is a gateway.
+    pub fn build_address_pool(
+        &self,
+        ctx: &Context,
+        name: &NetworkName,
+        network: &NetworkSpec,
+        requested_ips: &[IpAddr],
+    ) -> Result<NetworkSpec> {
+        let exclusions = NetworkSpec {
+            exclude: self.read_existing_allocations(),
+            ..NetworkSpec::default()
+        };
+
+        let mut pool = exclusions.clone();
+        for set in &self.sets {
+            let subnet = choose_subnet(ctx, name, network, set, requested_ips, &exclusions)?;
+            add_subnet_to_pool(&mut pool, set, subnet);
+        }
+
+        // The subnets together must be valid as those of one netpipe network.
+        let subnets_only = NetworkSpec {
+            subnets: pool.subnets.clone(),
+            ..NetworkSpec::default()
+        };
+        subnets_only.validated()?;
+        match requested_ips.iter().find(|ip| pool.gateways.contains(ip)) {
+            Some(ip) => Err(Error::usage(format!("{ip} is the gateway's address"))),
+            None => Ok(pool),
+        }
+    }
+
+    /// Builds a CNI result with the configured routes and DNS settings, and no addresses.
+    pub fn build_routes_and_dns_result(&self) -> Result<CniResult> {
+        let mut result = CniResult::default();
+        result.routes.clone_from(&self.routes);
+        if let Some(path) = &self.resolv_conf {
+            let name = escape_and_truncate(&path.to_string_lossy());
+            let text = file::read_first_bytes(path, MAX_RESOLV_CONF_BYTES)
+                .or_fail_with(|| format!("`resolvConf`: cannot read `{name}`"))?;
+            result.dns = Some(resolv_conf_to_json(&String::from_utf8_lossy(&text)));
+        }
+        Ok(result)
+    }
+}
+
+type RangeSet = Vec<IpamRange>;
+
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct IpamRange {
@@ -39,6 +161,27 @@ struct IpamRange {
 }
 
 impl IpamRange {
+    /// Removes `subnet` and the keys that go with it. Returns `None` and removes nothing unless
+    /// `subnet` is a single subnet: a comma-separated list is netpipe's own option.
+    fn take_from_subnet_key(ipam: &mut CniConfigMap) -> Result<Option<Self>> {
+        let Some(text) = ipam.get("subnet").and_then(Value::as_str) else {
+            return Ok(None);
+        };
+        if text.contains(',') {
+            return Ok(None);
+        }
+
+        let subnet = netpipe_spec::parse_subnet(text)?;
+        ipam.remove("subnet");
+        Ok(Some(Self {
+            subnet,
+            range_start: take_typed_key(ipam, "rangeStart")?,
+            range_end: take_typed_key(ipam, "rangeEnd")?,
+            gateway: take_typed_key(ipam, "gateway")?,
+            _ip_range: None,
+        }))
+    }
+
     fn address_range(&self) -> AddressRange {
         AddressRange {
             first: self.range_start.unwrap_or(self.subnet.network()),
@@ -80,15 +223,15 @@ fn add_subnet_to_pool(pool: &mut NetworkSpec, set: &[IpamRange], subnet: IpNetwo
 }
 
 /// Chooses the subnet of the non-empty `set` from which a container gets its address: the subnet of
-/// a requested address, or else the first subnet that is not full. `empty_pool` holds only the
-/// addresses to exclude.
+/// a requested address, or else the first subnet that is not full. `exclusions` is a pool that has
+/// no subnets yet, only the addresses to exclude.
 fn choose_subnet(
     ctx: &Context,
     name: &NetworkName,
     network: &NetworkSpec,
     set: &[IpamRange],
     requested_ips: &[IpAddr],
-    empty_pool: &NetworkSpec,
+    exclusions: &NetworkSpec,
 ) -> Result<IpNetwork> {
     let mut subnets: Vec<_> = set.iter().map(|range| range.subnet).collect();
     subnets.dedup();
@@ -101,159 +244,42 @@ fn choose_subnet(
     // Skip full subnets, but take the last one even if it is full.
     let last_index = subnets.len() - 1;
     for &subnet in &subnets[..last_index] {
-        let mut pool = empty_pool.clone();
+        let mut pool = exclusions.clone();
         add_subnet_to_pool(&mut pool, set, subnet);
-        let candidate = network.clone().with_pool(&pool);
-        match engine_host::require_pool_not_full(ctx, name, &candidate) {
-            Ok(()) => return Ok(subnet),
-            Err(error) if error.kind() == ErrorKind::Conflict => {}
-            Err(error) => return Err(error),
+        if has_free_address(ctx, name, &network.clone().with_pool(&pool))? {
+            return Ok(subnet);
         }
     }
     Ok(subnets[last_index])
 }
 
-/// The `host-local` settings of an `ipam` section.
-#[derive(Debug, Default)]
-pub(crate) struct HostLocalConfig {
-    /// The range sets, none of them empty. A container gets one address per set.
-    sets: Vec<Vec<IpamRange>>,
-    pub routes: Vec<CniRoute>,
-    /// The file from which the DNS settings of the CNI result are read.
-    resolv_conf: Option<PathBuf>,
-    /// The directory in which `host-local` keeps one file per allocated address.
-    allocations_dir: PathBuf,
-}
-
-impl HostLocalConfig {
-    /// Removes the `host-local` keys from `ipam`, and parses them. A `subnet` that is a list is
-    /// left in place, because that form is netpipe's own option.
-    pub fn take_from_ipam_section(ipam: &mut CniConfigMap, config: &CniConfig) -> Result<Self> {
-        let mut sets: Vec<Vec<IpamRange>> = match config.runtime_config.ip_ranges.clone() {
-            Some(runtime_sets) => deserialize_json_value_of_key("ipRanges", runtime_sets)?,
-            None => Vec::new(),
-        };
-
-        let subnet = ipam.get("subnet").and_then(Value::as_str);
-        if let Some(subnet) = subnet.filter(|subnet| !subnet.contains(',')) {
-            let subnet = netpipe_spec::parse_subnet(subnet)?;
-            ipam.remove("subnet");
-            sets.push(vec![IpamRange {
-                subnet,
-                range_start: take_typed_key(ipam, "rangeStart")?,
-                range_end: take_typed_key(ipam, "rangeEnd")?,
-                gateway: take_typed_key(ipam, "gateway")?,
-                _ip_range: None,
-            }]);
-        }
-
-        sets.extend(take_typed_key::<Vec<Vec<IpamRange>>>(ipam, "ranges")?.unwrap_or_default());
-        sets.retain(|set| !set.is_empty());
-        for range in sets.iter().flatten() {
-            range.validate()?;
-        }
-
-        let directory: Option<PathBuf> = take_typed_key(ipam, "dataDir")?;
-        let name = Path::new(&config.name).file_name().unwrap_or_default();
-        Ok(Self {
-            sets,
-            routes: take_typed_key(ipam, "routes")?.unwrap_or_default(),
-            resolv_conf: take_typed_key(ipam, "resolvConf")?,
-            allocations_dir: directory
-                .unwrap_or_else(|| DEFAULT_DATA_DIR.into())
-                .join(name),
-        })
-    }
-
-    pub fn has_no_ranges(&self) -> bool {
-        self.sets.is_empty()
-    }
-
-    /// Returns the gateway of the range that contains `ip`, or else of the first range whose subnet
-    /// contains it.
-    pub fn gateway_for(&self, ip: IpAddr) -> Option<IpAddr> {
-        let ranges = || self.sets.iter().flatten();
-        ranges()
-            .find(|range| range.address_range().contains(ip))
-            .or_else(|| ranges().find(|range| range.subnet.contains(ip)))
-            .map(IpamRange::gateway)
-    }
-
-    /// Returns the addresses that `host-local` allocated before netpipe replaced it. Their
-    /// containers may still be running.
-    fn read_existing_allocations(&self) -> Vec<AddressRange> {
-        let Ok(files) = fs::read_dir(&self.allocations_dir) else {
-            return Vec::new();
-        };
-        files
-            .flatten()
-            .filter_map(|file| file.file_name().to_str()?.parse::<IpAddr>().ok())
-            .map(AddressRange::from)
-            .collect()
-    }
-
-    /// Builds a pool with one subnet from each range set: the subnet of a requested address, or
-    /// else the first subnet with a free address, or else the last subnet. Fails if a requested
-    /// address is a gateway.
-    pub fn build_address_pool(
-        &self,
-        ctx: &Context,
-        name: &NetworkName,
-        network: &NetworkSpec,
-        requested_ips: &[IpAddr],
-    ) -> Result<NetworkSpec> {
-        let empty_pool = NetworkSpec {
-            exclude: self.read_existing_allocations(),
-            ..NetworkSpec::default()
-        };
-
-        let mut pool = empty_pool.clone();
-        for set in &self.sets {
-            let subnet = choose_subnet(ctx, name, network, set, requested_ips, &empty_pool)?;
-            add_subnet_to_pool(&mut pool, set, subnet);
-        }
-
-        let subnets_only = NetworkSpec {
-            subnets: pool.subnets.clone(),
-            ..NetworkSpec::default()
-        };
-        subnets_only.validated()?;
-        match requested_ips.iter().find(|ip| pool.gateways.contains(ip)) {
-            Some(ip) => Err(Error::usage(format!("{ip} is the gateway's address"))),
-            None => Ok(pool),
-        }
-    }
-
-    /// Builds a CNI result with the configured routes and DNS settings, and no addresses.
-    pub fn build_routes_and_dns_result(&self) -> Result<CniResult> {
-        let mut result = CniResult::default();
-        result.routes.clone_from(&self.routes);
-        if let Some(path) = &self.resolv_conf {
-            let name = escape_and_truncate(&path.to_string_lossy());
-            let text = file::read_first_bytes(path, MAX_RESOLV_CONF_BYTES)
-                .or_fail_with(|| format!("`resolvConf`: cannot read `{name}`"))?;
-            result.dns = Some(resolv_conf_to_json(&String::from_utf8_lossy(&text)));
-        }
-        Ok(result)
+fn has_free_address(ctx: &Context, name: &NetworkName, network: &NetworkSpec) -> Result<bool> {
+    match engine_host::require_pool_not_full(ctx, name, network) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == ErrorKind::Conflict => Ok(false),
+        Err(error) => Err(error),
     }
 }
 
 /// Converts the text of a resolv.conf to the `dns` object of a CNI result.
 fn resolv_conf_to_json(text: &str) -> Value {
-    let values_by_line = |key: &'static str| {
-        text.lines().filter_map(move |line| {
-            let mut words = line.split_whitespace();
-            (words.next() == Some(key)).then_some(words)
-        })
-    };
-    let first_values = |key| values_by_line(key).filter_map(|mut words| words.next());
+    let mut nameservers = Vec::new();
+    let mut search = Vec::new();
+    let mut options = Vec::new();
+    let mut domain = None;
+    for line in text.lines() {
+        let mut words = line.split_whitespace();
+        match words.next() {
+            Some("nameserver") => nameservers.extend(words.next()),
+            Some("search") => search.extend(words),
+            Some("options") => options.extend(words),
+            Some("domain") => domain = words.next().or(domain),
+            _ => {}
+        }
+    }
 
-    let mut dns = json!({
-        "nameservers": first_values("nameserver").collect::<Vec<_>>(),
-        "search": values_by_line("search").flatten().collect::<Vec<_>>(),
-        "options": values_by_line("options").flatten().collect::<Vec<_>>(),
-    });
-    if let Some(domain) = first_values("domain").next_back() {
+    let mut dns = json!({ "nameservers": nameservers, "search": search, "options": options });
+    if let Some(domain) = domain {
         dns["domain"] = domain.into();
     }
     dns

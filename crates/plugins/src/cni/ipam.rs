@@ -1,4 +1,9 @@
-//! netpipe as a CNI IPAM plugin: it allocates addresses, while another plugin creates the link.
+//! netpipe as a CNI IPAM plugin: it allocates addresses, while another plugin, the main plugin,
+//! creates the link. Start at `run_ipam_command`.
+//!
+//! Addresses are reserved in a netpipe network, a named set of subnets in netpipe's database. The
+//! `ipam` section either names a registered network, or gives ranges with the keys of CNI's
+//! `host-local` plugin.
 
 use std::env;
 use std::net::IpAddr;
@@ -16,7 +21,84 @@ use netpipe_context::{Context, HostGlobalOptions, StoreAccessMode, WarningPrinte
 use netpipe_spec::options::DriverOptions;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, VlanId};
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::ipam;
+use netpipe_tenants::ipam as reservations;
+
+/// The bridge that CNI's `bridge` plugin uses if its configuration names none.
+const DEFAULT_BRIDGE: &str = "cni0";
+
+/// Handles a CNI command as the IPAM plugin. Returns the result to print, if there is one.
+pub fn run_ipam_command(
+    cni_env: &CniEnvParameters,
+    config: &CniConfig,
+    warn: WarningPrinter<'_>,
+) -> Result<Option<Value>, CniError> {
+    let mut keys = config.ipam_options();
+    let configured_name: Option<NetworkName> = take_typed_key(&mut keys, "network")?;
+    // Errors in the `host-local` keys and unknown keys fail only the commands that need the ranges:
+    // a bad configuration must not keep DEL and GC from cleaning up.
+    let parse_result = HostLocalConfig::take_from_ipam_section(&mut keys, config);
+    let mut options = DriverOptions::new(keys);
+
+    let ctx = options.take_options::<HostGlobalOptions>()?.build_context(
+        access_mode_for(&cni_env.command),
+        Interrupt::install_handlers()?,
+    )?;
+    let ipam_call = IpamCall {
+        cni_env,
+        config,
+        name: choose_network_name(configured_name.as_ref(), config)?,
+        owner: format!("{}/{}/{}", config.name, cni_env.container, cni_env.ifname),
+    };
+
+    let host_local = if matches!(cni_env.command.as_str(), "DEL" | "CHECK" | "GC") {
+        HostLocalConfig::default()
+    } else {
+        let host_local = parse_result?;
+        reject_unknown_keys(options)?;
+        require_address_source(&host_local, configured_name.as_ref())?;
+        host_local
+    };
+    call::run_keeping_error_code(ctx, warn, |ctx| {
+        ipam_call.dispatch_command(ctx, &host_local)
+    })
+}
+
+/// Chooses how `command` behaves while netpipe's database is unreachable.
+fn access_mode_for(command: &str) -> StoreAccessMode {
+    if command == "STATUS" {
+        // Fail, because no new address can be given out.
+        StoreAccessMode::Claim
+    } else {
+        // Work with this host's local copy of the records.
+        StoreAccessMode::RESTORE
+    }
+}
+
+/// Returns the network in which to reserve addresses. Without a `network` key, that is the one that
+/// `netpipe attach` uses on the same link. If the link is unknown too, it has the CNI network's name.
+fn choose_network_name(
+    configured_name: Option<&NetworkName>,
+    config: &CniConfig,
+) -> Result<NetworkName> {
+    if let Some(name) = configured_name {
+        return Ok(name.clone());
+    }
+    match main_plugin_link(config) {
+        Some(link) => Ok(NetworkName::default_for_link(
+            &link,
+            main_plugin_vlan(config),
+        )),
+        None => config.name.parse(),
+    }
+}
+
+/// Fails on any key left in `options` but `json` and `verbose`, which only affect a command's output.
+fn reject_unknown_keys(mut options: DriverOptions) -> Result<()> {
+    options.take_flag("json")?;
+    options.take_flag("verbose")?;
+    options.reject_unknown()?;
+    Ok(())
+}
 
 /// Returns whether netpipe was invoked only as the IPAM plugin of another plugin.
 pub fn is_invoked_as_ipam(config: &CniConfig) -> bool {
@@ -36,18 +118,22 @@ pub fn parse_requested_ips(cni_env: &CniEnvParameters, config: &CniConfig) -> Re
         .collect()
 }
 
-/// Returns the host link and the VLAN that the main plugin's configuration uses.
-fn link_and_vlan_from_config(config: &CniConfig) -> (Option<IfName>, Option<VlanId>) {
+/// Returns the host link that the main plugin's configuration uses, if it is known.
+fn main_plugin_link(config: &CniConfig) -> Option<IfName> {
     let keys = config.top_level_options();
-    let name = ["bridge", "master"]
+    let configured = ["bridge", "master"]
         .iter()
-        .find_map(|key| keys.get(*key)?.as_str())
-        .or((config.kind == "bridge").then_some("cni0"));
-    let vlan = ["vlan", "vlanId"]
+        .find_map(|key| keys.get(*key)?.as_str());
+    let default = (config.kind == "bridge").then_some(DEFAULT_BRIDGE);
+    configured.or(default)?.parse().ok()
+}
+
+fn main_plugin_vlan(config: &CniConfig) -> Option<VlanId> {
+    let keys = config.top_level_options();
+    let id = ["vlan", "vlanId"]
         .iter()
-        .find_map(|key| keys.get(*key)?.as_u64())
-        .and_then(|id| VlanId::new(id.try_into().ok()?));
-    (name.and_then(|name| name.parse().ok()), vlan)
+        .find_map(|key| keys.get(*key)?.as_u64())?;
+    VlanId::new(id.try_into().ok()?)
 }
 
 /// The inputs of one IPAM invocation.
@@ -65,20 +151,21 @@ impl IpamCall<'_> {
     fn dispatch_command(
         &self,
         ctx: &Context,
-        ranges: &HostLocalConfig,
+        host_local: &HostLocalConfig,
     ) -> Result<Option<Value>, CniError> {
         match self.cni_env.command.as_str() {
-            "ADD" => return self.allocate_addresses(ctx, ranges).map(Some),
-            "DEL" => ipam::release_addresses_of_owner(ctx, &self.name, &self.owner)?,
+            "ADD" => return self.allocate_addresses(ctx, host_local).map(Some),
+            "DEL" => reservations::release_addresses_of_owner(ctx, &self.name, &self.owner)?,
             "CHECK" => {
-                if !ipam::has_reserved_address(ctx, &self.name, &self.owner)? {
+                if !reservations::has_reserved_address(ctx, &self.name, &self.owner)? {
                     return Err(Error::failed("its address is no longer reserved").into());
                 }
             }
             "GC" => self.free_stale_addresses(ctx)?,
             // The remaining command is STATUS.
             _ => {
-                let pool = self.build_address_pool(ctx, ranges, &[])?;
+                let requested_ips = [];
+                let pool = self.build_address_pool(ctx, host_local, &requested_ips)?;
                 engine_host::require_pool_not_full(ctx, &self.name, &pool)?;
             }
         }
@@ -90,22 +177,20 @@ impl IpamCall<'_> {
     fn build_address_pool(
         &self,
         ctx: &Context,
-        ranges: &HostLocalConfig,
+        host_local: &HostLocalConfig,
         requested_ips: &[IpAddr],
     ) -> Result<NetworkSpec> {
-        if ranges.has_no_ranges() {
-            return ipam::get_network_spec_or_fail(ctx, &self.name);
+        if host_local.has_no_ranges() {
+            return reservations::get_network_spec_or_fail(ctx, &self.name);
         }
 
-        let network = ipam::network::find(ctx, &self.name)?.unwrap_or_else(|| {
-            let (bridge, vlan) = link_and_vlan_from_config(self.config);
-            NetworkSpec {
-                bridge,
-                vlan,
+        let network =
+            reservations::network::find(ctx, &self.name)?.unwrap_or_else(|| NetworkSpec {
+                bridge: main_plugin_link(self.config),
+                vlan: main_plugin_vlan(self.config),
                 ..NetworkSpec::default()
-            }
-        });
-        let pool = ranges.build_address_pool(ctx, &self.name, &network, requested_ips)?;
+            });
+        let pool = host_local.build_address_pool(ctx, &self.name, &network, requested_ips)?;
         Ok(network.with_pool(&pool))
     }
 
@@ -113,36 +198,52 @@ impl IpamCall<'_> {
     fn allocate_addresses(
         &self,
         ctx: &Context,
-        ranges: &HostLocalConfig,
+        host_local: &HostLocalConfig,
     ) -> Result<Value, CniError> {
-        let mut result = ranges.build_routes_and_dns_result()?;
+        let mut result = host_local.build_routes_and_dns_result()?;
         let mut requested_ips = parse_requested_ips(self.cni_env, self.config)?;
-        let mut pool = self.build_address_pool(ctx, ranges, &requested_ips)?;
-        if !ranges.has_no_ranges() && requested_ips.len() < pool.subnets.len() {
-            // Each range set must yield an address, even a set for which no address was requested.
-            // So turn each requested address into a single-address range, and allocate from all
-            // sets.
-            for ip in std::mem::take(&mut requested_ips) {
-                let subnet = ipam::address_with_subnet_prefix(&pool, &self.name, ip)?;
-                pool.ranges.retain(|range| !subnet.contains(range.first));
-                pool.ranges.push(ip.into());
-            }
+        let mut pool = self.build_address_pool(ctx, host_local, &requested_ips)?;
+        // Each range set must yield an address, even a set for which no address was requested. So
+        // express the requests as ranges, and allocate from all sets. The pool has one subnet per set.
+        let has_range_sets = !host_local.has_no_ranges();
+        if has_range_sets && requested_ips.len() < pool.subnets.len() {
+            self.narrow_pool_to_requested_ips(&mut pool, &requested_ips)?;
+            requested_ips.clear();
         }
 
-        let ips =
-            ipam::get_or_reserve_addresses(ctx, &self.name, &pool, &requested_ips, &self.owner)?;
+        let ips = reservations::get_or_reserve_addresses(
+            ctx,
+            &self.name,
+            &pool,
+            &requested_ips,
+            &self.owner,
+        )?;
         for ip in ips {
-            let gateway = ranges.gateway_for(ip.ip()).or(pool.gateway_for(ip));
+            let gateway = host_local.gateway_for(ip.ip()).or(pool.gateway_for(ip));
             result.ips.push(CniIpConfig::new(ip, gateway));
         }
         Ok(result.into_json(self.config.require_supported_version()?))
+    }
+
+    /// Makes each requested address the only range of its subnet.
+    fn narrow_pool_to_requested_ips(
+        &self,
+        pool: &mut NetworkSpec,
+        requested_ips: &[IpAddr],
+    ) -> Result<()> {
+        for &ip in requested_ips {
+            let subnet = reservations::address_with_subnet_prefix(pool, &self.name, ip)?;
+            pool.ranges.retain(|range| !subnet.contains(range.first));
+            pool.ranges.push(ip.into());
+        }
+        Ok(())
     }
 
     /// Handles GC: releases this CNI network's reservations whose interface the runtime does not
     /// list as valid.
     fn free_stale_addresses(&self, ctx: &Context) -> Result<()> {
         let owner_prefix = format!("{}/", self.config.name);
-        ipam::release_stale_reservations(ctx, &self.name, &owner_prefix, |owner_suffix| {
+        reservations::release_stale_reservations(ctx, &self.name, &owner_prefix, |owner_suffix| {
             let parts = owner_suffix.split_once('/');
             parts.is_some_and(|(container, ifname)| {
                 self.config.is_in_valid_attachments(container, ifname)
@@ -151,65 +252,12 @@ impl IpamCall<'_> {
     }
 }
 
-/// Handles a CNI command as the IPAM plugin. Returns the result to print, if there is one.
-pub fn run_ipam_command(
-    cni_env: &CniEnvParameters,
-    config: &CniConfig,
-    warn: WarningPrinter<'_>,
-) -> Result<Option<Value>, CniError> {
-    let mut keys = config.ipam_options();
-    let network_name: Option<NetworkName> = take_typed_key(&mut keys, "network")?;
-    let ranges = HostLocalConfig::take_from_ipam_section(&mut keys, config);
-    let mut options = DriverOptions::new(keys);
-
-    let access_mode = match cni_env.command.as_str() {
-        // STATUS must fail while no new address can be given out.
-        "STATUS" => StoreAccessMode::Claim,
-        _ => StoreAccessMode::RESTORE,
-    };
-    let ctx = options
-        .take_options::<HostGlobalOptions>()?
-        .build_context(access_mode, Interrupt::install_handlers()?)?;
-
-    // Defer errors in the remaining keys: a bad configuration must not keep DEL and GC from
-    // cleaning up.
-    let ranges = ranges.and_then(|ranges| {
-        options.take_flag("json")?;
-        options.take_flag("verbose")?;
-        options.reject_unknown()?;
-        require_address_source(&ranges, network_name.as_ref())?;
-        Ok(ranges)
-    });
-
-    // Without a `network` key, share the address pool that `netpipe attach` uses on the same link.
-    // If the link is unknown too, use the CNI network's name.
-    let name = match (network_name, link_and_vlan_from_config(config)) {
-        (Some(name), _) => name,
-        (None, (Some(link), vlan)) => NetworkName::default_for_link(&link, vlan),
-        (None, (None, _)) => config.name.parse()?,
-    };
-    let owner = format!("{}/{}/{}", config.name, cni_env.container, cni_env.ifname);
-    let ipam_call = IpamCall {
-        cni_env,
-        config,
-        name,
-        owner,
-    };
-
-    let ranges = match cni_env.command.as_str() {
-        "DEL" | "CHECK" | "GC" => HostLocalConfig::default(),
-        _ => ranges?,
-    };
-
-    call::run_keeping_error_code(ctx, warn, |ctx| ipam_call.dispatch_command(ctx, &ranges))
-}
-
 /// Fails unless the `ipam` section says where the addresses come from.
 fn require_address_source(
-    ranges: &HostLocalConfig,
+    host_local: &HostLocalConfig,
     network_name: Option<&NetworkName>,
 ) -> Result<()> {
-    if ranges.has_no_ranges() && network_name.is_none() {
+    if host_local.has_no_ranges() && network_name.is_none() {
         let hint = "add `subnet` or `ranges`, or `network` as `netpipe network add` registers it";
         return Err(
             Error::usage("`ipam` specifies neither a network nor a subnet").with_hint(hint),

@@ -1,4 +1,8 @@
 //! Reads a container's access lists, services and ports from the labels that a CNI runtime passes.
+//! Start at `read_container_labels`.
+//!
+//! An access list is a container's firewall rules for inbound or outbound traffic. It comes from a
+//! label, or else from the configuration keys `in` and `out`, which the caller applies.
 
 use std::collections::BTreeMap;
 
@@ -22,88 +26,104 @@ struct Label {
     value: String,
 }
 
-/// The position, in the result of `collect_label_maps_by_precedence`, of the labels that come from
-/// configuration keys with a dot in their name.
-const DOTTED_KEYS_INDEX: usize = 3;
+type LabelMap = BTreeMap<String, String>;
 
-/// Returns the labels from each place where runtimes put them, highest precedence first.
-fn collect_label_maps_by_precedence(
+/// Merges the container's labels from all sources; for each label, the first source that has it
+/// wins. Also returns the container's Compose project and service, if known.
+pub(super) fn read_container_labels(
     cni_env: &CniEnvParameters,
     config: &CniConfig,
-) -> Result<[BTreeMap<String, String>; 4]> {
-    let labels: Vec<Label> = match config.labels() {
-        Some(json) => deserialize_json_value_of_key("args.cni.labels", json)?,
-        None => Vec::new(),
-    };
-    let annotations = match config.runtime_config.annotations.clone() {
-        Some(json) => deserialize_json_value_of_key("pod-annotations", json)?,
-        None => BTreeMap::new(),
+    warn: &dyn Fn(&str),
+) -> Result<(ContainerLabels, Option<Box<ComposeIdentity>>)> {
+    // If the runtime is not Podman, this is a placeholder without an ID or labels.
+    let podman_container = find_container_if_podman_calls(&cni_env.container, warn)
+        .transpose()?
+        .unwrap_or_default();
+    let is_podman = !podman_container.id.is_empty();
+    let entry_point = if is_podman {
+        AttachEntryPointKind::Podman
+    } else {
+        AttachEntryPointKind::Cni
     };
 
-    let args = cni_env.args.iter().map(|(key, value)| {
-        let key = match key.as_str() {
+    let sources = collect_sources_by_precedence(cni_env, config, &podman_container.labels)?;
+    // An error in the lists is returned inside the labels, for the caller to raise.
+    let lists = merge_access_lists(&sources);
+    let mut labels = merge_labels(sources);
+    remove_unsupported_and_warn(&mut labels, entry_point, warn);
+
+    let has_volume = false;
+    let identity = podman_container
+        .compose_identity()
+        .or_else(|| ComposeIdentity::parse(&labels, has_volume).map(Box::new));
+    let parsed_labels = ContainerLabels {
+        lists,
+        ..ContainerLabels::parse(&labels)
+    };
+    Ok((parsed_labels, identity))
+}
+
+/// Returns the labels from each place where runtimes put them, highest precedence first.
+fn collect_sources_by_precedence(
+    cni_env: &CniEnvParameters,
+    config: &CniConfig,
+    podman_labels: &LabelMap,
+) -> Result<Vec<LabelMap>> {
+    let config_args_labels = parse_config_args_labels(config)?;
+    let pod_annotations = match config.runtime_config.annotations.clone() {
+        Some(json) => deserialize_json_value_of_key("pod-annotations", json)?,
+        None => LabelMap::new(),
+    };
+
+    Ok(vec![
+        pod_annotations,
+        config_args_labels,
+        env_args_as_labels(cni_env),
+        podman_labels.clone(),
+        config.dotted_keys_as_labels(),
+    ])
+}
+
+fn parse_config_args_labels(config: &CniConfig) -> Result<LabelMap> {
+    let Some(json) = config.labels() else {
+        return Ok(LabelMap::new());
+    };
+    let labels: Vec<Label> = deserialize_json_value_of_key("args.cni.labels", json)?;
+    Ok(labels
+        .into_iter()
+        .map(|label| (label.key, label.value))
+        .collect())
+}
+
+/// Returns the entries of `CNI_ARGS`, with the `NETPIPE_*` keys renamed to netpipe's labels.
+fn env_args_as_labels(cni_env: &CniEnvParameters) -> LabelMap {
+    let mut labels = LabelMap::new();
+    for (key, value) in &cni_env.args {
+        let label = match key.as_str() {
             "NETPIPE_IN" => IN_LABEL,
             "NETPIPE_OUT" => OUT_LABEL,
             "NETPIPE_SERVICE" => SERVICE_LABEL,
             "NETPIPE_PUBLISH" => PUBLISH_LABEL,
             key => key,
         };
-        (key.to_owned(), value.clone())
-    });
-
-    Ok([
-        annotations,
-        labels
-            .into_iter()
-            .map(|label| (label.key, label.value))
-            .collect(),
-        args.collect(),
-        config.dotted_keys_as_labels(),
-    ])
+        labels.insert(label.to_owned(), value.clone());
+    }
+    labels
 }
 
-/// Merges the container's labels from all sources; for each label, the first source that has it
-/// wins. The configuration keys `in` and `out` rank below all of these sources. Also returns the
-/// container's Compose project and service, if known.
-pub(super) fn read_container_labels(
-    cni_env: &CniEnvParameters,
-    config: &CniConfig,
-    warn: &dyn Fn(&str),
-) -> Result<(ContainerLabels, Option<Box<ComposeIdentity>>)> {
-    let podman_container = find_container_if_podman_calls(&cni_env.container, warn)
-        .transpose()?
-        .unwrap_or_default();
-    let mut sources = Vec::from(collect_label_maps_by_precedence(cni_env, config)?);
-    // Podman's labels override the labels set as keys of the CNI configuration, so insert them just
-    // before those.
-    sources.insert(DOTTED_KEYS_INDEX, BTreeMap::clone(&podman_container.labels));
+/// Merges the access lists of `sources`. Each source is parsed separately, so that a mistake in a
+/// list is an error even if another source overrides that list.
+fn merge_access_lists(sources: &[LabelMap]) -> Result<AccessLists> {
+    let mut merged = AccessLists::default();
+    for source in sources {
+        merged = merged.with_defaults(ContainerLabels::parse(source).lists?);
+    }
+    Ok(merged)
+}
 
-    // A mistake in an access list is an error even if another source overrides that list.
-    let lists = sources
-        .iter()
-        .try_fold(AccessLists::default(), |merged, source| {
-            Ok(merged.with_defaults(ContainerLabels::parse(source).lists?))
-        });
-
+fn merge_labels(sources: Vec<LabelMap>) -> LabelMap {
     // Collect in reverse order, so that a label of higher precedence overwrites the others.
-    let mut labels = sources.into_iter().rev().flatten().collect();
-    let entry_point = if podman_container.id.is_empty() {
-        AttachEntryPointKind::Cni
-    } else {
-        AttachEntryPointKind::Podman
-    };
-    remove_unsupported_and_warn(&mut labels, entry_point, warn);
-
-    let identity = podman_container
-        .compose_identity()
-        .or_else(|| ComposeIdentity::parse(&labels, false).map(Box::new));
-    Ok((
-        ContainerLabels {
-            lists,
-            ..ContainerLabels::parse(&labels)
-        },
-        identity,
-    ))
+    sources.into_iter().rev().flatten().collect()
 }
 
 /// Fails if access lists are set, because netpipe cannot enforce them on a link that another plugin
@@ -113,8 +133,12 @@ pub(super) fn reject_access_lists_in_ipam_mode(
     config: &CniConfig,
 ) -> Result<()> {
     let keys = config.top_level_options();
-    let (labels, _) = read_container_labels(cni_env, config, &|_| ())?;
-    let has_list_labels = !labels.lists?.without_image_lists().is_empty();
+    let ignore_warning = |_: &str| ();
+    let (labels, _compose_identity) = read_container_labels(cni_env, config, &ignore_warning)?;
+
+    // Lists that may be inherited from the container's image do not count.
+    let container_lists = labels.lists?.without_image_lists();
+    let has_list_labels = !container_lists.is_empty();
     let has_list_keys = keys.contains_key("in") || keys.contains_key("out");
     if !has_list_labels && !has_list_keys {
         return Ok(());

@@ -1,5 +1,8 @@
 //! The parts of a CNI configuration that concern managed networks, whose gateway netpipe provides:
 //! `ipMasq`, and the capabilities `portMappings` and `aliases`.
+//!
+//! The error hints mention two netpipe terms. A tenant is an isolated group of networks with its
+//! own router and NAT. The registry is netpipe's database of networks and assigned addresses.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -48,14 +51,16 @@ fn parse_port_mappings(config: &CniConfig) -> Result<Vec<PortMapping>> {
     };
 
     let mut ports = Vec::new();
-    // Skip entries without a host port: Kubernetes also lists the container's unpublished ports.
     let mappings = deserialize_json_value_of_key::<Vec<CniPortMapping>>("portMappings", mappings)?;
-    for mapping in mappings
-        .into_iter()
-        .filter(|mapping| mapping.host_port != 0)
-    {
+    for mapping in mappings {
+        // Kubernetes also lists the container's unpublished ports, without a host port.
+        if mapping.host_port == 0 {
+            continue;
+        }
+
         let protocol = mapping.protocol.as_deref().unwrap_or("tcp");
         ports.push(PortMapping {
+            // Publish on this host only, not on every host of a multi-host fabric.
             fabric: false,
             address: mapping.address,
             host_port: mapping.host_port,
@@ -65,9 +70,9 @@ fn parse_port_mappings(config: &CniConfig) -> Result<Vec<PortMapping>> {
         });
     }
 
-    Ok(PortMapping::restrict_overlaps_to_ipv4(
-        PortMapping::merge_into_ranges(ports),
-    ))
+    let ranges = PortMapping::merge_into_ranges(ports);
+    // Podman passes `0.0.0.0` as no address, which would clash with the same port on `[::]`.
+    Ok(PortMapping::restrict_overlaps_to_ipv4(ranges))
 }
 
 /// Adds the container's published ports and aliases from the runtime to `options`. The returned
@@ -81,23 +86,27 @@ pub(super) fn lock_and_fill_port_and_alias_options(
     network: &NetworkSpec,
     options: &mut AttachLinkOptions,
 ) -> Result<Option<FileLock>, CniError> {
-    let lock = lock_and_select_ports(ctx, cni_env, config, name, network, options)?;
-
-    if let Some(aliases) = config.runtime_config.aliases.clone() {
-        let names = match deserialize_json_value_of_key("aliases", aliases)? {
-            CniAliases::All(names) => names,
-            CniAliases::ByNetwork(mut by_network) => {
-                by_network.remove(&config.name).unwrap_or_default()
-            }
-        };
-        push_valid_aliases(ctx, &mut options.aliases, &names);
-    }
+    let lock = add_published_ports(ctx, cni_env, config, name, network, options)?;
+    push_valid_aliases(ctx, &mut options.aliases, &parse_aliases(config)?);
     Ok(lock)
+}
+
+/// Returns the extra DNS names that the runtime wants for the container on this network.
+fn parse_aliases(config: &CniConfig) -> Result<Vec<String>> {
+    let Some(aliases) = config.runtime_config.aliases.clone() else {
+        return Ok(Vec::new());
+    };
+    Ok(match deserialize_json_value_of_key("aliases", aliases)? {
+        CniAliases::All(names) => names,
+        CniAliases::ByNetwork(mut by_network) => {
+            by_network.remove(&config.name).unwrap_or_default()
+        }
+    })
 }
 
 /// Adds the ports that this network publishes to `options`. Returns the lock on the container's
 /// ports, or `None` if there are no mappings or the network has no NAT.
-fn lock_and_select_ports(
+fn add_published_ports(
     ctx: &Context,
     cni_env: &CniEnvParameters,
     config: &CniConfig,
@@ -139,7 +148,8 @@ fn warn_ports_not_published(ctx: &Context, name: &NetworkName, network: &Network
     }
 }
 
-fn ip_masq_unsupported_error_with_hint(hint: &str) -> CniError {
+/// Builds the error "`ipMasq`: true is not supported". In `hint`, "it" is that key.
+fn ip_masq_error(hint: &str) -> CniError {
     CniError::unsupported_field("ipMasq", true, hint)
 }
 
@@ -150,29 +160,42 @@ pub(super) fn check_link_supports_nat(
     network: &NetworkSpec,
     delegates_dhcp: bool,
 ) -> Result<(), CniError> {
-    let kind = request.link.kind;
-    let hint = if delegates_dhcp || request.wants_lease() {
-        "the network's DHCP server specifies the router: set it to false"
-    } else if network.has_outbound_nat() {
+    if delegates_dhcp || request.wants_lease() {
+        return Err(ip_masq_error(
+            "the network's DHCP server specifies the router: set it to false",
+        ));
+    }
+    // The remaining checks concern setting up NAT, so they do not apply if the network has it.
+    if network.has_outbound_nat() {
         return Ok(());
-    } else if network.internal {
-        "the network is internal: set it to false"
-    } else if !matches!(kind, None | Some(LinkKind::Bridge | LinkKind::Ovs)) {
-        "NAT requires a bridge: set it to false"
-    } else if request.port_vlan().is_some() {
-        "a VLAN has NAT as a tenant's network: register it with --tenant, and name it in `network`"
-    } else if request.no_register {
-        "NAT needs the addresses in the registry: omit `no-register`"
-    } else {
-        return Ok(());
-    };
-    Err(ip_masq_unsupported_error_with_hint(hint))
+    }
+
+    if network.internal {
+        return Err(ip_masq_error("the network is internal: set it to false"));
+    }
+    if !matches!(
+        request.link.kind,
+        None | Some(LinkKind::Bridge | LinkKind::Ovs)
+    ) {
+        return Err(ip_masq_error("NAT requires a bridge: set it to false"));
+    }
+    if request.port_vlan().is_some() {
+        return Err(ip_masq_error(
+            "a VLAN has NAT as a tenant's network: register it with --tenant, and name it in `network`",
+        ));
+    }
+    if request.no_register {
+        return Err(ip_masq_error(
+            "NAT needs the addresses in the registry: omit `no-register`",
+        ));
+    }
+    Ok(())
 }
 
 /// Creates or extends the NAT network `name` for the subnets in `ipam_result`.
 pub(super) fn ensure_nat_network(
     ctx: &Context,
-    keys: &ReferencePluginOptions,
+    plugin_options: &ReferencePluginOptions,
     name: &NetworkName,
     bridge: &IfName,
     ipam_result: &CniResult,
@@ -180,12 +203,12 @@ pub(super) fn ensure_nat_network(
     let gateways = ipam_result.gateways();
     if gateways.is_empty() {
         let hint = "NAT needs a subnet, of which the host is the gateway: specify one in `ipam`";
-        return Err(ip_masq_unsupported_error_with_hint(hint));
+        return Err(ip_masq_error(hint));
     }
-    if keys.gateway.is_none() && !may_host_take_gateway_ips(ctx, bridge, &gateways)? {
+    if plugin_options.gateway.is_none() && !may_host_take_gateway_ips(ctx, bridge, &gateways)? {
         let hint = "NAT needs the host as the gateway, and the bridge does not have that address: \
                     set `isGateway`";
-        return Err(ip_masq_unsupported_error_with_hint(hint));
+        return Err(ip_masq_error(hint));
     }
 
     let result = cni_ipmasq::create_or_extend_network(ctx, name, bridge, &gateways);

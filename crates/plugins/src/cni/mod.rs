@@ -1,5 +1,11 @@
 //! netpipe as a CNI plugin, for containerd, nerdctl, Kubernetes and Nomad. The command arrives in
 //! the environment, and the network configuration on standard input. Supports CNI 0.3.0 to 1.1.0.
+//! Start at `run_plugin`.
+//!
+//! A `Target` names a container or a network namespace. The store is netpipe's database, and an
+//! attachment record is its entry for one interface of a container. Both access modes used here
+//! fall back on a local copy while the store is unreachable: `Report` only reads, and `RESTORE` may
+//! also restore or remove what this host has recorded.
 
 mod add;
 mod call;
@@ -29,7 +35,7 @@ use netpipe_context::{
 };
 use netpipe_registry::record::{EngineNetworkMembership, EngineNetworkName};
 use netpipe_spec::options::DriverOptions;
-use netpipe_spec::{AddressSpec, IfName, Target};
+use netpipe_spec::{AddressSpec, AttachLinkArgs, IfName, NetworkSpec, Target};
 use netpipe_sys::signal::Interrupt;
 use network::CniNetworkOptions;
 use result::CniResult;
@@ -46,18 +52,8 @@ pub(super) fn run_plugin(warn: WarningPrinter<'_>) -> PluginReply {
         .ok()
         .and_then(|config| config.require_supported_version().ok());
 
-    let result = CniEnvParameters::from_env().and_then(|cni_env| match cni_env.command.as_str() {
-        // VERSION must work with any configuration, and without one.
-        "VERSION" => Ok(Some(json!({
-            "cniVersion": version.or(SUPPORTED_VERSIONS.last().copied()),
-            "supportedVersions": SUPPORTED_VERSIONS,
-        }))),
-        "STATUS" => {
-            dispatch_command(&cni_env, &config?, warn).map_err(CniError::into_status_command_error)
-        }
-        "ADD" | "DEL" | "CHECK" | "GC" => dispatch_command(&cni_env, &config?, warn),
-        _ => Err(CniError::invalid_environment("unknown CNI_COMMAND")),
-    });
+    let result = CniEnvParameters::from_env()
+        .and_then(|cni_env| run_command(&cni_env, config, version, warn));
 
     let is_error = result.is_err();
     let body = result.unwrap_or_else(|error| Some(error.to_json(version)));
@@ -65,16 +61,63 @@ pub(super) fn run_plugin(warn: WarningPrinter<'_>) -> PluginReply {
     PluginReply { text, is_error }
 }
 
-/// Runs a command other than VERSION, as the main plugin or as the IPAM plugin. Returns the result
-/// to print, which only ADD has.
-fn dispatch_command(
+/// The commands that need a valid configuration, which are all but VERSION.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Command {
+    Add,
+    Del,
+    Check,
+    Gc,
+    Status,
+}
+
+impl Command {
+    fn parse(name: &str) -> Result<Self, CniError> {
+        match name {
+            "ADD" => Ok(Self::Add),
+            "DEL" => Ok(Self::Del),
+            "CHECK" => Ok(Self::Check),
+            "GC" => Ok(Self::Gc),
+            "STATUS" => Ok(Self::Status),
+            _ => Err(CniError::invalid_environment("unknown CNI_COMMAND")),
+        }
+    }
+}
+
+/// Returns the command's JSON output, if it has any. `version` is the configuration's CNI version,
+/// if netpipe supports it.
+fn run_command(
+    cni_env: &CniEnvParameters,
+    config: Result<CniConfig, CniError>,
+    version: Option<&'static str>,
+    warn: WarningPrinter<'_>,
+) -> Result<Option<Value>, CniError> {
+    // VERSION must work with any configuration, and without one.
+    if cni_env.command == "VERSION" {
+        return Ok(Some(json!({
+            "cniVersion": version.or(SUPPORTED_VERSIONS.last().copied()),
+            "supportedVersions": SUPPORTED_VERSIONS,
+        })));
+    }
+
+    let command = Command::parse(&cni_env.command)?;
+    let result = run_as_main_or_ipam_plugin(command, cni_env, &config?, warn);
+    if command == Command::Status {
+        return result.map_err(CniError::into_status_command_error);
+    }
+    result
+}
+
+/// Runs `command` in the role that the configuration gives netpipe. Only ADD returns a result.
+fn run_as_main_or_ipam_plugin(
+    command: Command,
     cni_env: &CniEnvParameters,
     config: &CniConfig,
     warn: WarningPrinter<'_>,
 ) -> Result<Option<Value>, CniError> {
     config.require_supported_version()?;
     if ipam::is_invoked_as_ipam(config) {
-        if cni_env.command == "ADD" {
+        if command == Command::Add {
             labels::reject_access_lists_in_ipam_mode(cni_env, config)?;
         }
         return ipam::run_ipam_command(cni_env, config, warn);
@@ -82,28 +125,30 @@ fn dispatch_command(
 
     // Parse only the global options here. Runtimes retry DEL after a failed ADD until it succeeds,
     // so only ADD and STATUS validate the other keys.
-    let host = DriverOptions::new(network::top_level_and_ipam_options(config)).take_options();
+    let global_options =
+        DriverOptions::new(network::top_level_and_ipam_options(config)).take_options();
     let plugin = CniPlugin {
         cni_env,
         config,
-        host: host.map_err(CniError::invalid_config)?,
+        global_options: global_options.map_err(CniError::invalid_config)?,
         warn,
     };
 
-    match cni_env.command.as_str() {
-        "ADD" => plugin.handle_add().map(Some),
-        "DEL" => plugin.handle_del().map(|()| None),
-        "CHECK" => plugin.handle_check().map(|()| None),
-        "GC" => plugin.handle_gc().map(|()| None),
-        _ => plugin.handle_status().map(|()| None),
+    match command {
+        Command::Add => return plugin.handle_add().map(Some),
+        Command::Del => plugin.handle_del()?,
+        Command::Check => plugin.handle_check()?,
+        Command::Gc => plugin.handle_gc()?,
+        Command::Status => plugin.handle_status()?,
     }
+    Ok(None)
 }
 
 /// The inputs of one CNI invocation.
 struct CniPlugin<'a> {
     cni_env: &'a CniEnvParameters,
     config: &'a CniConfig,
-    host: HostGlobalOptions,
+    global_options: HostGlobalOptions,
     warn: WarningPrinter<'a>,
 }
 
@@ -112,21 +157,24 @@ impl CniPlugin<'_> {
         EngineNetworkName::Cni(self.config.name.clone())
     }
 
-    /// Builds the command's context. With `sandbox`, the container's network namespace, the context
-    /// treats requests as a network driver's call for that container.
+    /// Builds the command's context. Given the container's network namespace, the context uses that
+    /// namespace for the container, and does not ask an engine for it.
     fn build_context(
         &self,
         access_mode: StoreAccessMode,
-        sandbox: Option<Target>,
+        container_netns: Option<Target>,
     ) -> Result<Context, CniError> {
         let ctx = self
-            .host
+            .global_options
             .build_context(access_mode, Interrupt::install_handlers()?)?;
-
         let target = self.cni_env.container_target()?;
-        let driver_call = sandbox.map(|sandbox| NetworkDriverCall {
+        if container_netns.is_none() {
+            return Ok(ctx.for_origin(RequestOrigin::Netpipe));
+        }
+
+        let driver_call = NetworkDriverCall {
             target,
-            sandbox: Some(sandbox),
+            sandbox: container_netns,
             network: EngineNetworkMembership {
                 local_address: None,
                 name: self.network_name(),
@@ -135,15 +183,24 @@ impl CniPlugin<'_> {
             },
             // Podman, nerdctl and CRI-O bind the published ports themselves.
             binds_ports: true,
-        });
+        };
+        Ok(ctx.for_origin(RequestOrigin::Driver(driver_call)))
+    }
 
-        Ok(ctx.for_origin(driver_call.map(RequestOrigin::Driver).unwrap_or_default()))
+    /// Builds a context for the container whose network namespace is `CNI_NETNS`.
+    fn context_with_netns(&self, access_mode: StoreAccessMode) -> Result<Context, CniError> {
+        self.build_context(access_mode, Some(self.cni_env.netns_target()?))
+    }
+
+    fn context_without_netns(&self, access_mode: StoreAccessMode) -> Result<Context, CniError> {
+        self.build_context(access_mode, None)
     }
 
     fn handle_add(&self) -> Result<Value, CniError> {
+        // Reject an invalid `CNI_IFNAME` before doing any work.
         self.cni_env.parse_ifname()?;
-        let ctx =
-            self.build_context(StoreAccessMode::RESTORE, Some(self.cni_env.netns_target()?))?;
+
+        let ctx = self.context_with_netns(StoreAccessMode::RESTORE)?;
         run_keeping_error_code(ctx, self.warn, |ctx| {
             add::connect_container(ctx, self.cni_env, self.config)
         })
@@ -176,9 +233,9 @@ impl CniPlugin<'_> {
         let ifname = self.cni_env.parse_ifname()?;
 
         // The runtime may omit `CNI_NETNS` on DEL; then use the namespace in the attachment record.
-        let sandbox = if self.cni_env.netns.is_empty() {
+        let container_netns = if self.cni_env.netns.is_empty() {
             engine_network::find_recorded_container_netns(
-                &self.build_context(StoreAccessMode::RESTORE, None)?,
+                &self.context_without_netns(StoreAccessMode::RESTORE)?,
                 &self.cni_env.container,
                 &ifname,
             )?
@@ -186,24 +243,20 @@ impl CniPlugin<'_> {
             Some(self.cni_env.netns_target()?)
         };
 
-        let has_netns = sandbox.is_some();
-        run_keeping_error_code(
-            self.build_context(StoreAccessMode::RESTORE, sandbox)?,
-            self.warn,
-            |ctx| {
-                if has_netns {
-                    engine_network::detach_for_plugin_call(ctx, &target, &ifname)?;
-                }
-                Ok(cni_ipmasq::unregister_unused_networks(ctx)?)
-            },
-        )
+        let has_netns = container_netns.is_some();
+        let ctx = self.build_context(StoreAccessMode::RESTORE, container_netns)?;
+        run_keeping_error_code(ctx, self.warn, |ctx| {
+            if has_netns {
+                engine_network::detach_for_plugin_call(ctx, &target, &ifname)?;
+            }
+            Ok(cni_ipmasq::unregister_unused_networks(ctx)?)
+        })
     }
 
     /// Handles CHECK: compares the container's link with its attachment record and with
     /// `prevResult`.
     fn handle_check(&self) -> Result<(), CniError> {
-        let ctx =
-            self.build_context(StoreAccessMode::Report, Some(self.cni_env.netns_target()?))?;
+        let ctx = self.context_with_netns(StoreAccessMode::Report)?;
         let target = self.cni_env.container_target()?;
         let ifname = self.cni_env.parse_ifname()?;
         let expected = CniResult::parse_prev_result(self.config)?
@@ -218,18 +271,21 @@ impl CniPlugin<'_> {
     /// Handles GC: detaches this network's containers that the runtime does not list as valid. The
     /// IPAM plugin is called even if detaching fails.
     fn handle_gc(&self) -> Result<(), CniError> {
-        let ctx = self.build_context(StoreAccessMode::RESTORE, None)?;
+        let ctx = self.context_without_netns(StoreAccessMode::RESTORE)?;
         let is_valid = |membership: &EngineNetworkMembership, ifname: &IfName| {
             self.config
                 .is_in_valid_attachments(&membership.container, ifname.as_str())
         };
 
-        let gc_result = engine_network::detach_containers_gone_from_engine(
+        // Every step runs even if an earlier one failed, and the first error is returned.
+        let detach_result = engine_network::detach_containers_gone_from_engine(
             &ctx,
             &self.network_name(),
             is_valid,
         );
-        let gc_result = gc_result.and(cni_ipmasq::unregister_unused_networks(&ctx));
+        let unregister_result = cni_ipmasq::unregister_unused_networks(&ctx);
+        let gc_result = detach_result.and(unregister_result);
+        // The refresh is skipped if the result shows that the store is unreachable.
         ctx.records.refresh_local_copy(&gc_result);
 
         let ipam_result = self.call_ipam_plugin("GC");
@@ -241,7 +297,7 @@ impl CniPlugin<'_> {
     fn handle_status(&self) -> Result<(), CniError> {
         let network = CniNetworkOptions::from_config(self.cni_env, self.config)?;
 
-        let ctx = self.build_context(StoreAccessMode::Report, None)?;
+        let ctx = self.context_without_netns(StoreAccessMode::Report)?;
         run_keeping_error_code(ctx, self.warn, |ctx| {
             self.check_container_could_connect(ctx, &network)
         })?;
@@ -255,38 +311,61 @@ impl CniPlugin<'_> {
         ctx: &Context,
         network: &CniNetworkOptions<'_>,
     ) -> Result<(), CniError> {
-        ctx.records.kv()?;
-        if let Some(outage) = ctx.records.outage_error() {
-            return Err(outage.into());
-        }
+        require_reachable_store(ctx)?;
 
-        let (container_labels, _) =
-            labels::read_container_labels(self.cni_env, self.config, &|_| ())?;
-        let mut args = network.build_attach_args(ctx, container_labels.lists?)?;
-        let (bare_request, _, spec) = network.resolve_link_and_network(ctx, &args)?;
-        engine_host::check_link_exists_or_is_creatable(ctx, &bare_request)?;
+        let ignore_warning = |_: &str| ();
+        let (container_labels, _compose_identity) =
+            labels::read_container_labels(self.cni_env, self.config, &ignore_warning)?;
+        let args = network.build_attach_args(ctx, container_labels.lists?)?;
+        let (link_request, _network_name, network_spec) =
+            network.resolve_link_and_network(ctx, &args)?;
+        engine_host::check_link_exists_or_is_creatable(ctx, &link_request)?;
 
+        let Some(delegate) = IpamDelegate::from_config(self.config) else {
+            return check_netpipe_could_assign_addresses(ctx, network, &network_spec, args);
+        };
         // Another IPAM plugin checks its addresses itself, when it is called with STATUS.
-        if let Some(delegate) = IpamDelegate::from_config(self.config) {
-            if network.keys.masquerades {
-                managed_network::check_link_supports_nat(&bare_request, &spec, delegate.is_dhcp())?;
-            }
-            return Ok(());
-        }
-
-        let pool = network.fill_address_args(ctx, &mut args)?.pool;
-        let request = network.build_attach_request(ctx, args)?;
-        if network.keys.masquerades && request.addresses != [AddressSpec::None] {
-            managed_network::check_link_supports_nat(&request, &spec, false)?;
-        }
-
-        if request.wants_auto_address() {
-            let (name, spec) = engine_host::load_ipam_network_for_request(ctx, &request)?;
-            let spec = spec.with_pool(&pool.unwrap_or_default());
-            engine_host::require_free_or_reclaimable_ip(ctx, &name, &spec)?;
+        if network.keys.masquerades {
+            managed_network::check_link_supports_nat(
+                &link_request,
+                &network_spec,
+                delegate.is_dhcp(),
+            )?;
         }
         Ok(())
     }
+}
+
+/// Opens the store, and fails if only its local copy is available.
+fn require_reachable_store(ctx: &Context) -> Result<(), CniError> {
+    ctx.records.kv()?;
+    match ctx.records.outage_error() {
+        Some(outage) => Err(outage.into()),
+        None => Ok(()),
+    }
+}
+
+/// Checks, for a network without another IPAM plugin, that `ipMasq` can work and that an address is
+/// free.
+fn check_netpipe_could_assign_addresses(
+    ctx: &Context,
+    network: &CniNetworkOptions<'_>,
+    network_spec: &NetworkSpec,
+    mut args: AttachLinkArgs,
+) -> Result<(), CniError> {
+    let pool = network.fill_address_args(ctx, &mut args)?.pool;
+    let request = network.build_attach_request(ctx, args)?;
+    if network.keys.masquerades && request.addresses != [AddressSpec::None] {
+        let delegates_dhcp = false;
+        managed_network::check_link_supports_nat(&request, network_spec, delegates_dhcp)?;
+    }
+
+    if request.wants_auto_address() {
+        let (name, ipam_network) = engine_host::load_ipam_network_for_request(ctx, &request)?;
+        let pooled_network = ipam_network.with_pool(&pool.unwrap_or_default());
+        engine_host::require_free_or_reclaimable_ip(ctx, &name, &pooled_network)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

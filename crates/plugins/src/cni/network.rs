@@ -1,5 +1,11 @@
 //! Turns the configuration of a CNI network whose links netpipe creates into the attach request for
-//! one container.
+//! one container. Callers use `from_config`, `build_attach_args`, `fill_address_args` and
+//! `build_attach_request` of `CniNetworkOptions`, in that order.
+//!
+//! `AttachLinkArgs` are the arguments of a `netpipe attach` command, in which the address `auto`
+//! allocates a free address and `none` assigns none. A pool is a `NetworkSpec` that holds only the
+//! subnets, ranges, gateways and exclusions to allocate from. Inline subnets are those that the CNI
+//! configuration itself specifies, unlike those of a network registered with netpipe.
 
 use std::net::IpAddr;
 
@@ -31,11 +37,11 @@ pub struct CniNetworkOptions<'a> {
     cni_env: &'a CniEnvParameters,
     config: &'a CniConfig,
     /// netpipe's own options, including those translated from the reference plugins' keys.
-    options: PluginNetworkOptions,
+    netpipe_options: PluginNetworkOptions,
     /// The reference plugins' settings that have no netpipe option.
     pub keys: ReferencePluginOptions,
     /// The `host-local` keys of `ipam`. Empty unless netpipe is also the IPAM plugin.
-    ranges: HostLocalConfig,
+    host_local: HostLocalConfig,
     /// The entries of the configuration's `address` key.
     addresses: Vec<String>,
 }
@@ -49,6 +55,23 @@ pub struct CniAddressPlan {
     pub ipam_result: CniResult,
     /// The pool from which `auto` allocates, or `None` if netpipe has no subnet to allocate from.
     pub pool: Option<NetworkSpec>,
+}
+
+/// The network from which a container gets its addresses.
+struct AddressSource {
+    name: NetworkName,
+    /// The network, restricted to `inline_pool` if that has subnets.
+    network: NetworkSpec,
+    /// The inline subnets with their ranges. Has no subnets if the configuration specifies none.
+    inline_pool: NetworkSpec,
+    /// Whether the attach request names a network.
+    is_named: bool,
+}
+
+impl AddressSource {
+    fn has_inline_subnets(&self) -> bool {
+        !self.inline_pool.subnets.is_empty()
+    }
 }
 
 /// Returns the keys that are meant for netpipe. If netpipe is also the IPAM plugin, the keys of
@@ -92,16 +115,59 @@ pub fn ip_to_address_spec(ip: IpNetwork) -> Result<AddressSpec> {
 fn take_host_local_config(ipam: &mut CniConfigMap, config: &CniConfig) -> Result<HostLocalConfig> {
     let has_routes = ipam.contains_key("routes");
     let gateway = ipam.get("gateway").and_then(|ip| ip.as_str()?.parse().ok());
-    let mut ranges = HostLocalConfig::take_from_ipam_section(ipam, config)?;
+    let mut host_local = HostLocalConfig::take_from_ipam_section(ipam, config)?;
 
-    let gateway_consumed = !ipam.contains_key("gateway");
-    if gateway_consumed
+    // The call above removes `gateway` only together with a single `subnet`.
+    let gateway_belongs_to_subnet = !ipam.contains_key("gateway");
+    if gateway_belongs_to_subnet
         && !has_routes
         && let Some(gateway) = gateway
     {
-        ranges.routes.push(CniRoute::default_via(gateway));
+        host_local.routes.push(CniRoute::default_via(gateway));
     }
-    Ok(ranges)
+    Ok(host_local)
+}
+
+/// Parses the `ipam` section, unless it belongs to another plugin. The keys that `host-local` does
+/// not have are netpipe options, and are added to `unparsed_keys`.
+fn parse_ipam_section(
+    config: &CniConfig,
+    unparsed_keys: &mut CniConfigMap,
+) -> Result<HostLocalConfig> {
+    let mut ipam = config.ipam_options();
+    if config.uses_same_plugin_for_ipam() {
+        let host_local = take_host_local_config(&mut ipam, config)?;
+        unparsed_keys.extend(ipam);
+        return Ok(host_local);
+    }
+
+    if config.ipam_type().is_none()
+        && let Some(key) = ipam.keys().next()
+    {
+        let message = format!("`ipam` has `{}`, but no `type`", escape_and_truncate(key));
+        return Err(Error::usage(message).with_hint("add `\"type\": \"netpipe\"`"));
+    }
+    Ok(HostLocalConfig::default())
+}
+
+/// Removes the `address` key, a string or a list of strings, and splits its values at commas.
+fn take_address_key(unparsed_keys: &mut CniConfigMap, config: &CniConfig) -> Result<Vec<String>> {
+    let values: Vec<String> = match unparsed_keys.remove("address") {
+        Some(Value::String(address)) => vec![address],
+        Some(list) => deserialize_json_value_of_key("address", list)?,
+        None => Vec::new(),
+    };
+
+    let has_other_ipam_plugin = config.ipam_type().is_some() && !config.uses_same_plugin_for_ipam();
+    if has_other_ipam_plugin && !values.is_empty() {
+        let error = Error::usage("`address` cannot be used with another plugin in `ipam`");
+        return Err(error.with_hint("use only one of them"));
+    }
+    Ok(values
+        .iter()
+        .flat_map(|text| text.split(','))
+        .map(str::to_owned)
+        .collect())
 }
 
 impl<'a> CniNetworkOptions<'a> {
@@ -110,70 +176,54 @@ impl<'a> CniNetworkOptions<'a> {
         cni_env: &'a CniEnvParameters,
         config: &'a CniConfig,
     ) -> Result<Self, CniError> {
-        let mut key_map = config.top_level_options();
-        let mut ipam = config.ipam_options();
-        let mut ranges = HostLocalConfig::default();
+        // Each step removes the keys that it understands. The rest must be netpipe's own options.
+        let mut unparsed_keys = config.top_level_options();
+        let host_local = parse_ipam_section(config, &mut unparsed_keys)?;
+        let addresses = take_address_key(&mut unparsed_keys, config)?;
+        let device = config.runtime_config.device.as_deref();
+        let keys = ReferencePluginOptions::take_from_config(&mut unparsed_keys, device)?;
+        let netpipe_options =
+            PluginNetworkOptions::parse(unparsed_keys).map_err(CniError::invalid_config)?;
 
-        // If netpipe is also the IPAM plugin, the other keys of `ipam` count as netpipe options.
-        if config.uses_same_plugin_for_ipam() {
-            ranges = take_host_local_config(&mut ipam, config)?;
-            key_map.extend(ipam);
-        } else if let (None, Some(key)) = (config.ipam_type(), ipam.keys().next()) {
-            let message = format!("`ipam` has `{}`, but no `type`", escape_and_truncate(key));
-            return Err(Error::usage(message)
-                .with_hint("add `\"type\": \"netpipe\"`")
-                .into());
-        }
-
-        // The `address` key holds one string or a list of strings.
-        let addresses: Vec<String> = match key_map.remove("address") {
-            Some(Value::String(address)) => vec![address],
-            Some(list) => deserialize_json_value_of_key("address", list)?,
-            None => Vec::new(),
-        };
-        let has_other_ipam_plugin =
-            config.ipam_type().is_some() && !config.uses_same_plugin_for_ipam();
-        if has_other_ipam_plugin && !addresses.is_empty() {
-            let error = Error::usage("`address` cannot be used with another plugin in `ipam`");
-            return Err(error.with_hint("use only one of them").into());
-        }
-
-        // Translate the reference plugins' keys, and parse the resulting netpipe options.
-        let keys = ReferencePluginOptions::take_from_config(
-            &mut key_map,
-            config.runtime_config.device.as_deref(),
-        )?;
-        let options = PluginNetworkOptions::parse(key_map).map_err(CniError::invalid_config)?;
-        let addresses = addresses.iter().flat_map(|text| text.split(','));
         Ok(Self {
             cni_env,
             config,
-            options,
+            netpipe_options,
             keys,
-            ranges,
-            addresses: addresses.map(str::to_owned).collect(),
+            host_local,
+            addresses,
         })
     }
 
     /// Returns the link to attach to: the named link, a device's interface, or a macvlan or ipvlan
-    /// on the interface of the host's default route.
+    /// on the interface of the host's default route. The last two are written as on the command
+    /// line and parsed, which validates the interface's name.
     fn resolve_link(&self, ctx: &Context) -> Result<LinkArg> {
-        let hint = "add `\"bridge\": \"cni0\"`, or `master` for a network interface, or `network`";
         match &self.keys.link_selector {
-            None => Ok(self.options.build_attach_args(Vec::new(), hint)?.link),
+            None => self.require_named_link(),
             Some(UplinkOrSysfsDeviceSelector::SysfsDevice(key, path)) => {
                 format!("phys:{}", find_ifname_of_sysfs_device(key, path)?).parse()
             }
             Some(UplinkOrSysfsDeviceSelector::OnUplink(kind)) => {
-                match engine_host::find_default_route_interface(ctx)? {
-                    Some(name) => format!("{kind}:{name}").parse(),
-                    None => Err(Error::not_found(
-                        "there is no `master`, and the host has no default route",
-                    )
-                    .with_hint("specify the network interface: `\"master\": \"eth0\"`")),
-                }
+                let Some(name) = engine_host::find_default_route_interface(ctx)? else {
+                    let error =
+                        Error::not_found("there is no `master`, and the host has no default route");
+                    let hint = "specify the network interface: `\"master\": \"eth0\"`";
+                    return Err(error.with_hint(hint));
+                };
+                format!("{kind}:{name}").parse()
             }
         }
+    }
+
+    fn require_named_link(&self) -> Result<LinkArg> {
+        // Only the link of these arguments is used. Building them fails if no link is named.
+        let hint = "add `\"bridge\": \"cni0\"`, or `master` for a network interface, or `network`";
+        let addresses = Vec::new();
+        Ok(self
+            .netpipe_options
+            .build_attach_args(addresses, hint)?
+            .link)
     }
 
     /// Returns whether the `ipam` section exists but names no plugin.
@@ -188,7 +238,7 @@ impl<'a> CniNetworkOptions<'a> {
         ctx: &Context,
         label_lists: AccessLists,
     ) -> Result<AttachLinkArgs> {
-        let mut options = self.options.attach.clone();
+        let mut options = self.netpipe_options.attach.clone();
         let lists = label_lists.with_defaults(options.access_lists());
         (options.inbound, options.outbound) = (lists.inbound, lists.outbound);
         // Allow several interfaces of a container in one subnet, as the reference plugins do.
@@ -262,96 +312,130 @@ impl<'a> CniNetworkOptions<'a> {
         args: &mut AttachLinkArgs,
     ) -> Result<CniAddressPlan, CniError> {
         let requested_texts = self.config.requested_ips(self.cni_env);
-        let address_texts = if requested_texts.is_empty() {
-            &self.addresses
-        } else {
+        let has_requested_ips = !requested_texts.is_empty();
+        let address_texts = if has_requested_ips {
             &requested_texts
+        } else {
+            &self.addresses
         };
 
-        let request = self.build_network_lookup_request(ctx, args, address_texts)?;
-        let (name, mut network) = engine_host::load_ipam_network_for_request(ctx, &request)?;
-
-        // Collect the inline subnets, which the configuration itself specifies.
-        let mut pool = NetworkSpec {
-            subnets: std::mem::take(&mut args.options.subnets),
-            ..NetworkSpec::default()
-        };
-        if !self.ranges.has_no_ranges() {
-            let requested_ips = parse_requested_ips(self.cni_env, self.config)?;
-            let option_subnets = pool.subnets;
-            pool = self
-                .ranges
-                .build_address_pool(ctx, &name, &network, &requested_ips)?;
-            pool.subnets.extend(option_subnets);
-        }
-        let has_inline_subnets = !pool.subnets.is_empty();
-        if has_inline_subnets {
-            network = network.with_pool(&pool);
-        }
-
+        let source = self.load_address_source(ctx, args, address_texts)?;
         for text in address_texts {
             args.addresses
-                .push(self.parse_address(text, &name, &network)?);
+                .push(self.parse_address(text, &source.name, &source.network)?);
         }
-
         let static_ips: Vec<_> = args
             .addresses
             .iter()
             .filter_map(ip_if_static_address)
             .collect();
-        // The container needs an address in every subnet that the configuration specifies. Add
-        // `auto` to allocate in the subnets that contain no requested address.
-        if !requested_texts.is_empty() {
-            pool.subnets
-                .retain(|subnet| static_ips.iter().all(|ip| !subnet.contains(ip.ip())));
-            if !pool.subnets.is_empty() {
+
+        // The container needs an address in every inline subnet. Add `auto` to allocate in those
+        // that contain no requested address.
+        let mut unserved_subnets = source.inline_pool.subnets.clone();
+        if has_requested_ips {
+            unserved_subnets.retain(|subnet| static_ips.iter().all(|ip| !subnet.contains(ip.ip())));
+            if !unserved_subnets.is_empty() {
                 args.addresses.push(AddressSpec::Auto);
             }
         }
-
-        // Without any given address, use `auto` if there is a source to allocate from.
         if args.addresses.is_empty() {
-            let has_source = has_inline_subnets
-                || request.network.is_some()
-                || self.config.uses_same_plugin_for_ipam();
-            let gets_no_address =
-                !has_source && (self.has_empty_ipam() || network.subnets.is_empty());
-            if gets_no_address && self.config.ipam.is_none() {
-                ctx.warn(format!(
-                    "there is no `ipam`, and network `{name}` has no subnet: the interface gets \
-                     no address"
-                ));
-            }
-            args.addresses.push(if gets_no_address {
-                AddressSpec::None
-            } else {
-                AddressSpec::Auto
-            });
+            args.addresses.push(self.choose_auto_or_none(ctx, &source));
         }
 
-        // From here on, the pool holds exactly the subnets from which `auto` allocates.
-        if !has_inline_subnets {
-            pool.subnets.clone_from(&network.subnets);
+        let auto_subnets = if !args.addresses.contains(&AddressSpec::Auto) {
+            Vec::new()
+        } else if source.has_inline_subnets() {
+            unserved_subnets
+        } else {
+            source.network.subnets.clone()
+        };
+        if source.has_inline_subnets() {
+            args.options.subnets.clone_from(&auto_subnets);
         }
-        if !args.addresses.contains(&AddressSpec::Auto) {
-            pool.subnets.clear();
+        self.build_address_plan(source, &static_ips, auto_subnets)
+    }
+
+    /// Looks up the container's network, and combines it with the inline subnets. Takes the
+    /// subnets out of `args.options`.
+    fn load_address_source(
+        &self,
+        ctx: &Context,
+        args: &mut AttachLinkArgs,
+        address_texts: &[String],
+    ) -> Result<AddressSource, CniError> {
+        let request = self.build_network_lookup_request(ctx, args, address_texts)?;
+        let (name, mut network) = engine_host::load_ipam_network_for_request(ctx, &request)?;
+
+        let mut inline_pool = if self.host_local.has_no_ranges() {
+            NetworkSpec::default()
+        } else {
+            let requested_ips = parse_requested_ips(self.cni_env, self.config)?;
+            self.host_local
+                .build_address_pool(ctx, &name, &network, &requested_ips)?
+        };
+        inline_pool.subnets.append(&mut args.options.subnets);
+        if !inline_pool.subnets.is_empty() {
+            network = network.with_pool(&inline_pool);
         }
 
-        // Build the IPAM result, and keep each gateway address from being allocated.
-        let mut ipam_result = self.ranges.build_routes_and_dns_result()?;
+        Ok(AddressSource {
+            name,
+            network,
+            inline_pool,
+            is_named: request.network.is_some(),
+        })
+    }
+
+    /// Chooses the address argument for a container that was given no address.
+    fn choose_auto_or_none(&self, ctx: &Context, source: &AddressSource) -> AddressSpec {
+        let asks_for_allocation = source.has_inline_subnets()
+            || source.is_named
+            || self.config.uses_same_plugin_for_ipam();
+        if asks_for_allocation {
+            return AddressSpec::Auto;
+        }
+        // An `ipam` section without a plugin asks for no address.
+        if self.has_empty_ipam() {
+            return AddressSpec::None;
+        }
+        if !source.network.subnets.is_empty() {
+            return AddressSpec::Auto;
+        }
+
+        if self.config.ipam.is_none() {
+            let name = &source.name;
+            ctx.warn(format!(
+                "there is no `ipam`, and network `{name}` has no subnet: the interface gets \
+                         no address"
+            ));
+        }
+        AddressSpec::None
+    }
+
+    /// Chooses the gateways of `static_ips` and `auto_subnets`, and builds the pool for `auto`.
+    fn build_address_plan(
+        &self,
+        source: AddressSource,
+        static_ips: &[IpNetwork],
+        auto_subnets: Vec<IpNetwork>,
+    ) -> Result<CniAddressPlan, CniError> {
+        let mut pool = source.inline_pool;
+        pool.subnets = auto_subnets;
+
+        let mut ipam_result = self.host_local.build_routes_and_dns_result()?;
         for ip in static_ips.iter().chain(&pool.subnets) {
-            let gateway = self.choose_gateway(*ip, &network);
-            if let Some(gateway) = gateway {
-                pool.gateways.push(gateway);
-            }
+            let gateway = self.choose_gateway(*ip, &source.network);
+            // Listing the gateway in the pool keeps its address from being allocated.
+            pool.gateways.extend(gateway);
             ipam_result.ips.push(CniIpConfig::new(*ip, gateway));
         }
 
-        if has_inline_subnets {
-            args.options.subnets.clone_from(&pool.subnets);
-        }
-        let pool = Some(pool).filter(|pool| !pool.subnets.is_empty());
-        Ok(CniAddressPlan { ipam_result, pool })
+        let has_subnets = !pool.subnets.is_empty();
+        Ok(CniAddressPlan {
+            ipam_result,
+            pool: has_subnets.then_some(pool),
+        })
     }
 
     /// Builds a request that serves only to look up the network. If a bridge carries several
@@ -393,7 +477,10 @@ impl<'a> CniNetworkOptions<'a> {
     /// Returns the gateway for `ip` from the `ipam` ranges, else from the network. Failing that,
     /// with `isGateway`, returns the default gateway address of the subnet.
     fn choose_gateway(&self, ip: IpNetwork, network: &NetworkSpec) -> Option<IpAddr> {
-        let configured = self.ranges.gateway_for(ip.ip()).or(network.gateway_for(ip));
+        let configured = self
+            .host_local
+            .gateway_for(ip.ip())
+            .or(network.gateway_for(ip));
         if configured.is_none() && self.keys.gateway.is_some() {
             return Some(allocation::default_gateway_for_subnet(ip));
         }

@@ -1,5 +1,9 @@
 //! Translates the keys of the CNI reference plugins `bridge`, `macvlan`, `ipvlan`, `vlan` and
-//! `host-device`. Each key becomes a netpipe option, is ignored, or is rejected.
+//! `host-device`. Each key becomes a netpipe option, is ignored, or is rejected. Start at
+//! `ReferencePluginOptions::take_from_config`.
+//!
+//! The link is what containers are attached to. netpipe's option `link` names it with its kind, as
+//! in `macvlan:eth0`, or `phys:eth1` for a NIC that moves into the container.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -96,6 +100,107 @@ pub struct ReferencePluginOptions {
     pub ineffective_keys: Vec<&'static str>,
 }
 
+impl ReferencePluginOptions {
+    /// Removes the reference plugins' keys from `section`, and inserts the equivalent netpipe
+    /// options. `device` is the device ID that the runtime chose for the container.
+    pub fn take_from_config(
+        section: &mut CniConfigMap,
+        device: Option<&str>,
+    ) -> Result<Self, CniError> {
+        // The reference plugins treat zero as unset.
+        let numeric_keys = ["mtu", "vlan", "vlanId"];
+        section.retain(|key, value| !(numeric_keys.contains(&key.as_str()) && *value == 0));
+
+        let mut options = Self::default();
+        options.take_link_keys(section, device)?;
+
+        // The order matters. `ipMasq` applies to any link, so it is taken first. On a physical LAN,
+        // the `bridge` plugin's other keys only cause a warning, so they go before they are checked.
+        options.masquerades = take_bool_key(section, "ipMasq")?;
+        if options.is_on_lan {
+            options.take_ineffective_bridge_keys(section);
+        }
+        reject_unsupported_values(section)?;
+
+        options.take_bridge_keys(section)?;
+        rewrite_vlan_keys(section)?;
+        Ok(options)
+    }
+
+    /// Translates the keys that select the link. If no link is named, applies the default link of
+    /// the reference plugin that the configuration was written for.
+    fn take_link_keys(&mut self, section: &mut CniConfigMap, device: Option<&str>) -> Result<()> {
+        let implied_plugin = ImpliedPlugin::of(section);
+        let kind = subinterface_kind(section);
+        let netpipe_key = LINK_KEYS.into_iter().find(|key| section.contains_key(*key));
+        let nic_link = take_nic_link(section, kind, netpipe_key)?;
+        let device_selector = take_device_selector(section, device)?;
+
+        if let Some(link) = nic_link {
+            section.insert("link".to_owned(), link.into());
+            self.is_on_lan = true;
+            return Ok(());
+        }
+        if netpipe_key.is_some() || section.contains_key("network") {
+            return Ok(());
+        }
+
+        // The device counts only now that no other key names the link, because Multus adds
+        // `pciBusID` to the configuration of any plugin that has a device.
+        self.link_selector = match implied_plugin {
+            ImpliedPlugin::NicBased => Some(UplinkOrSysfsDeviceSelector::OnUplink(kind)),
+            ImpliedPlugin::Bridge | ImpliedPlugin::Unknown => device_selector,
+        };
+        if self.link_selector.is_some() {
+            self.is_on_lan = true;
+        } else if implied_plugin == ImpliedPlugin::Bridge {
+            section.insert("bridge".into(), "cni0".into());
+        }
+        Ok(())
+    }
+
+    /// Removes the `bridge` plugin's keys, and notes those that were set to anything but `false`.
+    fn take_ineffective_bridge_keys(&mut self, section: &mut CniConfigMap) {
+        for key in BRIDGE_PLUGIN_KEYS {
+            if let Some(value) = section.remove(key)
+                && value != Value::Bool(false)
+            {
+                self.ineffective_keys.push(key);
+            }
+        }
+    }
+
+    /// Translates the `bridge` plugin's keys for flags, port security and the gateway.
+    fn take_bridge_keys(&mut self, section: &mut CniConfigMap) -> Result<(), CniError> {
+        for (key, flag) in BRIDGE_FLAG_KEYS {
+            if take_bool_key(section, key)? {
+                self.flags.push(flag);
+            }
+        }
+        if take_bool_key(section, "macspoofchk")? {
+            section.insert("port-security".into(), true.into());
+        }
+
+        let gateway = HostGatewayOptions {
+            is_default: take_bool_key(section, "isDefaultGateway")?,
+            replaces_addresses: take_bool_key(section, "forceAddress")?,
+        };
+        if take_bool_key(section, "isGateway")? || gateway.is_default {
+            self.gateway = Some(gateway);
+        }
+
+        // `ipMasqBackend` only selects how NAT is implemented, so check its type and ignore it.
+        take_typed_key::<String>(section, "ipMasqBackend")?;
+        // netpipe probes for duplicate addresses by default, so `enabledad` needs no action. It is
+        // only rejected together with `no-probe`.
+        let probes = section.get("no-probe").is_none_or(|value| *value == false);
+        if take_bool_key(section, "enabledad")? && !probes {
+            return Err(unsupported_flag_error("enabledad", "leave `no-probe` out"));
+        }
+        Ok(())
+    }
+}
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct VlanTrunkEntry {
@@ -104,6 +209,64 @@ struct VlanTrunkEntry {
     first: Option<u16>,
     #[serde(rename = "maxID")]
     last: Option<u16>,
+}
+
+/// The reference plugin for which a configuration was written, judging by its keys.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ImpliedPlugin {
+    /// `macvlan`, `ipvlan` or `vlan`.
+    NicBased,
+    Bridge,
+    Unknown,
+}
+
+impl ImpliedPlugin {
+    fn of(section: &CniConfigMap) -> Self {
+        if NIC_PLUGIN_KEYS.iter().any(|key| section.contains_key(*key)) {
+            return Self::NicBased;
+        }
+
+        // The `ipMasq` keys do not imply a bridge, because the `ptp` plugin has them too. On a
+        // bridge, containers of a `ptp` configuration would have no gateway.
+        let has_bridge_key = BRIDGE_PLUGIN_KEYS
+            .iter()
+            .any(|key| !key.starts_with("ipMasq") && section.contains_key(*key));
+        if has_bridge_key || section.contains_key("vlan") {
+            Self::Bridge
+        } else {
+            Self::Unknown
+        }
+    }
+}
+
+/// Returns the kind of link that `mode` selects on a NIC: ipvlan, or by default macvlan.
+fn subinterface_kind(section: &CniConfigMap) -> LinkKind {
+    let mode_text = section.get("mode").and_then(Value::as_str);
+    let mode = mode_text.and_then(|text| text.parse::<NicSubinterfaceMode>().ok());
+    mode.map_or(LinkKind::Macvlan, NicSubinterfaceMode::link_kind)
+}
+
+/// Removes the keys for which netpipe supports only the default, and fails on any other value.
+fn reject_unsupported_values(section: &mut CniConfigMap) -> Result<(), CniError> {
+    for (key, hint) in UNSUPPORTED_FLAG_KEYS {
+        if take_bool_key(section, key)? {
+            return Err(unsupported_flag_error(key, hint));
+        }
+    }
+
+    if let Some(length) = take_typed_key::<u32>(section, "bcqueuelen")?
+        && length != 0
+        && length != MACVLAN_DEFAULT_BC_QUEUE_LEN
+    {
+        let hint = "the queue has the kernel's length of 1000: omit the key";
+        return Err(CniError::unsupported_field("bcqueuelen", length, hint));
+    }
+    Ok(())
+}
+
+/// Builds the error for a boolean key that must not be true.
+fn unsupported_flag_error(key: &str, hint: &str) -> CniError {
+    CniError::unsupported_field(key, true, hint)
 }
 
 fn take_bool_key(section: &mut CniConfigMap, key: &str) -> Result<bool> {
@@ -127,7 +290,8 @@ fn take_nic_link(
     ] {
         let name = take_typed_key::<String>(section, key)?.unwrap_or_default();
         // Like `host-device`, prefer `device` over `hwaddr`.
-        if name.is_empty() || link_key == Some("device") {
+        let is_overridden_by_device = key == "hwaddr" && link_key == Some("device");
+        if name.is_empty() || is_overridden_by_device {
             continue;
         }
         if let Some(other) = link_key {
@@ -158,143 +322,53 @@ fn take_device_selector(
     Ok(Some(UplinkOrSysfsDeviceSelector::SysfsDevice(key, path)))
 }
 
-impl ReferencePluginOptions {
-    /// Removes the reference plugins' keys from `section`, and inserts the equivalent netpipe
-    /// options. `device` is the device ID that the runtime chose for the container.
-    pub fn take_from_config(
-        section: &mut CniConfigMap,
-        device: Option<&str>,
-    ) -> Result<Self, CniError> {
-        // The reference plugins treat zero as unset.
-        let numeric_keys = ["mtu", "vlan", "vlanId"];
-        section.retain(|key, value| !(numeric_keys.contains(&key.as_str()) && *value == 0));
-
-        let mut options = Self::default();
-        options.take_link_keys(section, device)?;
-        options.masquerades = take_bool_key(section, "ipMasq")?;
-        // On a physical LAN, the `bridge` plugin's remaining keys only cause a warning.
-        if options.is_on_lan {
-            for key in BRIDGE_PLUGIN_KEYS {
-                let value = section.remove(key);
-                if value.is_some_and(|value| value != false) {
-                    options.ineffective_keys.push(key);
-                }
-            }
-        }
-
-        // Reject the values that netpipe cannot honour.
-        for (key, hint) in UNSUPPORTED_FLAG_KEYS {
-            if take_bool_key(section, key)? {
-                return Err(CniError::unsupported_field(key, true, hint));
-            }
-        }
-
-        let queue_length = take_typed_key::<u32>(section, "bcqueuelen")?;
-        if let Some(length) =
-            queue_length.filter(|length| ![0, MACVLAN_DEFAULT_BC_QUEUE_LEN].contains(length))
-        {
-            let hint = "the queue has the kernel's length of 1000: omit the key";
-            return Err(CniError::unsupported_field("bcqueuelen", length, hint));
-        }
-
-        options.take_bridge_keys(section)?;
-        rewrite_vlan_keys(section)?;
-        Ok(options)
-    }
-
-    /// Translates the keys that select the link. If no link is named, the other keys reveal which
-    /// reference plugin the configuration was written for, and so which default link applies.
-    fn take_link_keys(&mut self, section: &mut CniConfigMap, device: Option<&str>) -> Result<()> {
-        let has_any = |keys: &[&str]| keys.iter().any(|key| section.contains_key(*key));
-        // The `ipMasq` keys do not imply a bridge, because the `ptp` plugin has them too. On a
-        // bridge, containers of a `ptp` configuration would have no gateway.
-        let implies_bridge = |key: &&str| !key.starts_with("ipMasq") && section.contains_key(*key);
-        let is_nic_config = has_any(&NIC_PLUGIN_KEYS);
-        let is_bridge_config = BRIDGE_PLUGIN_KEYS.iter().any(implies_bridge) || has_any(&["vlan"]);
-        let has_network = has_any(&["network"]);
-
-        let mode = section.get("mode").and_then(Value::as_str);
-        let mode = mode.and_then(|mode| mode.parse::<NicSubinterfaceMode>().ok());
-        let kind = mode.map_or(LinkKind::Macvlan, NicSubinterfaceMode::link_kind);
-        let netpipe_key = LINK_KEYS.into_iter().find(|key| section.contains_key(*key));
-        let link = take_nic_link(section, kind, netpipe_key)?;
-        let device_selector = take_device_selector(section, device)?;
-
-        // Use the device only if no other key names the link, because Multus adds `pciBusID` to the
-        // configuration of any plugin that has a device.
-        let is_link_named = link.is_some() || netpipe_key.is_some() || has_network;
-        if !is_link_named {
-            self.link_selector = if is_nic_config {
-                Some(UplinkOrSysfsDeviceSelector::OnUplink(kind))
-            } else {
-                device_selector
-            };
-        }
-        self.is_on_lan = link.is_some() || self.link_selector.is_some();
-
-        if let Some(link) = link {
-            section.insert("link".to_owned(), link.into());
-        } else if is_bridge_config && !is_link_named && !self.is_on_lan {
-            section.insert("bridge".into(), "cni0".into());
-        }
-        Ok(())
-    }
-
-    /// Translates the `bridge` plugin's keys for flags, port security and the gateway.
-    fn take_bridge_keys(&mut self, section: &mut CniConfigMap) -> Result<(), CniError> {
-        for (key, flag) in BRIDGE_FLAG_KEYS {
-            if take_bool_key(section, key)? {
-                self.flags.push(flag);
-            }
-        }
-        if take_bool_key(section, "macspoofchk")? {
-            section.insert("port-security".into(), true.into());
-        }
-
-        let gateway = HostGatewayOptions {
-            is_default: take_bool_key(section, "isDefaultGateway")?,
-            replaces_addresses: take_bool_key(section, "forceAddress")?,
-        };
-        if take_bool_key(section, "isGateway")? || gateway.is_default {
-            self.gateway = Some(gateway);
-        }
-
-        // `ipMasqBackend` only selects how NAT is implemented, so check its type and ignore it.
-        take_typed_key::<String>(section, "ipMasqBackend")?;
-        // netpipe probes for duplicate addresses by default, so `enabledad` needs no action. It is
-        // only rejected together with `no-probe`.
-        let probes = section.get("no-probe").is_none_or(|value| *value == false);
-        if take_bool_key(section, "enabledad")? && !probes {
-            return Err(CniError::unsupported_field(
-                "enabledad",
-                true,
-                "leave `no-probe` out",
-            ));
-        }
-        Ok(())
-    }
-}
-
-/// Rewrites `vlanId` to `vlan`, and `vlanTrunk` to `trunk`, with `vlan` as the trunk's native VLAN.
-/// Rejects `preserveDefaultVlan` together with a non-default `vlan`.
+/// Translates the reference plugins' VLAN keys to netpipe's `vlan` and `trunk`.
 fn rewrite_vlan_keys(section: &mut CniConfigMap) -> Result<(), CniError> {
-    if let Some(id) = section.remove("vlanId")
-        && section.insert("vlan".into(), id).is_some()
-    {
-        let error = Error::usage("`vlanId` specifies a second VLAN in addition to `vlan`");
-        return Err(error.with_hint("use only one of them").into());
-    }
+    rename_vlan_id_key(section)?;
 
     let has_non_default_vlan = section.get("vlan").is_some_and(|id| *id != DEFAULT_VLAN);
     if take_bool_key(section, "preserveDefaultVlan")? && has_non_default_vlan {
         let hint = "a port has only one untagged VLAN: set it to false";
-        return Err(CniError::unsupported_field(
-            "preserveDefaultVlan",
-            true,
-            hint,
-        ));
+        return Err(unsupported_flag_error("preserveDefaultVlan", hint));
     }
 
+    rewrite_trunk_key(section)?;
+    Ok(())
+}
+
+/// Renames `vlanId` to `vlan`. Fails if both are set.
+fn rename_vlan_id_key(section: &mut CniConfigMap) -> Result<()> {
+    let Some(id) = section.remove("vlanId") else {
+        return Ok(());
+    };
+
+    let previous = section.insert("vlan".into(), id);
+    if previous.is_some() {
+        let error = Error::usage("`vlanId` specifies a second VLAN in addition to `vlan`");
+        return Err(error.with_hint("use only one of them"));
+    }
+    Ok(())
+}
+
+/// Rewrites `vlanTrunk` to `trunk`, with `vlan` as the trunk's native VLAN.
+fn rewrite_trunk_key(section: &mut CniConfigMap) -> Result<()> {
+    let tagged = take_tagged_vlans(section)?;
+    if tagged.is_empty() {
+        return Ok(());
+    }
+
+    let native = take_typed_key::<u16>(section, "vlan")?.unwrap_or(DEFAULT_VLAN);
+    let trunk = format!("{},native={native}", tagged.join(","));
+    let previous = section.insert("trunk".into(), trunk.into());
+    if previous.is_some() {
+        let error = Error::usage("`vlanTrunk` cannot be used with `trunk`");
+        return Err(error.with_hint("use only one of them"));
+    }
+    Ok(())
+}
+
+/// Removes `vlanTrunk`, and returns its IDs and ranges, such as `7` and `10-20`.
+fn take_tagged_vlans(section: &mut CniConfigMap) -> Result<Vec<String>> {
     let mut tagged = Vec::new();
     for entry in take_typed_key::<Vec<VlanTrunkEntry>>(section, "vlanTrunk")?.unwrap_or_default() {
         if let Some(id) = entry.id {
@@ -303,19 +377,14 @@ fn rewrite_vlan_keys(section: &mut CniConfigMap) -> Result<(), CniError> {
         match (entry.first, entry.last) {
             (Some(first), Some(last)) => tagged.push(format!("{first}-{last}")),
             (None, None) => {}
-            _ => return Err(Error::usage("`vlanTrunk` needs `minID` and `maxID` together").into()),
+            _ => {
+                return Err(Error::usage(
+                    "`vlanTrunk` needs `minID` and `maxID` together",
+                ));
+            }
         }
     }
-
-    if !tagged.is_empty() {
-        let native = take_typed_key::<u16>(section, "vlan")?.unwrap_or(DEFAULT_VLAN);
-        let trunk = format!("{},native={native}", tagged.join(","));
-        if section.insert("trunk".into(), trunk.into()).is_some() {
-            let error = Error::usage("`vlanTrunk` cannot be used with `trunk`");
-            return Err(error.with_hint("use only one of them").into());
-        }
-    }
-    Ok(())
+    Ok(tagged)
 }
 
 /// Returns the sysfs directory of a device ID. PCI IDs contain colons; auxiliary bus IDs do not.
@@ -327,18 +396,7 @@ fn device_sysfs_path(id: &str) -> PathBuf {
 /// Returns the name of a device's network interface. For a virtio device, the interface is one
 /// directory level deeper.
 pub fn find_ifname_of_sysfs_device(key: &str, device: &Path) -> Result<String> {
-    let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
-    let virtio_entries =
-        entries(device).filter(|entry| entry.file_name().to_string_lossy().starts_with("virtio"));
-    let mut directories =
-        std::iter::once(device.to_owned()).chain(virtio_entries.map(|entry| entry.path()));
-    let name = directories.find_map(|directory| {
-        entries(&directory.join("net"))
-            .next()?
-            .file_name()
-            .into_string()
-            .ok()
-    });
+    let name = first_ifname_in(device).or_else(|| first_ifname_in_virtio_children(device));
 
     name.ok_or_else(|| {
         let device = escape_and_truncate(&device.to_string_lossy());
@@ -347,6 +405,22 @@ pub fn find_ifname_of_sysfs_device(key: &str, device: &Path) -> Result<String> {
         ))
         .with_hint("netpipe moves only kernel interfaces, not DPDK devices")
     })
+}
+
+/// Returns the first name in the `net` directory of a sysfs device.
+fn first_ifname_in(device: &Path) -> Option<String> {
+    let entry = fs::read_dir(device.join("net"))
+        .ok()?
+        .find_map(|entry| entry.ok())?;
+    entry.file_name().into_string().ok()
+}
+
+fn first_ifname_in_virtio_children(device: &Path) -> Option<String> {
+    fs::read_dir(device)
+        .ok()?
+        .flatten()
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with("virtio"))
+        .find_map(|entry| first_ifname_in(&entry.path()))
 }
 
 #[cfg(test)]
@@ -389,6 +463,7 @@ mod tests {
                 .unwrap()
                 .top_level_options();
 
+            // A case expects success if `expected` is JSON, and otherwise an error with that text.
             match (
                 ReferencePluginOptions::take_from_config(&mut section, None),
                 serde_json::from_str::<Value>(expected),

@@ -1,4 +1,8 @@
-//! The result of a CNI plugin's ADD.
+//! The result of a CNI plugin's ADD: netpipe's own, an IPAM plugin's, or that of the preceding
+//! plugins in a chain (`prevResult`).
+//!
+//! An attachment is a network interface that netpipe has given to a container. Its record holds the
+//! addresses and routes that the result reports.
 
 use std::net::IpAddr;
 
@@ -99,17 +103,19 @@ impl CniResult {
         netns: &str,
         bridge_mac: Option<Mac>,
     ) -> Self {
+        let mut interfaces = Vec::new();
+        if let Some(bridge_mac) = bridge_mac {
+            interfaces.push(json!({ "name": record.link, "mac": bridge_mac }));
+        }
+        if let Ok((host_end_name, host_end_mac)) = record.host_end() {
+            interfaces.push(json!({ "name": host_end_name, "mac": host_end_mac }));
+        }
+        let container_index = interfaces.len();
         let ifname = &record.owner.ifname;
-        let mac = record.mac;
-        let bridge = bridge_mac.map(|mac| (&record.link, mac));
-        let mut interfaces: Vec<Value> = bridge
-            .into_iter()
-            .chain(record.host_end().ok())
-            .map(|(name, mac)| json!({ "name": name, "mac": mac }))
-            .collect();
-        interfaces.push(json!({ "name": ifname, "mac": mac, "mtu": record.mtu, "sandbox": netns }));
+        interfaces.push(
+            json!({ "name": ifname, "mac": record.mac, "mtu": record.mtu, "sandbox": netns }),
+        );
 
-        let container_index = interfaces.len() - 1;
         let gateways = || record.gateways.iter().copied();
         let ips = record
             .static_and_leased_addresses()
@@ -165,25 +171,27 @@ impl CniResult {
         }
     }
 
-    /// Copies each address's gateway from the entry of `source` that has the same address, or else
-    /// whose subnet contains the address. Keeps the current gateway if that entry has none.
+    /// Gives each address the gateway that `source` has for it, if there is one.
     pub fn copy_gateways_from(&mut self, source: &Self) {
         for ip in &mut self.ips {
-            let exact = source.ips.iter().find(|entry| entry.address == ip.address);
-            let matching = exact.or_else(|| {
-                source
-                    .ips
-                    .iter()
-                    .find(|entry| entry.address.contains(ip.address.ip()))
-            });
-            ip.gateway = matching
-                .and_then(|matching| matching.gateway)
-                .or(ip.gateway);
+            if let Some(entry) = source.find_entry_for(ip.address) {
+                ip.gateway = entry.gateway.or(ip.gateway);
+            }
         }
     }
 
+    /// Returns the entry with exactly this address, or else the first whose subnet contains it.
+    fn find_entry_for(&self, address: IpNetwork) -> Option<&CniIpConfig> {
+        if let Some(entry) = self.ips.iter().find(|entry| entry.address == address) {
+            return Some(entry);
+        }
+        self.ips
+            .iter()
+            .find(|entry| entry.address.contains(address.ip()))
+    }
+
     /// Returns the addresses of the container interface `ifname`, and the destinations of all
-    /// routes.
+    /// routes. CHECK calls this on `prevResult`, to compare it with the container's state.
     pub fn addresses_and_routes_of(&self, ifname: &str) -> CniPrevResult {
         let is_on_interface = |ip: &&CniIpConfig| {
             let interface = ip.interface.and_then(|index| self.interfaces.get(index));
@@ -203,11 +211,11 @@ impl CniResult {
     }
 
     /// Appends this result to the result of the preceding plugins. The DNS settings are the first
-    /// non-empty entry of `dns`, or else those of `prev_result`.
+    /// non-empty entry of `dns_candidates`, or else those of `prev_result`.
     pub fn merged_with_prev_result(
         self,
         prev_result: Option<Self>,
-        dns: impl Iterator<Item = Value>,
+        dns_candidates: impl Iterator<Item = Value>,
     ) -> Self {
         // Drop the result of `loopback`, as the reference plugins do. Later plugins would mistake
         // `lo` for the bridge, and 127.0.0.1 for the container's address.
@@ -226,8 +234,10 @@ impl CniResult {
         }
         merged.routes.extend(self.routes);
 
-        let is_non_empty = |dns: &Value| dns.as_object().is_some_and(|dns| !dns.is_empty());
-        merged.dns = dns.chain(merged.dns.take()).find(is_non_empty);
+        let is_non_empty =
+            |dns: &Value| dns.as_object().is_some_and(|settings| !settings.is_empty());
+        let prev_dns = merged.dns.take();
+        merged.dns = dns_candidates.chain(prev_dns).find(is_non_empty);
         merged
     }
 

@@ -3,10 +3,9 @@
 //! The reference plugins append each route after the container's existing routes, so a later
 //! network does not override an earlier network. netpipe achieves that order with metrics.
 
-use std::net::IpAddr;
-
 use ipnetwork::IpNetwork;
-use serde_json::Value;
+use serde_json::{Map, Value};
+use std::net::IpAddr;
 
 use super::call::CniError;
 use super::config::deserialize_json_value_of_key;
@@ -40,44 +39,155 @@ impl RouteKey {
     }
 }
 
-/// Converts a CNI route to a `RouteSpec`. A route without `gw` goes via `family_gateway`, unless it
-/// has link scope. A `gw` of `0.0.0.0` or `::` means no next hop. Fails on an unknown attribute.
+/// Adds the routes of `ipam_result` to `options`, except the main table's default routes that
+/// cannot be expressed as a `gateway` option. Returns those default routes, for the caller to add
+/// to the request.
+pub fn merge_ipam_routes_into_options(
+    ipam_result: &CniResult,
+    netns_state: &NetnsSnapshot,
+    options: &mut AttachLinkOptions,
+) -> Result<Vec<RouteSpec>, CniError> {
+    let mut used_keys = list_existing_route_keys(netns_state);
+    used_keys.extend(list_upcoming_route_keys(ipam_result, options));
+    let mut seen_specs = Vec::new();
+    let mut default_routes = Vec::new();
+
+    for route in &ipam_result.routes {
+        let family_gateway = ipam_result.gateway_for_family(route.dst.is_ipv4());
+        let mut spec = cni_route_to_spec(route, family_gateway)?;
+        if seen_specs.contains(&spec) {
+            continue;
+        }
+        seen_specs.push(spec);
+
+        if let Some(via) = spec.via
+            && fits_gateway_option(spec, &used_keys, options)
+        {
+            let key = RouteKey::from_spec(spec);
+            let metric = options.metric.unwrap_or(key.metric);
+            used_keys.push(RouteKey { metric, ..key });
+            options.gateways.push(via);
+            continue;
+        }
+
+        let key = raise_metric_past_collisions(&mut spec, &used_keys);
+        used_keys.push(key);
+        if is_main_default_route(spec) {
+            default_routes.push(spec);
+        } else {
+            options.routes.push(spec);
+        }
+    }
+    Ok(default_routes)
+}
+
+fn is_main_default_route(spec: RouteSpec) -> bool {
+    spec.is_default() && spec.table.is_none()
+}
+
+/// Returns whether the route can be written as netpipe's `gateway` option. It must be a default
+/// route without extra attributes. It must also be the container's first in its address family,
+/// or be the family's first `gateway` while `default-route` or `metric` sets the priority.
+fn fits_gateway_option(
+    spec: RouteSpec,
+    used_keys: &[RouteKey],
+    options: &AttachLinkOptions,
+) -> bool {
+    if !is_main_default_route(spec) || !spec.has_no_extra_options() {
+        return false;
+    }
+
+    let is_first_default_route = highest_competing_metric(spec, used_keys).is_none();
+    let options_set_priority = options.default_route || options.metric.is_some();
+    let family_has_gateway = options
+        .gateways
+        .iter()
+        .any(|ip| ip.is_ipv4() == spec.destination.is_ipv4());
+    is_first_default_route || (options_set_priority && !family_has_gateway)
+}
+
+/// Returns the highest metric among the routes with the table and destination of `spec`.
+fn highest_competing_metric(spec: RouteSpec, used_keys: &[RouteKey]) -> Option<u32> {
+    used_keys
+        .iter()
+        .filter(|used| used.table == spec.table && used.destination == spec.destination)
+        .map(|used| used.metric)
+        .max()
+}
+
+/// Raises the route's metric until it collides with no other route, and returns its final key. A
+/// route that does not collide stays as it is, even without an explicit metric.
+fn raise_metric_past_collisions(spec: &mut RouteSpec, used_keys: &[RouteKey]) -> RouteKey {
+    let mut key = RouteKey::from_spec(*spec);
+    // A default route without a `priority` goes behind all existing default routes.
+    if is_main_default_route(*spec)
+        && spec.metric.is_none()
+        && let Some(highest_metric) = highest_competing_metric(*spec, used_keys)
+    {
+        key.metric = key.metric.max(highest_metric);
+    }
+
+    while used_keys.contains(&key) && key.metric < u32::MAX {
+        key.metric += 1;
+        spec.metric = Some(key.metric);
+    }
+    key
+}
+
+/// Returns the keys of the routes that the container has, in all tables.
+fn list_existing_route_keys(netns_state: &NetnsSnapshot) -> Vec<RouteKey> {
+    let mut keys = Vec::new();
+    for route in &netns_state.routes {
+        keys.push(RouteKey {
+            table: None,
+            destination: route.destination,
+            metric: route.metric,
+        });
+    }
+    for entry in &netns_state.policy.routes {
+        keys.push(RouteKey {
+            table: Some(entry.table),
+            destination: entry.route.destination,
+            metric: entry.route.metric,
+        });
+    }
+    keys
+}
+
+/// Returns the keys of the routes that the new addresses and `options` will add.
+fn list_upcoming_route_keys(ipam_result: &CniResult, options: &AttachLinkOptions) -> Vec<RouteKey> {
+    let mut keys = Vec::new();
+    for ip in &ipam_result.ips {
+        if let Ok(subnet) = IpNetwork::new(ip.address.network(), ip.address.prefix()) {
+            keys.push(RouteKey {
+                table: None,
+                destination: subnet,
+                metric: 0,
+            });
+        }
+    }
+
+    keys.extend(options.routes.iter().copied().map(RouteKey::from_spec));
+    for gateway in &options.gateways {
+        let mut default = RouteSpec::new(netpipe_spec::default_route_prefix(*gateway), None);
+        default.metric = options.metric;
+        keys.push(RouteKey::from_spec(default));
+    }
+    keys
+}
+
+/// Converts a CNI route to a `RouteSpec`. Fails on an unknown attribute.
 fn cni_route_to_spec(
     route: &CniRoute,
     family_gateway: Option<IpAddr>,
 ) -> Result<RouteSpec, CniError> {
     let mut attributes = route.others.clone();
-    // Takes a numeric attribute. Zero counts as unset.
-    let mut take_number = |key: &str| -> Result<Option<u32>> {
-        let number = attributes
-            .remove(key)
-            .map(|value: Value| deserialize_json_value_of_key(key, value));
-        Ok(number.transpose()?.filter(|number| *number != 0))
-    };
-
-    let via = match (take_number("scope")?.unwrap_or(RT_SCOPE_UNIVERSE), route.gw) {
-        (RT_SCOPE_UNIVERSE | RT_SCOPE_LINK, Some(gw)) if gw.is_unspecified() => None,
-        (RT_SCOPE_UNIVERSE, gw) => gw.or(family_gateway),
-        (RT_SCOPE_LINK, None) => None,
-        (scope, _) => {
-            let hint = "a route has scope 0, or 253 if it has no `gw`";
-            return Err(CniError::unsupported_field("scope", scope, hint));
-        }
-    };
-
-    let parts = [
-        ("via", via.map(|via| via.to_string())),
-        ("metric", take_number("priority")?.map(|n| n.to_string())),
-        (
-            "table",
-            take_number("table")?
-                .filter(|n| *n != RT_TABLE_MAIN)
-                .map(|n| n.to_string()),
-        ),
-        ("mtu", take_number("mtu")?.map(|n| n.to_string())),
-        ("advmss", take_number("advmss")?.map(|n| n.to_string())),
-    ];
-
+    let scope = take_number(&mut attributes, "scope")?.unwrap_or(RT_SCOPE_UNIVERSE);
+    let via = choose_next_hop(route, scope, family_gateway)?;
+    let metric = take_number(&mut attributes, "priority")?;
+    let table = take_number(&mut attributes, "table")?.filter(|table| *table != RT_TABLE_MAIN);
+    let mtu = take_number(&mut attributes, "mtu")?;
+    let advmss = take_number(&mut attributes, "advmss")?;
     if let Some((key, value)) = attributes.iter().next() {
         let hint = "a route has dst, gw, priority, table, mtu, advmss and scope";
         return Err(CniError::unsupported_field(
@@ -89,127 +199,52 @@ fn cni_route_to_spec(
 
     // Build the `RouteSpec` by parsing its text form. The parser validates the route, and will do
     // so again when the stored record is read back.
-    let parts = parts
-        .into_iter()
-        .filter_map(|(key, value)| Some(format!(",{key}={}", value?)));
     let destination = format!("{}/{}", route.dst.network(), route.dst.prefix());
-    let spec = format!("{destination}{}", parts.collect::<String>()).parse();
+    let parts = [
+        format_route_option("via", via),
+        format_route_option("metric", metric),
+        format_route_option("table", table),
+        format_route_option("mtu", mtu),
+        format_route_option("advmss", advmss),
+    ];
+    let spec = format!("{destination}{}", parts.concat()).parse();
     Ok(spec.map_err(|error: Error| error.with_prefix(&format!("the route to {destination}")))?)
 }
 
-/// Returns the keys of the container's existing routes, and of the routes that the request and its
-/// addresses will add.
-fn list_used_route_keys(
-    ipam_result: &CniResult,
-    netns_state: &NetnsSnapshot,
-    options: &AttachLinkOptions,
-) -> Vec<RouteKey> {
-    let main_routes = netns_state.routes.iter().map(|route| (None, route));
-    let policy_routes = netns_state
-        .policy
-        .routes
-        .iter()
-        .map(|entry| (Some(entry.table), &entry.route));
-    let existing = main_routes
-        .chain(policy_routes)
-        .map(|(table, route)| RouteKey {
-            table,
-            destination: route.destination,
-            metric: route.metric,
-        });
-
-    let subnets = ipam_result.ips.iter().filter_map(|ip| {
-        let subnet = IpNetwork::new(ip.address.network(), ip.address.prefix()).ok()?;
-        Some(RouteKey {
-            table: None,
-            destination: subnet,
-            metric: 0,
-        })
-    });
-
-    let gateways = options.gateways.iter().map(|gateway| {
-        let mut default = RouteSpec::new(netpipe_spec::default_route_prefix(*gateway), None);
-        default.metric = options.metric;
-        RouteKey::from_spec(default)
-    });
-    let requested = options
-        .routes
-        .iter()
-        .copied()
-        .map(RouteKey::from_spec)
-        .chain(gateways);
-    existing.chain(subnets).chain(requested).collect()
+/// Removes a numeric attribute. Zero counts as unset.
+fn take_number(attributes: &mut Map<String, Value>, key: &str) -> Result<Option<u32>> {
+    let Some(value) = attributes.remove(key) else {
+        return Ok(None);
+    };
+    let number: u32 = deserialize_json_value_of_key(key, value)?;
+    Ok((number != 0).then_some(number))
 }
 
-/// Returns whether `default-route` or `metric` is set, and the address family of `destination` has
-/// no `gateway` option yet.
-fn options_set_default_priority(options: &AttachLinkOptions, destination: IpNetwork) -> bool {
-    let has_gateway = options
-        .gateways
-        .iter()
-        .any(|ip| ip.is_ipv4() == destination.is_ipv4());
-    (options.default_route || options.metric.is_some()) && !has_gateway
-}
-
-/// Adds the routes of `ipam_result` to `options`, except the main table's default routes that
-/// cannot be expressed as a `gateway` option. Returns those default routes, for the caller to add
-/// to the request.
-pub fn merge_ipam_routes_into_options(
-    ipam_result: &CniResult,
-    netns_state: &NetnsSnapshot,
-    options: &mut AttachLinkOptions,
-) -> Result<Vec<RouteSpec>, CniError> {
-    let mut used_keys = list_used_route_keys(ipam_result, netns_state, options);
-    let mut seen_specs = Vec::new();
-    let mut default_routes = Vec::new();
-
-    for route in &ipam_result.routes {
-        let mut spec =
-            cni_route_to_spec(route, ipam_result.gateway_for_family(route.dst.is_ipv4()))?;
-        if seen_specs.contains(&spec) {
-            continue;
-        }
-        seen_specs.push(spec);
-
-        let mut key = RouteKey::from_spec(spec);
-        let is_default = spec.is_default() && key.table.is_none();
-        let highest_metric = used_keys
-            .iter()
-            .filter(|used| used.table == key.table && used.destination == key.destination)
-            .map(|used| used.metric)
-            .max();
-
-        // Turn a default route without extra attributes into the `gateway` option. Do so only if it
-        // is the container's first default route in its address family, or if `default-route` or
-        // `metric` sets its priority.
-        let fits_gateway_option = is_default
-            && spec.has_no_extra_options()
-            && (highest_metric.is_none() || options_set_default_priority(options, key.destination));
-        if fits_gateway_option && let Some(via) = spec.via {
-            options.gateways.push(via);
-            key.metric = options.metric.unwrap_or(key.metric);
-            used_keys.push(key);
-            continue;
-        }
-
-        // Raise the metric until the route collides with no other. A default route without a
-        // `priority` goes behind all existing default routes.
-        if is_default && spec.metric.is_none() {
-            key.metric = key.metric.max(highest_metric.unwrap_or(0));
-        }
-        while used_keys.contains(&key) && key.metric < u32::MAX {
-            key.metric += 1;
-            spec.metric = Some(key.metric);
-        }
-
-        used_keys.push(key);
-        if is_default {
-            default_routes.push(spec);
-        } else {
-            options.routes.push(spec);
+/// Returns the route's next hop. A route without `gw` goes via `family_gateway`, unless it has link
+/// scope. A `gw` of `0.0.0.0` or `::` means no next hop.
+fn choose_next_hop(
+    route: &CniRoute,
+    scope: u32,
+    family_gateway: Option<IpAddr>,
+) -> Result<Option<IpAddr>, CniError> {
+    let has_unspecified_gw = route.gw.is_some_and(|gw| gw.is_unspecified());
+    match scope {
+        RT_SCOPE_UNIVERSE if has_unspecified_gw => Ok(None),
+        RT_SCOPE_UNIVERSE => Ok(route.gw.or(family_gateway)),
+        RT_SCOPE_LINK if has_unspecified_gw || route.gw.is_none() => Ok(None),
+        _ => {
+            let hint = "a route has scope 0, or 253 if it has no `gw`";
+            Err(CniError::unsupported_field("scope", scope, hint))
         }
     }
-    Ok(default_routes)
+}
+
+/// Returns `,key=value`, or an empty string if there is no value.
+fn format_route_option(key: &str, value: Option<impl std::fmt::Display>) -> String {
+    match value {
+        Some(value) => format!(",{key}={value}"),
+        None => String::new(),
+    }
 }
 
 #[cfg(test)]
@@ -234,7 +269,7 @@ mod tests {
  | {"dst": "10.9.0.0/16", "metric": 5} | `metric`: 5 is not supported"#;
 
     #[test]
-    fn a_route_stands_behind_those_of_its_destination() {
+    fn ipam_routes_rank_after_existing_routes_to_the_same_destination() {
         for line in ROUTE_CASES.lines().skip(1) {
             let [existing, routes, expected] = line.split(" | ").collect::<Vec<_>>()[..] else {
                 panic!("{line}")

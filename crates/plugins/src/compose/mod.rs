@@ -2,7 +2,8 @@
 //! and returns messages for Compose.
 //!
 //! A provider service runs no container. Its resources are a bridge, a network, a tunnel and
-//! reserved addresses, each of them optional.
+//! reserved addresses, each of them optional. An attachment is a network interface that netpipe has
+//! given to a container. Start at `handle_up` and `handle_down`.
 
 pub mod metadata;
 mod option_names;
@@ -30,6 +31,11 @@ pub enum ProviderMessage {
 }
 
 impl ProviderMessage {
+    /// Builds the message that sets the environment variable `name`.
+    fn set_env(name: &str, value: impl std::fmt::Display) -> Self {
+        Self::SetEnv(format!("{name}={value}"))
+    }
+
     /// Formats an error and its hints as one line, because Compose shows only one.
     pub fn error(message: &str, hints: &[String]) -> Self {
         Self::Error(if hints.is_empty() {
@@ -58,7 +64,45 @@ pub fn handle_up(
     service: &ComposeName,
     declared: &DeclaredNetworkResources,
 ) -> Result<Vec<ProviderMessage>> {
-    // Attachments of removed containers could block a change of the options, so release them first.
+    free_stale_attachments_if_options_changed(ctx, project, service, declared)?;
+    let outcome = compose_provider::ensure_service_network_objects(
+        ctx,
+        &ClapOptionParserAndNetworkUpdater,
+        project,
+        service,
+        declared,
+    )?;
+    // The host's links and addresses may have changed, and netpipe's NAT depends on them.
+    netpipe_tenants::sync_nat_with_host_routing(ctx);
+
+    let mut messages = Vec::new();
+    messages.extend(describe_each("removed", &outcome.removed));
+    messages.extend(describe_each("changed", &outcome.changed));
+    messages.extend(describe_each("made", &outcome.created));
+
+    messages.extend(build_resource_env_messages(declared));
+    if let Some(mtu) = &outcome.mtu {
+        messages.push(ProviderMessage::set_env("MTU", mtu));
+    }
+    for (index, (label, ip)) in outcome.addresses.iter().enumerate() {
+        let number = index + 1;
+        messages.push(ProviderMessage::set_env(&format!("ADDRESS_{number}"), ip));
+        if let Some(label) = label {
+            let name = format!("ADDRESS_{}", reservation_label_to_env_name(label));
+            messages.push(ProviderMessage::set_env(&name, ip));
+        }
+    }
+    Ok(messages)
+}
+
+/// Releases the attachments of removed containers, which could block a change of the service's
+/// options. A failure to release them is only a warning.
+fn free_stale_attachments_if_options_changed(
+    ctx: &Context,
+    project: &ComposeName,
+    service: &ComposeName,
+    declared: &DeclaredNetworkResources,
+) -> Result<()> {
     if let Some(record) = compose_provider::find_service_record(ctx, project, service)?
         && compose_provider::has_changed_options(&record, declared)
         && let Err(error) = service_edit::free_attachments_of_deleted_containers(ctx, &record)
@@ -67,71 +111,39 @@ pub fn handle_up(
             "cannot release the attachments of removed containers: {error}"
         ));
     }
-
-    let outcome = compose_provider::ensure_service_network_objects(
-        ctx,
-        &ClapOptionParserAndNetworkUpdater,
-        project,
-        service,
-        declared,
-    )?;
-    netpipe_tenants::sync_nat_with_host_routing(ctx);
-
-    // Report what changed, and then the variables for the dependent services.
-    let mut messages: Vec<_> = build_info_message_per_resource("removed", &outcome.removed)
-        .chain(build_info_message_per_resource("changed", &outcome.changed))
-        .chain(build_info_message_per_resource("made", &outcome.created))
-        .collect();
-
-    messages.extend(build_resource_env_messages(declared));
-    let mut set_env = |name: &str, value: String| {
-        messages.push(ProviderMessage::SetEnv(format!("{name}={value}")));
-    };
-    if let Some(mtu) = &outcome.mtu {
-        set_env("MTU", mtu.to_string());
-    }
-
-    for (number, (label, ip)) in (1..).zip(&outcome.addresses) {
-        set_env(&format!("ADDRESS_{number}"), ip.to_string());
-        if let Some(label) = label {
-            set_env(
-                &format!("ADDRESS_{}", reservation_label_to_env_name(label)),
-                ip.to_string(),
-            );
-        }
-    }
-    Ok(messages)
+    Ok(())
 }
 
 /// Returns the environment variables that describe the declared bridge, network and tunnel.
 fn build_resource_env_messages(declared: &DeclaredNetworkResources) -> Vec<ProviderMessage> {
     let mut messages = Vec::new();
-    let mut set_env = |name: &str, value: String| {
-        messages.push(ProviderMessage::SetEnv(format!("{name}={value}")));
-    };
-
     let bridge = declared.bridge_name();
     if let Some(bridge) = &bridge {
-        set_env("BRIDGE", bridge.to_string());
+        messages.push(ProviderMessage::set_env("BRIDGE", bridge));
     }
     if let Some((name, spec)) = &declared.network {
-        set_env("NETWORK", name.to_string());
-        set_env("SUBNET", comma_list_or_dash(declared.subnets()));
+        messages.push(ProviderMessage::set_env("NETWORK", name));
+        let subnets = comma_list_or_dash(declared.subnets());
+        messages.push(ProviderMessage::set_env("SUBNET", subnets));
         if !spec.gateways.is_empty() {
-            set_env("GATEWAY", comma_list_or_dash(&spec.gateways));
+            let gateways = comma_list_or_dash(&spec.gateways);
+            messages.push(ProviderMessage::set_env("GATEWAY", gateways));
         }
     }
 
-    match (&declared.network, bridge) {
-        (Some((name, _)), Some(_)) => set_env("LINK", format!("net:{name}")),
-        (None, Some(bridge)) => set_env("LINK", bridge.to_string()),
-        (_, None) => {}
+    // `LINK` is the argument with which `netpipe attach` connects a container.
+    if let Some(bridge) = &bridge {
+        let link = match &declared.network {
+            Some((name, _)) => format!("net:{name}"),
+            None => bridge.to_string(),
+        };
+        messages.push(ProviderMessage::set_env("LINK", link));
     }
     if let Some(vlan) = &declared.vlan {
-        set_env("VLAN", vlan.to_string());
+        messages.push(ProviderMessage::set_env("VLAN", vlan));
     }
     if let Some(tunnel) = &declared.tunnel {
-        set_env("TUNNEL", tunnel.name.to_string());
+        messages.push(ProviderMessage::set_env("TUNNEL", &tunnel.name));
     }
     messages
 }
@@ -144,16 +156,13 @@ pub fn handle_down(
 ) -> Result<Vec<ProviderMessage>> {
     let outcome = compose_provider::remove_service_network_objects(ctx, project, service)?;
     netpipe_tenants::sync_nat_with_host_routing(ctx);
-    Ok(build_info_message_per_resource("removed", &outcome.removed)
-        .chain(build_info_message_per_resource(
-            "left",
-            &outcome.handed_over,
-        ))
-        .chain(build_info_message_per_resource(
-            "goes later:",
-            &outcome.still_in_use,
-        ))
-        .collect())
+    let mut messages = Vec::new();
+    messages.extend(describe_each("removed", &outcome.removed));
+    // A reserved address that a container uses is left to that container's attachment.
+    messages.extend(describe_each("left", &outcome.handed_over));
+    // A resource that is still in use is removed later.
+    messages.extend(describe_each("goes later:", &outcome.still_in_use));
+    Ok(messages)
 }
 
 /// Returns the netpipe commands equivalent to `down`.
@@ -186,10 +195,8 @@ pub fn build_stop_reply(
     Ok(vec![ProviderMessage::Info(text.into())])
 }
 
-fn build_info_message_per_resource(
-    verb: &str,
-    resources: &[String],
-) -> impl Iterator<Item = ProviderMessage> {
+/// Builds one info message for each resource, starting with `verb`.
+fn describe_each(verb: &str, resources: &[String]) -> impl Iterator<Item = ProviderMessage> {
     resources
         .iter()
         .map(move |resource| ProviderMessage::Info(format!("{verb} {resource}")))

@@ -1,5 +1,8 @@
-//! Maps the options of `bridge add`, `network add` and `tunnel add` to their names in a Compose
-//! provider service. An option that is not listed here keeps its command-line name and help.
+//! Offers the options of netpipe's commands `bridge add`, `network add` and `tunnel add` as options
+//! of a Compose provider service, by reusing their clap definitions.
+//!
+//! `CliToComposeOptionRenames` lists the options that are omitted, or get another name or help
+//! text. All others stay as they are. `CliOptionsParsedFromCompose` is the adapter that clap uses.
 
 use std::collections::BTreeMap;
 
@@ -15,41 +18,63 @@ use netpipe_spec::{
     collect_given_option_values,
 };
 
-/// An option's command-line name, its name in a Compose service, and its help text there.
-type OptionRename = (&'static str, &'static str, &'static str);
+/// The name and help text that a command-line option has in a Compose service.
+pub(super) struct OptionOverride {
+    cli_name: &'static str,
+    compose_name: &'static str,
+    help: &'static str,
+}
+
+impl OptionOverride {
+    const fn renamed(
+        cli_name: &'static str,
+        compose_name: &'static str,
+        help: &'static str,
+    ) -> Self {
+        Self {
+            cli_name,
+            compose_name,
+            help,
+        }
+    }
+
+    const fn new_help(name: &'static str, help: &'static str) -> Self {
+        Self::renamed(name, name, help)
+    }
+}
 
 /// Says how a group of command-line options appears in a Compose service.
 pub(super) trait CliToComposeOptionRenames: SettableOptions + Serialize {
     /// Space-separated options that a Compose service does not offer, or that `ProviderOptions`
     /// declares itself.
     const OMITTED_OPTIONS: &str = "";
-    const RENAMED_OPTIONS: &[OptionRename] = &[];
+    const OVERRIDES: &[OptionOverride] = &[];
 }
 
 impl CliToComposeOptionRenames for BridgeOptions {
     const OMITTED_OPTIONS: &str = "ovs mac vlan-protocol";
     #[rustfmt::skip]
-    const RENAMED_OPTIONS: &[OptionRename] = &[
-        ("address", "bridge-address", "An address of the host on the bridge; may be a list"),
-        ("mtu", "bridge-mtu", "The bridge's MTU in bytes"),
-        ("port", "bridge-port", "An interface of the host that becomes a port of the bridge; may be a list"),
-        ("stp", "stp", "Run the spanning tree protocol on the bridge"),
-        ("vlan-filtering", "vlan-filtering", "Turn on VLAN filtering on the bridge"),
-        ("datapath", "datapath", "The datapath of Open vSwitch: system (kernel) or netdev (userspace)"),
-    ];
+    const OVERRIDES: &[OptionOverride] = &[
+            OptionOverride::renamed("address", "bridge-address", "An address of the host on the bridge; may be a list"),
+            OptionOverride::renamed("mtu", "bridge-mtu", "The bridge's MTU in bytes"),
+            OptionOverride::renamed("port", "bridge-port", "An interface of the host that becomes a port of the bridge; may be a list"),
+            OptionOverride::new_help("stp", "Run the spanning tree protocol on the bridge"),
+            OptionOverride::new_help("vlan-filtering", "Turn on VLAN filtering on the bridge"),
+            OptionOverride::new_help("datapath", "The datapath of Open vSwitch: system (kernel) or netdev (userspace)"),
+        ];
 }
 
 impl CliToComposeOptionRenames for NetworkAddOptions {
     const OMITTED_OPTIONS: &str =
         "bridge vlan tenant internal layer2 nat ipv6 default-route in out exit";
     #[rustfmt::skip]
-    const RENAMED_OPTIONS: &[OptionRename] = &[
-        ("subnet", "subnet", "A subnet of the network; may be a list"),
-        ("gateway", "gateway", "The router of a subnet; may be a list"),
-        ("range", "range", "Addresses that `auto` assigns, FIRST-LAST; may be a list"),
-        ("exclude", "exclude", "Addresses that `auto` never assigns, FIRST-LAST or one; may be a list"),
-        ("port-security", "port-security", "Let the network's containers send only from their own MAC and IP addresses"),
-    ];
+    const OVERRIDES: &[OptionOverride] = &[
+            OptionOverride::new_help("subnet", "A subnet of the network; may be a list"),
+            OptionOverride::new_help("gateway", "The router of a subnet; may be a list"),
+            OptionOverride::new_help("range", "Addresses that `auto` assigns, FIRST-LAST; may be a list"),
+            OptionOverride::new_help("exclude", "Addresses that `auto` never assigns, FIRST-LAST or one; may be a list"),
+            OptionOverride::new_help("port-security", "Let the network's containers send only from their own MAC and IP addresses"),
+        ];
 }
 
 impl CliToComposeOptionRenames for TunnelEncapOptions {}
@@ -57,10 +82,10 @@ impl CliToComposeOptionRenames for TunnelEncapOptions {}
 impl CliToComposeOptionRenames for TunnelBridgeAndIpOptions {
     const OMITTED_OPTIONS: &str = "bridge vlan trunk no-learning";
     #[rustfmt::skip]
-    const RENAMED_OPTIONS: &[OptionRename] = &[
-        ("address", "tunnel-address", "An address of this host on a tunnel without a bridge; may be a list"),
-        ("route", "route", "A subnet behind the other host of a gre tunnel; may be a list"),
-    ];
+    const OVERRIDES: &[OptionOverride] = &[
+            OptionOverride::renamed("address", "tunnel-address", "An address of this host on a tunnel without a bridge; may be a list"),
+            OptionOverride::new_help("route", "A subnet behind the other host of a gre tunnel; may be a list"),
+        ];
 }
 
 /// The command-line options `T`, parsed from the options of a Compose service.
@@ -71,9 +96,14 @@ pub(super) struct CliOptionsParsedFromCompose<T> {
     pub option_pairs: Vec<String>,
 }
 
-/// Returns each option of `T` that a service offers, as a pair of its command-line `Arg` and its
-/// Compose `Arg`.
-fn build_renamed_clap_args<T: CliToComposeOptionRenames>() -> Vec<(Arg, Arg)> {
+/// One option in both of its forms.
+struct OfferedOption {
+    cli_arg: Arg,
+    compose_arg: Arg,
+}
+
+/// Returns the options of `T` that a service offers.
+fn list_offered_options<T: CliToComposeOptionRenames>() -> Vec<OfferedOption> {
     let command = T::augment_args(Command::new("up"));
     let is_omitted = |arg: &Arg| {
         T::OMITTED_OPTIONS
@@ -85,27 +115,33 @@ fn build_renamed_clap_args<T: CliToComposeOptionRenames>() -> Vec<(Arg, Arg)> {
         .filter(|arg| !is_omitted(arg))
         .collect();
 
-    // List the renamed options first, in the order of their table.
-    cli_args.sort_by_key(|arg| find_rename_index::<T>(arg).unwrap_or(usize::MAX));
+    // List the overridden options first, in the order of their table.
+    cli_args.sort_by_key(|arg| find_override_index::<T>(arg).unwrap_or(usize::MAX));
     cli_args
         .into_iter()
-        .map(|cli_arg| (cli_arg.clone(), build_compose_arg::<T>(cli_arg)))
+        .map(|cli_arg| OfferedOption {
+            cli_arg: cli_arg.clone(),
+            compose_arg: build_compose_arg::<T>(cli_arg),
+        })
         .collect()
 }
 
-/// Returns the index of `cli_arg` in `T::RENAMED_OPTIONS`.
-fn find_rename_index<T: CliToComposeOptionRenames>(cli_arg: &Arg) -> Option<usize> {
-    T::RENAMED_OPTIONS
+/// Returns the index of `cli_arg` in `T::OVERRIDES`.
+fn find_override_index<T: CliToComposeOptionRenames>(cli_arg: &Arg) -> Option<usize> {
+    T::OVERRIDES
         .iter()
-        .position(|&(cli_name, _, _)| cli_arg.get_long() == Some(cli_name))
+        .position(|entry| cli_arg.get_long() == Some(entry.cli_name))
 }
 
 /// Converts a command-line option to its form in a Compose service.
 fn build_compose_arg<T: CliToComposeOptionRenames>(cli_arg: &Arg) -> Arg {
+    // Drop the position that the option has in the help of its own command.
     let mut arg = cli_arg.clone().display_order(None);
-    if let Some(index) = find_rename_index::<T>(cli_arg) {
-        let (_, name, help) = T::RENAMED_OPTIONS[index];
-        arg = arg.id(name).long(name).help(help);
+    if let Some(index) = find_override_index::<T>(cli_arg) {
+        let OptionOverride {
+            compose_name, help, ..
+        } = T::OVERRIDES[index];
+        arg = arg.id(compose_name).long(compose_name).help(help);
     }
 
     if !cli_arg.get_action().takes_values() {
@@ -121,11 +157,8 @@ fn build_compose_arg<T: CliToComposeOptionRenames>(cli_arg: &Arg) -> Arg {
 
 impl<T: CliToComposeOptionRenames> Args for CliOptionsParsedFromCompose<T> {
     fn augment_args(command: Command) -> Command {
-        command.args(
-            build_renamed_clap_args::<T>()
-                .into_iter()
-                .map(|(_, arg)| arg),
-        )
+        let offered = list_offered_options::<T>();
+        command.args(offered.into_iter().map(|option| option.compose_arg))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -135,44 +168,13 @@ impl<T: CliToComposeOptionRenames> Args for CliOptionsParsedFromCompose<T> {
 
 impl<T: CliToComposeOptionRenames> FromArgMatches for CliOptionsParsedFromCompose<T> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let args = build_renamed_clap_args::<T>();
-        let mut values = BTreeMap::new();
-        let mut compose_names = BTreeMap::new();
+        let offered = list_offered_options::<T>();
+        let given = GivenOptions::collect(&offered, matches);
 
-        // Collect the given values under the options' command-line names, and parse them into `T`.
-        for (cli_arg, compose_arg) in &args {
-            let id = compose_arg.get_id().as_str();
-            let Some(texts) = matches.get_raw(id) else {
-                continue;
-            };
-            let value = if cli_arg.get_action().takes_values() {
-                Value::from_iter(texts.map(|text| text.to_string_lossy()))
-            } else {
-                Value::Bool(matches.get_flag(id))
-            };
-            let key = cli_arg.get_long().unwrap_or_default();
-            values.insert(key.to_owned(), value);
-            compose_names.insert(key, compose_arg.get_long().unwrap_or_default());
-        }
-        let options = DriverOptions::new(values)
+        let options = DriverOptions::new(given.values)
             .take_options::<T>()
             .map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, error))?;
-
-        // Record the parsed options as `name=value`, using the names that they have in a Compose
-        // service.
-        let mut option_pairs = Vec::new();
-        for option in collect_given_option_values(&options) {
-            match compose_names.get(option.key.as_str()) {
-                Some(name) if option.is_flag => {
-                    option_pairs.push(format!("{name}={}", !option.values.is_empty()));
-                }
-                Some(name) => {
-                    option_pairs
-                        .extend(option.values.iter().map(|value| format!("{name}={value}")));
-                }
-                None => {}
-            }
-        }
+        let option_pairs = format_option_pairs(&options, &given.compose_names);
         Ok(Self {
             options,
             option_pairs,
@@ -183,4 +185,60 @@ impl<T: CliToComposeOptionRenames> FromArgMatches for CliOptionsParsedFromCompos
         *self = Self::from_arg_matches(matches)?;
         Ok(())
     }
+}
+
+/// The options that a service sets. Both maps are keyed by the command-line name.
+#[derive(Default)]
+struct GivenOptions<'a> {
+    values: BTreeMap<String, Value>,
+    compose_names: BTreeMap<&'a str, &'a str>,
+}
+
+impl<'a> GivenOptions<'a> {
+    fn collect(offered: &'a [OfferedOption], matches: &ArgMatches) -> Self {
+        let mut given = Self::default();
+        for OfferedOption {
+            cli_arg,
+            compose_arg,
+        } in offered
+        {
+            let id = compose_arg.get_id().as_str();
+            let Some(texts) = matches.get_raw(id) else {
+                continue;
+            };
+            let value = if cli_arg.get_action().takes_values() {
+                Value::from_iter(texts.map(|text| text.to_string_lossy()))
+            } else {
+                Value::Bool(matches.get_flag(id))
+            };
+
+            let cli_name = cli_arg.get_long().unwrap_or_default();
+            let compose_name = compose_arg.get_long().unwrap_or_default();
+            given.values.insert(cli_name.to_owned(), value);
+            given.compose_names.insert(cli_name, compose_name);
+        }
+        given
+    }
+}
+
+/// Formats those of the parsed `options` that are in `compose_names` as `name=value`, under the
+/// names that they have in a Compose service.
+fn format_option_pairs<T: CliToComposeOptionRenames>(
+    options: &T,
+    compose_names: &BTreeMap<&str, &str>,
+) -> Vec<String> {
+    let mut option_pairs = Vec::new();
+    for option in collect_given_option_values(options) {
+        let Some(name) = compose_names.get(option.key.as_str()) else {
+            continue;
+        };
+        if option.is_flag {
+            // A flag has a value only if it is set.
+            let is_set = !option.values.is_empty();
+            option_pairs.push(format!("{name}={is_set}"));
+        } else {
+            option_pairs.extend(option.values.iter().map(|value| format!("{name}={value}")));
+        }
+    }
+    option_pairs
 }

@@ -1,5 +1,8 @@
 //! The options of a Compose `provider:` service, and their conversion to the network resources that
-//! they declare.
+//! they declare. Start at `ProviderOptions::to_validated_request`.
+//!
+//! Access lists are a container's firewall rules. They work only in a tenant, an isolated group of
+//! networks with its own router, which a provider does not create.
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
@@ -19,7 +22,7 @@ pub struct ProviderOptions {
     #[arg(long, value_name = "BRIDGE")]
     bridge: Option<LinkSpec>,
     #[command(flatten)]
-    bridge_part: CliOptionsParsedFromCompose<BridgeOptions>,
+    bridge_args: CliOptionsParsedFromCompose<BridgeOptions>,
     /// The VLAN of the network on the bridge, and of a tunnel without a trunk
     #[arg(long, value_name = "N")]
     vlan: Option<VlanId>,
@@ -27,7 +30,7 @@ pub struct ProviderOptions {
     #[arg(long, value_name = "NAME")]
     network: Option<NetworkName>,
     #[command(flatten)]
-    network_part: CliOptionsParsedFromCompose<NetworkAddOptions>,
+    network_args: CliOptionsParsedFromCompose<NetworkAddOptions>,
     /// An address of the network to reserve, [LABEL=]IP or [LABEL=]auto; may be a list
     #[arg(long, value_name = "ADDRESS")]
     #[arg(value_delimiter = ',')]
@@ -39,7 +42,7 @@ pub struct ProviderOptions {
     #[arg(long, value_name = "KIND", default_value = "gretap")]
     kind: TunnelKind,
     #[command(flatten)]
-    ends: CliOptionsParsedFromCompose<TunnelEncapOptions>,
+    tunnel_encap_args: CliOptionsParsedFromCompose<TunnelEncapOptions>,
     /// The VLANs that the tunnel carries with tags, such as 10,20-29; may be a list
     #[arg(long, value_name = "LIST")]
     trunk: Vec<String>,
@@ -47,7 +50,7 @@ pub struct ProviderOptions {
     #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new())]
     learning: Option<bool>,
     #[command(flatten)]
-    tunnel_link: CliOptionsParsedFromCompose<TunnelBridgeAndIpOptions>,
+    tunnel_link_args: CliOptionsParsedFromCompose<TunnelBridgeAndIpOptions>,
     // Declare `in` and `out` only to reject them: Compose silently drops undeclared options.
     /// Not supported: access lists need a tenant's network, which a provider does not create
     #[arg(long = "in", value_name = "LIST")]
@@ -57,61 +60,7 @@ pub struct ProviderOptions {
     outbound: Vec<String>,
 }
 
-fn format_name_value_pairs<T: std::fmt::Display>(
-    name: &str,
-    values: impl IntoIterator<Item = T>,
-) -> Vec<String> {
-    Vec::from_iter(values.into_iter().map(|value| format!("{name}={value}")))
-}
-
 impl ProviderOptions {
-    fn trunk_as_text(&self) -> Option<String> {
-        (!self.trunk.is_empty()).then(|| self.trunk.join(","))
-    }
-
-    /// Returns the options that were set, as `name=value`. The format must stay stable, because
-    /// `up` compares it with records written by other releases. Fails if a bridge, network or
-    /// tunnel has options but no name.
-    fn to_name_value_pairs(&self) -> Result<Vec<String>> {
-        let mut option_pairs = format_name_value_pairs("vlan", self.vlan);
-        option_pairs.extend(format_name_value_pairs("address", &self.address));
-
-        let tunnel_pairs = self.tunnel_option_pairs();
-        let bridge = format_name_value_pairs("bridge", &self.bridge);
-        let network = format_name_value_pairs("network", &self.network);
-        let tunnel = format_name_value_pairs("tunnel", &self.tunnel);
-        for (resource, name_pair, options) in [
-            ("bridge", bridge, &self.bridge_part.option_pairs),
-            ("network", network, &self.network_part.option_pairs),
-            ("tunnel", tunnel, &tunnel_pairs),
-        ] {
-            if name_pair.is_empty() && !options.is_empty() {
-                let message = format!("options for a {resource} are specified, but no name");
-                return Err(Error::usage(message)
-                    .with_hint(format!("pass the option `{resource}` as well")));
-            }
-            option_pairs.extend(name_pair);
-            option_pairs.extend_from_slice(options);
-        }
-        Ok(option_pairs)
-    }
-
-    /// Returns the tunnel's options that were set, as `name=value`, without the tunnel's name.
-    fn tunnel_option_pairs(&self) -> Vec<String> {
-        let mut pairs = [&self.ends.option_pairs[..], &self.tunnel_link.option_pairs].concat();
-        pairs.extend(format_name_value_pairs("trunk", self.trunk_as_text()));
-        pairs.extend(format_name_value_pairs("learning", self.learning));
-
-        // A service with a tunnel always records `ttl` and `tos`, as the kernel's numeric values.
-        pairs.retain(|pair| !pair.starts_with("ttl=") && !pair.starts_with("tos="));
-        if self.tunnel.is_some() {
-            pairs.push(format!("kind={}", self.kind));
-            pairs.push(format!("ttl={}", self.ends.options.ttl.0));
-            pairs.push(format!("tos={}", self.ends.options.tos.0));
-        }
-        pairs
-    }
-
     /// Converts the options to the resources that they declare, and validates those resources.
     pub fn to_validated_request(&self) -> Result<DeclaredNetworkResources> {
         if !self.inbound.is_empty() || !self.outbound.is_empty() {
@@ -123,51 +72,139 @@ impl ProviderOptions {
             ));
         }
 
-        self.clone()
-            .into_request(self.to_name_value_pairs()?)?
-            .validated()
+        let option_pairs = self.to_name_value_pairs()?;
+        self.clone().into_resources(option_pairs)?.validated()
     }
 
     /// Converts the options to resources. `option_pairs` is their text form, for the service's
     /// record.
-    fn into_request(self, option_pairs: Vec<String>) -> Result<DeclaredNetworkResources> {
+    fn into_resources(self, option_pairs: Vec<String>) -> Result<DeclaredNetworkResources> {
         let trunk = self.trunk_as_text().map(|text| text.parse()).transpose()?;
+        let tunnel = self.build_tunnel_without_vlans();
+        // Only a tunnel that carries Ethernet can join the network's VLAN.
+        let tunnel_vlan = self.vlan.filter(|_| self.kind.carries_ethernet());
+
+        let network_spec = NetworkSpec {
+            bridge: self.bridge_name(),
+            vlan: self.vlan,
+            ..self.network_args.options.into_request()?.spec
+        };
         let bridge = self.bridge.map(|link| ProviderBridge {
             link,
-            options: self.bridge_part.options,
-        });
-        let bridge_name = bridge.as_ref().map(|bridge| bridge.link.name.clone());
-        let spec = NetworkSpec {
-            bridge: bridge_name.clone(),
-            vlan: self.vlan,
-            ..self.network_part.options.into_request()?.spec
-        };
-        let network = self.network.map(|name| (name, spec));
-
-        // Only a tunnel that carries Ethernet can join the bridge and its VLAN.
-        let (tunnel_bridge, vlan) = if self.kind.carries_ethernet() {
-            (bridge_name, self.vlan)
-        } else {
-            (None, None)
-        };
-        let link_options = self.tunnel_link.options;
-        let tunnel = self.tunnel.map(|name| TunnelSpec {
-            learning: self.learning.unwrap_or(true),
-            bridge: tunnel_bridge,
-            ..link_options.merge_into_spec(self.ends.options.into_spec(self.kind, name))
+            options: self.bridge_args.options,
         });
 
         Ok(DeclaredNetworkResources {
             bridge,
-            network,
+            network: self.network.map(|name| (name, network_spec)),
             vlan: self.vlan,
             tunnel: tunnel
-                .map(|tunnel| tunnel.with_network_vlan(vlan, trunk))
+                .map(|tunnel| tunnel.with_network_vlan(tunnel_vlan, trunk))
                 .transpose()?,
             addresses: self.address,
             raw_options: option_pairs,
         })
     }
+
+    /// Returns `None` if the service declares no tunnel.
+    fn build_tunnel_without_vlans(&self) -> Option<TunnelSpec> {
+        let name = self.tunnel.clone()?;
+        let encap_spec = self
+            .tunnel_encap_args
+            .options
+            .clone()
+            .into_spec(self.kind, name);
+        let mut tunnel = self
+            .tunnel_link_args
+            .options
+            .clone()
+            .merge_into_spec(encap_spec);
+
+        tunnel.learning = self.learning.unwrap_or(true);
+        // Only a tunnel that carries Ethernet can join the bridge.
+        tunnel.bridge = self.bridge_name().filter(|_| self.kind.carries_ethernet());
+        Some(tunnel)
+    }
+
+    fn bridge_name(&self) -> Option<IfName> {
+        self.bridge.as_ref().map(|link| link.name.clone())
+    }
+
+    fn trunk_as_text(&self) -> Option<String> {
+        (!self.trunk.is_empty()).then(|| self.trunk.join(","))
+    }
+
+    /// Returns the options that were set, as `name=value`. The format must stay stable, because
+    /// `up` compares it with records written by other releases. Fails if a bridge, network or
+    /// tunnel has options but no name.
+    fn to_name_value_pairs(&self) -> Result<Vec<String>> {
+        let vlan = format_name_value_pairs("vlan", self.vlan);
+        let addresses = format_name_value_pairs("address", &self.address);
+        let bridge = require_name_and_join_pairs(
+            "bridge",
+            self.bridge.as_ref(),
+            &self.bridge_args.option_pairs,
+        )?;
+        let network = require_name_and_join_pairs(
+            "network",
+            self.network.as_ref(),
+            &self.network_args.option_pairs,
+        )?;
+        let tunnel = require_name_and_join_pairs(
+            "tunnel",
+            self.tunnel.as_ref(),
+            &self.tunnel_option_pairs(),
+        )?;
+        Ok([vlan, addresses, bridge, network, tunnel].concat())
+    }
+
+    /// Returns the tunnel's options that were set, as `name=value`, without the tunnel's name.
+    fn tunnel_option_pairs(&self) -> Vec<String> {
+        let mut pairs = [
+            &self.tunnel_encap_args.option_pairs[..],
+            &self.tunnel_link_args.option_pairs,
+        ]
+        .concat();
+        pairs.extend(format_name_value_pairs("trunk", self.trunk_as_text()));
+        pairs.extend(format_name_value_pairs("learning", self.learning));
+
+        // A service with a tunnel always records `ttl` and `tos`, as the kernel's numeric values.
+        // These replace the values as the user spelled them.
+        pairs.retain(|pair| !pair.starts_with("ttl=") && !pair.starts_with("tos="));
+        if self.tunnel.is_some() {
+            pairs.push(format!("kind={}", self.kind));
+            pairs.push(format!("ttl={}", self.tunnel_encap_args.options.ttl.0));
+            pairs.push(format!("tos={}", self.tunnel_encap_args.options.tos.0));
+        }
+        pairs
+    }
+}
+
+/// Returns `resource=name` followed by the resource's `option_pairs`. Fails if there are options
+/// but no name.
+fn require_name_and_join_pairs(
+    resource: &str,
+    name: Option<impl std::fmt::Display>,
+    option_pairs: &[String],
+) -> Result<Vec<String>> {
+    if name.is_none() && !option_pairs.is_empty() {
+        let message = format!("options for a {resource} are specified, but no name");
+        return Err(
+            Error::usage(message).with_hint(format!("pass the option `{resource}` as well"))
+        );
+    }
+
+    let mut pairs = format_name_value_pairs(resource, name);
+    pairs.extend_from_slice(option_pairs);
+    Ok(pairs)
+}
+
+/// Returns `name=value` for each of `values`, which may be a list or an `Option`.
+fn format_name_value_pairs<T: std::fmt::Display>(
+    name: &str,
+    values: impl IntoIterator<Item = T>,
+) -> Vec<String> {
+    Vec::from_iter(values.into_iter().map(|value| format!("{name}={value}")))
 }
 
 /// Returns the netpipe commands equivalent to `up`, for a service's options and the resources that
@@ -186,13 +223,13 @@ pub fn format_commands_equivalent_to_up(
     }
 
     if let Some(tunnel @ TunnelSpec { kind, name, .. }) = &declared.tunnel {
-        let encap_options = format_as_shell_options(&service.ends.options);
+        let encap_options = format_as_shell_options(&service.tunnel_encap_args.options);
         let link_options = format_as_shell_options(&TunnelBridgeAndIpOptions {
             no_learning: !tunnel.learning,
             bridge: tunnel.bridge.clone(),
             vlan: tunnel.vlan,
             trunk: tunnel.vlans.as_trunk(),
-            ..service.tunnel_link.options.clone()
+            ..service.tunnel_link_args.options.clone()
         });
         commands.push(format!(
             "netpipe tunnel add {kind} {name}{encap_options}{link_options}"

@@ -1,5 +1,8 @@
 //! Support for changing a Compose provider service: parses its recorded options, and frees the
-//! attachments of its removed containers.
+//! attachments of its deleted containers.
+//!
+//! An attachment is a network interface that netpipe has given to a container, with its record. A
+//! service's record has a claim on each bridge and network that the service uses.
 
 use clap::Parser;
 
@@ -12,11 +15,14 @@ use netpipe_context::targets::target_state;
 use netpipe_registry::compose::ComposeServiceRecord;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::NetworkRecord;
-use netpipe_spec::{DeclaredNetworkResources, NetworkName};
+use netpipe_spec::{DeclaredNetworkResources, NetworkName, TunnelSpec};
 use netpipe_tenants::compose_provider::OptionParserAndNetworkUpdater;
 
-/// The callbacks with which `compose_provider` parses recorded options and changes a network.
+/// Gives `compose_provider` the two operations that it cannot do itself: parsing recorded options
+/// with this crate's clap definitions, and changing a network together with its attachments.
 pub struct ClapOptionParserAndNetworkUpdater;
+
+const UNREADABLE_OPTIONS: &str = "cannot read the service's recorded options";
 
 #[derive(Parser)]
 #[command(no_binary_name = true)]
@@ -27,7 +33,6 @@ struct RecordedOptions {
 
 impl OptionParserAndNetworkUpdater for ClapOptionParserAndNetworkUpdater {
     fn parse_options(&self, option_pairs: &[String]) -> Result<DeclaredNetworkResources> {
-        let message = "cannot read the service's recorded options";
         // `ttl` and `tos` are recorded as the kernel's numeric values, some of which the option
         // parsers reject.
         let (numeric_pairs, other_pairs): (Vec<_>, Vec<_>) = option_pairs
@@ -36,20 +41,13 @@ impl OptionParserAndNetworkUpdater for ClapOptionParserAndNetworkUpdater {
         let parsed =
             RecordedOptions::try_parse_from(other_pairs.iter().map(|pair| format!("--{pair}")));
         let parsed = parsed.map_err(|error| {
-            Error::failed(format!("{message}: {}", error.kind()))
+            Error::failed(format!("{UNREADABLE_OPTIONS}: {}", error.kind()))
                 .with_hint("run `docker compose down` first")
         })?;
 
         let mut declared = parsed.options.to_validated_request()?;
         if let Some(tunnel) = &mut declared.tunnel {
-            for (name, number) in numeric_pairs.iter().filter_map(|pair| pair.split_once('=')) {
-                let field = if name == "ttl" {
-                    &mut tunnel.ttl
-                } else {
-                    &mut tunnel.tos
-                };
-                *field = number.parse::<u8>().or_fail_with(|| message.into())?;
-            }
+            restore_ttl_and_tos(tunnel, &numeric_pairs)?;
         }
         Ok(declared)
     }
@@ -61,13 +59,30 @@ impl OptionParserAndNetworkUpdater for ClapOptionParserAndNetworkUpdater {
         before: &NetworkRecord,
         after: &NetworkRecord,
     ) -> Result<()> {
-        network_change::update_network_and_members(ctx, name, before, after, &[])
+        // No attachment moves to another bridge or VLAN.
+        let moving_attachments = [];
+        network_change::update_network_and_members(ctx, name, before, after, &moving_attachments)
     }
 }
 
-/// Releases the attachments that removed containers left on a service's bridge and network. Skips
-/// the attachments of other Compose projects. Without this call, the agent would keep them for a
-/// while, in case the containers are recreated.
+/// Sets the tunnel's fields from the recorded `ttl=N` and `tos=N`.
+fn restore_ttl_and_tos(tunnel: &mut TunnelSpec, numeric_pairs: &[&String]) -> Result<()> {
+    for (name, text) in numeric_pairs.iter().filter_map(|pair| pair.split_once('=')) {
+        let number = text
+            .parse::<u8>()
+            .or_fail_with(|| UNREADABLE_OPTIONS.into())?;
+        if name == "ttl" {
+            tunnel.ttl = number;
+        } else {
+            tunnel.tos = number;
+        }
+    }
+    Ok(())
+}
+
+/// Frees the attachments that deleted containers left on a service's bridge and network. Skips
+/// the attachments of other Compose projects. Without this call, netpipe's daemon would keep them
+/// for a while, in case the containers are recreated.
 pub(super) fn free_attachments_of_deleted_containers(
     ctx: &Context,
     service: &ComposeServiceRecord,
@@ -89,10 +104,15 @@ pub(super) fn free_attachments_of_deleted_containers(
             continue;
         }
         let Some(locked) = target_state::query_and_lock_attachment(ctx, &attachment)? else {
+            // The record was deleted meanwhile.
             continue;
         };
-        if target_state::may_reclaim_addresses_and_ports(ctx, &locked.record, &locked.target_state)?
-        {
+        let is_container_gone = target_state::may_reclaim_addresses_and_ports(
+            ctx,
+            &locked.record,
+            &locked.target_state,
+        )?;
+        if is_container_gone {
             recover::remove_orphaned_attachment(ctx, &locked.record)?;
         }
     }

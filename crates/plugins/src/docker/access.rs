@@ -5,15 +5,20 @@
 //! container's process exists at `Join`, and netpipe finds Docker's files through that process. An
 //! older Docker reports the container only after its start. Until then, the link gets the combined
 //! access lists of all containers that are starting.
+//!
+//! So there are two entry points: `apply_acls_and_dns_names_at_join`, and for a container that it
+//! could not identify, `apply_access_lists_after_start`. An `AttachmentRecord` is netpipe's record
+//! of the endpoint's link, and a sandbox is the path of a container's network namespace.
 
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
 use super::service_labels::JoiningContainer;
-use super::{DockerDriver, records};
+use super::{CachedDataRoot, DockerDriver, records};
 use crate::format_error_line;
 use netpipe_attach::access;
 use netpipe_base::{Error, Result, lock_ignoring_poison};
-use netpipe_containers::Container;
+use netpipe_containers::{Container, EngineLabels};
 use netpipe_containers::{StartingContainer, read_labels_of_starting_containers, runc_init};
 use netpipe_context::Context;
 use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
@@ -47,140 +52,265 @@ pub(super) fn apply_acls_and_dns_names_at_join(
     sandbox: &str,
 ) -> Result<Option<JoiningContainer>> {
     let netns = Netns::open(sandbox.as_ref()).ok();
-    let can_enforce_lists = network_if_lists_enforceable(ctx, record)?.is_some();
-    let api_responds = driver.api_responds.load(Ordering::Relaxed);
-
-    // Identify the container by its process. If that fails, restrict the link where necessary.
-    let starting = match netns.as_ref().map(StartingContainer::find_by_netns) {
-        Some(Ok(Some(starting))) => starting,
-        _ if !can_enforce_lists => return Ok(None),
-        Some(Err(error)) => {
-            block_unidentified_container(ctx, record, api_responds, &error)?;
-            return Ok(None);
-        }
-        Some(Ok(None)) => {
-            block_container_without_process(ctx, record, api_responds, sandbox)?;
-            return Ok(None);
-        }
-        // Before Docker 28, the container's process and namespace do not exist yet at `Join`.
-        None => {
-            let is_old_docker =
-                api_responds && apply_interim_acls_for_old_docker(driver, ctx, record)?;
-            if !is_old_docker && !runc_init::list_starting_container_ids().is_empty() {
-                block_container_without_process(ctx, record, api_responds, sandbox)?;
-            }
-            return Ok(None);
-        }
+    let join = JoinCall {
+        driver,
+        ctx,
+        record,
+        network_id,
+        sandbox,
+        can_enforce_lists: network_if_lists_enforceable(ctx, record)?.is_some(),
+        api_responds: driver.api_responds.load(Ordering::Relaxed),
     };
 
-    let labels = &starting.container.labels;
-    let parsed_labels = labels.parse();
-    let lists = if starting.is_new {
-        parsed_labels.lists?.reject_misleading()?
-    } else {
-        parsed_labels.lists?
-    };
-
-    // Leave the record unchanged if there is nothing to enforce and Docker's API responds: the
-    // container's start event will supply the DNS names. A Docker daemon that is still starting
-    // reports no container until all have started, so in that case the names are recorded now.
-    let has_services_or_ports = labels.has_services_or_ports();
-    if lists.is_empty() && !has_services_or_ports && !can_enforce_lists && api_responds {
-        return Ok(None);
-    }
-
-    // Collect provisional DNS names. They are replaced on Docker's start event, so they do not
-    // outlive a later rename of the container.
-    let names = collect_container_dns_names(ctx, &starting, record, network_id, api_responds);
-    let service = compose_dns_alias(labels);
-    let dns = ContainerDnsNamesAndServers {
-        service: service.filter(|name| names.contains(name)),
-        compose: compose_project_and_service(labels),
-        names,
-        ..ContainerDnsNamesAndServers::default()
-    };
-
-    let has_lists = !lists.is_empty();
-    let name = escape_and_truncate(&starting.container.name);
-    let dns_and_identity = (Some(Box::new(dns)), starting.container.compose_identity());
-    match access::set_access_lists_and_names(ctx, record, lists, |updated| {
-        (updated.dns, updated.compose) = dns_and_identity;
-    }) {
-        Err(error) if has_lists => return Err(error),
-        Err(error) => ctx.warn(format!("cannot record the DNS names of `{name}`: {error}")),
-        Ok(_) => {}
-    }
-
+    // Before Docker 28, the container's process and namespace do not exist yet at `Join`.
     let Some(netns) = netns else {
+        join.restrict_link_without_netns()?;
         return Ok(None);
     };
+    let Some(starting) = join.identify_container_or_block_link(&netns)? else {
+        return Ok(None);
+    };
+
+    let parsed_labels = starting.container.labels.parse();
+    let mut lists = parsed_labels.lists?;
+    // Only a container's first start fails on an entry that parses but is probably a mistake.
+    if starting.is_new {
+        lists = lists.reject_misleading()?;
+    }
+
+    // With nothing to enforce, the container's start event can supply the DNS names. But a Docker
+    // daemon that is still starting reports no container until all have started.
+    let has_services_or_ports = starting.container.labels.has_services_or_ports();
+    let has_nothing_to_enforce =
+        lists.is_empty() && !has_services_or_ports && !join.can_enforce_lists;
+    if has_nothing_to_enforce && join.api_responds {
+        return Ok(None);
+    }
+
+    join.record_lists_and_dns_names(&starting, lists)?;
     if !has_services_or_ports {
         return Ok(None);
     }
-    let cookie = netns.cookie()?;
     Ok(Some(JoiningContainer {
         starting,
-        cookie,
+        cookie: netns.cookie()?,
         offer: parsed_labels.services_and_ports,
         is_backend: parsed_labels.is_backend,
     }))
 }
 
-/// Blocks the link of a container whose process was not found in `sandbox`, if Docker's API
-/// responds and the container may have access lists.
-fn block_container_without_process(
-    ctx: &Context,
-    record: &AttachmentRecord,
+/// What is known during one `Join` call, before the container is identified.
+struct JoinCall<'a> {
+    driver: &'a DockerDriver,
+    ctx: &'a Context,
+    record: &'a AttachmentRecord,
+    /// The ID of the Docker network.
+    network_id: &'a str,
+    sandbox: &'a str,
+    /// Whether the network can enforce access lists. If not, the link is never blocked.
+    can_enforce_lists: bool,
+    /// Whether Docker's API responds, which it does not while Docker itself is starting.
     api_responds: bool,
-    sandbox: &str,
-) -> Result<()> {
-    // Without Docker's API, do not block the link: unblocking it needs that API, which the agent
-    // may never reach.
-    if !api_responds {
-        return Ok(());
-    }
-    let message = format!("no process was found in `{}`", escape_and_truncate(sandbox));
-    block_unidentified_container(ctx, record, api_responds, &Error::not_found(message))
 }
 
-/// For Docker before 28, gives a link the combined access lists of all starting containers, until
-/// Docker reports which container owns the link. Returns whether Docker is known to be that old.
-fn apply_interim_acls_for_old_docker(
+impl JoinCall<'_> {
+    /// Finds the container by its process in `netns`. If that fails, blocks the link where
+    /// necessary and returns `None`.
+    fn identify_container_or_block_link(&self, netns: &Netns) -> Result<Option<StartingContainer>> {
+        let search_result = StartingContainer::find_by_netns(netns);
+        if !self.can_enforce_lists {
+            return Ok(search_result.unwrap_or(None));
+        }
+
+        match search_result {
+            Ok(Some(starting)) => return Ok(Some(starting)),
+            Ok(None) => self.block_container_without_process()?,
+            Err(error) => self.block_unidentified_container(&error)?,
+        }
+        Ok(None)
+    }
+
+    /// Restricts the link of a container whose network namespace cannot be opened.
+    fn restrict_link_without_netns(&self) -> Result<()> {
+        if !self.can_enforce_lists {
+            return Ok(());
+        }
+
+        if self.api_responds
+            && let Some(starting_labels) = read_labels_if_old_docker(self.driver, self.ctx)
+        {
+            return self.apply_lists_of_all_starting_containers(starting_labels);
+        }
+        if runc_init::list_starting_container_ids().is_empty() {
+            return Ok(());
+        }
+        self.block_container_without_process()
+    }
+
+    /// Gives the link the combined access lists of all starting containers, until Docker reports
+    /// which container owns the link.
+    fn apply_lists_of_all_starting_containers(
+        &self,
+        starting_labels: Vec<Result<EngineLabels>>,
+    ) -> Result<()> {
+        let mut container_lists = Vec::new();
+        for labels in starting_labels {
+            // A container whose labels cannot be read or parsed counts as denying all traffic.
+            let lists = labels.and_then(|labels| ContainerLabels::parse(&labels).lists);
+            container_lists.push(lists.unwrap_or(DENY_ALL_ACCESS_LISTS));
+        }
+
+        let combined = AccessLists::provisional_for_starting(&container_lists);
+        if combined.is_empty() {
+            return Ok(());
+        }
+        self.set_access_lists(combined)
+    }
+
+    /// Blocks the link of a container whose process was not found, if Docker's API responds and
+    /// the container may have access lists.
+    fn block_container_without_process(&self) -> Result<()> {
+        // Without Docker's API, do not block the link: unblocking it needs that API, which the agent
+        // may never reach.
+        if !self.api_responds {
+            return Ok(());
+        }
+
+        let sandbox = escape_and_truncate(self.sandbox);
+        let message = format!("no process was found in `{sandbox}`");
+        self.block_unidentified_container(&Error::not_found(message))
+    }
+
+    /// Blocks the link of an unidentified container until Docker reports the container. Does
+    /// nothing if Docker's API shows that no container has access lists, or that Docker is older
+    /// than 28.
+    fn block_unidentified_container(&self, cause: &Error) -> Result<()> {
+        let is_known_to_need_no_lists =
+            self.api_responds && matches!(may_container_have_lists(self.ctx), Ok(false));
+        if is_known_to_need_no_lists {
+            return Ok(());
+        }
+
+        self.ctx.warn(format!(
+                "cannot read the labels of a starting container, so its traffic is blocked until Docker \
+                 reports the start: {cause}"
+    ));
+        self.set_access_lists(DENY_ALL_ACCESS_LISTS)
+    }
+
+    fn set_access_lists(&self, lists: AccessLists) -> Result<()> {
+        let keep_names = |_: &mut AttachmentRecord| {};
+        access::set_access_lists_and_names(self.ctx, self.record, lists, keep_names).map(drop)
+    }
+
+    /// Applies `lists`, and records provisional DNS names. The names are replaced on Docker's start
+    /// event, so they do not outlive a later rename of the container. Without lists, a failure is
+    /// only a warning.
+    fn record_lists_and_dns_names(
+        &self,
+        starting: &StartingContainer,
+        lists: AccessLists,
+    ) -> Result<()> {
+        let labels = &starting.container.labels;
+        let names = self.collect_dns_names(starting);
+        let dns = ContainerDnsNamesAndServers {
+            service: compose_dns_alias(labels).filter(|name| names.contains(name)),
+            compose: compose_project_and_service(labels),
+            names,
+            ..ContainerDnsNamesAndServers::default()
+        };
+        let compose_identity = starting.container.compose_identity();
+
+        let has_lists = !lists.is_empty();
+        let result = access::set_access_lists_and_names(self.ctx, self.record, lists, |updated| {
+            updated.dns = Some(Box::new(dns));
+            updated.compose = compose_identity;
+        });
+        if let Err(error) = result {
+            if has_lists {
+                return Err(error);
+            }
+            let name = escape_and_truncate(&starting.container.name);
+            self.ctx
+                .warn(format!("cannot record the DNS names of `{name}`: {error}"));
+        }
+        Ok(())
+    }
+
+    /// Returns the DNS names of the container in the network that it joins. The container's short
+    /// ID comes first.
+    fn collect_dns_names(&self, starting: &StartingContainer) -> Vec<DnsAlias> {
+        let netpipe_name = self.record.network.as_ref().map(ToString::to_string);
+        let aliases = starting.network_aliases.aliases_in_network(
+            self.network_id,
+            netpipe_name.as_deref(),
+            || self.query_docker_network_name(),
+        );
+
+        let container = &starting.container;
+        let container_names = [
+            container.id.get(..runc_init::SHORT_ID_LEN),
+            Some(container.name.as_str()),
+            container.hostname.as_deref(),
+        ];
+        let candidates = container_names
+            .into_iter()
+            .flatten()
+            .chain(aliases.iter().map(String::as_str));
+
+        let mut names = Vec::new();
+        for text in candidates {
+            if let Ok(name) = text.parse::<DnsAlias>()
+                && !names.contains(&name)
+            {
+                names.push(name);
+            }
+        }
+        names
+    }
+
+    /// Asks Docker for the network's name. Returns `None` on any failure.
+    fn query_docker_network_name(&self) -> Option<String> {
+        if !self.api_responds {
+            return None;
+        }
+
+        let mut engine = self.ctx.connect_engine().ok()?;
+        let name_filter = None;
+        let Ok(Some(networks)) = engine.list_docker_networks(name_filter, &self.ctx.interrupt)
+        else {
+            return None;
+        };
+        let network = networks
+            .into_iter()
+            .find(|network| network.id == self.network_id)?;
+        Some(network.name)
+    }
+}
+
+/// Returns the labels of each starting container, if Docker is known to be older than 28. Each
+/// daemon is asked for its data root only until it has answered.
+fn read_labels_if_old_docker(
     driver: &DockerDriver,
     ctx: &Context,
-    record: &AttachmentRecord,
-) -> Result<bool> {
+) -> Option<Vec<Result<EngineLabels>>> {
     let daemon_pid = driver.daemon_pid.load(Ordering::Relaxed);
-    let mut cached = lock_ignoring_poison(&driver.data_root);
-    let is_cached = cached
+    let mut cache = lock_ignoring_poison(&driver.data_root);
+    let is_cached = cache
         .as_ref()
-        .is_some_and(|(cached_pid, _)| *cached_pid == daemon_pid);
+        .is_some_and(|cached| cached.daemon_pid == daemon_pid);
     if !is_cached {
-        *cached = query_old_docker_data_root(ctx)
+        *cache = query_old_docker_data_root(ctx)
             .ok()
-            .map(|root| (daemon_pid, root));
+            .map(|path| CachedDataRoot { daemon_pid, path });
     }
 
-    let Some((_, Some(root))) = &*cached else {
-        return Ok(false);
-    };
-    let container_labels = read_labels_of_starting_containers(root);
-    drop(cached);
-
-    // A container whose labels cannot be read or parsed counts as denying all traffic.
-    let container_lists = container_labels.into_iter().map(|labels| {
-        let lists = labels.and_then(|labels| ContainerLabels::parse(&labels).lists);
-        lists.unwrap_or(DENY_ALL_ACCESS_LISTS)
-    });
-    let lists = AccessLists::provisional_for_starting(&Vec::from_iter(container_lists));
-    if !lists.is_empty() {
-        access::set_access_lists_and_names(ctx, record, lists, |_| {})?;
-    }
-    Ok(true)
+    let data_root = cache.as_ref()?.path.as_ref()?;
+    Some(read_labels_of_starting_containers(data_root))
 }
 
 /// Returns Docker's data root, or `None` from Docker 28 on.
-fn query_old_docker_data_root(ctx: &Context) -> Result<Option<std::path::PathBuf>> {
+fn query_old_docker_data_root(ctx: &Context) -> Result<Option<PathBuf>> {
     let mut engine = ctx.connect_engine()?;
     let is_old = !engine.creates_process_before_networks(&ctx.interrupt)?;
     let root = engine.query_info(&ctx.interrupt)?.data_root();
@@ -197,73 +327,6 @@ fn may_container_have_lists(ctx: &Context) -> Result<bool> {
     Ok(has_lists && engine.creates_process_before_networks(&ctx.interrupt)?)
 }
 
-/// Blocks the link of an unidentified container until Docker reports the container. Does nothing if
-/// Docker's API shows that no container has access lists, or that Docker is older than 28.
-fn block_unidentified_container(
-    ctx: &Context,
-    record: &AttachmentRecord,
-    api_responds: bool,
-    cause: &Error,
-) -> Result<()> {
-    if api_responds && matches!(may_container_have_lists(ctx), Ok(false)) {
-        return Ok(());
-    }
-
-    ctx.warn(format!(
-        "cannot read the labels of a starting container, so its traffic is blocked until Docker \
-         reports the start: {cause}"
-    ));
-    access::set_access_lists_and_names(ctx, record, DENY_ALL_ACCESS_LISTS, |_| {}).map(drop)
-}
-
-/// Returns the DNS names of a container in the network that it joins. The container's short ID
-/// comes first.
-fn collect_container_dns_names(
-    ctx: &Context,
-    starting: &StartingContainer,
-    record: &AttachmentRecord,
-    network_id: &str,
-    api_responds: bool,
-) -> Vec<DnsAlias> {
-    let netpipe_name = record.network.as_ref().map(ToString::to_string);
-    let query_docker_name = || {
-        if !api_responds {
-            return None;
-        }
-        let mut engine = ctx.connect_engine().ok()?;
-        let networks = engine.list_docker_networks(None, &ctx.interrupt).ok()??;
-        let docker_network = networks
-            .into_iter()
-            .find(|docker_network| docker_network.id == network_id)?;
-        Some(docker_network.name)
-    };
-    let aliases = starting.network_aliases.aliases_in_network(
-        network_id,
-        netpipe_name.as_deref(),
-        query_docker_name,
-    );
-
-    let container = &starting.container;
-    let container_names = [
-        container.id.get(..runc_init::SHORT_ID_LEN),
-        Some(container.name.as_str()),
-        container.hostname.as_deref(),
-    ];
-    let mut names = Vec::new();
-    for text in container_names
-        .into_iter()
-        .flatten()
-        .chain(aliases.iter().map(String::as_str))
-    {
-        if let Ok(name) = text.parse::<DnsAlias>()
-            && !names.contains(&name)
-        {
-            names.push(name);
-        }
-    }
-    names
-}
-
 /// Applies the access lists of a running container that `Join` did not identify, and returns the
 /// resulting record. It is too late to fail the start, so invalid labels block the link instead.
 pub(super) fn apply_access_lists_after_start(
@@ -271,11 +334,14 @@ pub(super) fn apply_access_lists_after_start(
     record: &AttachmentRecord,
     container: &Container,
 ) -> Result<AttachmentRecord> {
+    // `Join` records DNS names only for a container that it has identified.
     let was_identified = !record.awaits_engine_move() || record.dns.is_some();
-    let hook_container = container
+    // A container that runs a Compose `pre_start` hook takes the labels of its service's container.
+    let hooked_service = container
         .labels
         .find_hook_service_container(&container.volumes_from);
-    let may_have_lists = container.labels.has_access_lists() || !matches!(hook_container, Ok(None));
+    let may_be_compose_hook = !matches!(hooked_service, Ok(None));
+    let may_have_lists = container.labels.has_access_lists() || may_be_compose_hook;
     let needs_update = may_have_lists || !record.own_access_lists().is_empty();
     if was_identified || !needs_update {
         return Ok(record.clone());
@@ -288,7 +354,7 @@ pub(super) fn apply_access_lists_after_start(
     };
 
     let name = escape_and_truncate(&container.name);
-    let (lists, identity) = match hook_container {
+    let (lists, identity) = match hooked_service {
         Ok(_) => {
             let labels = ctx
                 .connect_engine()?
@@ -306,17 +372,7 @@ pub(super) fn apply_access_lists_after_start(
         DENY_ALL_ACCESS_LISTS
     });
 
-    // Find out whether the link was open until now in a direction that the new lists restrict, in
-    // order to warn about that gap.
-    let previous_lists = record
-        .own_access_lists()
-        .with_defaults(network.default_access_lists());
-    let was_inbound_open =
-        record.inbound.is_none() && previous_lists.inbound != DENY_ALL_ACCESS_LISTS.inbound;
-    let was_outbound_open =
-        record.outbound.is_none() && previous_lists.outbound != DENY_ALL_ACCESS_LISTS.outbound;
-    let was_open = (lists.inbound.is_some() && was_inbound_open)
-        || (lists.outbound.is_some() && was_outbound_open);
+    let was_open = was_open_where_lists_restrict(record, &network, &lists);
 
     let updated = access::set_access_lists_and_names(ctx, record, lists, |updated| {
         updated.compose = identity;
@@ -329,4 +385,21 @@ pub(super) fn apply_access_lists_after_start(
         ));
     }
     Ok(updated)
+}
+
+/// Returns whether the link has been open until now in a direction that `new_lists` restrict.
+fn was_open_where_lists_restrict(
+    record: &AttachmentRecord,
+    network: &NetworkSpec,
+    new_lists: &AccessLists,
+) -> bool {
+    let previous_lists = record
+        .own_access_lists()
+        .with_defaults(network.default_access_lists());
+    let was_inbound_open =
+        record.inbound.is_none() && previous_lists.inbound != DENY_ALL_ACCESS_LISTS.inbound;
+    let was_outbound_open =
+        record.outbound.is_none() && previous_lists.outbound != DENY_ALL_ACCESS_LISTS.outbound;
+    (new_lists.inbound.is_some() && was_inbound_open)
+        || (new_lists.outbound.is_some() && was_outbound_open)
 }

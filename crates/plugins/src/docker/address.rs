@@ -1,13 +1,18 @@
 //! Handles Docker's IPAM calls for a container's address, whichever network driver creates the
-//! link.
+//! link. Start at `handle_request_address`.
 //!
 //! Docker before 29 does not say for which container it requests an address, so netpipe recognises
 //! a starting container by its runc process. The container gets its previous address, or the
 //! address of an earlier container with the same name.
 //!
-//! A stopped container's address is retained: it stays reserved until the container is removed,
-//! unless another container needs it because no other address is available. A placeholder pool
-//! belongs to a tenant's network whose name was unknown when Docker requested the pool.
+//! A reservation (`ContainerIpReservation`) is an address with its holder
+//! (`DockerContainerReservation`), which describes the container and is stored as a text note. A
+//! stopped container's address is retained: it stays reserved until the container is removed,
+//! unless another container needs it because no other address is available.
+//!
+//! A tenant is an isolated group of networks, which spans all hosts of a fabric, a group of hosts
+//! with one database. A placeholder pool belongs to a tenant's network whose name was unknown when
+//! Docker requested the pool.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -60,6 +65,26 @@ pub struct IpamAddressRequest {
     options: Option<BTreeMap<String, String>>,
 }
 
+impl IpamAddressRequest {
+    fn option(&self, name: &str) -> Option<&str> {
+        self.options.as_ref()?.get(name).map(String::as_str)
+    }
+}
+
+/// A container's short ID and name. As in a holder, each is empty if unknown.
+#[derive(Default)]
+struct ContainerIdentity {
+    id: String,
+    name: String,
+}
+
+/// An existing reservation that the requesting container may take over.
+struct ReusableReservation<'a> {
+    reservation: &'a ContainerIpReservation,
+    /// The holder to write into the reservation.
+    new_holder: DockerContainerReservation,
+}
+
 /// What Docker says about the container in an address request.
 struct RequestingContainer<'a> {
     /// The fixed address (`--ip`).
@@ -78,41 +103,61 @@ pub fn handle_request_address(
 ) -> Result<Value> {
     let pool: DockerPool = request.pool.parse()?;
     let ip = parse_ip(&request.address)?;
-    let option = |name: &str| {
-        request
-            .options
-            .as_ref()
-            .and_then(|options| options.get(name))
-    };
-    let is_gateway = option(ADDRESS_TYPE_OPTION).is_some_and(|kind| kind == GATEWAY_ADDRESS_TYPE);
-    let is_placeholder_pool = pool.has_placeholder_network();
-    let is_for_container = option(ENDPOINT_MAC_OPTION).is_some();
+    let is_for_gateway = request.option(ADDRESS_TYPE_OPTION) == Some(GATEWAY_ADDRESS_TYPE);
+    let mac_text = request.option(ENDPOINT_MAC_OPTION);
+    let is_for_container = mac_text.is_some();
 
-    let address = match ip {
-        _ if is_gateway && is_placeholder_pool => driver.pending.allocate_gateway(&pool, ip)?,
-        None if is_gateway => match driver
-            .placeholder_gateways
-            .allocate_for_subnet(pool.subnet, Instant::now())
-        {
-            Some(placeholder) => placeholder,
-            None => pool.reserve_gateway(ctx, None)?,
-        },
-        Some(_) if is_gateway => pool.reserve_gateway(ctx, ip)?,
-        Some(ip) if !is_for_container => reserve_auxiliary_address(ctx, &pool, ip)?,
-        _ => {
-            let name = option(ENDPOINT_NAME_OPTION).map(String::as_str);
-            let mac = option(ENDPOINT_MAC_OPTION).and_then(|mac| mac.parse().ok());
-            let requester = RequestingContainer { ip, name, mac };
-
-            driver.boot.retain_previous_boot_addresses(ctx)?;
-            // `true`: create a tenant's network if this is its first container.
-            let pool = pending::resolve_or_create_pool_network(ctx, &pool, true)?;
-            let address = allocate_container_address(driver, ctx, &pool, &requester, is_retry)?;
-            lock_ignoring_poison(&driver.allocated).push((pool.network, address.ip()));
-            address
-        }
+    let address = if is_for_gateway {
+        allocate_gateway(driver, ctx, &pool, ip)?
+    } else if !is_for_container && let Some(ip) = ip {
+        reserve_auxiliary_address(ctx, &pool, ip)?
+    } else {
+        let requester = RequestingContainer {
+            ip,
+            name: request.option(ENDPOINT_NAME_OPTION),
+            mac: mac_text.and_then(|text| text.parse().ok()),
+        };
+        handle_container_request(driver, ctx, &pool, &requester, is_retry)?
     };
     Ok(json!({ "Address": address, "Data": {} }))
+}
+
+/// Handles a request for the pool's gateway. `ip` is the address that the user chose, if any.
+fn allocate_gateway(
+    driver: &DockerDriver,
+    ctx: &Context,
+    pool: &DockerPool,
+    ip: Option<IpAddr>,
+) -> Result<IpNetwork> {
+    if pool.has_placeholder_network() {
+        return driver.pending.allocate_gateway(pool, ip);
+    }
+    if ip.is_none()
+        && let Some(placeholder) = driver
+            .placeholder_gateways
+            .allocate_for_subnet(pool.subnet, Instant::now())
+    {
+        return Ok(placeholder);
+    }
+    pool.reserve_gateway(ctx, ip)
+}
+
+/// Allocates a container's address, and remembers it for `record_address_owners`.
+fn handle_container_request(
+    driver: &DockerDriver,
+    ctx: &Context,
+    pool: &DockerPool,
+    requester: &RequestingContainer<'_>,
+    is_retry: bool,
+) -> Result<IpNetwork> {
+    driver.boot.retain_previous_boot_addresses(ctx)?;
+    // A tenant's network is created for its first container.
+    let may_create_network = true;
+    let pool = pending::resolve_or_create_pool_network(ctx, pool, may_create_network)?;
+
+    let address = allocate_container_address(driver, ctx, &pool, requester, is_retry)?;
+    lock_ignoring_poison(&driver.recent_allocations).push((pool.network, address.ip()));
+    Ok(address)
 }
 
 /// Handles a request for an `--aux-address`, which no container may get.
@@ -123,8 +168,8 @@ fn reserve_auxiliary_address(ctx: &Context, pool: &DockerPool, ip: IpAddr) -> Re
         return Ok(IpNetwork::new(ip, pool.subnet.prefix()).unwrap_or(ip.into()));
     }
 
-    // `false`: the address is not a gateway.
-    pool.exclude_address(ctx, ip, false)?;
+    let is_gateway = false;
+    pool.exclude_address(ctx, ip, is_gateway)?;
     let spec = ipam::get_network_spec_or_fail(ctx, &pool.network)?;
     address_with_subnet_prefix(&spec, &pool.network, ip)
 }
@@ -139,67 +184,101 @@ fn allocate_container_address(
 ) -> Result<IpNetwork> {
     let spec = ipam::get_network_spec_or_fail(ctx, &pool.network)?;
     for _ in 0..MAX_CAS_ATTEMPTS {
-        // Identify the container, and build the owner of its reservation.
         let reservations = address_owner::list_pool_reservations(ctx, pool)?;
-        let candidate_ids = list_candidate_container_ids(&reservations, requester);
-        let (id, name) =
-            identify_requesting_container(driver, ctx, &candidate_ids, &reservations, requester);
-        let new_holder = DockerContainerReservation {
-            in_use: true,
-            fixed: requester.ip.is_some(),
-            id,
-            name,
-            token: pool.token.clone(),
-            mac: requester.mac,
-        };
+        let new_holder = build_holder_for_request(driver, ctx, pool, &reservations, requester);
 
         // Prefer an address that an earlier attempt at this call reserved, then a retained address.
         let earlier_attempt = if is_retry {
-            reservations
-                .iter()
-                .find(|reservation| is_from_earlier_attempt(ctx, reservation, requester))
+            find_earlier_attempt(ctx, &reservations, requester)
         } else {
             None
         };
-        let previous = match earlier_attempt {
-            Some(reservation) => Some((reservation, reservation.holder.clone())),
-            None => find_ip_retained_for_container(&reservations, &new_holder, requester),
-        };
-        if let Some((reservation, holder)) = previous {
-            // Move the reserved address to this container, and retry if that fails. It fails if
-            // another starting container was mistaken for this one and got the address first; the
-            // next attempt can tell the two apart.
-            if !reservation.transfer_to_owner(ctx, &holder)? {
-                continue;
-            }
-            if !probe_retained_ip_and_free_if_taken(ctx, &spec, reservation, holder)? {
-                continue;
-            }
-            return address_with_subnet_prefix(&spec, &pool.network, reservation.ip);
-        }
-
-        // In a fabric, the address may be retained for a stopped container on another host.
-        let spans_hosts = ctx.fabric_overlay().is_some() && spec.tenant.is_some();
-        if spans_hosts
-            && let Some(ip) =
-                take_ip_of_remote_stopped_container(ctx, pool, requester.ip, &new_holder)?
-        {
-            return address_with_subnet_prefix(&spec, &pool.network, ip);
-        }
-
-        return match requester.ip {
-            Some(ip) => reserve_requested_ip(ctx, pool, &spec, ip, &new_holder),
-            None => reserve_free_or_stopped_container_ip(
+        let reusable = earlier_attempt
+            .or_else(|| find_ip_retained_for_container(&reservations, &new_holder, requester));
+        let Some(reusable) = reusable else {
+            return allocate_other_address(
                 driver,
                 ctx,
                 pool,
                 spec,
                 &reservations,
+                requester.ip,
                 &new_holder,
-            ),
+            );
         };
+
+        // The transfer fails if another starting container was mistaken for this one and got the
+        // address first. The next attempt can tell the two apart.
+        let reservation = reusable.reservation;
+        if reservation.transfer_to_owner(ctx, &reusable.new_holder)?
+            && probe_retained_ip_and_free_if_taken(ctx, &spec, reservation, reusable.new_holder)?
+        {
+            return address_with_subnet_prefix(&spec, &pool.network, reservation.ip);
+        }
     }
     Err(Error::failed("the network's addresses keep changing").with_hint("try again"))
+}
+
+/// Identifies the requesting container as far as possible, and describes it as a holder.
+fn build_holder_for_request(
+    driver: &DockerDriver,
+    ctx: &Context,
+    pool: &DockerPool,
+    reservations: &[ContainerIpReservation],
+    requester: &RequestingContainer<'_>,
+) -> DockerContainerReservation {
+    let candidate_ids = list_candidate_container_ids(reservations, requester);
+    let ContainerIdentity { id, name } =
+        identify_requesting_container(driver, ctx, &candidate_ids, reservations, requester);
+    DockerContainerReservation {
+        in_use: true,
+        fixed: requester.ip.is_some(),
+        id,
+        name,
+        token: pool.token.clone(),
+        mac: requester.mac,
+    }
+}
+
+/// Allocates an address for a container that has no reservation on this host.
+fn allocate_other_address(
+    driver: &DockerDriver,
+    ctx: &Context,
+    pool: &DockerPool,
+    spec: NetworkSpec,
+    reservations: &[ContainerIpReservation],
+    requested_ip: Option<IpAddr>,
+    new_holder: &DockerContainerReservation,
+) -> Result<IpNetwork> {
+    // In a fabric, the address may be retained for a stopped container on another host.
+    let spans_hosts = ctx.fabric_overlay().is_some() && spec.tenant.is_some();
+    if spans_hosts
+        && let Some(ip) = take_ip_of_remote_stopped_container(ctx, pool, requested_ip, new_holder)?
+    {
+        return address_with_subnet_prefix(&spec, &pool.network, ip);
+    }
+
+    match requested_ip {
+        Some(ip) => reserve_requested_ip(ctx, pool, &spec, ip, new_holder),
+        None => {
+            reserve_free_or_stopped_container_ip(driver, ctx, pool, spec, reservations, new_holder)
+        }
+    }
+}
+
+/// Finds the reservation that an earlier attempt at the same request made. It keeps its holder.
+fn find_earlier_attempt<'a>(
+    ctx: &Context,
+    reservations: &'a [ContainerIpReservation],
+    requester: &RequestingContainer<'_>,
+) -> Option<ReusableReservation<'a>> {
+    let reservation = reservations
+        .iter()
+        .find(|reservation| is_from_earlier_attempt(ctx, reservation, requester))?;
+    Some(ReusableReservation {
+        reservation,
+        new_holder: reservation.holder.clone(),
+    })
 }
 
 /// Returns whether an earlier attempt at the same request made `reservation`.
@@ -238,9 +317,9 @@ fn reserve_requested_ip(
     pool: &DockerPool,
     spec: &NetworkSpec,
     ip: IpAddr,
-    starting: &DockerContainerReservation,
+    new_holder: &DockerContainerReservation,
 ) -> Result<IpNetwork> {
-    let note = starting.to_note(&ctx.host);
+    let note = new_holder.to_note(&ctx.host);
     let link = find_bridge_of_network_containing_ip(ctx, spec, ip)?;
     container_addresses::ContainerAddressRequest::new_on_link(
         ctx,
@@ -307,8 +386,9 @@ fn list_candidate_container_ids(
 ) -> Vec<String> {
     // Rule out containers that have their address already. Also rule out a container with a fixed
     // address if the request names neither an address nor a container.
+    let is_anonymous_request = requester.ip.is_none() && requester.name.is_none();
     let is_ruled_out = |holder: &DockerContainerReservation| {
-        holder.in_use || holder.fixed && requester.ip.is_none() && requester.name.is_none()
+        holder.in_use || (holder.fixed && is_anonymous_request)
     };
 
     let mut ids = runc_init::list_starting_container_ids();
@@ -317,116 +397,176 @@ fn list_candidate_container_ids(
     ids
 }
 
-/// Returns the short ID and name of the container that Docker is starting, each empty if unknown.
-/// `ids` are the short IDs of the candidates. Docker 29 and later send the name. Otherwise the
-/// result is certain only if a single container is starting; among several, a container that was in
-/// this network before is preferred.
+/// Identifies the container that Docker is starting. `ids` are the short IDs of the candidates.
+/// Docker 29 and later send the name. Otherwise the result is certain only if a single container is
+/// starting; among several, a container that was in this network before is preferred.
 fn identify_requesting_container(
     driver: &DockerDriver,
     ctx: &Context,
     ids: &[String],
     reservations: &[ContainerIpReservation],
     requester: &RequestingContainer<'_>,
-) -> (String, String) {
-    let holders = reservations.iter().map(|reservation| &reservation.holder);
-    let matching_holders =
-        holders.filter(|holder| requester.name.is_none_or(|name| holder.name == name));
-    let find_previous = |id: &String| matching_holders.clone().find(|holder| holder.id == *id);
-    if let Some(holder) = ids.iter().find_map(find_previous) {
-        return (holder.id.clone(), holder.name.clone());
+) -> ContainerIdentity {
+    if let Some(known) = find_candidate_among_holders(ids, reservations, requester) {
+        return known;
+    }
+    if let Some(name) = requester.name {
+        let id = query_short_id(driver, ctx, name).unwrap_or_default();
+        return ContainerIdentity {
+            id,
+            name: name.to_owned(),
+        };
     }
 
-    let api_responds = || driver.api_responds.load(Ordering::Relaxed);
-    let list_containers = |key, values: &[String]| {
-        if values.is_empty() || !api_responds() {
-            return None;
-        }
-        address_owner::list_containers_with_retries(ctx, Some((key, values)), api_responds)
-            .inspect_err(|_| driver.api_responds.store(false, Ordering::Relaxed))
-            .ok()
-    };
-
-    let Some(name) = requester.name.map(str::to_owned) else {
-        return pick_likeliest_container(list_containers("id", ids), ids, reservations, requester)
-            .unwrap_or_default();
-    };
-    let listed = list_containers("name", std::slice::from_ref(&name)).unwrap_or_default();
-    let container = listed.iter().find(|container| container.name == name);
-    let id = container.and_then(|container| container.id.get(..runc_init::SHORT_ID_LEN));
-    (id.unwrap_or_default().into(), name)
+    if let Some(listed) = list_containers_or_mark_api_down(driver, ctx, "id", ids) {
+        return pick_likeliest_container(&listed, ids, reservations, requester).unwrap_or_default();
+    }
+    // Without Docker's list, only a single candidate is accepted, and its name stays unknown.
+    match ids {
+        [only_id] => ContainerIdentity {
+            id: only_id.clone(),
+            name: String::new(),
+        },
+        _ => ContainerIdentity::default(),
+    }
 }
 
-/// Returns the short ID and name of the only Docker container among `ids`, or else of the first
-/// whose name has a retained address. `ids` may include containers of Podman, Kubernetes and other
-/// daemons, which also use runc.
-///
-/// `listed` is Docker's container list, which Docker serves even while it starts a container.
-/// Without that list, only a single ID is accepted, with an empty name.
-fn pick_likeliest_container(
-    listed: Option<Vec<ListedContainer>>,
+/// Returns the first candidate that holds a reservation, under the requested name if there is one.
+fn find_candidate_among_holders(
     ids: &[String],
     reservations: &[ContainerIpReservation],
     requester: &RequestingContainer<'_>,
-) -> Option<(String, String)> {
-    let Some(listed) = listed else {
-        return (ids.len() == 1).then(|| (ids[0].clone(), String::new()));
-    };
+) -> Option<ContainerIdentity> {
+    for id in ids {
+        for ContainerIpReservation { holder, .. } in reservations {
+            if holder.id == *id && requester.name.is_none_or(|name| holder.name == name) {
+                return Some(ContainerIdentity {
+                    id: holder.id.clone(),
+                    name: holder.name.clone(),
+                });
+            }
+        }
+    }
+    None
+}
 
-    let find = |id: &String| listed.iter().find(|container| container.id.starts_with(id));
-    let id_and_name = |id: &String| Some((id.clone(), find(id)?.name.clone()));
-    let candidates: Vec<_> = ids.iter().filter_map(id_and_name).collect();
+/// Asks Docker for the short ID of the container `name`.
+fn query_short_id(driver: &DockerDriver, ctx: &Context, name: &str) -> Option<String> {
+    let listed = list_containers_or_mark_api_down(driver, ctx, "name", &[name.to_owned()])?;
+    let container = listed.iter().find(|container| container.name == name)?;
+    container
+        .id
+        .get(..runc_init::SHORT_ID_LEN)
+        .map(str::to_owned)
+}
 
-    let retained = reservations.iter().filter(|reservation| {
-        !reservation.holder.in_use
-            && requester
-                .ip
-                .map_or(!reservation.holder.fixed, |ip| ip == reservation.ip)
-    });
-    let has_retained_address = |name: &str| {
-        retained
-            .clone()
-            .any(|reservation| reservation.holder.name == name)
-    };
-    let is_only_candidate = candidates.len() == 1;
+/// Lists the containers that match one of `values` in Docker's filter `key`. Docker serves this
+/// list even while it starts a container. Returns `None` if there are no values or the API does not
+/// respond; after a failure, the API counts as not responding.
+fn list_containers_or_mark_api_down(
+    driver: &DockerDriver,
+    ctx: &Context,
+    key: &str,
+    values: &[String],
+) -> Option<Vec<ListedContainer>> {
+    let api_responds = || driver.api_responds.load(Ordering::Relaxed);
+    if values.is_empty() || !api_responds() {
+        return None;
+    }
+
+    let result =
+        address_owner::list_containers_with_retries(ctx, Some((key, values)), api_responds);
+    if result.is_err() {
+        driver.api_responds.store(false, Ordering::Relaxed);
+    }
+    result.ok()
+}
+
+/// Returns the only one of `ids` that Docker has `listed`, or else the first whose name has a
+/// retained address. `ids` may include containers of Podman, Kubernetes and other daemons, which
+/// also use runc.
+fn pick_likeliest_container(
+    listed: &[ListedContainer],
+    ids: &[String],
+    reservations: &[ContainerIpReservation],
+    requester: &RequestingContainer<'_>,
+) -> Option<ContainerIdentity> {
+    let mut candidates = Vec::new();
+    for id in ids {
+        if let Some(container) = listed.iter().find(|container| container.id.starts_with(id)) {
+            candidates.push(ContainerIdentity {
+                id: id.clone(),
+                name: container.name.clone(),
+            });
+        }
+    }
+
+    if candidates.len() == 1 {
+        return candidates.pop();
+    }
     candidates
         .into_iter()
-        .find(|(_, name)| is_only_candidate || has_retained_address(name))
+        .find(|candidate| has_retained_address(&candidate.name, reservations, requester.ip))
+}
+
+/// Returns whether the container `name` has a retained address that suits the request:
+/// `requested_ip`, or without one, any address that is not fixed.
+fn has_retained_address(
+    name: &str,
+    reservations: &[ContainerIpReservation],
+    requested_ip: Option<IpAddr>,
+) -> bool {
+    reservations
+        .iter()
+        .any(|ContainerIpReservation { ip, holder, .. }| {
+            let suits_request = match requested_ip {
+                Some(requested_ip) => requested_ip == *ip,
+                None => !holder.fixed,
+            };
+            holder.name == name && !holder.in_use && suits_request
+        })
 }
 
 /// Finds the address that was kept reserved for the starting container while it was stopped.
-/// Returns that reservation, and the new owner to write into it.
-fn find_ip_retained_for_container<'h>(
-    reservations: &'h [ContainerIpReservation],
-    starting: &DockerContainerReservation,
+fn find_ip_retained_for_container<'a>(
+    reservations: &'a [ContainerIpReservation],
+    new_holder: &DockerContainerReservation,
     requester: &RequestingContainer<'_>,
-) -> Option<(&'h ContainerIpReservation, DockerContainerReservation)> {
-    let requested_ip = requester.ip;
-    let container_name = requester.name;
-    let is_retry = |holder: &DockerContainerReservation| {
-        container_name.is_some() && !holder.id.is_empty() && holder.id == starting.id
-    };
-    let is_match =
-        |ContainerIpReservation { ip, holder, .. }: &&ContainerIpReservation| match requested_ip {
-            // Assume that a request for a retained address comes from its owner, unless Docker
-            // names another container.
-            Some(requested_ip) => {
-                !holder.in_use
-                    && requested_ip == *ip
-                    && (container_name.is_none() || holder.is_same_container(starting))
-            }
-            // A named container may repeat its request if the first response was lost.
-            None => holder.is_same_container(starting) && (!holder.in_use || is_retry(holder)),
-        };
+) -> Option<ReusableReservation<'a>> {
+    let reservation = reservations
+        .iter()
+        .find(|reservation| is_retained_for(reservation, new_holder, requester))?;
 
-    let reservation = reservations.iter().find(is_match)?;
-    let mut holder = starting.clone();
-    if requested_ip.is_some() && container_name.is_none() {
-        (holder.id, holder.name) = (
-            reservation.holder.id.clone(),
-            reservation.holder.name.clone(),
-        );
+    let mut new_holder = new_holder.clone();
+    if requester.ip.is_some() && requester.name.is_none() {
+        // The fixed address identifies the container better than the guess from its process.
+        new_holder.id.clone_from(&reservation.holder.id);
+        new_holder.name.clone_from(&reservation.holder.name);
     }
-    Some((reservation, holder))
+    Some(ReusableReservation {
+        reservation,
+        new_holder,
+    })
+}
+
+/// Returns whether `reservation` belongs to the requesting container, described by `new_holder`.
+fn is_retained_for(
+    reservation: &ContainerIpReservation,
+    new_holder: &DockerContainerReservation,
+    requester: &RequestingContainer<'_>,
+) -> bool {
+    let holder = &reservation.holder;
+    if let Some(requested_ip) = requester.ip {
+        // Assume that a request for a retained address comes from its holder, unless Docker names
+        // another container.
+        let is_from_holder = requester.name.is_none() || holder.is_same_container(new_holder);
+        return !holder.in_use && requested_ip == reservation.ip && is_from_holder;
+    }
+
+    // A named container may repeat its request if the first response was lost.
+    let repeats_request =
+        requester.name.is_some() && !holder.id.is_empty() && holder.id == new_holder.id;
+    holder.is_same_container(new_holder) && (!holder.in_use || repeats_request)
 }
 
 /// Takes over an address that is retained for a stopped container on another host: the requested
@@ -435,14 +575,14 @@ fn take_ip_of_remote_stopped_container(
     ctx: &Context,
     pool: &DockerPool,
     requested_ip: Option<IpAddr>,
-    starting: &DockerContainerReservation,
+    new_holder: &DockerContainerReservation,
 ) -> Result<Option<IpAddr>> {
     let registry = ctx.registry()?;
     let network = &pool.network;
-    let new_note = starting.to_note(&ctx.host);
+    let new_note = new_holder.to_note(&ctx.host);
 
     for (ip, old_note) in
-        registry.remote_stopped_container_ips(network, requested_ip, &starting.name)?
+        registry.remote_stopped_container_ips(network, requested_ip, &new_holder.name)?
     {
         if pool.subnet.contains(ip)
             && registry.replace_reservation_note(network, ip, &old_note, &new_note)?
@@ -475,15 +615,10 @@ fn reserve_free_or_stopped_container_ip(
     pool: &DockerPool,
     mut spec: NetworkSpec,
     reservations: &[ContainerIpReservation],
-    starting: &DockerContainerReservation,
+    new_holder: &DockerContainerReservation,
 ) -> Result<IpNetwork> {
-    let note = starting.to_note(&ctx.host);
-    spec.subnets = vec![pool.subnet];
-    if let Some(range) = pool.range {
-        let first = range.network();
-        let last = range.broadcast();
-        spec.ranges = vec![AddressRange { first, last }];
-    }
+    let note = new_holder.to_note(&ctx.host);
+    restrict_network_to_pool(&mut spec, pool);
 
     let other_networks = if spec.tenant.is_none() {
         list_unregistered_networks_in_subnet(ctx, pool.subnet)?
@@ -491,16 +626,7 @@ fn reserve_free_or_stopped_container_ip(
         Vec::new()
     };
 
-    // Without a known gateway, skip the first address, where most networks have their router.
-    let mut skipped_ips = Vec::new();
-    let has_gateway = spec.gateways.iter().any(|ip| pool.subnet.contains(*ip));
-    let is_small = pool.subnet.iter().nth(SMALL_SUBNET_MAX_ADDRESSES).is_none();
-    if !has_gateway
-        && !is_small
-        && let Some(router_ip) = first_usable_ip_of_subnet(pool.subnet)
-    {
-        skipped_ips.push(router_ip);
-    }
+    let skipped_ips = Vec::from_iter(guess_router_ip(&spec, pool.subnet));
 
     let link = find_bridge_of_network_containing_ip(ctx, &spec, pool.subnet.network())?;
     if link.is_none() && !spec.is_routed() {
@@ -528,11 +654,33 @@ fn reserve_free_or_stopped_container_ip(
     let may_fall_back = error.kind() == ErrorKind::Conflict
         || (ctx.records.is_offline() && may_have_lost_ip_to_concurrent_start(driver, reservations));
     if may_fall_back
-        && let Some(ip) = take_ip_of_stopped_container(ctx, &spec, reservations, starting)?
+        && let Some(ip) = take_ip_of_stopped_container(ctx, &spec, reservations, new_holder)?
     {
         return address_with_subnet_prefix(&spec, &pool.network, ip);
     }
     Err(error)
+}
+
+/// Makes the pool's subnet, and its range if it has one, the only ones of `spec`.
+fn restrict_network_to_pool(spec: &mut NetworkSpec, pool: &DockerPool) {
+    spec.subnets = vec![pool.subnet];
+    if let Some(range) = pool.range {
+        spec.ranges = vec![AddressRange {
+            first: range.network(),
+            last: range.broadcast(),
+        }];
+    }
+}
+
+/// Returns the subnet's first address, where most networks have their router. Returns `None` if
+/// the gateway is known, or the subnet is too small to spare an address.
+fn guess_router_ip(spec: &NetworkSpec, subnet: IpNetwork) -> Option<IpAddr> {
+    let has_gateway = spec.gateways.iter().any(|ip| subnet.contains(*ip));
+    let is_small = subnet.iter().nth(SMALL_SUBNET_MAX_ADDRESSES).is_none();
+    if has_gateway || is_small {
+        return None;
+    }
+    first_usable_ip_of_subnet(subnet)
 }
 
 /// Returns the unregistered networks with addresses in `subnet`. An attachment belongs to an
@@ -555,16 +703,16 @@ fn take_ip_of_stopped_container(
     ctx: &Context,
     spec: &NetworkSpec,
     reservations: &[ContainerIpReservation],
-    starting: &DockerContainerReservation,
+    new_holder: &DockerContainerReservation,
 ) -> Result<Option<IpAddr>> {
     for reservation in reservations {
         if reservation.holder.in_use || reservation.holder.fixed {
             continue;
         }
-        if !reservation.transfer_to_owner(ctx, starting)? {
+        if !reservation.transfer_to_owner(ctx, new_holder)? {
             continue;
         }
-        if probe_retained_ip_and_free_if_taken(ctx, spec, reservation, starting.clone())? {
+        if probe_retained_ip_and_free_if_taken(ctx, spec, reservation, new_holder.clone())? {
             return Ok(Some(reservation.ip));
         }
     }
@@ -631,7 +779,8 @@ pub fn handle_release_address(driver: &DockerDriver, request: &IpamAddressReques
     let pool: DockerPool = request.pool.parse()?;
 
     let released = driver.run_with_store_or_copy(|ctx| {
-        let pool = match pending::resolve_or_create_pool_network(ctx, &pool, false) {
+        let may_create_network = false;
+        let pool = match pending::resolve_or_create_pool_network(ctx, &pool, may_create_network) {
             // The pool's network was deleted, or never had a container.
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             result => result?,
@@ -648,13 +797,13 @@ pub fn handle_release_address(driver: &DockerDriver, request: &IpamAddressReques
 impl DockerDriver {
     /// Returns whether any recently allocated address may still lack its container's name.
     pub fn has_addresses_without_owner(&self) -> bool {
-        !lock_ignoring_poison(&self.allocated).is_empty()
+        !lock_ignoring_poison(&self.recent_allocations).is_empty()
     }
 
     /// Writes a container's name into its address reservations that still lack a name. If another
     /// network driver creates the link, nothing else shows who owns the address.
     pub fn record_address_owners(&self, ctx: &Context, container: &str) -> Result<()> {
-        let recent = lock_ignoring_poison(&self.allocated).clone();
+        let recent = lock_ignoring_poison(&self.recent_allocations).clone();
         let mut inspected = None;
         for (network, ip) in recent {
             // An ID without a name is only a guess, made while Docker's API did not respond.
@@ -677,7 +826,7 @@ impl DockerDriver {
             }
 
             // Remove only one entry, since the address may have been allocated again meanwhile.
-            let mut remaining = lock_ignoring_poison(&self.allocated);
+            let mut remaining = lock_ignoring_poison(&self.recent_allocations);
             let handled = (network, ip);
             if let Some(index) = remaining.iter().position(|entry| *entry == handled) {
                 remaining.remove(index);
@@ -698,6 +847,9 @@ mod tests {
                 .unwrap()
         };
         let ip = IpAddr::from([10, 0, 0, 5]);
+        // Each row has the previous holder, the starting container, and whether it gets the
+        // address. A holder is written as in its note, `STATE/NAME/ID`. The state is empty for an
+        // address in use, `-stopped` for a retained one, and `-ip` for a request with `--ip`.
         for (previous, starting, is_returned) in [
             ("-stopped/web/4f", "//4f", true),
             ("-stopped/web/4f", "/web/9a", true),

@@ -1,8 +1,12 @@
-//! Tracks which Docker container owns each reserved address. The owner is stored in the
-//! reservation's `note`.
+//! Tracks which Docker container owns each reserved address. That container is the reservation's
+//! holder (`DockerContainerReservation`), and is stored as text in the reservation's `note`.
 //!
 //! An address is retained while its container is stopped, so that the container gets it again. A
 //! pool token identifies the Docker address pool from which an address was allocated.
+//!
+//! The first half of the file lists and edits reservations. The second half cleans up after removed
+//! containers, in `free_or_pass_to_successor`, `free_or_retain_unused_addresses` and
+//! `gc_removed_container_addresses`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -69,6 +73,51 @@ impl ContainerIpReservation {
     fn belongs_to_container(&self, id: &str) -> bool {
         !self.holder.id.is_empty() && id.starts_with(&self.holder.id)
     }
+
+    /// Returns the short ID of the container that inherits this address: a new container with the
+    /// holder's name and no address yet. Only a retained address that is not fixed is inherited.
+    fn find_successor_id<'a>(&self, listed: &'a [ListedContainer]) -> Option<&'a str> {
+        if self.holder.in_use || self.holder.fixed {
+            return None;
+        }
+        let successor = listed.iter().find(|container| {
+            container.addresses.is_empty()
+                && container.name == self.holder.name
+                && !self.belongs_to_container(&container.id)
+        })?;
+        successor.id.get(..runc_init::SHORT_ID_LEN)
+    }
+
+    /// Returns why the reservation is out of date, given Docker's containers and the short IDs of
+    /// those that are starting. Returns `None` if it needs no change.
+    fn find_staleness(
+        &self,
+        listed: &[ListedContainer],
+        starting_ids: &[String],
+    ) -> Option<Staleness> {
+        if self.is_used_by_any_container(listed) {
+            return None;
+        }
+
+        let holder = &self.holder;
+        if listed
+            .iter()
+            .any(|container| self.belongs_to_container(&container.id))
+        {
+            let has_stopped = holder.in_use && !starting_ids.contains(&holder.id);
+            return has_stopped.then_some(Staleness::ContainerStopped);
+        }
+        let has_namesake = listed.iter().any(|container| container.name == holder.name);
+        (!has_namesake).then_some(Staleness::ContainerDeleted)
+    }
+}
+
+/// Why a reservation that no container uses is out of date.
+enum Staleness {
+    /// No container has the holder's ID or name.
+    ContainerDeleted,
+    /// The container has stopped, but its address is still marked as in use.
+    ContainerStopped,
 }
 
 /// Returns the addresses in `networks` that are reserved for this host's Docker containers.
@@ -166,7 +215,8 @@ pub(super) fn free_addresses_of_pools(
     Ok(())
 }
 
-/// Records `container` as the owner of an address, once Docker has reported the container.
+/// Records `container` as the owner of an address, once Docker has reported the container, and
+/// frees the address that it had before.
 pub(super) fn record_container_as_owner(
     ctx: &Context,
     network: &NetworkName,
@@ -182,17 +232,21 @@ pub(super) fn record_container_as_owner(
         };
         Some(holder.to_note(&ctx.host))
     })?;
-    // Free the container's previous address. Before Docker 28, the container is not identified at
-    // its start, so it got a new address.
+    free_previous_address_of_holder(ctx, network, ip)
+}
+
+/// Frees the address of the same family that is still retained for the holder of `ip`. Before Docker
+/// 28, a container is not identified at its start, so it gets a new address.
+fn free_previous_address_of_holder(ctx: &Context, network: &NetworkName, ip: IpAddr) -> Result<()> {
     let record = ctx.registry()?.address_record(network, ip)?;
-    let Some(owner) =
+    let Some(current) =
         record.and_then(|record| DockerContainerReservation::from_note(&ctx.host, &record.note?))
     else {
         return Ok(());
     };
 
     let is_previous = |holder: &DockerContainerReservation| {
-        !holder.in_use && holder.id == owner.id && is_reservation_for_pool(holder, &owner.token)
+        !holder.in_use && holder.id == current.id && is_reservation_for_pool(holder, &current.token)
     };
     for reservation in list_reservations_in_networks(ctx, std::slice::from_ref(network))? {
         if reservation.ip.is_ipv4() == ip.is_ipv4()
@@ -249,6 +303,17 @@ pub(super) fn list_containers_with_retries(
     containers.ok_or_else(docker_unreachable_error)
 }
 
+fn list_all_containers(ctx: &Context) -> Result<Vec<ListedContainer>> {
+    let filter = None;
+    let always_retry = || true;
+    list_containers_with_retries(ctx, filter, always_retry)
+}
+
+fn list_containers_named(ctx: &Context, names: &[String]) -> Result<Vec<ListedContainer>> {
+    let always_retry = || true;
+    list_containers_with_retries(ctx, Some(("name", names)), always_retry)
+}
+
 fn docker_unreachable_error() -> Error {
     Error::unreachable("Docker does not respond")
 }
@@ -272,23 +337,17 @@ pub fn free_or_pass_to_successor(
 
     let mut freed = Vec::new();
     for reservation in reservations {
-        let mut holder = reservation.holder.clone();
-        let successor_id = listed
-            .iter()
-            .filter(|container| container.addresses.is_empty())
-            .find(|container| {
-                container.name == holder.name && !reservation.belongs_to_container(&container.id)
-            })
-            .and_then(|successor| successor.id.get(..runc_init::SHORT_ID_LEN));
-        if !holder.in_use
-            && !holder.fixed
-            && let Some(id) = successor_id
-        {
-            holder.id = id.into();
-            reservation.transfer_to_owner(ctx, &holder)?;
-        } else if !(holder.in_use && reservation.is_used_by_any_container(&listed)) {
-            // Free the address only if it is unused: an address that Docker has not released may
-            // belong to a new container by now.
+        if let Some(successor_id) = reservation.find_successor_id(&listed) {
+            let mut successor = reservation.holder.clone();
+            successor.id = successor_id.into();
+            reservation.transfer_to_owner(ctx, &successor)?;
+            continue;
+        }
+
+        // An address that Docker has not released may belong to a new container by now.
+        let is_still_used =
+            reservation.holder.in_use && reservation.is_used_by_any_container(&listed);
+        if !is_still_used {
             reservation.free(ctx)?;
             freed.push(reservation);
         }
@@ -306,7 +365,7 @@ fn list_possible_users(
         .iter()
         .any(|reservation| reservation.holder.in_use)
     {
-        return list_containers_with_retries(ctx, None, || true);
+        return list_all_containers(ctx);
     }
 
     let names: Vec<_> = reservations
@@ -317,11 +376,11 @@ fn list_possible_users(
     if names.is_empty() {
         return Ok(Vec::new());
     }
-    list_containers_with_retries(ctx, Some(("name", &names)), || true)
+    list_containers_named(ctx, &names)
 }
 
 /// Frees the addresses of containers that no longer exist, and marks the addresses of stopped
-/// containers as retained.
+/// containers as retained. Then removes the pools' networks that have become unused.
 ///
 /// Docker may be about to use an address, or to recreate a container. A reservation is therefore
 /// changed only if it is in `previously_unused`, or if `at_once` is set and its owner is known.
@@ -342,28 +401,23 @@ pub fn free_or_retain_unused_addresses(
     // List the starting containers both before and after the query, because a container may start
     // meanwhile.
     let mut starting = runc_init::list_starting_container_ids();
-    let listed = list_containers_with_retries(ctx, None, || true)?;
+    let listed = list_all_containers(ctx)?;
     starting.extend(runc_init::list_starting_container_ids());
 
     for reservation in reservations {
-        if reservation.is_used_by_any_container(&listed) {
+        let Some(staleness) = reservation.find_staleness(&listed, &starting) else {
+            continue;
+        };
+        let is_due = previously_unused.contains(&reservation)
+            || (at_once && reservation.holder.has_id_or_name());
+        if !is_due {
+            unused.push(reservation);
             continue;
         }
 
-        let holder = &reservation.holder;
-        let exists = listed
-            .iter()
-            .any(|container| reservation.belongs_to_container(&container.id));
-        let is_deleted = !exists && !listed.iter().any(|container| container.name == holder.name);
-        let is_stopped = exists && holder.in_use && !starting.contains(&holder.id);
-        let is_due = previously_unused.contains(&reservation) || at_once && holder.has_id_or_name();
-
-        if is_due && is_deleted {
-            reservation.free(ctx)?;
-        } else if is_due && is_stopped {
-            reservation.retain_for_restart_or_free(ctx)?;
-        } else if is_deleted || is_stopped {
-            unused.push(reservation);
+        match staleness {
+            Staleness::ContainerDeleted => reservation.free(ctx)?,
+            Staleness::ContainerStopped => reservation.retain_for_restart_or_free(ctx)?,
         }
     }
 
@@ -375,13 +429,7 @@ pub fn free_or_retain_unused_addresses(
 /// appends a line for each to `report`. Frees nothing unless the engine is a running Docker with
 /// netpipe networks, because a command may be pointed at any engine.
 pub fn gc_removed_container_addresses(ctx: &Context, report: &mut Vec<String>) -> Result<()> {
-    let mut ids: BTreeSet<_> = list_container_ip_reservations(ctx)?
-        .into_iter()
-        .map(|reservation| reservation.holder)
-        .filter(|holder| !holder.in_use && !holder.id.is_empty())
-        .map(|holder| holder.id)
-        .collect();
-
+    let mut ids = list_ids_with_retained_addresses(ctx)?;
     let Ok(mut engine) = ctx.connect_engine() else {
         return Ok(());
     };
@@ -389,20 +437,44 @@ pub fn gc_removed_container_addresses(ctx: &Context, report: &mut Vec<String>) -
         return Ok(());
     }
 
-    if !engine_status::is_engine_running(Path::new(&engine.canonical_socket_path()))
-        || !is_container_list_reliable(ctx)?
-    {
+    let is_running_docker =
+        engine_status::is_engine_running(Path::new(&engine.canonical_socket_path()))
+            && is_container_list_reliable(ctx)?;
+    if !is_running_docker {
         return Ok(());
     }
-    let networks = engine.list_networks_using_plugin(DRIVER_NAME, &ctx.interrupt);
-    if networks.ok_or_else(docker_unreachable_error)?.is_empty() {
+    let netpipe_networks = engine
+        .list_networks_using_plugin(DRIVER_NAME, &ctx.interrupt)
+        .ok_or_else(docker_unreachable_error)?;
+    if netpipe_networks.is_empty() {
         return Ok(());
     }
 
     // Use the full timeout for a slow Docker, because this query does not delay any container's
     // start.
-    let listed = engine.list_containers(&[], &ctx.interrupt)?;
+    let filters = [];
+    let listed = engine.list_containers(&filters, &ctx.interrupt)?;
     ids.retain(|id| !listed.iter().any(|container| container.id.starts_with(id)));
+    free_addresses_of_containers(ctx, ids, report)
+}
+
+/// Returns the short IDs of the containers for which an address is retained.
+fn list_ids_with_retained_addresses(ctx: &Context) -> Result<BTreeSet<String>> {
+    let mut ids = BTreeSet::new();
+    for ContainerIpReservation { holder, .. } in list_container_ip_reservations(ctx)? {
+        if !holder.in_use && !holder.id.is_empty() {
+            ids.insert(holder.id);
+        }
+    }
+    Ok(ids)
+}
+
+/// Frees the addresses of the removed containers `ids`, and appends a line for each to `report`.
+fn free_addresses_of_containers(
+    ctx: &Context,
+    ids: BTreeSet<String>,
+    report: &mut Vec<String>,
+) -> Result<()> {
     for id in ids {
         let reservations = list_reservations_of_container(ctx, &id)?;
         for reservation in free_or_pass_to_successor(ctx, reservations)? {

@@ -1,7 +1,12 @@
 //! DNS for containers on Docker networks that use netpipe's driver. A network driver cannot set a
 //! DNS server, and Docker embeds its own server in each container. netpipe therefore answers at the
 //! embedded server's address, and forwards unknown names to that server. If the kernel does not
-//! allow this, netpipe lists itself first in resolv.conf.
+//! allow this, netpipe lists itself first in resolv.conf. Start at `set_up_after_join`.
+//!
+//! A `DnsControlRequest` makes netpipe's DNS server reload one container, given its endpoint ID or
+//! its cookie, the kernel's ID of its network namespace. `FallbackDnsBlockSymlinkDir` tracks the
+//! containers in which Docker's server is blocked until netpipe's takes over. A sandbox is the path
+//! of a container's network namespace.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -48,6 +53,7 @@ pub(super) fn collect_container_names_and_servers(
         service: service.and_then(|name| name.parse().ok()),
         compose: labels::compose_project_and_service(&container.labels),
         servers: container.dns.clone(),
+        // The container has opted out of netpipe's DNS.
         refused: is_disabled_by_label(&container.labels),
         priority: endpoint.priority,
         process: None,
@@ -102,79 +108,112 @@ pub fn set_up_after_join(
     sandbox: &Path,
 ) -> Result<()> {
     let netns = Netns::open(sandbox)?;
-    let starting = StartingContainer::find_by_netns_or_none(&netns);
-    if let Some(starting) = &starting {
+    let mut container = None;
+    if let Some(starting) = StartingContainer::find_by_netns_or_none(&netns) {
         fix_mapped_ipv4_in_hosts_file(ctx, record, &starting.docker_hosts_file());
         if labels::requests_discovery_api_access(&starting.container.labels) {
             driver.serve_discovery_client.wait()(&starting.container, sandbox);
         }
+        if uses_netpipe_dns(ctx, record, &starting.container) {
+            container = Some(starting.container);
+        }
     }
 
-    // Record the container's DNS settings, unless a label disables netpipe's DNS and the attachment
-    // can work without it.
-    let starting = starting
-        .map(|starting| starting.container)
-        .filter(|container| {
-            !is_disabled_by_label(&container.labels) || needs_netpipe_dns(ctx, record)
-        });
-    let dns = starting
-        .as_ref()
-        .map(|container| ContainerDnsNamesAndServers {
-            servers: container.dns.clone(),
-            compose: labels::compose_project_and_service(&container.labels),
-            ..ContainerDnsNamesAndServers::default()
-        });
     let endpoint = records::endpoint_id_of_attachment(record);
-    driver.sandboxes.write_attachment(endpoint, record, dns);
+    let dns_settings = container.as_ref().map(initial_dns_settings);
+    driver
+        .sandboxes
+        .write_attachment(endpoint, record, dns_settings);
 
-    // Try to make netpipe's DNS server answer inside the container, at the address of Docker's
-    // embedded DNS server.
     let request = DnsControlRequest::Endpoint(endpoint.into());
-    if starting.is_none() || !is_dns_enabled_on_host(ctx) {
+    let Some(container) = container.filter(|_| is_dns_enabled_on_host(ctx)) else {
+        // Only tell the server about the endpoint, without waiting for a reply.
         agent::connect_and_write_dns_request(&ctx.state_dir, &request);
         return Ok(());
-    }
+    };
 
     let cookie = netns.cookie()?;
-    if start_dns_or_block_docker_dns(ctx, &request, cookie, sandbox) {
+    if start_dns_or_block_docker_dns(ctx, &request, cookie, sandbox) != DnsTakeover::Impossible {
         return Ok(());
     }
     FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).unblock_docker_dns(cookie);
+    list_netpipe_in_resolv_conf(ctx, record, &container, &netns)
+}
 
-    // Fall back to listing netpipe's server in resolv.conf, unless the user chose DNS servers.
-    if server::find_managed_network(ctx, record).is_none() {
+/// Returns `false` if a label disables netpipe's DNS, and the attachment can work without it.
+fn uses_netpipe_dns(ctx: &Context, record: &AttachmentRecord, container: &Container) -> bool {
+    !is_disabled_by_label(&container.labels) || needs_netpipe_dns(ctx, record)
+}
+
+/// Returns the DNS settings to record for a container that is still starting.
+fn initial_dns_settings(container: &Container) -> ContainerDnsNamesAndServers {
+    ContainerDnsNamesAndServers {
+        servers: container.dns.clone(),
+        compose: labels::compose_project_and_service(&container.labels),
+        ..ContainerDnsNamesAndServers::default()
+    }
+}
+
+/// Lists netpipe's server first in a starting container's resolv.conf, if netpipe provides the
+/// network's gateway and the user chose no DNS servers.
+fn list_netpipe_in_resolv_conf(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    container: &Container,
+    netns: &Netns,
+) -> Result<()> {
+    if server::find_managed_network(ctx, record).is_none() || !container.dns.is_empty() {
         return Ok(());
     }
-    let Some(container) = starting.filter(|container| container.dns.is_empty()) else {
-        return Ok(());
-    };
-    let Some(file) = container.resolv_conf else {
+    let Some(file) = &container.resolv_conf else {
         return Ok(());
     };
 
-    edit_resolv_conf(&file, |conf| {
+    edit_resolv_conf(file, |conf| {
         if conf.has_only_docker_nameserver() && conf.netpipe_server.is_none() {
-            let server = server::find_server_answering_in_netns(ctx, record, &netns);
-            let process = None;
-            conf.netpipe_server = server.map(|server| NetpipeNameserver { server, process });
+            set_netpipe_nameserver(
+                conf,
+                server::find_server_answering_in_netns(ctx, record, netns),
+            );
         }
     })
 }
 
-/// Requests that netpipe's DNS server answer inside a container, and returns whether it does. If
-/// netpipe's server cannot be reached, blocks Docker's embedded server until netpipe's starts, and
-/// returns `true`. `netns_cookie` and `sandbox` identify the container's network namespace.
+/// Lists `server` as netpipe's name server, or removes netpipe's line if there is none.
+fn set_netpipe_nameserver(conf: &mut ResolvConf, server: Option<IpAddr>) {
+    conf.netpipe_server = server.map(|server| NetpipeNameserver {
+        server,
+        process: None,
+    });
+}
+
+/// Whether netpipe's DNS server answers in a container at the address of Docker's embedded server.
+#[derive(PartialEq, Eq)]
+enum DnsTakeover {
+    Done,
+    /// netpipe's server cannot be reached. Docker's is blocked until netpipe's starts.
+    Pending,
+    /// netpipe's server does not answer there, so only resolv.conf can point to it.
+    Impossible,
+}
+
+/// Requests that netpipe's DNS server answer inside a container. `netns_cookie` and `sandbox`
+/// identify the container's network namespace.
 fn start_dns_or_block_docker_dns(
     ctx: &Context,
     request: &DnsControlRequest,
     netns_cookie: u64,
     sandbox: &Path,
-) -> bool {
-    if let Some(answers_inside) = agent::call_dns_server_with_retries(&ctx.state_dir, request) {
-        return answers_inside;
+) -> DnsTakeover {
+    let answers_inside: Option<bool> = agent::call_dns_server_with_retries(&ctx.state_dir, request);
+    match answers_inside {
+        Some(true) => DnsTakeover::Done,
+        Some(false) => DnsTakeover::Impossible,
+        None => {
+            FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).block_docker_dns(netns_cookie, sandbox);
+            DnsTakeover::Pending
+        }
     }
-    FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).block_docker_dns(netns_cookie, sandbox);
-    true
 }
 
 /// Rewrites IPv4-mapped addresses in the container's /etc/hosts. Docker 28 writes an address from
@@ -222,25 +261,12 @@ pub fn refresh_container_nameserver(
         return Ok(());
     }
 
-    // Try to make netpipe's DNS server answer inside the container, at the address of Docker's
-    // embedded DNS server.
     let records = ctx
         .registry()?
         .attachments_of_target(&Target::Container(inspected.name))?;
-    let mut answers_inside = false;
-    for record in &records {
-        let cookie = record.netns_cookie;
-        let sandbox = record
-            .sandbox
-            .as_ref()
-            .and_then(Target::netns_path)
-            .unwrap_or_default();
-        let request = DnsControlRequest::Follow(cookie);
-        if start_dns_or_block_docker_dns(ctx, &request, cookie, &sandbox) {
-            answers_inside = true;
-            break;
-        }
-    }
+    let takes_over_docker_dns = records
+        .iter()
+        .any(|record| take_over_docker_dns(ctx, record) != DnsTakeover::Impossible);
 
     // Leave resolv.conf alone if the user chose DNS servers.
     if !inspected.dns.is_empty() {
@@ -250,32 +276,52 @@ pub fn refresh_container_nameserver(
         return Ok(());
     };
 
-    let is_reachable = |listed: &NetpipeNameserver| {
-        records
-            .iter()
-            .any(|record| is_server_in_attached_subnet(record, listed.server))
-    };
-    let choose_nameserver = |conf: &mut ResolvConf| {
-        let keeps_nameserver = conf
-            .netpipe_server
-            .as_ref()
-            .map_or(!has_new_link, is_reachable);
-        if answers_inside {
-            // Remove netpipe's line from resolv.conf, unless the line also records a process. Such
-            // a line was written for a device or by `attach`, and netpipe needs the process to find
-            // the container.
+    edit_resolv_conf(&file, |conf| {
+        if takes_over_docker_dns {
+            // netpipe's line is not needed now. But keep a line with a PID, written for a CDI device
+            // or by `netpipe attach`: netpipe finds the container through that PID.
             conf.netpipe_server
                 .take_if(|listed| listed.process.is_none());
-        } else if conf.has_only_docker_nameserver() && !keeps_nameserver {
-            let server = records
-                .iter()
-                .filter(|record| can_query_gateway_dns(record))
-                .find_map(|record| find_usable_netpipe_nameserver(ctx, record));
-            let process = None;
-            conf.netpipe_server = server.map(|server| NetpipeNameserver { server, process });
+        } else if needs_new_nameserver(conf, &records, has_new_link) {
+            set_netpipe_nameserver(conf, find_gateway_nameserver(ctx, &records));
         }
-    };
-    edit_resolv_conf(&file, choose_nameserver)
+    })
+}
+
+/// Requests that netpipe's DNS server answer in the running container that `record` belongs to.
+fn take_over_docker_dns(ctx: &Context, record: &AttachmentRecord) -> DnsTakeover {
+    let cookie = record.netns_cookie;
+    let sandbox = record
+        .sandbox
+        .as_ref()
+        .and_then(Target::netns_path)
+        .unwrap_or_default();
+    start_dns_or_block_docker_dns(ctx, &DnsControlRequest::Follow(cookie), cookie, &sandbox)
+}
+
+/// Returns whether netpipe's server has to be chosen again: the listed one is in none of the
+/// container's subnets, or none is listed and the container has gained a link.
+fn needs_new_nameserver(
+    conf: &ResolvConf,
+    records: &[AttachmentRecord],
+    has_new_link: bool,
+) -> bool {
+    if !conf.has_only_docker_nameserver() {
+        return false;
+    }
+    match &conf.netpipe_server {
+        Some(listed) => !records
+            .iter()
+            .any(|record| is_server_in_attached_subnet(record, listed.server)),
+        None => has_new_link,
+    }
+}
+
+fn find_gateway_nameserver(ctx: &Context, records: &[AttachmentRecord]) -> Option<IpAddr> {
+    records
+        .iter()
+        .filter(|record| can_query_gateway_dns(record))
+        .find_map(|record| find_usable_netpipe_nameserver(ctx, record))
 }
 
 /// Edits a container's resolv.conf. Succeeds without a change if the container was removed, or has

@@ -6,7 +6,10 @@
 //! netpipe leaves the link on the host, recorded under a placeholder name, and learns from Docker's
 //! events where it went (`sync`).
 //!
-//! A declared network is a Docker network that defines a tenant's network with the `tenant` option.
+//! A tenant is an isolated group of networks with its own router. A managed network is one whose
+//! gateway netpipe provides. In a `DockerNetworkRecord`, `declaration` is set if the Docker network
+//! defines a tenant's network with the `tenant` option, and `gives_addresses` if it uses netpipe's
+//! IPAM driver. An `AttachmentRecord` is netpipe's record of an endpoint's link.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -81,81 +84,81 @@ pub fn create(
         delete(driver, ctx, &request.endpoint)?;
     }
 
-    // Parse the endpoint's options. Unknown options only cause a warning, unless the network is
-    // strict.
     let mut network = records::load_network_record(ctx, &request.network)?;
+    let endpoint_options = parse_endpoint_options(ctx, request, &network)?;
     let empty_interface = EndpointInterface::default();
     let interface = request.interface.as_ref().unwrap_or(&empty_interface);
-    let option_map = request.options.clone().unwrap_or_default();
-    match EndpointOptions::reject_unknown(&option_map) {
-        Err(error) if !network.strict => ctx.warn(error.to_string()),
-        result => result?,
-    }
-    let endpoint_options = EndpointOptions::parse(&option_map)?;
+    let docker_addresses = interface.addresses()?;
 
-    // Collect the addresses that Docker offers. They may be replaced below, if the network belongs
-    // to a tenant and does not use netpipe's IPAM driver.
-    let mut offered_addresses = interface.addresses()?;
-    let is_unaddressed = offered_addresses.is_empty();
+    // In a tenant's network, netpipe checks and may replace the addresses, unless they come from its
+    // own IPAM driver.
     let tenant_network =
         tenant::create_or_join_network(ctx, &mut network)?.filter(|_| !network.gives_addresses);
-    if is_unaddressed && let Some((_, spec)) = &tenant_network {
-        // With `--ipam-driver null`, the network driver chooses the addresses.
-        offered_addresses = tenant::addresses::wildcard_address_per_family(spec);
-        let has_ipv6 = network
-            .declaration
-            .iter()
-            .any(|declaration| declaration.ipv6);
-        offered_addresses.retain(|ip| ip.is_ipv4() || has_ipv6);
+    let mut offered_addresses = match &tenant_network {
+        // With `--ipam-driver null`, Docker offers nothing, and the network driver chooses.
+        Some((_, spec)) if docker_addresses.is_empty() => wildcard_addresses(&network, spec),
+        _ => docker_addresses,
+    };
+    if endpoint_options.lacks_ipv6 {
+        offered_addresses.retain(IpNetwork::is_ipv4);
     }
-    offered_addresses.retain(|ip| ip.is_ipv4() || !endpoint_options.lacks_ipv6);
 
-    // Create the link.
-    let mac = (!interface.mac_address.is_empty()).then(|| interface.mac_address.parse());
     let link = EndpointLinkRequest {
         network: &network,
         endpoint: &request.endpoint,
-        mac: mac.transpose()?,
+        mac: interface.mac()?,
     };
     if let Some(name) = &endpoint_options.ifname {
-        // The container's namespace path is not known before `Join`, so store an empty path.
-        ifname::save_requested_name(ctx, &request.endpoint, "", name)?;
+        // The container's namespace path is not known before `Join`.
+        let unknown_sandbox = "";
+        ifname::save_requested_name(ctx, &request.endpoint, unknown_sandbox, name)?;
     }
 
     let attached = match &tenant_network {
         Some((name, spec)) => link.attach_to_tenant(driver, ctx, name, spec, &offered_addresses),
-        None => link
-            .attach(ctx, &offered_addresses, None)
-            .map_err(|error| match error.kind() {
-                // Docker's default IPAM driver would keep offering the conflicting address.
-                ErrorKind::Conflict if !network.gives_addresses => error.with_hint(
-                    "with `--ipam-driver netpipe`, Docker gets only addresses that are free",
-                ),
-                _ => error,
-            }),
+        None => link.attach_with_offered_addresses(ctx, &offered_addresses),
     };
     let record =
         attached.inspect_err(|_| ifname::delete_requested_name_symlink(ctx, &request.endpoint))?;
-
-    Ok(build_create_response(
-        &record,
-        link.mac.is_some(),
-        is_unaddressed,
-    ))
+    Ok(build_create_response(&record, interface))
 }
 
-/// Builds the response to `CreateEndpoint`. It has only the fields that Docker has not set, because
-/// Docker rejects any others.
-fn build_create_response(
-    record: &AttachmentRecord,
-    docker_set_mac: bool,
-    is_unaddressed: bool,
-) -> Value {
+/// Parses the endpoint's options. An unknown option is only a warning in a network that an earlier
+/// release created, which is not `strict`.
+fn parse_endpoint_options(
+    ctx: &Context,
+    request: &NetworkOrEndpointRequest,
+    network: &DockerNetworkRecord,
+) -> Result<EndpointOptions> {
+    let option_map = request.options.clone().unwrap_or_default();
+    if let Err(error) = EndpointOptions::reject_unknown(&option_map) {
+        if network.strict {
+            return Err(error);
+        }
+        ctx.warn(error.to_string());
+    }
+    EndpointOptions::parse(&option_map)
+}
+
+/// Returns a wildcard, which stands for any free address, for each family that the endpoint needs.
+fn wildcard_addresses(network: &DockerNetworkRecord, spec: &NetworkSpec) -> Vec<IpNetwork> {
+    let has_ipv6 = network
+        .declaration
+        .as_ref()
+        .is_some_and(|declaration| declaration.ipv6);
+    let mut wildcards = tenant::addresses::wildcard_address_per_family(spec);
+    wildcards.retain(|ip| ip.is_ipv4() || has_ipv6);
+    wildcards
+}
+
+/// Builds the response to `CreateEndpoint`. It has only the fields that Docker has not set in
+/// `requested`, because Docker rejects any others.
+fn build_create_response(record: &AttachmentRecord, requested: &EndpointInterface) -> Value {
     let mut response = json!({});
-    if !docker_set_mac && !record.shares_parent_mac() {
+    if requested.mac_address.is_empty() && !record.shares_parent_mac() {
         response["Interface"]["MacAddress"] = json!(record.mac);
     }
-    if is_unaddressed {
+    if requested.address.is_empty() && requested.address_v6.is_empty() {
         for ip in &record.addresses {
             let family = if ip.is_ipv4() { "" } else { "IPv6" };
             response["Interface"][format!("Address{family}")] = json!(ip);
@@ -165,6 +168,13 @@ fn build_create_response(
 }
 
 impl EndpointInterface {
+    fn mac(&self) -> Result<Option<Mac>> {
+        if self.mac_address.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(self.mac_address.parse()?))
+    }
+
     fn addresses(&self) -> Result<Vec<IpNetwork>> {
         [&self.address, &self.address_v6]
             .into_iter()
@@ -182,6 +192,23 @@ struct EndpointLinkRequest<'a> {
 }
 
 impl EndpointLinkRequest<'_> {
+    /// Attaches the endpoint with exactly the addresses that Docker `offered`.
+    fn attach_with_offered_addresses(
+        &self,
+        ctx: &Context,
+        offered: &[IpNetwork],
+    ) -> Result<AttachmentRecord> {
+        let local_address = None;
+        self.attach(ctx, offered, local_address).map_err(|error| {
+            if error.kind() != ErrorKind::Conflict || self.network.gives_addresses {
+                return error;
+            }
+            // Docker's default IPAM driver would keep offering the conflicting address.
+            error
+                .with_hint("with `--ipam-driver netpipe`, Docker gets only addresses that are free")
+        })
+    }
+
     /// Attaches the endpoint to a tenant's network. An address that Docker `offered` is replaced if
     /// it is in use anywhere in that network, including on other hosts.
     fn attach_to_tenant(
@@ -228,48 +255,56 @@ impl EndpointLinkRequest<'_> {
         addresses: &[IpNetwork],
         local_address: Option<IpNetwork>,
     ) -> Result<AttachmentRecord> {
-        let Self {
-            network,
-            endpoint,
-            mac,
-        } = *self;
-        let link = network.link_arg()?;
-        let mut options = network.link_config()?;
-        options.ifname = Some(records::endpoint_link_name(endpoint)?);
-        options.mac = mac.map(LiteralOrHashedMac).or(options.mac);
-
-        if network.gives_addresses {
-            // netpipe's IPAM driver has already reserved and probed the addresses.
-            (options.reserved, options.no_probe) = (true, true);
-            if let Some(first) = addresses.first().map(IpNetwork::ip) {
-                if let Some((name, _)) = records::managed_network_named_by_link_arg(ctx, &link)? {
-                    require_ip_from_network(ctx, &name, first)?;
-                } else if options.network.is_none() {
-                    options.network = find_network_of_reserved_ip(ctx, first, mac)?;
-                }
-            }
-        }
-
-        let mut driver_call = records::driver_call_for_unknown_container(endpoint)?;
-        driver_call.network.internal = network.internal;
+        let args = self.build_attach_args(ctx, addresses)?;
+        let mut driver_call = records::driver_call_for_unknown_container(self.endpoint)?;
+        driver_call.network.internal = self.network.internal;
         driver_call.network.local_address = local_address;
-        let mut addresses: Vec<_> = addresses
-            .iter()
-            .map(|ip| ip.to_string().parse())
-            .collect::<Result<_>>()?;
-        if addresses.is_empty() {
-            addresses.push(AddressSpec::None);
-        }
 
         let args = AttachLinkArgs {
-            link,
-            addresses,
-            options,
+            addresses: to_address_args(addresses)?,
+            ..args
         };
         let request = attach::build_request(ctx, driver_call.target.clone(), args)?;
         let ctx = &ctx.for_origin(RequestOrigin::Driver(driver_call));
-        Ok(attach::attach_target(ctx, &request, None)?.record)
+        let wait_for_container = None;
+        Ok(attach::attach_target(ctx, &request, wait_for_container)?.record)
     }
+
+    /// Builds the link and options of the attach, and leaves the address arguments empty.
+    fn build_attach_args(&self, ctx: &Context, addresses: &[IpNetwork]) -> Result<AttachLinkArgs> {
+        let mut args = AttachLinkArgs {
+            link: self.network.link_arg()?,
+            options: self.network.link_config()?,
+            addresses: Vec::new(),
+        };
+        args.options.ifname = Some(records::endpoint_link_name(self.endpoint)?);
+        args.options.mac = self.mac.map(LiteralOrHashedMac).or(args.options.mac);
+        if !self.network.gives_addresses {
+            return Ok(args);
+        }
+
+        // netpipe's IPAM driver has already reserved and probed the addresses.
+        args.options.reserved = true;
+        args.options.no_probe = true;
+        let Some(first_ip) = addresses.first().map(IpNetwork::ip) else {
+            return Ok(args);
+        };
+        if let Some((name, _)) = records::managed_network_named_by_link_arg(ctx, &args.link)? {
+            require_ip_from_network(ctx, &name, first_ip)?;
+        } else if args.options.network.is_none() {
+            args.options.network = find_network_of_reserved_ip(ctx, first_ip, self.mac)?;
+        }
+        Ok(args)
+    }
+}
+
+/// Converts addresses to the arguments of `netpipe attach`, in which no address is written `none`.
+fn to_address_args(addresses: &[IpNetwork]) -> Result<Vec<AddressSpec>> {
+    if addresses.is_empty() {
+        return Ok(vec![AddressSpec::None]);
+    }
+    // Parse each address from its text, so that it is validated as on the command line.
+    addresses.iter().map(|ip| ip.to_string().parse()).collect()
 }
 
 /// Fails unless `first_ip`, a link's first address, is allocated in network `name`, as it is if
@@ -310,7 +345,7 @@ fn find_network_of_reserved_ip(
 /// Returns the path at which this process can open Docker's sandbox (network namespace). If Docker
 /// has its own mount namespace, as in Ubuntu's snap, `sandbox` is only an empty file outside it.
 pub(super) fn find_accessible_netns_path(driver: &DockerDriver, sandbox: &str) -> String {
-    let daemon_pid = driver.daemon_pid.load(std::sync::atomic::Ordering::Relaxed);
+    let daemon_pid = driver.daemon_pid.load(Ordering::Relaxed);
     // Avoid `/var/run`: it is an absolute symlink, which would resolve in this process's mount
     // namespace.
     let via_daemon_root = format!(
@@ -343,79 +378,113 @@ pub fn handle_join(
     let record = records::find_endpoint_attachment(ctx, &request.endpoint)?
         .ok_or_else(|| ctx.records.outage_error().unwrap_or_else(no_link_error))?;
 
-    // Apply the container's labels: its access lists, DNS names, services and ports.
-    let joining_container =
-        access::apply_acls_and_dns_names_at_join(driver, ctx, &record, &request.network, &sandbox)?;
-    if let Some(joining) = joining_container {
-        service_labels::apply_at_join(driver, ctx, &record, joining, || {
-            delete_endpoints_of_exited_containers(driver, ctx)
-        })?;
-        service_labels::remove_service_routes_during_join(
-            driver,
-            ctx,
-            &record,
-            &ifname::resolve_sandbox_target(&sandbox)?,
-        )?;
-    }
+    apply_container_labels(driver, ctx, &record, &request.network, &sandbox)?;
 
-    // Choose the gateways that Docker routes through.
     let managed_network = records::managed_network_of_attachment(ctx, &record)?;
-    let routers = match &managed_network {
-        Some(spec) if spec.internal => {
-            // Report no gateway for an internal network. If it had IPv4 and IPv6 gateways, Docker
-            // would prefer it to a network that has outside access in only one family.
-            // `finish_link_name_routes_and_dns` adds the default routes instead.
-            network.internal = true;
-            Vec::new()
-        }
-        Some(spec) if !network.internal => records::gateways_for_attachment(spec, &record),
-        _ => {
-            gateway::drop_unanswering_gateways_from_record(
-                ctx,
-                &mut network,
-                record.parent_link(),
-            )?;
-            list_reachable_off_host_gateways(ctx, &network, &record)?
-        }
-    };
+    if managed_network.as_ref().is_some_and(|spec| spec.internal) {
+        // Treat the Docker network as internal too, in this call only.
+        network.internal = true;
+    }
+    let gateways = choose_gateways(ctx, &mut network, managed_network.as_ref(), &record)?;
     dns::block_embedded_dns_if_needed(ctx, &record, managed_network.as_ref(), &sandbox)?;
 
-    // Build the response.
-    let prefix = ifname::choose_prefix_and_save_rename(ctx, &request.endpoint, &sandbox)?;
-    let prefix = prefix
+    let requested_prefix = ifname::choose_prefix_and_save_rename(ctx, &request.endpoint, &sandbox)?;
+    let prefix = requested_prefix
         .as_deref()
         .or(network.prefix.as_deref())
         .unwrap_or("eth");
+    build_join_response(&request.endpoint, prefix, &network, &record, &gateways)
+}
 
-    let routes = build_join_routes(&network, &record, &routers);
+/// Applies the joining container's labels: its access lists, DNS names, services and ports.
+fn apply_container_labels(
+    driver: &DockerDriver,
+    ctx: &Context,
+    record: &AttachmentRecord,
+    network_id: &str,
+    sandbox: &str,
+) -> Result<()> {
+    let Some(joining) =
+        access::apply_acls_and_dns_names_at_join(driver, ctx, record, network_id, sandbox)?
+    else {
+        return Ok(());
+    };
+
+    service_labels::apply_at_join(driver, ctx, record, joining, || {
+        delete_endpoints_of_exited_containers(driver, ctx)
+    })?;
+    let container = ifname::resolve_sandbox_target(sandbox)?;
+    service_labels::remove_service_routes_during_join(driver, ctx, record, &container)?;
+    Ok(())
+}
+
+/// Returns the gateways that Docker routes through. May drop unconfirmed gateways from `network`.
+fn choose_gateways(
+    ctx: &Context,
+    network: &mut DockerNetworkRecord,
+    managed_network: Option<&NetworkSpec>,
+    record: &AttachmentRecord,
+) -> Result<Vec<IpAddr>> {
+    if let Some(spec) = managed_network {
+        if spec.internal {
+            // Report no gateway for an internal network. If it had IPv4 and IPv6 gateways, Docker
+            // would prefer it to a network that has outside access in only one family.
+            // `finish_link_name_routes_and_dns` adds the default routes instead.
+            return Ok(Vec::new());
+        }
+        if !network.internal {
+            return Ok(records::gateways_for_attachment(spec, record));
+        }
+    }
+
+    gateway::drop_unanswering_gateways_from_record(ctx, network, record.parent_link())?;
+    list_reachable_off_host_gateways(ctx, network, record)
+}
+
+/// Builds the response to `Join`. Docker names the link `prefix` plus a number.
+fn build_join_response(
+    endpoint: &str,
+    prefix: &str,
+    network: &DockerNetworkRecord,
+    record: &AttachmentRecord,
+    gateways: &[IpAddr],
+) -> Result<Value> {
+    let routes = build_join_routes(network, record, gateways);
     let mut response = json!({
-        "InterfaceName": { "SrcName": records::endpoint_link_name(&request.endpoint)?, "DstPrefix": prefix },
+        "InterfaceName": { "SrcName": records::endpoint_link_name(endpoint)?, "DstPrefix": prefix },
         "StaticRoutes": routes,
         "DisableGatewayService": network.internal || network.on_link,
     });
-    for router in routers {
-        let family = if router.is_ipv4() { "" } else { "IPv6" };
-        response[format!("Gateway{family}")] = json!(router);
+    for gateway in gateways {
+        let family = if gateway.is_ipv4() { "" } else { "IPv6" };
+        response[format!("Gateway{family}")] = json!(gateway);
     }
     Ok(response)
+}
+
+/// Returns whether the network has the `tenant` option but not netpipe's IPAM driver, so that
+/// Docker's addresses may need replacing.
+fn may_replace_docker_addresses(network: &DockerNetworkRecord) -> bool {
+    network.declaration.is_some() && !network.gives_addresses
 }
 
 /// Returns the `StaticRoutes` of the response to `Join`.
 fn build_join_routes(
     network: &DockerNetworkRecord,
     record: &AttachmentRecord,
-    routers: &[IpAddr],
+    gateways: &[IpAddr],
 ) -> Vec<Value> {
     let mut routes = build_static_routes_json(record);
-    if network.declaration.is_some() && !network.gives_addresses {
+    if may_replace_docker_addresses(network) {
         // Add on-link routes to the gateways: Docker adds the default routes while the link still
         // has Docker's addresses, which may be in other subnets.
         let host_route = |ip: &IpAddr| connected_route_json(IpNetwork::from(*ip));
-        let mut router_routes: Vec<_> = routers.iter().map(host_route).collect();
-        router_routes.retain(|route| !routes.contains(route));
-        routes.extend(router_routes);
+        let mut gateway_routes: Vec<_> = gateways.iter().map(host_route).collect();
+        gateway_routes.retain(|route| !routes.contains(route));
+        routes.extend(gateway_routes);
     }
 
+    // An `on_link` network has default routes without a gateway.
     if network.on_link && !network.internal {
         for address in &record.addresses {
             let destination = if address.is_ipv4() {
@@ -457,11 +526,11 @@ fn list_reachable_off_host_gateways(
         return Ok(Vec::new());
     }
 
-    let is_on_link = |router: &&IpAddr| {
+    let is_on_link = |gateway: &&IpAddr| {
         record
             .addresses
             .iter()
-            .any(|address| address.contains(**router))
+            .any(|address| address.contains(**gateway))
     };
     Ok(network
         .gateways
@@ -504,11 +573,11 @@ pub fn finish_join_on_oper_info(
     request: &NetworkOrEndpointRequest,
 ) -> Value {
     let network = records::load_network_record(ctx, &request.network);
-    let is_declared =
-        network.is_ok_and(|network| network.declaration.is_some() && !network.gives_addresses);
+    let may_replace_addresses = network.is_ok_and(|network| may_replace_docker_addresses(&network));
 
     // Log the error instead of returning it, because Docker would not show it.
-    if let Err(error) = finish_link_name_routes_and_dns(driver, ctx, &request.endpoint, is_declared)
+    if let Err(error) =
+        finish_link_name_routes_and_dns(driver, ctx, &request.endpoint, may_replace_addresses)
     {
         ctx.warn(format!("cannot finish connecting a container: {error}"));
     }
@@ -516,15 +585,14 @@ pub fn finish_join_on_oper_info(
 }
 
 /// Renames the link, and sets up its addresses, routes and DNS. Runs after Docker has moved the
-/// link, and before the container's process starts. `is_declared` means that the network has the
-/// `tenant` option and does not use netpipe's IPAM driver, so Docker's addresses may need
-/// replacing.
+/// link, and before the container's process starts.
 fn finish_link_name_routes_and_dns(
     driver: &DockerDriver,
     ctx: &Context,
     endpoint: &str,
-    is_declared: bool,
+    may_replace_addresses: bool,
 ) -> Result<()> {
+    // A failed rename does not stop the other steps. Its error is returned after them.
     let renamed = ifname::apply_pending_rename(ctx, endpoint);
     // The namespace is unknown before Docker 28. The agent then finishes the setup when it repairs
     // the container after its start.
@@ -538,7 +606,7 @@ fn finish_link_name_routes_and_dns(
     };
 
     let managed_network = records::managed_network_of_attachment(ctx, &record)?;
-    if is_declared && managed_network.is_some() {
+    if may_replace_addresses && managed_network.is_some() {
         tenant::addresses::replace_docker_ips_with_recorded(ctx, &record, &sandbox)?;
     }
     if managed_network.is_some_and(|spec| spec.internal) {
@@ -590,31 +658,7 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
         if !record.awaits_engine_move() {
             has_container_started = true;
         }
-        if record.host_ifname.is_none() {
-            stray_links::delete_link_returned_by_docker(
-                ctx,
-                records::endpoint_link_name(endpoint)?,
-            )?;
-        }
-
-        let is_running = matches!(
-            target_state::query_for_record(ctx, &record),
-            Ok(TargetState::Here(_))
-        );
-        let sandbox = match &record.sandbox {
-            // The container is not running, and its recorded PID may now belong to another process.
-            // Use the namespace path of PID 0 instead, which cannot exist.
-            Some(_) if !is_running => Some("/proc/0/ns/net".parse()?),
-            sandbox => sandbox.clone(),
-        };
-
-        let AttachmentId { target, ifname, .. } = record.owner;
-        let ctx = &ctx.for_origin(RequestOrigin::Driver(NetworkDriverCall {
-            target: target.clone(),
-            sandbox,
-            ..records::driver_call_for_unknown_container(endpoint)?
-        }));
-        detach::detach_interfaces(ctx, &target, &InterfaceSelector::Named(ifname))?;
+        detach_recorded_link(ctx, endpoint, record)?;
     }
 
     // Remove the endpoint's state file again: the thread in `late_sandbox` may have rewritten it
@@ -628,6 +672,36 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
     );
     stray_links::delete_link_returned_by_docker(ctx, records::endpoint_link_name(endpoint)?)
         .map(drop)
+}
+
+/// The namespace path of PID 0, which cannot exist.
+const NONEXISTENT_NETNS: &str = "/proc/0/ns/net";
+
+/// Deletes the link that `record` describes, and the record.
+fn detach_recorded_link(ctx: &Context, endpoint: &str, record: AttachmentRecord) -> Result<()> {
+    if record.host_ifname.is_none() {
+        stray_links::delete_link_returned_by_docker(ctx, records::endpoint_link_name(endpoint)?)?;
+    }
+
+    let is_running = matches!(
+        target_state::query_for_record(ctx, &record),
+        Ok(TargetState::Here(_))
+    );
+    let sandbox = match &record.sandbox {
+        // The container's recorded PID may now belong to another process.
+        Some(_) if !is_running => Some(NONEXISTENT_NETNS.parse()?),
+        sandbox => sandbox.clone(),
+    };
+
+    let AttachmentId { target, ifname, .. } = record.owner;
+    let driver_call = NetworkDriverCall {
+        target: target.clone(),
+        sandbox,
+        ..records::driver_call_for_unknown_container(endpoint)?
+    };
+    let ctx = &ctx.for_origin(RequestOrigin::Driver(driver_call));
+    detach::detach_interfaces(ctx, &target, &InterfaceSelector::Named(ifname))?;
+    Ok(())
 }
 
 /// Deletes the endpoints of containers that have exited. After a crash, Docker removes its

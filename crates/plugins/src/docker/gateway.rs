@@ -1,7 +1,10 @@
-//! Decides on the gateway of a Docker network for which the user specifies none.
+//! Decides on the gateway of a Docker network for which the user specifies none. Start at
+//! `handle_gw_alloc_check`.
 //!
-//! Most LANs have their router at a subnet's first address. Docker's default IPAM driver gives that
-//! address to a container unless it is the gateway.
+//! Most LANs have their router at a subnet's first address. Docker's default IPAM driver would give
+//! that address to a container, unless it has allocated it as the gateway. So netpipe lets Docker
+//! allocate a gateway where a router may be, and later drops it if no router answers. A managed
+//! network, whose gateway netpipe itself provides, needs none of this.
 //!
 //! From version 28 on, Docker asks the network driver whether to allocate a gateway, before the
 //! subnet is known. It never tells the driver whether the user chose the gateway. Docker's API
@@ -28,26 +31,39 @@ use netpipe_tenants::ipam::network::{self, ResolvedAttachLinkArg};
 const NETWORK_CREATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tracks gateways that exist only to keep a subnet's first address free, while Docker creates the
-/// network. Holds the time when the creation began, and the gateways that netpipe's IPAM driver has
-/// returned since. These gateways are neither reserved nor recorded.
+/// network. These gateways are neither reserved nor recorded.
 #[derive(Default)]
-pub(super) struct PlaceholderGateways(Mutex<Option<(Instant, Vec<IpAddr>)>>);
+pub(super) struct PlaceholderGateways {
+    creation: Mutex<Option<NetworkCreation>>,
+}
+
+/// The creation of a network that uses placeholder gateways.
+struct NetworkCreation {
+    began: Instant,
+    /// The gateways that netpipe's IPAM driver has returned since `began`.
+    placeholders: Vec<IpAddr>,
+}
 
 impl PlaceholderGateways {
     /// Starts tracking a network whose creation began at `began`. `None` stops tracking.
     pub fn reset(&self, began: Option<Instant>) {
-        *lock_ignoring_poison(&self.0) = began.map(|began| (began, Vec::new()));
+        *lock_ignoring_poison(&self.creation) = began.map(|began| NetworkCreation {
+            began,
+            placeholders: Vec::new(),
+        });
     }
 
     /// Returns a placeholder gateway for `subnet`, if Docker requests a gateway only to keep the
     /// first address free.
     pub fn allocate_for_subnet(&self, subnet: IpNetwork, now: Instant) -> Option<IpNetwork> {
-        let mut state = lock_ignoring_poison(&self.0);
-        let (_, placeholders) = state
-            .as_mut()
-            .filter(|(began, _)| now < *began + NETWORK_CREATION_TIMEOUT)?;
+        let mut guard = lock_ignoring_poison(&self.creation);
+        let creation = guard.as_mut()?;
+        if now >= creation.began + NETWORK_CREATION_TIMEOUT {
+            return None;
+        }
+
         let first = first_usable_ip_of_subnet(subnet)?;
-        placeholders.push(first);
+        creation.placeholders.push(first);
         IpNetwork::new(first, subnet.prefix()).ok()
     }
 
@@ -55,14 +71,14 @@ impl PlaceholderGateways {
     /// Docker does that when it fails to create a network. The next network may belong to another
     /// driver, and must then get a real gateway.
     pub fn clear_for_released_subnet(&self, subnet: IpNetwork) {
-        lock_ignoring_poison(&self.0)
-            .take_if(|(_, placeholders)| placeholders.iter().any(|ip| subnet.contains(*ip)));
+        lock_ignoring_poison(&self.creation)
+            .take_if(|creation| creation.placeholders.iter().any(|ip| subnet.contains(*ip)));
     }
 
     /// Removes the placeholder gateways from the new network's `gateways`, and stops tracking.
     pub fn remove_from_gateway_list(&self, gateways: &mut Vec<IpNetwork>) {
-        if let Some((_, placeholders)) = lock_ignoring_poison(&self.0).take() {
-            gateways.retain(|gateway| !placeholders.contains(&gateway.ip()));
+        if let Some(creation) = lock_ignoring_poison(&self.creation).take() {
+            gateways.retain(|gateway| !creation.placeholders.contains(&gateway.ip()));
         }
     }
 }
@@ -73,46 +89,93 @@ pub(super) fn handle_gw_alloc_check(
     ctx: &Context,
     options: &DockerNetworkOptions,
 ) -> Result<Value> {
-    let is_managed = match &options.link {
-        _ if options.tenant.is_some() => true,
-        Some(link) => records::managed_network_named_by_link_arg(ctx, &link.parse()?)?.is_some(),
-        None => false,
-    };
-    if is_managed {
-        // Let Docker allocate both gateways, because a managed network has real ones. Leave
-        // `placeholder_gateways` unchanged: the agent may create a managed network while a user is
-        // creating another network.
-        return Ok(json!({ "SkipIPv4": false, "SkipIPv6": false }));
+    if is_managed_network(ctx, options)? {
+        // A managed network has real gateways. Leave `placeholder_gateways` unchanged: the agent may
+        // create a managed network while a user is creating another network.
+        return Ok(NeededGateways::BOTH.to_response());
     }
 
-    let [needs_ipv4, needs_ipv6] = match (&options.host_is_gateway, &options.link) {
-        (Some(_), _) => [true; 2],
-        (None, None) => [false; 2],
-        (None, Some(link)) => {
-            let mut resolved_link = network::resolve_attach_link_arg(ctx, link.parse()?)?;
-            resolved_link.vlan = options.options.vlan.or(resolved_link.vlan);
-            let is_first_ip_used =
-                |is_ipv4| is_first_subnet_ip_in_use(ctx, &resolved_link, is_ipv4);
-            [is_first_ip_used(true)?, is_first_ip_used(false)?]
-        }
-    };
-
+    let needed = find_needed_gateways(ctx, options)?;
     // If the host is not the gateway, the gateway that Docker allocates is only a placeholder. It
     // keeps containers from getting the subnet's first address.
-    let uses_placeholders = options.host_is_gateway.is_none() && (needs_ipv4 || needs_ipv6);
+    let uses_placeholders = options.host_is_gateway.is_none() && (needed.ipv4 || needed.ipv6);
     placeholder_gateways.reset(uses_placeholders.then(Instant::now));
-    Ok(json!({ "SkipIPv4": !needs_ipv4, "SkipIPv6": !needs_ipv6 }))
+    Ok(needed.to_response())
+}
+
+/// The address families for which Docker should allocate a gateway.
+#[derive(Clone, Copy)]
+struct NeededGateways {
+    ipv4: bool,
+    ipv6: bool,
+}
+
+impl NeededGateways {
+    const BOTH: Self = Self {
+        ipv4: true,
+        ipv6: true,
+    };
+    const NONE: Self = Self {
+        ipv4: false,
+        ipv6: false,
+    };
+
+    fn to_response(self) -> Value {
+        json!({ "SkipIPv4": !self.ipv4, "SkipIPv6": !self.ipv6 })
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Family {
+    V4,
+    V6,
+}
+
+impl Family {
+    fn of(ip: IpAddr) -> Self {
+        if ip.is_ipv4() { Self::V4 } else { Self::V6 }
+    }
+}
+
+fn is_managed_network(ctx: &Context, options: &DockerNetworkOptions) -> Result<bool> {
+    if options.tenant.is_some() {
+        return Ok(true);
+    }
+    let Some(link) = &options.link else {
+        return Ok(false);
+    };
+    Ok(records::managed_network_named_by_link_arg(ctx, &link.parse()?)?.is_some())
+}
+
+/// Returns the families in which the host is the gateway, or the subnet's first address is in use.
+fn find_needed_gateways(ctx: &Context, options: &DockerNetworkOptions) -> Result<NeededGateways> {
+    if options.host_is_gateway.is_some() {
+        return Ok(NeededGateways::BOTH);
+    }
+    let Some(link) = &options.link else {
+        return Ok(NeededGateways::NONE);
+    };
+
+    let attach_options = &options.options;
+    let mut resolved_link = network::resolve_attach_link_arg(ctx, link.parse()?)?;
+    resolved_link.vlan = attach_options.vlan.or(resolved_link.vlan);
+    Ok(NeededGateways {
+        ipv4: is_first_subnet_ip_in_use(ctx, &resolved_link, Family::V4)?,
+        ipv6: is_first_subnet_ip_in_use(ctx, &resolved_link, Family::V6)?,
+    })
 }
 
 /// What the host can infer, without probing, about whether the first address of a link's subnet is
 /// in use.
 #[derive(PartialEq, Eq)]
 enum FirstSubnetIpUsage {
-    /// Whether the address is in use, as inferred from the network's gateway or from the link.
-    IsUsed(bool),
+    /// The address is the registered network's gateway.
+    Used,
+    /// The gateway has another address, or nothing suggests a router on the link.
+    Free,
     /// Nothing is known, so the first address is assumed to be a router's, as is usual on the LAN
     /// behind a NIC.
-    Assumed,
+    AssumedRouter,
     /// The first addresses of the host's subnets on the link, which still have to be probed.
     NeedsProbe(Vec<IpAddr>),
 }
@@ -122,31 +185,28 @@ enum FirstSubnetIpUsage {
 fn infer_first_subnet_ip_usage(
     ctx: &Context,
     resolved_link: &ResolvedAttachLinkArg,
-    is_ipv4: bool,
+    family: Family,
 ) -> Result<FirstSubnetIpUsage> {
     let spec = match &resolved_link.network {
         Some(name) => network::find(ctx, name)?.unwrap_or_default(),
         None => NetworkSpec::default(),
     };
-    if let Some(gateway) = spec.gateways.iter().find(|ip| ip.is_ipv4() == is_ipv4) {
-        let mut first_ips = spec
-            .subnets
-            .iter()
-            .copied()
-            .filter_map(first_usable_ip_of_subnet);
-        return Ok(FirstSubnetIpUsage::IsUsed(
-            first_ips.any(|first| first == *gateway),
-        ));
+    if let Some(&gateway) = spec.gateways.iter().find(|ip| Family::of(**ip) == family) {
+        return Ok(if is_first_ip_of_any_subnet(gateway, &spec.subnets) {
+            FirstSubnetIpUsage::Used
+        } else {
+            FirstSubnetIpUsage::Free
+        });
     }
 
     // Without a registered gateway, look at the host's own subnets on the link.
     let mut host = ctx.open_host_netlink()?;
     let Some(link) = links::find(&mut host, &resolved_link.link.name)? else {
-        return Ok(FirstSubnetIpUsage::IsUsed(false));
+        return Ok(FirstSubnetIpUsage::Free);
     };
     let mut addresses = links::list_addresses(&mut host)?;
     addresses.retain(|address| {
-        address.link == link.index && !address.link_scope && address.ip.is_ipv4() == is_ipv4
+        address.link == link.index && !address.link_scope && Family::of(address.ip.ip()) == family
     });
     let first_ips: Vec<_> = addresses
         .iter()
@@ -161,10 +221,16 @@ fn infer_first_subnet_ip_usage(
     Ok(if can_probe {
         FirstSubnetIpUsage::NeedsProbe(first_ips)
     } else if is_nic {
-        FirstSubnetIpUsage::Assumed
+        FirstSubnetIpUsage::AssumedRouter
     } else {
-        FirstSubnetIpUsage::IsUsed(false)
+        FirstSubnetIpUsage::Free
     })
+}
+
+fn is_first_ip_of_any_subnet(ip: IpAddr, subnets: &[IpNetwork]) -> bool {
+    subnets
+        .iter()
+        .any(|subnet| first_usable_ip_of_subnet(*subnet) == Some(ip))
 }
 
 /// Returns whether a machine on the link uses the first address of its subnet. If the host cannot
@@ -172,11 +238,11 @@ fn infer_first_subnet_ip_usage(
 fn is_first_subnet_ip_in_use(
     ctx: &Context,
     resolved_link: &ResolvedAttachLinkArg,
-    is_ipv4: bool,
+    family: Family,
 ) -> Result<bool> {
-    match infer_first_subnet_ip_usage(ctx, resolved_link, is_ipv4)? {
-        FirstSubnetIpUsage::IsUsed(is_used) => Ok(is_used),
-        FirstSubnetIpUsage::Assumed => Ok(true),
+    match infer_first_subnet_ip_usage(ctx, resolved_link, family)? {
+        FirstSubnetIpUsage::Used | FirstSubnetIpUsage::AssumedRouter => Ok(true),
+        FirstSubnetIpUsage::Free => Ok(false),
         FirstSubnetIpUsage::NeedsProbe(first_ips) => {
             for first in first_ips {
                 if is_address_in_use(ctx, &resolved_link.link.name, first)? {
@@ -195,21 +261,14 @@ fn may_be_auto_assigned_gateway(
     network: &DockerNetworkRecord,
     gateway: IpAddr,
 ) -> Result<bool> {
-    let mut first_ips = network
-        .subnets
-        .iter()
-        .copied()
-        .filter_map(first_usable_ip_of_subnet);
-    if !first_ips.any(|first| first == gateway) {
+    if !is_first_ip_of_any_subnet(gateway, &network.subnets) {
         return Ok(false);
     }
 
     let mut resolved_link = network::resolve_attach_link_arg(ctx, network.link_arg()?)?;
     resolved_link.vlan = network.link_config()?.vlan.or(resolved_link.vlan);
-    Ok(
-        infer_first_subnet_ip_usage(ctx, &resolved_link, gateway.is_ipv4())?
-            == FirstSubnetIpUsage::Assumed,
-    )
+    let usage = infer_first_subnet_ip_usage(ctx, &resolved_link, Family::of(gateway))?;
+    Ok(usage == FirstSubnetIpUsage::AssumedRouter)
 }
 
 /// Returns whether `ip` belongs to the host or one of its gateways, or answers a probe on `link`.
@@ -217,6 +276,14 @@ fn is_address_in_use(ctx: &Context, link: &IfName, ip: IpAddr) -> Result<bool> {
     let host_ips =
         ip_and_mac_in_use::list_host_and_gateway_ips(ctx, &mut ctx.open_host_netlink()?)?;
     Ok(host_ips.contains(&ip) || neighbour_probe::is_address_in_use(ctx, ip, link)?)
+}
+
+/// Who chose a gateway's address.
+#[derive(PartialEq, Eq)]
+enum GatewayOrigin {
+    User,
+    Docker,
+    Unknown,
 }
 
 /// Removes the gateways that Docker allocated by itself and that do not answer a probe on `link`.
@@ -249,14 +316,19 @@ pub(super) fn drop_unanswering_gateways_from_record(
     // Keep the gateways that the user chose, and those that answer a probe.
     let mut is_settled = true;
     for ip in std::mem::take(&mut network.gateways) {
-        let is_listed = docker_gateways.listed.contains(&ip);
-        let is_doubtful = is_listed
-            && docker_gateways.may_be_auto_assigned
-            && may_be_auto_assigned_gateway(ctx, network, ip)?;
-        let is_chosen_by_user = is_listed && !is_doubtful;
-        if is_chosen_by_user || is_address_in_use(ctx, link, ip)? {
+        let origin = if !docker_gateways.listed.contains(&ip) {
+            GatewayOrigin::Docker
+        } else if docker_gateways.may_be_auto_assigned
+            && may_be_auto_assigned_gateway(ctx, network, ip)?
+        {
+            GatewayOrigin::Unknown
+        } else {
+            GatewayOrigin::User
+        };
+
+        if origin == GatewayOrigin::User || is_address_in_use(ctx, link, ip)? {
             network.gateways.push(ip);
-        } else if is_doubtful {
+        } else if origin == GatewayOrigin::Unknown {
             ctx.warn(format!(
                 "no router replies at {ip} on `{link}`, so the container does not get that \
                  gateway; without one, Docker connects it to external networks through this host"
@@ -265,22 +337,33 @@ pub(super) fn drop_unanswering_gateways_from_record(
         }
     }
 
-    // If no gateway remains, fall back to the gateways of the netpipe network that the link names.
+    fall_back_to_registered_gateways(ctx, network)?;
+    if is_settled {
+        save_gateways_as_confirmed(ctx, network, link);
+    }
+    Ok(())
+}
+
+/// If `network` has no gateway, gives it those of the netpipe network that its link names.
+fn fall_back_to_registered_gateways(
+    ctx: &Context,
+    network: &mut DockerNetworkRecord,
+) -> Result<()> {
     if let LinkArg::Network(name) = network.link_arg()?
         && network.gateways.is_empty()
     {
         network.gateways = network::find(ctx, &name)?.unwrap_or_default().gateways;
     }
-    if !is_settled {
-        return Ok(());
-    }
+    Ok(())
+}
 
+/// Stores the gateways, so that later containers need no probe. A failure is only a warning, so
+/// that the container also starts while a shared store is unreachable.
+fn save_gateways_as_confirmed(ctx: &Context, network: &mut DockerNetworkRecord, link: &IfName) {
     network.gateways_unconfirmed = false;
-    // Only warn, so that the container also starts while a shared store is unreachable.
     if let Err(error) = records::write_network_record(ctx, network) {
         ctx.warn(format!("cannot record the gateways of `{link}`: {error}"));
     }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -288,7 +371,7 @@ mod tests {
     use super::{Instant, NETWORK_CREATION_TIMEOUT, PlaceholderGateways};
 
     #[test]
-    fn a_gateway_is_spared_for_one_network_only() {
+    fn placeholder_gateways_last_only_while_their_network_is_created() {
         let [subnet, other, first] =
             ["10.0.0.0/24", "10.1.0.0/24", "10.0.0.1/24"].map(|text| text.parse().unwrap());
         let placeholder_gateways = PlaceholderGateways::default();

@@ -46,18 +46,30 @@ pub(super) fn save_requested_name(
     netpipe_base::file::replace_symlink(&file, Path::new(sandbox).join(name.as_str()))
 }
 
-/// Returns the container's namespace path, which is empty unless a rename is pending, and the
-/// requested name.
-fn load_requested_name(ctx: &Context, endpoint: &str) -> Option<(String, IfName)> {
+/// The contents of an endpoint's requested name symlink.
+struct RequestedName {
+    name: IfName,
+    /// The path of the container's namespace, if netpipe still has to rename the link in it.
+    rename_in_sandbox: Option<String>,
+}
+
+/// Returns `None` if the container requests no name.
+fn load_requested_name(ctx: &Context, endpoint: &str) -> Option<RequestedName> {
     let target = fs::read_link(requested_name_symlink_path(ctx, endpoint).ok()?).ok()?;
     let name = target.file_name()?.to_str()?.parse().ok()?;
-    Some((target.parent()?.to_str()?.to_owned(), name))
+    let sandbox = target.parent()?.to_str()?;
+    Some(RequestedName {
+        name,
+        rename_in_sandbox: (!sandbox.is_empty()).then(|| sandbox.to_owned()),
+    })
 }
 
 pub(super) fn delete_requested_name_symlink(ctx: &Context, endpoint: &str) {
     let _ = requested_name_symlink_path(ctx, endpoint).map(fs::remove_file);
 }
 
+/// Opens the namespace at the path `sandbox`. The container's name is unknown, so the path also
+/// serves as the target's name.
 pub(super) fn resolve_sandbox_target(sandbox: &str) -> Result<ResolvedTarget> {
     let sandbox: Target = sandbox.parse()?;
     ResolvedTarget::from_sandbox(&sandbox, &sandbox, &ContainerWaitOptions::default())
@@ -81,10 +93,12 @@ pub(super) fn choose_prefix_and_save_rename(
     endpoint: &str,
     sandbox: &str,
 ) -> Result<Option<String>> {
-    let Some((_, name)) = load_requested_name(ctx, endpoint) else {
+    let Some(RequestedName { name, .. }) = load_requested_name(ctx, endpoint) else {
         return Ok(None);
     };
 
+    // If the links cannot be listed, go on as if there were none: a name that ends in 0 still
+    // works. The error matters only if netpipe has to rename the link.
     let links_result = resolve_sandbox_target(sandbox)
         .and_then(|resolved_target| links::list(&mut resolved_target.open_netlink()?));
     let existing_links = links_result.as_deref().unwrap_or_default();
@@ -111,19 +125,21 @@ pub(super) fn choose_prefix_and_save_rename(
 }
 
 /// Returns the prefix from which Docker itself would derive `name`, given the container's existing
-/// links.
+/// links. The prefix is all but the last digit, so `eth10` is `eth1` with the number 0.
 fn docker_prefix_yielding_name<'n>(name: &'n str, existing_links: &[Link]) -> Option<&'n str> {
     let (prefix, last_char) = name.split_at_checked(name.len().checked_sub(1)?)?;
+    // Docker does not count a link that netpipe has renamed. Such a link has its temporary name as
+    // an alternative name.
     let is_renamed = |link: &Link| {
         link.altnames
             .iter()
             .any(|other| other.starts_with(TEMPORARY_NAME_PREFIX))
     };
     let is_named_by_docker = |number: u8| {
-        let name = format!("{prefix}{number}");
+        let numbered_name = format!("{prefix}{number}");
         existing_links
             .iter()
-            .any(|link| link.name == name && !is_renamed(link))
+            .any(|link| link.name == numbered_name && !is_renamed(link))
     };
 
     // Docker appends the lowest free number, so all lower numbers must be taken.
@@ -134,8 +150,10 @@ fn docker_prefix_yielding_name<'n>(name: &'n str, existing_links: &[Link]) -> Op
 /// Renames the link if a rename is pending. Docker's name stays as an alternative name, so Docker
 /// still finds the link.
 pub(super) fn apply_pending_rename(ctx: &Context, endpoint: &str) -> Result<()> {
-    let Some((sandbox, name)) =
-        load_requested_name(ctx, endpoint).filter(|(sandbox, _)| !sandbox.is_empty())
+    let Some(RequestedName {
+        name,
+        rename_in_sandbox: Some(sandbox),
+    }) = load_requested_name(ctx, endpoint)
     else {
         return Ok(());
     };

@@ -1,9 +1,12 @@
 //! Sets up netpipe's DNS in a container before its process starts, for Docker versions before 28.
 //!
-//! These versions make their last driver call before the container has a network namespace. They
-//! then mount the namespace, start the embedded DNS server in it, and move the links in
-//! (`Sandbox.SetKey` in libnetwork). Docker does not wait for netpipe, but these steps take many
-//! times longer than netpipe needs to block that server after the mount.
+//! These versions make their last driver call before the container has a network namespace (a
+//! sandbox). They then mount the namespace, start the embedded DNS server in it, and move the links
+//! in (`Sandbox.SetKey` in libnetwork).
+//!
+//! So a thread watches for the mount, and blocks the embedded server until netpipe's has taken
+//! over. Docker does not wait for that thread, but its own remaining steps take many times longer.
+//! `FallbackDnsBlockSymlinkDir` tracks such blocks by the namespace's cookie, its kernel ID.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -32,6 +35,7 @@ pub(super) fn spawn_dns_setup_if_needed(
     ctx: &Context,
     request: NetworkOrEndpointRequest,
 ) -> Result<()> {
+    // No namespace can be found for the endpoint if it did not exist at `Join`.
     let is_late = driver
         .sandboxes
         .read_netns_path(&request.endpoint)
@@ -49,45 +53,65 @@ pub(super) fn spawn_dns_setup_if_needed(
     Ok(())
 }
 
-/// Waits for the container's namespace, and sets up DNS in it. Returns `None` if it gives up.
+/// A container's network namespace, opened at `path`.
+struct Sandbox {
+    path: String,
+    netns: Netns,
+}
+
+/// Waits for the container's namespace, and sets up DNS in it. Gives up silently on any failure.
 fn await_sandbox_and_set_up_dns(
     driver: &DockerDriver,
     request: &NetworkOrEndpointRequest,
     record: &AttachmentRecord,
-) -> Option<()> {
-    let ctx = driver
+) {
+    let Ok(ctx) = driver
         .settings
         .build_context(StoreAccessMode::Report, Interrupt::default())
-        .ok()?;
-    let daemon_pid = driver.daemon_pid.load(Ordering::Relaxed);
-    let (sandbox, netns) =
-        mounts::watch_mounts_until_found(daemon_pid, SANDBOX_WAIT_TIMEOUT, || {
-            let path = find_accessible_netns_path(driver, &request.sandbox_key);
-            Netns::open(path.as_ref()).ok().map(|netns| (path, netns))
-        })?;
-
-    let starting = StartingContainer::find_by_netns_or_none(&netns)?;
+    else {
+        return;
+    };
+    let Some(sandbox) = wait_for_sandbox(driver, &request.sandbox_key) else {
+        return;
+    };
+    let Some(starting) = StartingContainer::find_by_netns_or_none(&sandbox.netns) else {
+        return;
+    };
     if is_disabled_by_label(&starting.container.labels) {
-        return None;
+        return;
     }
+    let Ok(cookie) = sandbox.netns.cookie() else {
+        return;
+    };
 
     // Block Docker's DNS server first, so that the container cannot query it during the setup.
     let dns_blocks = FallbackDnsBlockSymlinkDir::new(&ctx.state_dir);
-    let cookie = netns.cookie().ok()?;
-    dns_blocks.block_docker_dns(cookie, sandbox.as_ref());
+    dns_blocks.block_docker_dns(cookie, sandbox.path.as_ref());
     driver
         .sandboxes
-        .write_netns_path(&request.endpoint, &sandbox);
-    if dns::set_up_after_join(driver, &ctx, record, sandbox.as_ref()).is_err() {
+        .write_netns_path(&request.endpoint, &sandbox.path);
+    if dns::set_up_after_join(driver, &ctx, record, sandbox.path.as_ref()).is_err() {
         dns_blocks.unblock_docker_dns(cookie);
     }
 
-    // The container may have exited before its namespace path was written above. In that case,
-    // remove the stale endpoint file.
-    if let Ok(None) = driver
-        .run_with_store_or_copy(|ctx| records::find_endpoint_attachment(ctx, &request.endpoint))
-    {
-        driver.sandboxes.remove(&request.endpoint);
+    // The container may have exited before its namespace path was written above.
+    remove_state_file_if_endpoint_is_gone(driver, &request.endpoint);
+}
+
+/// Waits until Docker has mounted the namespace at `sandbox_key`. Returns `None` on a timeout.
+fn wait_for_sandbox(driver: &DockerDriver, sandbox_key: &str) -> Option<Sandbox> {
+    let daemon_pid = driver.daemon_pid.load(Ordering::Relaxed);
+    mounts::watch_mounts_until_found(daemon_pid, SANDBOX_WAIT_TIMEOUT, || {
+        let path = find_accessible_netns_path(driver, sandbox_key);
+        let netns = Netns::open(path.as_ref()).ok()?;
+        Some(Sandbox { path, netns })
+    })
+}
+
+fn remove_state_file_if_endpoint_is_gone(driver: &DockerDriver, endpoint: &str) {
+    let attachment =
+        driver.run_with_store_or_copy(|ctx| records::find_endpoint_attachment(ctx, endpoint));
+    if matches!(attachment, Ok(None)) {
+        driver.sandboxes.remove(endpoint);
     }
-    Some(())
 }

@@ -1,9 +1,12 @@
 //! Mirrors managed networks (those whose gateway netpipe provides) as Docker networks of the same
-//! name, on hosts where the agent is Docker's plugin.
+//! name, on hosts where the agent, netpipe's daemon, is Docker's plugin. Start at
+//! `sync_mirrored_network`.
 //!
 //! The agent keeps the mirrors in sync. A command that adds or removes a network also syncs before
 //! it exits, so that the next line of a script sees the result. The mirrors are recognised in
 //! Docker's network list by their label.
+//!
+//! `list_docker_networks` returns `None` if the engine is Podman, which gets no mirrors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -23,11 +26,17 @@ use netpipe_tenants::ipam::network;
 /// value comes from [`format_subnets_and_gateways_label`].
 const MIRROR_LABEL: &str = "netpipe.kept";
 
+/// The label that holds a network's key in its Compose file.
+const COMPOSE_NETWORK_KEY_LABEL: &str = "com.docker.compose.network";
+
 /// A name under which Docker neither lists nor creates a network.
 const RESERVED_NETWORK_NAME: &str = "default";
 
-/// The class of the lock that [`lock_to_suspend_mirroring`] takes.
+/// The lock that a sync shares, and that [`lock_to_suspend_mirroring`] takes exclusively.
 const SUSPEND_LOCK_CLASS: &str = "keeping";
+const SUSPEND_LOCK_NAME: &str = "all";
+/// The class of the locks that are held while one mirror is synced, each named after its network.
+const MIRROR_LOCK_CLASS: &str = "kept";
 
 /// The hint for a mirror that cannot be replaced: Docker cannot change a network, nor remove one
 /// that has running containers.
@@ -43,24 +52,27 @@ fn format_subnets_and_gateways_label(spec: &NetworkSpec) -> String {
     format!("{subnets} via {gateways}{internal}")
 }
 
-/// Returns labels that make Compose recreate a mirrored network from its Compose file, so that
-/// netpipe can check the tenant declared there. The project and key labels are derived from `name`,
-/// because Compose names networks `PROJECT_KEY`. Compose 2 rejects a network without the key label,
-/// and Compose 5 uses another project's network unchecked.
+/// Returns labels that make a mirror look like an outdated network of a Compose project. Compose
+/// then recreates the network from its Compose file, so that netpipe can check the `tenant` option
+/// declared there.
+///
+/// Compose 2 rejects a network without the key label, and Compose 5 uses another project's network
+/// unchecked. So both labels are derived from `name`: Compose names networks `PROJECT_KEY`.
 fn build_labels_forcing_compose_recreate(name: &NetworkName) -> Vec<(&'static str, &str)> {
-    let (project, key) = name.as_str().rsplit_once('_').unzip();
-    let mut labels = vec![
-        ("com.docker.compose.network", key.unwrap_or(name.as_str())),
-        (COMPOSE_HASH_LABEL, MIRROR_LABEL),
-    ];
-    if let Some(project) = project {
-        labels.push((COMPOSE_PROJECT_LABEL, project));
+    // Any text that is not a real hash makes Compose see a changed configuration.
+    let mismatching_hash = (COMPOSE_HASH_LABEL, MIRROR_LABEL);
+    match name.as_str().rsplit_once('_') {
+        Some((project, key)) => vec![
+            (COMPOSE_NETWORK_KEY_LABEL, key),
+            mismatching_hash,
+            (COMPOSE_PROJECT_LABEL, project),
+        ],
+        None => vec![(COMPOSE_NETWORK_KEY_LABEL, name.as_str()), mismatching_hash],
     }
-    labels
 }
 
 /// Returns the network's spec if the network should have a mirror in Docker.
-fn spec_if_needs_docker_copy(record: NetworkRecord) -> Option<NetworkSpec> {
+fn spec_if_needs_mirror(record: NetworkRecord) -> Option<NetworkSpec> {
     record.is_mirrored_to_engines().then_some(record.spec)
 }
 
@@ -98,7 +110,7 @@ pub fn list_out_of_sync_network_names(
     let mut desired: BTreeMap<_, _> = registry
         .network_record_results()?
         .into_iter()
-        .filter_map(|(name, record)| Some((name, spec_if_needs_docker_copy(record.ok()?)?)))
+        .filter_map(|(name, record)| Some((name, spec_if_needs_mirror(record.ok()?)?)))
         .collect();
 
     let mut names = BTreeSet::new();
@@ -144,9 +156,18 @@ pub fn sync_mirrored_network(
 ) -> Result<Option<UnrepairedProblemReport>> {
     // Hold these locks for the whole sync. netpipe's Docker drivers must never wait for them,
     // because Docker calls the drivers during the sync.
-    let _suspend_lock =
-        lock::acquire_shared(&ctx.state_dir, SUSPEND_LOCK_CLASS, "all", &ctx.interrupt)?;
-    let _lock = lock::acquire_exclusive(&ctx.state_dir, "kept", name.as_str(), &ctx.interrupt)?;
+    let _suspend_lock = lock::acquire_shared(
+        &ctx.state_dir,
+        SUSPEND_LOCK_CLASS,
+        SUSPEND_LOCK_NAME,
+        &ctx.interrupt,
+    )?;
+    let _lock = lock::acquire_exclusive(
+        &ctx.state_dir,
+        MIRROR_LOCK_CLASS,
+        name.as_str(),
+        &ctx.interrupt,
+    )?;
 
     let mut engine = connect_to_engine(socket)?;
     let Some(docker_networks) = engine.list_docker_networks(Some(name), &ctx.interrupt)? else {
@@ -160,45 +181,79 @@ pub fn sync_mirrored_network(
 
     let desired = registry
         .network_record(name)?
-        .and_then(spec_if_needs_docker_copy);
+        .and_then(spec_if_needs_mirror);
 
-    // Remove each outdated mirror.
-    let (mirrors, same_name_networks): (Vec<_>, Vec<_>) =
+    let (mirrors, namesakes): (Vec<_>, Vec<_>) =
         docker_networks.into_iter().partition(is_mirrored_network);
     for mirror in &mirrors {
         if is_up_to_date(ctx, mirror, desired.as_ref())? {
             return Ok(None);
         }
-
         if desired.is_some() {
-            super::address_owner::retain_ips_for_replacement_pool(ctx, name)?;
-        }
-        let removed = engine.remove_network(&mirror.id, &ctx.interrupt);
-        removed.map_err(|error| {
-            let remedy = if desired.is_some() {
-                OUTDATED_MIRROR_HINT
-            } else {
-                ""
-            };
-            error.with_prefix(&format!(
-                "Docker keeps its outdated network `{name}`{remedy}"
-            ))
-        })?;
-        if desired.is_some() {
-            reconnect_stopped_containers(ctx, &mut engine, name, &mirror.id);
+            remove_mirror_for_replacement(ctx, &mut engine, name, mirror)?;
+        } else {
+            remove_unneeded_mirror(ctx, &mut engine, name, mirror)?;
         }
     }
 
-    // Create the mirror, unless another Docker network has its name.
-    let Some(spec) = desired else { return Ok(None) };
-    match same_name_networks.first() {
-        Some(existing) if existing.registered_network.as_deref() == Some(name.as_str()) => Ok(None),
-        None if name.as_str() != RESERVED_NETWORK_NAME => {
-            create_mirror(ctx, &mut engine, name, &spec)?;
-            Ok(None)
-        }
-        _ => Ok(Some(report_name_conflict(name))),
+    match desired {
+        Some(spec) => create_mirror_if_name_is_free(ctx, &mut engine, name, &spec, &namesakes),
+        None => Ok(None),
     }
+}
+
+/// Removes an outdated mirror, so that its stopped containers keep their addresses and join the
+/// next network of that name.
+fn remove_mirror_for_replacement(
+    ctx: &Context,
+    engine: &mut EngineClient,
+    name: &NetworkName,
+    mirror: &ListedNetwork,
+) -> Result<()> {
+    super::address_owner::retain_ips_for_replacement_pool(ctx, name)?;
+    engine
+        .remove_network(&mirror.id, &ctx.interrupt)
+        .map_err(|error| error.with_prefix(&(removal_failure_text(name) + OUTDATED_MIRROR_HINT)))?;
+    reconnect_stopped_containers(ctx, engine, name, &mirror.id);
+    Ok(())
+}
+
+fn remove_unneeded_mirror(
+    ctx: &Context,
+    engine: &mut EngineClient,
+    name: &NetworkName,
+    mirror: &ListedNetwork,
+) -> Result<()> {
+    engine
+        .remove_network(&mirror.id, &ctx.interrupt)
+        .map_err(|error| error.with_prefix(&removal_failure_text(name)))?;
+    Ok(())
+}
+
+fn removal_failure_text(name: &NetworkName) -> String {
+    format!("Docker keeps its outdated network `{name}`")
+}
+
+/// Creates the mirror, or returns a report if its name is taken or reserved. `namesakes` are the
+/// Docker networks of that name that are not mirrors.
+fn create_mirror_if_name_is_free(
+    ctx: &Context,
+    engine: &mut EngineClient,
+    name: &NetworkName,
+    spec: &NetworkSpec,
+    namesakes: &[ListedNetwork],
+) -> Result<Option<UnrepairedProblemReport>> {
+    if let Some(namesake) = namesakes.first() {
+        // A user's Docker network on the same netpipe network does the mirror's job.
+        let is_same_network = namesake.registered_network.as_deref() == Some(name.as_str());
+        return Ok((!is_same_network).then(|| report_name_conflict(name)));
+    }
+    if name.as_str() == RESERVED_NETWORK_NAME {
+        return Ok(Some(report_name_conflict(name)));
+    }
+
+    create_mirror(ctx, engine, name, spec)?;
+    Ok(None)
 }
 
 fn create_mirror(
@@ -252,9 +307,14 @@ fn reconnect_stopped_containers(
 pub(super) fn recreate_if_pruned(ctx: &Context, deleted: &DockerNetworkRecord) -> Result<()> {
     let socket = engine_socket::find(ctx.engine.as_deref())?;
     let mut engine = connect_to_engine(&socket)?;
-    let (LinkArg::Network(name), None) = (deleted.link_arg()?, &deleted.declaration) else {
+    let LinkArg::Network(name) = deleted.link_arg()? else {
         return Ok(());
     };
+    // A Docker network with the `tenant` option is the user's, not a mirror.
+    if deleted.declaration.is_some() {
+        return Ok(());
+    }
+
     let record = ctx.registry()?.network_record(&name)?;
     let needs_mirror = record.is_some_and(|record| record.is_mirrored_to_engines());
     if !needs_mirror || !engine.is_pruning(&ctx.interrupt)? {
@@ -263,7 +323,7 @@ pub(super) fn recreate_if_pruned(ctx: &Context, deleted: &DockerNetworkRecord) -
 
     reconnect_stopped_containers(ctx, &mut engine, &name, &deleted.id);
     // Do not wait for the lock: it may be held by the process that is removing the network.
-    if lock::try_acquire_exclusive(&ctx.state_dir, "kept", name.as_str())?.is_some() {
+    if lock::try_acquire_exclusive(&ctx.state_dir, MIRROR_LOCK_CLASS, name.as_str())?.is_some() {
         sync_mirrored_network(ctx, &socket, &name)?;
     }
     Ok(())
@@ -271,7 +331,12 @@ pub(super) fn recreate_if_pruned(ctx: &Context, deleted: &DockerNetworkRecord) -
 
 /// Takes a lock that keeps any process from syncing Docker's mirrors while it is held.
 pub fn lock_to_suspend_mirroring(ctx: &Context) -> Result<FileLock> {
-    lock::acquire_exclusive(&ctx.state_dir, SUSPEND_LOCK_CLASS, "all", &ctx.interrupt)
+    lock::acquire_exclusive(
+        &ctx.state_dir,
+        SUSPEND_LOCK_CLASS,
+        SUSPEND_LOCK_NAME,
+        &ctx.interrupt,
+    )
 }
 
 /// Removes the mirrors that no container uses, before the agent is stopped: Docker cannot remove
@@ -333,6 +398,8 @@ pub fn sync_changed_networks(ctx: &Context, names: &[NetworkName]) {
                 )),
                 Err(error) => {
                     ctx.warn(format!("{error}; the agent tries again"));
+                    // Only a plain failure concerns just this network. Any other error, such as an
+                    // unreachable Docker, would recur for the remaining networks.
                     if error.kind() != ErrorKind::Failed {
                         break;
                     }

@@ -1,9 +1,14 @@
 //! netpipe as Docker's network driver and IPAM driver. This file dispatches each of Docker's calls
-//! to its handler.
+//! to its handler; start at `DockerDriver::handle_request`.
 //!
 //! In Docker's terms, an endpoint is a container's connection to one network, a sandbox is a
-//! container's network namespace, and a pool is a subnet from which the IPAM driver allocates. The
-//! agent is the netpipe daemon that runs this driver.
+//! container's network namespace, and a pool is a subnet from which the IPAM driver allocates.
+//!
+//! The agent is the netpipe daemon that runs this driver. The store is netpipe's database. A fabric
+//! is a group of hosts with a shared store, of which each host keeps a local copy. During an
+//! outage, the access mode `Claim` fails, while `RESTORE` uses that copy. A tenant is an isolated
+//! group of networks with its own router. A mirrored network is a Docker network that the agent
+//! creates for a netpipe network.
 
 mod access;
 mod address;
@@ -32,7 +37,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hyper::StatusCode;
 use serde::de::DeserializeOwned;
@@ -90,6 +95,13 @@ impl fmt::Display for DockerCleanupTask {
 type DiscoveryClientCallback =
     Box<dyn Fn(&netpipe_containers::Container, &std::path::Path) + Send + Sync>;
 
+/// The answer of a Docker daemon to the question where it keeps its files.
+struct CachedDataRoot {
+    daemon_pid: i32,
+    /// `None` from Docker 28 on, where the data root is not needed.
+    path: Option<PathBuf>,
+}
+
 /// The driver's state between Docker's calls, shared by the plugin server, the agent's queue and
 /// the DNS server.
 pub struct DockerDriver {
@@ -114,27 +126,27 @@ pub struct DockerDriver {
     pub api_responds: AtomicBool,
     /// The PID of the Docker daemon that made the latest call.
     daemon_pid: std::sync::atomic::AtomicI32,
-    /// The PID of the Docker daemon that was last queried, with the daemon's data root. The data
-    /// root is `None` from Docker 28 on, where it is not needed.
-    data_root: std::sync::Mutex<Option<(i32, Option<std::path::PathBuf>)>>,
+    /// The data root of the Docker daemon that was last queried.
+    data_root: Mutex<Option<CachedDataRoot>>,
     /// Held while a call deletes the endpoints of exited containers, so that parallel container
     /// starts do not delete an endpoint twice.
     ended_endpoints_lock: Mutex<()>,
     /// Recently allocated addresses whose reservations may still lack their container's name.
-    allocated: Mutex<Vec<(NetworkName, IpAddr)>>,
+    recent_allocations: Mutex<Vec<(NetworkName, IpAddr)>>,
     /// For each engine socket, the endpoints and addresses last found without a container, and the
     /// time of that check.
-    unclaimed: Mutex<BTreeMap<PathBuf, (Instant, sync::EndpointsAndIpsWithoutContainer)>>,
+    unclaimed: Mutex<BTreeMap<PathBuf, sync::UnclaimedCheck>>,
     /// For each endpoint, the services that its `Join` created. They are deleted if the container's
     /// start fails.
     new_services: Mutex<BTreeMap<String, CreatedServiceIds>>,
     /// For each joining endpoint, the routes of other links that were temporarily removed because
     /// they conflict with its addresses.
     displaced_routes: Mutex<BTreeMap<String, Vec<RouteWithIfName>>>,
+    /// The gateways that only keep a subnet's first address free while Docker creates a network.
     placeholder_gateways: gateway::PlaceholderGateways,
     /// When the driver started. `pending` does not list networks whose creation began before that
     /// time.
-    started: Instant,
+    started_at: Instant,
     /// The Docker networks with the `tenant` option that are still being created.
     pending: tenant::pending::PendingTenantNetworks,
     /// The progress of keeping containers' addresses across a reboot of the host.
@@ -162,6 +174,8 @@ impl DockerDriver {
         };
 
         let creates_network = method.ends_with("RequestPool") || method.ends_with("CreateNetwork");
+        // Most calls wait only as long as the store needs to elect a leader. A repeated call must see
+        // the previous agent's writes, and a new network needs the store itself, so they wait longer.
         let timeout = if is_repeated || creates_network {
             STORE_RESTART_TIMEOUT
         } else {
@@ -176,9 +190,7 @@ impl DockerDriver {
                 error_response("netpipe has no such method"),
             ),
             Err(mut error) => {
-                let has_just_started =
-                    self.started.elapsed() < tenant::pending::NETWORK_CREATION_TIMEOUT;
-                if creates_network && has_just_started {
+                if creates_network && self.may_have_missed_start_of_network_creation() {
                     error = error.with_hint(
                         "the agent has just started: if that interrupted this command, repeat it",
                     );
@@ -189,10 +201,14 @@ impl DockerDriver {
         }
     }
 
+    fn may_have_missed_start_of_network_creation(&self) -> bool {
+        self.started_at.elapsed() < tenant::pending::NETWORK_CREATION_TIMEOUT
+    }
+
     /// Waits up to `timeout` for the local copy of the store to catch up. The copy may lack a write
     /// whose response a killed agent never received. Does not wait while Docker's API is
     /// unresponsive, as it is during Docker's start.
-    fn wait_for_current_store_copy(&self, timeout: std::time::Duration) {
+    fn wait_for_current_store_copy(&self, timeout: Duration) {
         if !self.api_responds.load(Ordering::Relaxed) {
             return;
         }
@@ -229,63 +245,22 @@ impl DockerDriver {
         self: &Arc<Self>,
         method: &str,
         body: &Value,
-        mut is_repeated: bool,
+        is_repeated: bool,
     ) -> Result<Option<Value>> {
-        let parse_ids = deserialize_request::<endpoint::NetworkOrEndpointRequest>;
-
         let response = match method {
             "GetCapabilities" => {
                 json!({ "Scope": "local", "ConnectivityScope": "local", "GwAllocChecker": true })
             }
-            "GwAllocCheck" => self.run_with_store_or_copy(|ctx| {
-                let options =
-                    network::parse_create_network_options(ctx, &deserialize_request(body)?)?;
-                self.pending.mark_creation_started(&options);
-                gateway::handle_gw_alloc_check(&self.placeholder_gateways, ctx, &options)
-            })?,
-            "CreateNetwork" => {
-                let request: network::CreateNetworkRequest = deserialize_request(body)?;
-                if request.has_tenant_option() {
-                    tenant::handle_create_network(self, &request)?;
-                } else {
-                    self.run_with_store(|ctx| network::create(self, ctx, &request))?;
-                }
-                json!({})
-            }
-            "CreateEndpoint" => self.run_with_store_or_copy(|ctx| {
-                let request = parse_ids(body)?;
-                // This closure runs again after a store outage. Treat that run as a retry, like a
-                // call that Docker repeats.
-                let is_retry = std::mem::replace(&mut is_repeated, true);
-                endpoint::create(self, ctx, &request, is_retry)
-            })?,
-            "Join" => self.run_with_store_or_copy(|ctx| {
-                let response = endpoint::handle_join(self, ctx, &parse_ids(body)?)?;
-                late_sandbox::spawn_dns_setup_if_needed(self, ctx, parse_ids(body)?)?;
-                Ok(response)
-            })?,
-            "EndpointOperInfo" => self.run_with_store_or_copy(|ctx| {
-                let request = parse_ids(body)?;
-                Ok(endpoint::finish_join_on_oper_info(self, ctx, &request))
-            })?,
-            "ProgramExternalConnectivity" => {
-                self.run_with_store_or_copy(|ctx| {
-                    ports::program_external_connectivity(self, ctx, parse_ids(body)?)
-                })?;
-                json!({})
-            }
-            "RevokeExternalConnectivity" => {
-                self.run_with_store_or_copy(|ctx| {
-                    ports::revoke_external_connectivity(ctx, &parse_ids(body)?.endpoint)
-                })?;
-                json!({})
-            }
+            "GwAllocCheck" => self.check_gateway_allocation(body)?,
+            "CreateNetwork" => self.create_network(body)?,
+            "CreateEndpoint" => self.create_endpoint(body, is_repeated)?,
+            "Join" => self.join_endpoint(body)?,
+            "EndpointOperInfo" => self.report_endpoint_info(body)?,
+            "ProgramExternalConnectivity" => self.publish_ports(body)?,
+            "RevokeExternalConnectivity" => self.unpublish_ports(body)?,
             "Leave" | "DiscoverNew" | "DiscoverDelete" => json!({}),
-            "DeleteEndpoint" => {
-                let endpoint_id = parse_ids(body)?.endpoint;
-                self.clean_up_or_queue_retry(DockerCleanupTask::Endpoint(endpoint_id))?
-            }
-            "DeleteNetwork" => self.delete_network(parse_ids(body)?.network)?,
+            "DeleteEndpoint" => self.delete_endpoint(body)?,
+            "DeleteNetwork" => self.delete_network(parse_endpoint_request(body)?.network)?,
             _ => return Ok(None),
         };
         Ok(Some(response))
@@ -296,10 +271,8 @@ impl DockerDriver {
         self: &Arc<Self>,
         method: &str,
         body: &Value,
-        mut is_repeated: bool,
+        is_repeated: bool,
     ) -> Result<Option<Value>> {
-        let parse_request = deserialize_request::<address::IpamAddressRequest>;
-
         let response = match method {
             "GetCapabilities" => {
                 json!({ "RequiresMACAddress": true, "RequiresRequestReplay": false })
@@ -307,48 +280,130 @@ impl DockerDriver {
             "GetDefaultAddressSpaces" => {
                 json!({ "LocalDefaultAddressSpace": "netpipe", "GlobalDefaultAddressSpace": "netpipe" })
             }
-            "RequestPool" => {
-                let result = self.run_with_store(|ctx| {
-                    pool::handle_request_pool(
-                        ctx,
-                        &deserialize_request(body)?,
-                        self.pending.expire_and_count() > 0,
-                    )
-                });
-                if result.is_err() {
-                    self.placeholder_gateways.reset(None);
-                }
-                result?
-            }
-            "RequestAddress" => self.run_with_store_or_copy(|ctx| {
-                let request = parse_request(body)?;
-                // This closure runs again after a store outage. Treat that run as a retry, like a
-                // call that Docker repeats.
-                let is_retry = std::mem::replace(&mut is_repeated, true);
-                address::handle_request_address(self, ctx, &request, is_retry)
-            })?,
-            "ReleaseAddress" => {
-                address::handle_release_address(self, &parse_request(body)?)?;
-                json!({})
-            }
-            "ReleasePool" => {
-                let pool: pool::DockerPool = parse_request(body)?.pool.parse()?;
-                self.placeholder_gateways
-                    .clear_for_released_subnet(pool.subnet);
-                self.pending.remove_pool(&pool);
-                self.clean_up_or_queue_retry(DockerCleanupTask::Pool(pool))?
-            }
+            "RequestPool" => self.request_pool(body)?,
+            "RequestAddress" => self.request_address(body, is_repeated)?,
+            "ReleaseAddress" => self.release_address(body)?,
+            "ReleasePool" => self.release_pool(body)?,
             _ => return Ok(None),
         };
         Ok(Some(response))
+    }
+
+    fn check_gateway_allocation(&self, body: &Value) -> Result<Value> {
+        self.run_with_store_or_copy(|ctx| {
+            let options = network::parse_create_network_options(ctx, &deserialize_request(body)?)?;
+            self.pending.mark_creation_started(&options);
+            gateway::handle_gw_alloc_check(&self.placeholder_gateways, ctx, &options)
+        })
+    }
+
+    fn create_network(self: &Arc<Self>, body: &Value) -> Result<Value> {
+        let request: network::CreateNetworkRequest = deserialize_request(body)?;
+        if request.has_tenant_option() {
+            tenant::handle_create_network(self, &request)?;
+        } else {
+            self.run_with_store(|ctx| network::create(self, ctx, &request))?;
+        }
+        Ok(json!({}))
+    }
+
+    fn create_endpoint(self: &Arc<Self>, body: &Value, is_repeated: bool) -> Result<Value> {
+        self.run_tracking_retries(is_repeated, |ctx, is_retry| {
+            endpoint::create(self, ctx, &parse_endpoint_request(body)?, is_retry)
+        })
+    }
+
+    fn join_endpoint(self: &Arc<Self>, body: &Value) -> Result<Value> {
+        self.run_with_store_or_copy(|ctx| {
+            let response = endpoint::handle_join(self, ctx, &parse_endpoint_request(body)?)?;
+            late_sandbox::spawn_dns_setup_if_needed(self, ctx, parse_endpoint_request(body)?)?;
+            Ok(response)
+        })
+    }
+
+    fn report_endpoint_info(self: &Arc<Self>, body: &Value) -> Result<Value> {
+        self.run_with_store_or_copy(|ctx| {
+            let request = parse_endpoint_request(body)?;
+            Ok(endpoint::finish_join_on_oper_info(self, ctx, &request))
+        })
+    }
+
+    fn publish_ports(self: &Arc<Self>, body: &Value) -> Result<Value> {
+        self.run_with_store_or_copy(|ctx| {
+            ports::program_external_connectivity(self, ctx, parse_endpoint_request(body)?)
+        })?;
+        Ok(json!({}))
+    }
+
+    fn unpublish_ports(&self, body: &Value) -> Result<Value> {
+        self.run_with_store_or_copy(|ctx| {
+            ports::revoke_external_connectivity(ctx, &parse_endpoint_request(body)?.endpoint)
+        })?;
+        Ok(json!({}))
+    }
+
+    fn delete_endpoint(&self, body: &Value) -> Result<Value> {
+        let endpoint_id = parse_endpoint_request(body)?.endpoint;
+        self.clean_up_or_queue_retry(DockerCleanupTask::Endpoint(endpoint_id))
+    }
+
+    fn request_pool(&self, body: &Value) -> Result<Value> {
+        let result = self.run_with_store(|ctx| {
+            let request = deserialize_request(body)?;
+            let is_creating_tenant_network = self.pending.expire_and_count() > 0;
+            pool::handle_request_pool(ctx, &request, is_creating_tenant_network)
+        });
+        if result.is_err() {
+            // The network's creation has failed, so stop tracking its gateways.
+            let creation_start = None;
+            self.placeholder_gateways.reset(creation_start);
+        }
+        result
+    }
+
+    fn request_address(&self, body: &Value, is_repeated: bool) -> Result<Value> {
+        self.run_tracking_retries(is_repeated, |ctx, is_retry| {
+            address::handle_request_address(self, ctx, &deserialize_request(body)?, is_retry)
+        })
+    }
+
+    fn release_address(&self, body: &Value) -> Result<Value> {
+        address::handle_release_address(self, &deserialize_request(body)?)?;
+        Ok(json!({}))
+    }
+
+    fn release_pool(&self, body: &Value) -> Result<Value> {
+        let request: address::IpamAddressRequest = deserialize_request(body)?;
+        let pool: pool::DockerPool = request.pool.parse()?;
+
+        self.placeholder_gateways
+            .clear_for_released_subnet(pool.subnet);
+        self.pending.remove_pool(&pool);
+        self.clean_up_or_queue_retry(DockerCleanupTask::Pool(pool))
     }
 
     /// Recovers from a reboot or a killed agent. Runs before the driver handles its first call.
     fn recover_at_startup(&self) {
         // Ignore a failure here: the recovery task below retries, and so does Docker's first
         // address request.
+        let _ = self.retain_addresses_and_probe_api();
+
+        // With a shared store, only queue the recovery: the store may be unreachable, and Docker's
+        // calls must not wait for it.
+        let recovery = DockerCleanupTask::Recovery;
+        if self.uses_shared_store()
+            || self
+                .run_cleanup_task(&recovery, Interrupt::default())
+                .is_err()
+        {
+            (self.queue_cleanup)(recovery);
+        }
+    }
+
+    /// Keeps the containers' addresses from before a reboot, and notes whether Docker's API responds.
+    fn retain_addresses_and_probe_api(&self) -> Result<()> {
         let at_boot = StoreAccessMode::restore_with_timeout(STORE_TIMEOUT_AT_BOOT);
-        let _ = self.run_with_context(at_boot, Interrupt::default(), |ctx| {
+        self.run_with_context(at_boot, Interrupt::default(), |ctx| {
             let outcome = self.boot.retain_previous_boot_addresses(ctx);
             // Probe Docker's API now, because the driver handles waiting calls before the agent
             // subscribes to Docker's events. Skip the probe after a boot, when Docker is starting
@@ -358,22 +413,13 @@ impl DockerDriver {
                 self.api_responds.store(true, Ordering::Relaxed);
             }
             outcome
-        });
+        })
+    }
 
-        // With a shared store, only queue the recovery: the store may be unreachable, and Docker's
-        // calls must not wait for it.
-        let ctx = self
-            .settings
-            .build_context(StoreAccessMode::Claim, Interrupt::default());
-        if ctx.is_ok_and(|ctx| ctx.records.is_shared()) {
-            (self.queue_cleanup)(DockerCleanupTask::Recovery);
-            return;
-        }
-
-        let recovery = self.run_cleanup_task(&DockerCleanupTask::Recovery, Interrupt::default());
-        if recovery.is_err() {
-            (self.queue_cleanup)(DockerCleanupTask::Recovery);
-        }
+    fn uses_shared_store(&self) -> bool {
+        self.settings
+            .build_context(StoreAccessMode::Claim, Interrupt::default())
+            .is_ok_and(|ctx| ctx.records.is_shared())
     }
 
     /// Handles `DeleteNetwork`. If the Docker network mirrored a netpipe network and was pruned,
@@ -425,13 +471,17 @@ impl DockerDriver {
                 let _lock = network::lock_networks_and_delete_unfinished(ctx)?;
                 network::delete(ctx, id)
             }
-            // A placeholder pool's addresses are freed together with its network.
+            // The pool of a tenant's network that had no name yet: its addresses are freed together
+            // with the network.
             DockerCleanupTask::Pool(pool) if pool.has_placeholder_network() => Ok(()),
             DockerCleanupTask::Pool(pool) => address_owner::free_ips_and_unregister_pool(ctx, pool),
             DockerCleanupTask::Addresses => {
-                // `true` frees or retains an unused address at once if its container is known,
-                // instead of waiting for a second check.
-                address_owner::free_or_retain_unused_addresses(ctx, &[], true).map(drop)
+                // Free or retain an unused address at once if its container is known, instead of
+                // waiting for a second check.
+                let previously_unused = [];
+                let at_once = true;
+                address_owner::free_or_retain_unused_addresses(ctx, &previously_unused, at_once)
+                    .map(drop)
             }
         })
     }
@@ -478,6 +528,21 @@ impl DockerDriver {
         self.run_with_context(StoreAccessMode::RESTORE, Interrupt::default(), work)
     }
 
+    /// Like `run_with_store_or_copy`, but tells `work` whether it is a retry: a call that Docker
+    /// repeats, or a second run after a store outage.
+    fn run_tracking_retries<T>(
+        &self,
+        is_repeated: bool,
+        work: impl Fn(&Context, bool) -> Result<T>,
+    ) -> Result<T> {
+        let mut is_retry = is_repeated;
+        self.run_with_store_or_copy(|ctx| {
+            let result = work(ctx, is_retry);
+            is_retry = true;
+            result
+        })
+    }
+
     /// Runs `work` in a context that requires the store, without falling back to its local copy.
     fn run_with_store<T>(&self, work: impl FnOnce(&Context) -> Result<T>) -> Result<T> {
         self.run_with_context(StoreAccessMode::Claim, Interrupt::default(), work)
@@ -515,6 +580,10 @@ fn parse_ip(text: &str) -> Result<Option<IpAddr>> {
         None | Some("") => Ok(None),
         Some(ip) => netpipe_spec::parse_ip(ip).map(Some),
     }
+}
+
+fn parse_endpoint_request(body: &Value) -> Result<endpoint::NetworkOrEndpointRequest> {
+    deserialize_request(body)
 }
 
 fn deserialize_request<T: DeserializeOwned>(request: &Value) -> Result<T> {

@@ -1,7 +1,13 @@
-//! Handles Docker's calls that create and delete a network, including its bridge and tunnel.
+//! Handles Docker's calls that create and delete a network, including its bridge and tunnel. Start
+//! at `create` and `delete`.
 //!
-//! A managed network is a netpipe network whose gateway netpipe provides. A network's record is
-//! marked unfinished during its creation and deletion, so that the remains of a crash can be found.
+//! A network's record is marked unfinished during its creation and deletion, so that the remains of
+//! a crash can be found.
+//!
+//! A managed network is a netpipe network whose gateway netpipe provides. A tenant is an isolated
+//! group of such networks; a Docker network that defines one with the `tenant` option has a
+//! `declaration`. A bridge, tunnel or network may have several users, such as Docker networks and
+//! topologies (netpipe's files that describe a whole setup). Each use is a claim.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,7 +32,8 @@ use netpipe_spec::{
     NetworkSpec, NicSubinterfaceMode, Trunk, TunnelEncapOptions, TunnelKind, TunnelSpec, VlanId,
 };
 use netpipe_sys::lock::{self, FileLock};
-use netpipe_tenants::ipam::{self, docker_declared, network};
+use netpipe_tenants::ipam::network::resolve_attach_link_arg;
+use netpipe_tenants::ipam::{self, docker_declared};
 use netpipe_tenants::object_claims::{
     self, NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser,
 };
@@ -74,59 +81,84 @@ pub(super) fn create(
     let mut network_options = parse_create_network_options(ctx, request)?;
     reject_pending_tenant_gateway(driver, request)?;
 
-    // Determine the link and the tunnel.
-    let link = choose_link_arg(&network_options, &request.id)?;
-    let args = AttachLinkArgs {
-        link: link.parse()?,
+    let link_text = choose_link_arg(&network_options, &request.id)?;
+    let attach_args = AttachLinkArgs {
+        link: link_text.parse()?,
         addresses: vec![AddressSpec::None],
         options: network_options.options.clone(),
     };
-    let kind = link_arg_kind(&args.link);
-    if let Some(kind @ (LinkKind::Phys | LinkKind::Veth | LinkKind::Ipoib)) = kind {
+    reject_single_container_link(&attach_args.link)?;
+    let tunnel = take_tunnel_spec(ctx, &mut network_options, &attach_args)?;
+
+    // The record stores the command line of `netpipe attach`: the link, followed by the options.
+    let has_attach_options = !network_options.args.is_empty();
+    network_options.args.insert(0, link_text);
+
+    let _lock = lock_networks_and_delete_unfinished(ctx)?;
+    let network = request.build_record(driver, ctx, &attach_args, network_options)?;
+    if network.gives_addresses {
+        reject_mode_sharing_parent_mac(&attach_args)?;
+    }
+    // Skip the dry run for a managed network without further options: `netpipe network add` has
+    // already validated that network.
+    if has_attach_options
+        || records::managed_network_named_by_link_arg(ctx, &attach_args.link)?.is_none()
+    {
+        validate_by_dry_run_attach(ctx, &request.id, attach_args.clone())?;
+    }
+    record_bridge_of_pools(ctx, &network, &attach_args)?;
+
+    let result = record_and_create_host_links(ctx, network, &attach_args, tunnel);
+    // Clean up after a failure here, because Docker sends no `DeleteNetwork` for a network that it
+    // could not create.
+    if result.is_err() {
+        delete_or_warn(ctx, &request.id);
+    }
+    result
+}
+
+/// Fails for the kinds of link that netpipe attaches only to one container at a time.
+fn reject_single_container_link(link: &LinkArg) -> Result<()> {
+    if let Some(kind @ (LinkKind::Phys | LinkKind::Veth | LinkKind::Ipoib)) = link_arg_kind(link) {
         let message = format!("a Docker network cannot use a link `{kind}:…`");
         return Err(Error::usage(message).with_hint("attach each container to it: netpipe attach"));
     }
+    Ok(())
+}
 
-    network_options.args.insert(0, link);
-    let tunnel = match network_options.encap.take() {
-        Some(encap) => Some(build_tunnel_spec(
-            ctx,
-            encap,
-            network_options.trunk.take(),
-            &args,
-        )?),
-        None => None,
+/// Takes the tunnel's options out of `network_options`. Returns `None` if there is no tunnel.
+fn take_tunnel_spec(
+    ctx: &Context,
+    network_options: &mut DockerNetworkOptions,
+    args: &AttachLinkArgs,
+) -> Result<Option<TunnelSpec>> {
+    let Some(encap) = network_options.encap.take() else {
+        return Ok(None);
     };
+    build_tunnel_spec(ctx, encap, network_options.trunk.take(), args).map(Some)
+}
 
-    let _lock = lock_networks_and_delete_unfinished(ctx)?;
-    let network = request.build_record(driver, ctx, &args, network_options)?;
-    if network.gives_addresses {
-        reject_mode_sharing_parent_mac(&args, kind)?;
-    }
-
-    // Skip the dry run for a managed network without further options: `netpipe network add` has
-    // already validated that network.
-    if network.attach_args.len() > 1
-        || records::managed_network_named_by_link_arg(ctx, &args.link)?.is_none()
+/// If the link is a bridge, records it for each of the network's subnets.
+fn record_bridge_of_pools(
+    ctx: &Context,
+    network: &DockerNetworkRecord,
+    args: &AttachLinkArgs,
+) -> Result<()> {
+    if let LinkArg::Link(link) = &args.link
+        && matches!(link.kind, Some(LinkKind::Bridge | LinkKind::Ovs))
     {
-        validate_by_dry_run_attach(ctx, &request.id, args.clone())?;
-    }
-
-    if let (LinkArg::Link(link), Some(LinkKind::Bridge | LinkKind::Ovs)) = (&args.link, kind) {
         for subnet in &network.subnets {
             pool::set_network_bridge(ctx, *subnet, &link.name, args.options.vlan)?;
         }
     }
+    Ok(())
+}
 
-    let result = record_and_create_host_links(ctx, network, &args, tunnel);
-    // Clean up after a failure here, because Docker sends no `DeleteNetwork` for a network that it
-    // could not create.
-    if result.is_err()
-        && let Err(error) = delete(ctx, &request.id)
-    {
+/// Deletes a network whose creation or deletion did not finish.
+fn delete_or_warn(ctx: &Context, id: &str) {
+    if let Err(error) = delete(ctx, id) {
         ctx.warn(format!("cannot remove an incomplete network: {error}"));
     }
-    result
 }
 
 /// Fails if netpipe's IPAM driver mistook this network for a tenant's, and gave it a gateway.
@@ -153,7 +185,7 @@ fn choose_link_arg(network_options: &DockerNetworkOptions, id: &str) -> Result<S
         return Ok(link.clone());
     }
     if let Some(encap) = &network_options.encap {
-        let (_, _, tunnel_id) = tunnel_kind_prefix_and_id(encap);
+        let tunnel_id = TunnelIdentity::of(encap).id;
         return Ok(format!("bridge:br{tunnel_id}"));
     }
     let name =
@@ -163,12 +195,12 @@ fn choose_link_arg(network_options: &DockerNetworkOptions, id: &str) -> Result<S
 
 /// Fails if the link's mode shares the parent's MAC. With netpipe's IPAM driver, Docker assigns
 /// each container a MAC, which such a link cannot use.
-fn reject_mode_sharing_parent_mac(args: &AttachLinkArgs, kind: Option<LinkKind>) -> Result<()> {
+fn reject_mode_sharing_parent_mac(args: &AttachLinkArgs) -> Result<()> {
     let mode = args
         .options
         .mode
         .and_then(LinkMode::nic_mode)
-        .or_else(|| NicSubinterfaceMode::default_for_link_kind(kind?));
+        .or_else(|| NicSubinterfaceMode::default_for_link_kind(link_arg_kind(&args.link)?));
     if let Some(mode) = mode
         && mode.shares_parent_mac()
     {
@@ -189,11 +221,28 @@ fn link_arg_kind(link: &LinkArg) -> Option<LinkKind> {
     }
 }
 
-/// Returns the kind of a network's tunnel, the prefix of the tunnel's name, and its VNI or GRE key.
-fn tunnel_kind_prefix_and_id(encap: &TunnelEncapOptions) -> (TunnelKind, &'static str, u32) {
-    match encap.vni {
-        Some(vni) => (TunnelKind::Vxlan, "vx", vni.0),
-        None => (TunnelKind::Gretap, "gr", encap.key.map_or(0, |key| key.0)),
+/// The kind of a network's tunnel, and the parts of its name.
+struct TunnelIdentity {
+    kind: TunnelKind,
+    name_prefix: &'static str,
+    /// The VNI or the GRE key.
+    id: u32,
+}
+
+impl TunnelIdentity {
+    fn of(encap: &TunnelEncapOptions) -> Self {
+        match encap.vni {
+            Some(vni) => Self {
+                kind: TunnelKind::Vxlan,
+                name_prefix: "vx",
+                id: vni.0,
+            },
+            None => Self {
+                kind: TunnelKind::Gretap,
+                name_prefix: "gr",
+                id: encap.key.map_or(0, |key| key.0),
+            },
+        }
     }
 }
 
@@ -204,9 +253,13 @@ fn build_tunnel_spec(
     trunk: Option<Trunk>,
     args: &AttachLinkArgs,
 ) -> Result<TunnelSpec> {
-    let (kind, prefix, number) = tunnel_kind_prefix_and_id(&encap);
-    let resolved_link = network::resolve_attach_link_arg(ctx, args.link.clone())?;
-    let spec = encap.into_spec(kind, format!("{prefix}{number}").parse()?);
+    let TunnelIdentity {
+        kind,
+        name_prefix,
+        id,
+    } = TunnelIdentity::of(&encap);
+    let resolved_link = resolve_attach_link_arg(ctx, args.link.clone())?;
+    let spec = encap.into_spec(kind, format!("{name_prefix}{id}").parse()?);
     let mut spec = spec.with_network_vlan(args.options.vlan.or(resolved_link.vlan), trunk)?;
     spec.bridge = Some(resolved_link.link.name);
 
@@ -360,35 +413,28 @@ impl CreateNetworkRequest {
         args: &AttachLinkArgs,
         mut network_options: DockerNetworkOptions,
     ) -> Result<DockerNetworkRecord> {
-        let mut docker_gateways: Vec<IpNetwork> = self
-            .subnets()
-            .filter_map(|subnet| subnet.gateway_with_prefix().transpose())
-            .collect::<Result<_>>()?;
-        let resolved_link = network::resolve_attach_link_arg(ctx, args.link.clone())?;
-        let gives_addresses = self.subnets().any(DockerIpamData::is_from_netpipe_ipam);
+        let mut docker_gateways = self.parse_gateways()?;
+        let resolved_link = resolve_attach_link_arg(ctx, args.link.clone())?;
+        let uses_netpipe_ipam = self.subnets().any(DockerIpamData::is_from_netpipe_ipam);
         let subnets: Vec<_> = self
             .subnets()
             .filter_map(DockerIpamData::pool_subnet)
             .collect();
 
-        // Check the subnets and gateways against the netpipe network that the options name.
-        if let Some(name) = args
+        let named_network = args
             .options
             .network
             .as_ref()
-            .or(resolved_link.network.as_ref())
-        {
-            builtin_driver_options::require_subnets_in_network(
-                ctx,
-                name,
-                &subnets,
-                "--ipam-driver netpipe ",
-            )?;
+            .or(resolved_link.network.as_ref());
+        if let Some(name) = named_network {
+            let hint_prefix = "--ipam-driver netpipe ";
+            builtin_driver_options::require_subnets_in_network(ctx, name, &subnets, hint_prefix)?;
         }
 
+        // Drop the gateways that are not real.
         if let Some((name, spec)) = records::managed_network_named_by_link_arg(ctx, &args.link)? {
-            // Ignore the gateways from Docker's default IPAM driver, which invents them.
-            if !gives_addresses {
+            // Docker's default IPAM driver invents its gateways.
+            if !uses_netpipe_ipam {
                 docker_gateways.clear();
             }
             reject_internal_or_gateway_mismatch(&name, &spec, &network_options, &docker_gateways)?;
@@ -399,47 +445,86 @@ impl CreateNetworkRequest {
                 .remove_from_gateway_list(&mut docker_gateways);
         }
 
-        // Choose the containers' gateways.
-        let gateways_are_certain = gives_addresses
-            || docker_gateways.is_empty()
-            || network_options.host_is_gateway.is_some();
-        let mut gateways: Vec<_> = docker_gateways.iter().map(|gateway| gateway.ip()).collect();
-        if gateways.is_empty()
-            && let Some(name) = &resolved_link.network
-        {
-            gateways = ipam::get_network_spec_or_fail(ctx, name)?.gateways;
-        }
-        if network_options.on_link {
-            gateways.clear();
-        }
+        let gateways = choose_container_gateways(
+            ctx,
+            &docker_gateways,
+            resolved_link.network.as_ref(),
+            &network_options,
+        )?;
+        let bridge_addresses = choose_bridge_addresses(
+            ctx,
+            &resolved_link.link.name,
+            &docker_gateways,
+            &network_options,
+        )?;
+        reject_host_subnet_overlap(ctx, &bridge_addresses)?;
 
-        // Only a new bridge gets the gateway addresses; an existing bridge keeps its own.
-        let is_new_link =
-            links::find(&mut ctx.open_host_netlink()?, &resolved_link.link.name)?.is_none();
-        let [host_has_ipv4, host_has_ipv6] = match network_options.host_is_gateway {
-            Some(families) if is_new_link => families,
-            _ => [false, false],
-        };
-        docker_gateways.retain(|gateway| {
-            if gateway.is_ipv4() {
-                host_has_ipv4
-            } else {
-                host_has_ipv6
-            }
-        });
-        reject_host_subnet_overlap(ctx, &docker_gateways)?;
-
+        // A gateway that Docker may have invented has to be confirmed before containers use it.
+        let may_be_invented = !uses_netpipe_ipam
+            && !docker_gateways.is_empty()
+            && network_options.host_is_gateway.is_none();
+        let containers_use_gateway = !network_options.on_link && !network_options.internal;
         Ok(DockerNetworkRecord {
             subnets,
             gateways,
-            gateways_unconfirmed: !(gateways_are_certain
-                || network_options.on_link
-                || network_options.internal),
-            bridge_addresses: docker_gateways,
+            gateways_unconfirmed: may_be_invented && containers_use_gateway,
+            bridge_addresses,
             unfinished: true,
             ..self.build_base_record(ctx, network_options)
         })
     }
+
+    /// Returns the gateways from the IPAM driver, each with its subnet's prefix length.
+    fn parse_gateways(&self) -> Result<Vec<IpNetwork>> {
+        let mut gateways = Vec::new();
+        for subnet in self.subnets() {
+            gateways.extend(subnet.gateway_with_prefix()?);
+        }
+        Ok(gateways)
+    }
+}
+
+/// Returns the containers' gateways: Docker's, or else those of the netpipe network that the link
+/// names. With `on_link`, default routes have no gateway, so there are none.
+fn choose_container_gateways(
+    ctx: &Context,
+    docker_gateways: &[IpNetwork],
+    link_network: Option<&NetworkName>,
+    network_options: &DockerNetworkOptions,
+) -> Result<Vec<IpAddr>> {
+    let mut gateways: Vec<_> = docker_gateways.iter().map(IpNetwork::ip).collect();
+    if gateways.is_empty()
+        && let Some(name) = link_network
+    {
+        gateways = ipam::get_network_spec_or_fail(ctx, name)?.gateways;
+    }
+    if network_options.on_link {
+        gateways.clear();
+    }
+    Ok(gateways)
+}
+
+/// Returns the gateway addresses that the host gets on `link`. Only a new bridge gets any; an
+/// existing bridge keeps its own.
+fn choose_bridge_addresses(
+    ctx: &Context,
+    link: &IfName,
+    docker_gateways: &[IpNetwork],
+    network_options: &DockerNetworkOptions,
+) -> Result<Vec<IpNetwork>> {
+    if links::find(&mut ctx.open_host_netlink()?, link)?.is_some() {
+        return Ok(Vec::new());
+    }
+    let Some([is_ipv4_gateway, is_ipv6_gateway]) = network_options.host_is_gateway else {
+        return Ok(Vec::new());
+    };
+
+    let mut addresses = docker_gateways.to_vec();
+    addresses.retain(|address| match address {
+        IpNetwork::V4(_) => is_ipv4_gateway,
+        IpNetwork::V6(_) => is_ipv6_gateway,
+    });
+    Ok(addresses)
 }
 
 /// Fails if a subnet of the host overlaps the subnet of one of a new bridge's addresses.
@@ -523,27 +608,37 @@ fn release_bridge_tunnel_or_network(
 ) -> Result<()> {
     let _lock = object_claims::lock_all_claims_on_host(ctx)?;
     let user = ObjectUser::Driver(network.id.clone());
-    let must_stay = match object {
-        NetworkBridgeOrTunnelName::Bridge(name) => {
-            let is_last_user = ObjectUsageReader::new(ctx)
-                .read_usage(object)?
-                .is_removed_when_released_by(&user, is_creator);
-            is_last_user && is_bridge_in_use(ctx, network, name, is_creator)?
-        }
-        // Do not delete a tenant's network yet, unless a topology also uses it.
-        // `docker_declared::remove_unused_networks` deletes it later, once no stopped container
-        // remains in it.
-        NetworkBridgeOrTunnelName::Network(name) if network.declaration.is_some() => {
-            let record = ctx.registry()?.network_record(name)?;
-            record.is_none_or(|record| record.sharing.topologies.is_empty())
-        }
-        _ => false,
-    };
-
-    if !must_stay {
+    if !is_release_postponed(ctx, network, object, &user, is_creator)? {
         object_claims::release_and_delete_if_last_user(ctx, object, &user, is_creator)?;
     }
     Ok(())
+}
+
+/// Returns whether releasing `object` now would delete something that is still needed.
+fn is_release_postponed(
+    ctx: &Context,
+    network: &DockerNetworkRecord,
+    object: &NetworkBridgeOrTunnelName,
+    user: &ObjectUser,
+    is_creator: bool,
+) -> Result<bool> {
+    match object {
+        NetworkBridgeOrTunnelName::Bridge(name) => {
+            let would_be_deleted = ObjectUsageReader::new(ctx)
+                .read_usage(object)?
+                .is_removed_when_released_by(user, is_creator);
+            Ok(would_be_deleted && is_bridge_in_use(ctx, network, name, is_creator)?)
+        }
+        // `docker_declared::remove_unused_networks` deletes a tenant's network later, once no stopped
+        // container remains in it. Only a network that a topology also uses is released now.
+        NetworkBridgeOrTunnelName::Network(name) if network.declaration.is_some() => {
+            let record = ctx.registry()?.network_record(name)?;
+            let is_used_by_topology =
+                record.is_some_and(|record| !record.sharing.topologies.is_empty());
+            Ok(!is_used_by_topology)
+        }
+        _ => Ok(false),
+    }
 }
 
 /// Returns whether the network's bridge has ports, attachments, or addresses that were added since
@@ -569,9 +664,7 @@ pub fn lock_networks_and_delete_unfinished(ctx: &Context) -> Result<FileLock> {
     let lock = lock::acquire_exclusive(&ctx.state_dir, "docker", "networks", &ctx.interrupt)?;
     let networks = ctx.registry()?.docker_networks()?.into_iter();
     for network in networks.filter(|network| network.unfinished) {
-        if let Err(error) = delete(ctx, &network.id) {
-            ctx.warn(format!("cannot remove an incomplete network: {error}"));
-        }
+        delete_or_warn(ctx, &network.id);
     }
     Ok(lock)
 }

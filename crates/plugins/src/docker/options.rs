@@ -1,5 +1,10 @@
 //! Parses the options of a Docker network and its endpoints: netpipe's options, and those of
-//! Docker's built-in drivers (moby, libnetwork/netlabel and libnetwork/drivers).
+//! Docker's built-in drivers (moby, libnetwork/netlabel and libnetwork/drivers). Start at
+//! `DockerNetworkOptions::parse`. Each step removes the options that it understands.
+//!
+//! A tenant is an isolated group of networks, with its own router, access lists (firewall rules)
+//! and exit (path to external networks). The `LINK` argument of `netpipe attach` names what
+//! containers are attached to, such as `bridge:br0`.
 
 use serde_json::Value;
 
@@ -23,10 +28,8 @@ const USER_OPTIONS_KEY: &str = "com.docker.network.generic";
 const IFNAME_PREFIX_OPTION: &str = "com.docker.network.container_iface_prefix";
 const MASQUERADE_OPTION: &str = "com.docker.network.bridge.enable_ip_masquerade";
 const INHIBIT_IPV4_OPTION: &str = "com.docker.network.bridge.inhibit_ipv4";
-const GATEWAY_MODE_OPTIONS: [&str; 2] = [
-    "com.docker.network.bridge.gateway_mode_ipv4",
-    "com.docker.network.bridge.gateway_mode_ipv6",
-];
+const GATEWAY_MODE_IPV4_OPTION: &str = "com.docker.network.bridge.gateway_mode_ipv4";
+const GATEWAY_MODE_IPV6_OPTION: &str = "com.docker.network.bridge.gateway_mode_ipv6";
 const ENDPOINT_IFNAME_OPTION: &str = "com.docker.network.endpoint.ifname";
 const ENDPOINT_SYSCTLS_OPTION: &str = "com.docker.network.endpoint.sysctls";
 
@@ -44,32 +47,47 @@ const GWBRIDGE_NAT_HINT: &str =
 const USE_TENANT_EXIT_HINT: &str =
     "omit it; a tenant can have its own source address: -o tenant=NAME -o exit=ADDRESS";
 
-/// Options of Docker's bridge driver, each with the only value that netpipe supports and the hint
-/// for other values.
-const FIXED_VALUE_OPTIONS: [(&str, &str, &str); 6] = [
-    (
-        "com.docker.network.bridge.default_bridge",
-        "false",
-        "the default network is Docker's own",
-    ),
-    (
-        "com.docker.network.bridge.enable_icc",
-        "true",
-        "containers on one bridge reach each other; on a `parent`, `macvlan_mode=private` \
-         isolates them",
-    ),
-    (
-        "com.docker.network.bridge.host_binding_ipv4",
-        "0.0.0.0",
-        "specify the address with each port: -p 127.0.0.1:8080:80",
-    ),
-    (
-        "com.docker.network.bridge.trusted_host_interfaces",
-        "",
-        "omit it, and allow these interfaces in the host's firewall",
-    ),
-    ("com.docker.network.host_ipv4", "", USE_TENANT_EXIT_HINT),
-    ("com.docker.network.host_ipv6", "", USE_TENANT_EXIT_HINT),
+/// An option of Docker's bridge driver for which netpipe supports only one value.
+struct FixedValueOption {
+    key: &'static str,
+    /// The supported value. If it is empty, the option must not be set.
+    allowed: &'static str,
+    /// The hint for any other value.
+    hint: &'static str,
+}
+
+const FIXED_VALUE_OPTIONS: [FixedValueOption; 6] = [
+    FixedValueOption {
+        key: "com.docker.network.bridge.default_bridge",
+        allowed: "false",
+        hint: "the default network is Docker's own",
+    },
+    FixedValueOption {
+        key: "com.docker.network.bridge.enable_icc",
+        allowed: "true",
+        hint: "containers on one bridge reach each other; on a `parent`, `macvlan_mode=private` \
+               isolates them",
+    },
+    FixedValueOption {
+        key: "com.docker.network.bridge.host_binding_ipv4",
+        allowed: "0.0.0.0",
+        hint: "specify the address with each port: -p 127.0.0.1:8080:80",
+    },
+    FixedValueOption {
+        key: "com.docker.network.bridge.trusted_host_interfaces",
+        allowed: "",
+        hint: "omit it, and allow these interfaces in the host's firewall",
+    },
+    FixedValueOption {
+        key: "com.docker.network.host_ipv4",
+        allowed: "",
+        hint: USE_TENANT_EXIT_HINT,
+    },
+    FixedValueOption {
+        key: "com.docker.network.host_ipv6",
+        allowed: "",
+        hint: USE_TENANT_EXIT_HINT,
+    },
 ];
 
 /// The hint for DHCP options. A Docker network cannot use DHCP, because Docker requests the address
@@ -141,76 +159,154 @@ impl DockerNetworkOptions {
     pub fn parse(mut options: DriverOptionMap, mut internal: bool) -> Result<Self> {
         reject_dhcp_options(&options)?;
         let bridge_name = builtin_driver_options::rewrite_as_netpipe_options(&mut options)?;
-        let has_tunnel = TUNNEL_OPTION_KEYS
-            .iter()
-            .any(|key| options.contains_key(*key));
-        let names_link = has_attach_point_option(&options) || has_tunnel;
-        let mode = builtin_driver_options::get_nic_mode(&options);
+        let selection = LinkSelection::read(&options, bridge_name);
+        let tenant = take_tenant_options(&mut options, &selection)?;
 
-        // Remove and parse the options that only a tenant's network has: `tenant`, the access lists
-        // and `exit`.
-        if bridge_name.is_some() && options.contains_key(TENANT_OPTION) {
-            return Err(bridge_name_with_tenant_error());
-        }
-        let tenant = take_tenant_option(&mut options, names_link || mode.is_some())?;
-        let lists = take_access_lists(&mut options, tenant.is_some())?;
-        let exit = take_exit_option(&mut options, tenant.is_some())?;
-
-        // A macvlan or ipvlan without a parent becomes an internal network.
-        let mut is_plain_bridge = !names_link && tenant.is_none();
-        if is_plain_bridge
-            && bridge_name.is_none()
-            && let Some(mode) = mode
-        {
+        let kind = selection.network_kind(tenant.name.as_ref());
+        if let NetworkKind::WithoutParent(mode) = kind {
             drop_mode_without_parent(&mut options, mode)?;
-            is_plain_bridge = false;
             internal = true;
         }
 
         // Take the options of Docker's built-in drivers.
         let has_parent = options.contains_key("parent");
-        let host_is_gateway = take_bridge_driver_options(&mut options, internal, has_parent)?;
-        let prefix = take_ifname_prefix(&mut options)?;
-        if let Some(name) = &bridge_name {
+        let host_gateway_families = take_bridge_driver_options(&mut options, internal, has_parent)?;
+        let ifname_prefix = take_ifname_prefix(&mut options)?;
+        if let Some(name) = &selection.bridge_name {
             set_bridge_option(&mut options, name.as_str(), has_parent)?;
         }
 
-        let trunk_is_for_tunnel = has_tunnel && options.contains_key("vlan");
-        let trunk = if trunk_is_for_tunnel {
+        let trunk_is_for_tunnel = selection.has_tunnel && options.contains_key("vlan");
+        let tunnel_trunk = if trunk_is_for_tunnel {
             take_text_option(&mut options, "trunk")
         } else {
             None
         };
+        let netpipe = parse_netpipe_options(options, tenant.name.as_ref())?;
 
-        // The remaining options are those of `netpipe attach` and `netpipe tunnel add`.
-        let mut driver_options = DriverOptions::new(options);
-        reject_agent_or_docker_owned_options(&driver_options)?;
-        let link = take_link_option(&mut driver_options)?;
-        let args = driver_options.to_args::<AttachLinkOptions>()?;
-        let options = take_attach_options(&mut driver_options)?;
-        options.check_port_security(tenant.as_ref().map(|_| netpipe_spec::LinkKind::Routed))?;
-        let has_tunnel = driver_options
-            .first_present_key::<TunnelEncapOptions>()
-            .is_some();
-        let encap = has_tunnel.then_some(driver_options.take_options::<TunnelEncapOptions>()?);
-        driver_options.reject_unknown()?;
-
-        let has_vlans = options.vlan.is_some() || options.trunk.is_some();
+        let has_vlans = netpipe.attach.vlan.is_some() || netpipe.attach.trunk.is_some();
+        let acts_like_docker_bridge = matches!(kind, NetworkKind::PlainBridge) && !has_vlans;
         Ok(Self {
-            link,
-            args,
-            options,
-            encap,
-            trunk: trunk.map(|text| text.parse()).transpose()?,
+            link: netpipe.link,
+            args: netpipe.attach_args,
+            options: netpipe.attach,
+            encap: netpipe.encap,
+            trunk: tunnel_trunk.map(|text| text.parse()).transpose()?,
             internal,
-            ifname_prefix: prefix,
-            host_is_gateway: (is_plain_bridge && !has_vlans).then_some(host_is_gateway),
-            tenant,
-            lists,
-            exit,
-            on_link: has_parent && mode.is_some_and(NicSubinterfaceMode::is_routed),
+            ifname_prefix,
+            host_is_gateway: acts_like_docker_bridge.then_some(host_gateway_families),
+            tenant: tenant.name,
+            lists: tenant.lists,
+            exit: tenant.exit,
+            on_link: has_parent && selection.mode.is_some_and(NicSubinterfaceMode::is_routed),
         })
     }
+}
+
+/// What the user's options say about the network's link.
+struct LinkSelection {
+    /// The value of Docker's bridge name option.
+    bridge_name: Option<IfName>,
+    has_tunnel: bool,
+    /// Whether one of netpipe's options names a link, a network or a tunnel.
+    names_link: bool,
+    /// The macvlan or ipvlan mode.
+    mode: Option<NicSubinterfaceMode>,
+}
+
+#[derive(Clone, Copy)]
+enum NetworkKind {
+    /// A network like those of Docker's built-in bridge driver.
+    PlainBridge,
+    /// A macvlan or ipvlan without a parent, which becomes an internal network.
+    WithoutParent(NicSubinterfaceMode),
+    /// A tenant's network, or one whose options name its link.
+    Explicit,
+}
+
+impl LinkSelection {
+    fn read(options: &DriverOptionMap, bridge_name: Option<IfName>) -> Self {
+        let has_tunnel = TUNNEL_OPTION_KEYS
+            .iter()
+            .any(|key| options.contains_key(*key));
+        Self {
+            bridge_name,
+            has_tunnel,
+            names_link: has_attach_point_option(options) || has_tunnel,
+            mode: builtin_driver_options::get_nic_mode(options),
+        }
+    }
+
+    fn network_kind(&self, tenant: Option<&TenantName>) -> NetworkKind {
+        if self.names_link || tenant.is_some() {
+            return NetworkKind::Explicit;
+        }
+        match self.mode {
+            Some(mode) if self.bridge_name.is_none() => NetworkKind::WithoutParent(mode),
+            _ => NetworkKind::PlainBridge,
+        }
+    }
+}
+
+/// The options that only a tenant's network has.
+struct TenantOptions {
+    name: Option<TenantName>,
+    lists: AccessLists,
+    exit: Option<TenantExitSelector>,
+}
+
+fn take_tenant_options(
+    options: &mut DriverOptionMap,
+    selection: &LinkSelection,
+) -> Result<TenantOptions> {
+    if selection.bridge_name.is_some() && options.contains_key(TENANT_OPTION) {
+        return Err(bridge_name_with_tenant_error());
+    }
+
+    let name = take_tenant_name(options, selection.names_link || selection.mode.is_some())?;
+    let has_tenant = name.is_some();
+    Ok(TenantOptions {
+        name,
+        lists: take_access_lists(options, has_tenant)?,
+        exit: take_exit_option(options, has_tenant)?,
+    })
+}
+
+/// The options of `netpipe attach` and `netpipe tunnel add`.
+struct NetpipeOptions {
+    link: Option<String>,
+    attach: AttachLinkOptions,
+    /// `attach` as command-line arguments.
+    attach_args: Vec<String>,
+    encap: Option<TunnelEncapOptions>,
+}
+
+/// Parses the options that remain after Docker's and the tenant's. Fails on an unknown option.
+fn parse_netpipe_options(
+    options: DriverOptionMap,
+    tenant: Option<&TenantName>,
+) -> Result<NetpipeOptions> {
+    let mut driver_options = DriverOptions::new(options);
+    reject_agent_or_docker_owned_options(&driver_options)?;
+    let link = take_link_option(&mut driver_options)?;
+    let attach_args = driver_options.to_args::<AttachLinkOptions>()?;
+    let attach = take_attach_options(&mut driver_options)?;
+
+    // Only for a tenant's network is the kind of link known at this point.
+    let known_link_kind = tenant.is_some().then_some(netpipe_spec::LinkKind::Routed);
+    attach.check_port_security(known_link_kind)?;
+
+    let has_encap_option = driver_options
+        .first_present_key::<TunnelEncapOptions>()
+        .is_some();
+    let encap = driver_options.take_options::<TunnelEncapOptions>()?;
+    driver_options.reject_unknown()?;
+    Ok(NetpipeOptions {
+        link,
+        attach,
+        attach_args,
+        encap: has_encap_option.then_some(encap),
+    })
 }
 
 fn bridge_name_with_tenant_error() -> Error {
@@ -247,10 +343,7 @@ fn set_bridge_option(options: &mut DriverOptionMap, name: &str, has_parent: bool
 
 /// Removes the `tenant` option, and parses it. `names_link` says whether another option selects a
 /// link, a mode or a tunnel, which is then an error.
-fn take_tenant_option(
-    options: &mut DriverOptionMap,
-    names_link: bool,
-) -> Result<Option<TenantName>> {
+fn take_tenant_name(options: &mut DriverOptionMap, names_link: bool) -> Result<Option<TenantName>> {
     let Some(tenant) = take_text_option(options, TENANT_OPTION) else {
         return Ok(None);
     };
@@ -314,13 +407,13 @@ fn take_exit_option(
 }
 
 fn reject_dhcp_options(options: &DriverOptionMap) -> Result<()> {
-    let requests_dhcp = |(key, value): &(&String, &Value)| {
-        key.starts_with("dhcp") || ["address", "ipam"].contains(&key.as_str()) && *value == "dhcp"
-    };
-    match options.iter().find(requests_dhcp) {
-        Some((key, _)) => Err(dhcp_unsupported_error(key)),
-        None => Ok(()),
+    for (key, value) in options {
+        let has_dhcp_value = ["address", "ipam"].contains(&key.as_str()) && *value == "dhcp";
+        if key.starts_with("dhcp") || has_dhcp_value {
+            return Err(dhcp_unsupported_error(key));
+        }
     }
+    Ok(())
 }
 
 pub(super) fn dhcp_unsupported_error(key: &str) -> Error {
@@ -363,7 +456,7 @@ fn take_bridge_driver_options(
     has_parent: bool,
 ) -> Result<[bool; 2]> {
     options.retain(|key, _| !OPTIONS_HANDLED_BY_DOCKER.contains(&key.as_str()));
-    for (key, allowed, hint) in FIXED_VALUE_OPTIONS {
+    for FixedValueOption { key, allowed, hint } in FIXED_VALUE_OPTIONS {
         take_option_with_one_allowed_value(options, key, allowed, hint)?;
     }
     if take_bool_option(options, MASQUERADE_OPTION)? == Some(false) && !internal && !has_parent {
@@ -373,25 +466,24 @@ fn take_bridge_driver_options(
         );
     }
 
-    let mut host_is_gateway = [
-        take_bool_option(options, INHIBIT_IPV4_OPTION)? != Some(true),
-        true,
-    ];
-    for (key, is_gateway) in GATEWAY_MODE_OPTIONS.into_iter().zip(&mut host_is_gateway) {
-        match take_text_option(options, key).as_deref() {
-            None | Some("nat") => {}
-            Some("isolated") if internal => *is_gateway = false,
-            Some("isolated") => {
-                return Err(unsupported_option_error(
-                    key,
-                    "isolated",
-                    "pass --internal as well",
-                ));
-            }
-            Some(mode) => return Err(unsupported_option_error(key, mode, GWBRIDGE_NAT_HINT)),
-        }
+    let inhibits_ipv4 = take_bool_option(options, INHIBIT_IPV4_OPTION)? == Some(true);
+    let is_ipv4_isolated = take_is_isolated(options, GATEWAY_MODE_IPV4_OPTION, internal)?;
+    let is_ipv6_isolated = take_is_isolated(options, GATEWAY_MODE_IPV6_OPTION, internal)?;
+    Ok([!inhibits_ipv4 && !is_ipv4_isolated, !is_ipv6_isolated])
+}
+
+/// Removes the gateway mode option `key`, and returns whether it keeps the host off the network.
+fn take_is_isolated(options: &mut DriverOptionMap, key: &str, internal: bool) -> Result<bool> {
+    match take_text_option(options, key).as_deref() {
+        None | Some("nat") => Ok(false),
+        Some("isolated") if internal => Ok(true),
+        Some("isolated") => Err(unsupported_option_error(
+            key,
+            "isolated",
+            "pass --internal as well",
+        )),
+        Some(mode) => Err(unsupported_option_error(key, mode, GWBRIDGE_NAT_HINT)),
     }
-    Ok(host_is_gateway)
 }
 
 /// Rejects options that belong to the agent, or for which Docker has its own setting.
@@ -533,7 +625,7 @@ mod tests {
     }
 
     #[test]
-    fn what_netpipe_cannot_do_is_refused_by_its_name() {
+    fn errors_for_unsupported_options_name_the_option() {
         for option in [
             "~bridge.enable_icc=false",
             "~bridge.enable_ip_masquerade=false",
@@ -569,7 +661,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_has_dockers_options_alone() {
+    fn endpoint_options_give_the_interface_name_and_disabled_ipv6() {
         let parse = |line: &str| {
             EndpointOptions::parse(&options_from_text(line))
                 .map_err(|error| format_error_line(&error))

@@ -1,8 +1,15 @@
 //! Handles Docker's calls for a pool, which is one subnet of a Docker network with
 //! `--ipam-driver netpipe`.
 //!
-//! A pool's addresses are kept in a registered network. A network that was registered only for
-//! pools lists their tokens in its `users`, and is removed once it has neither pools nor addresses.
+//! A pool's addresses are kept in a network registered with netpipe. The `users` of that network's
+//! record tell who it exists for:
+//! - empty: a user added the network, and it is never removed here;
+//! - `NEW_NETWORK_PLACEHOLDER_USER`: it was just registered for a pool;
+//! - the tokens of pools: it exists for these pools;
+//! - `NetworkRecord::PLACEHOLDER_USER`: its last pool is gone, and it goes with its last address.
+//!
+//! A tenant is an isolated group of networks, which may reuse other networks' subnets. A managed
+//! network is one whose gateway netpipe provides.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -99,69 +106,104 @@ pub fn handle_request_pool(
     request: &IpamPoolRequest,
     for_tenant: bool,
 ) -> Result<Value> {
-    let parse_subnet = |text: &str| {
-        let subnet = (!text.is_empty()).then(|| text.parse::<IpNetwork>());
-        let message = || format!("`{}` is not a subnet", escape_and_truncate(text));
-        subnet.transpose().or_fail_with(message)
-    };
-
     let named_network = parse_network_option(request)?;
+    let requested_subnet = parse_optional_subnet(&request.pool)?;
+    let range = parse_optional_subnet(&request.sub_pool)?;
+    let token = new_pool_token();
 
-    let requested_subnet = parse_subnet(&request.pool)?;
-    let range = parse_subnet(&request.sub_pool)?;
-    let token = format!("{:08x}", RandomState::new().hash_one(()) as u32);
-    let build_response = |network: NetworkName, subnet: IpNetwork| {
-        let pool = DockerPool {
+    let pool = if for_tenant && named_network.is_none() {
+        // The tenant's network is not known yet, so answer with a placeholder name.
+        DockerPool {
+            network: PLACEHOLDER_NETWORK_NAME.parse()?,
+            subnet: subnet_or_wildcard(request, requested_subnet)?,
+            range,
+            token,
+        }
+    } else {
+        let subnet = require_explicit_subnet(request, requested_subnet)?;
+        let network = register_pool(ctx, named_network.as_ref(), subnet, &token)?;
+        DockerPool {
             network,
             subnet,
             range,
-            token: token.clone(),
-        };
-        json!({ "PoolID": pool.to_string(), "Pool": subnet, "Data": {} })
-    };
-
-    // Answer with a placeholder network name, because the tenant's network is not known yet. If no
-    // subnet was requested, answer with a wildcard subnet, which leaves the choice to netpipe.
-    if for_tenant && named_network.is_none() {
-        let wildcard = parse_subnet(if request.v6 { "::/0" } else { "0.0.0.0/0" })?;
-        if let Some(subnet) = requested_subnet
-            .filter(|requested| !requested.ip().is_unspecified())
-            .or(wildcard)
-        {
-            return Ok(build_response(PLACEHOLDER_NETWORK_NAME.parse()?, subnet));
+            token,
         }
-    }
+    };
+    Ok(json!({ "PoolID": pool.to_string(), "Pool": pool.subnet, "Data": {} }))
+}
 
-    if let Some(wildcard) = requested_subnet.filter(|requested| requested.ip().is_unspecified()) {
-        // From Docker 29 on, an unspecified address requests any subnet of that size.
-        let message = format!("netpipe does not choose a subnet for {wildcard}");
-        return Err(Error::usage(message)
-            .with_hint("specify one, such as --subnet 10.0.0.0/24 or fd00::/64"));
+fn parse_subnet(text: &str) -> Result<IpNetwork> {
+    text.parse::<IpNetwork>()
+        .or_fail_with(|| format!("`{}` is not a subnet", escape_and_truncate(text)))
+}
+
+/// Returns `None` if `text` is empty.
+fn parse_optional_subnet(text: &str) -> Result<Option<IpNetwork>> {
+    if text.is_empty() {
+        return Ok(None);
     }
-    if requested_subnet.is_none() && !request.v6 {
-        return Err(Error::usage("no subnet is given for IPv4")
+    parse_subnet(text).map(Some)
+}
+
+/// Returns eight random hexadecimal digits.
+fn new_pool_token() -> String {
+    // Each `RandomState` has its own random keys, so the hash of any value is a random number.
+    format!("{:08x}", RandomState::new().hash_one(()) as u32)
+}
+
+/// Returns the subnet that the user specified, or else a wildcard that leaves the choice to netpipe.
+fn subnet_or_wildcard(
+    request: &IpamPoolRequest,
+    requested_subnet: Option<IpNetwork>,
+) -> Result<IpNetwork> {
+    match requested_subnet {
+        Some(subnet) if !subnet.ip().is_unspecified() => Ok(subnet),
+        _ => parse_subnet(if request.v6 { "::/0" } else { "0.0.0.0/0" }),
+    }
+}
+
+/// Fails unless the user specified a subnet: Docker before 27 retries forever if it rejects a subnet
+/// that the driver chose.
+fn require_explicit_subnet(
+    request: &IpamPoolRequest,
+    requested_subnet: Option<IpNetwork>,
+) -> Result<IpNetwork> {
+    match requested_subnet {
+        // From Docker 29 on, an unspecified address requests any subnet of that size.
+        Some(wildcard) if wildcard.ip().is_unspecified() => {
+            let message = format!("netpipe does not choose a subnet for {wildcard}");
+            Err(Error::usage(message)
+                .with_hint("specify one, such as --subnet 10.0.0.0/24 or fd00::/64"))
+        }
+        Some(subnet) => Ok(subnet),
+        None if request.v6 => Err(Error::usage("no subnet is given").with_hint("pass --subnet")),
+        None => Err(Error::usage("no subnet is given for IPv4")
             .with_hint("pass --subnet 10.0.0.0/24")
             .with_hint("the option `tenant`, which chooses a subnet, needs Docker 28 or later")
-            .with_hint(DHCP_ALTERNATIVE_HINT));
+            .with_hint(DHCP_ALTERNATIVE_HINT)),
     }
+}
 
-    // Require a subnet from the user: Docker before 27 retries forever if it rejects a subnet that
-    // the driver chose.
-    let subnet = requested_subnet
-        .ok_or_else(|| Error::usage("no subnet is given").with_hint("pass --subnet"))?;
+/// Records the pool with `token` as a user of its network, and returns that network's name.
+fn register_pool(
+    ctx: &Context,
+    named_network: Option<&NetworkName>,
+    subnet: IpNetwork,
+    token: &str,
+) -> Result<NetworkName> {
     for _ in 0..MAX_CAS_ATTEMPTS {
-        let network = match &named_network {
+        let network = match named_network {
             Some(name) => {
                 require_subnet_in_network(ctx, name, subnet)?;
                 name.clone()
             }
             None => find_or_create_network(ctx, subnet)?,
         };
-        add_pool_to_network_users(ctx, &network, &token)?;
+        add_pool_to_network_users(ctx, &network, token)?;
 
         // Retry if another host has just removed the network together with its last pool.
         if ctx.registry()?.network(&network)?.is_some() {
-            return Ok(build_response(network, subnet));
+            return Ok(network);
         }
     }
 
@@ -219,31 +261,59 @@ fn find_or_create_network(ctx: &Context, subnet: IpNetwork) -> Result<NetworkNam
     let networks = network::list(ctx)?.into_iter();
     let (plain_networks, tenant_networks): (Vec<_>, Vec<_>) =
         networks.partition(|(_, spec)| spec.tenant.is_none());
-    let has_subnet = |spec: &NetworkSpec| spec.subnets.contains(&subnet);
-
-    let mut matching = plain_networks.iter().filter(|(_, spec)| has_subnet(spec));
-    match (matching.next(), matching.next()) {
-        (Some((name, _)), None) => return Ok(name.clone()),
-        (Some((first, _)), Some((second, _))) => {
-            let message = format!("{subnet} is in the networks `{first}` and `{second}`");
-            return Err(Error::usage(message)
-                .with_hint(format!("name one: --ipam-opt network={first}"))
-                .with_hint(COMPOSE_IPAM_OPTION_HINT));
-        }
-        _ => {}
+    if let Some(name) = find_only_network_with_subnet(&plain_networks, subnet)? {
+        return Ok(name);
     }
+    reject_subnet_of_tenant(&tenant_networks, subnet)?;
+    reject_overlap(&plain_networks, subnet)?;
+    create_network_for_subnet(ctx, subnet)
+}
 
-    // Never pick a tenant's network implicitly: its addresses are valid only on its own links, and
-    // Docker does not say which link the pool is for.
-    if let Some((name, _)) = tenant_networks.iter().find(|(_, spec)| has_subnet(spec)) {
-        let message = format!("{subnet} is in the network `{name}` of a tenant");
-        return Err(Error::usage(message).with_hint(format!(
-            "if that is intended, pass --ipam-opt network={name}; otherwise, first run: netpipe \
+/// Returns the one of `networks` that has `subnet`, if any. Fails if several have it.
+fn find_only_network_with_subnet(
+    networks: &[(NetworkName, NetworkSpec)],
+    subnet: IpNetwork,
+) -> Result<Option<NetworkName>> {
+    let mut matching = networks
+        .iter()
+        .filter(|(_, spec)| spec.subnets.contains(&subnet));
+    let Some((first, _)) = matching.next() else {
+        return Ok(None);
+    };
+    if let Some((second, _)) = matching.next() {
+        let message = format!("{subnet} is in the networks `{first}` and `{second}`");
+        return Err(Error::usage(message)
+            .with_hint(format!("name one: --ipam-opt network={first}"))
+            .with_hint(COMPOSE_IPAM_OPTION_HINT));
+    }
+    Ok(Some(first.clone()))
+}
+
+/// Fails if a tenant's network has `subnet`. Such a network is never picked implicitly: its
+/// addresses are valid only on its own links, and Docker does not say which link the pool is for.
+fn reject_subnet_of_tenant(
+    tenant_networks: &[(NetworkName, NetworkSpec)],
+    subnet: IpNetwork,
+) -> Result<()> {
+    let Some((name, _)) = tenant_networks
+        .iter()
+        .find(|(_, spec)| spec.subnets.contains(&subnet))
+    else {
+        return Ok(());
+    };
+
+    let message = format!("{subnet} is in the network `{name}` of a tenant");
+    let hint = format!(
+        "if that is intended, pass --ipam-opt network={name}; otherwise, first run: netpipe \
              network add NAME --subnet {subnet}"
-        )).with_hint(COMPOSE_IPAM_OPTION_HINT));
-    }
+    );
+    Err(Error::usage(message)
+        .with_hint(hint)
+        .with_hint(COMPOSE_IPAM_OPTION_HINT))
+}
 
-    for (name, spec) in &plain_networks {
+fn reject_overlap(networks: &[(NetworkName, NetworkSpec)], subnet: IpNetwork) -> Result<()> {
+    for (name, spec) in networks {
         if let Some(other) = spec
             .subnets
             .iter()
@@ -254,7 +324,11 @@ fn find_or_create_network(ctx: &Context, subnet: IpNetwork) -> Result<NetworkNam
             return Err(Error::conflict(message).with_hint(hint));
         }
     }
+    Ok(())
+}
 
+/// Registers a network for `subnet`. Returns its name, or that of a network that won the race.
+fn create_network_for_subnet(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
     let name = choose_network_name(ctx, subnet)?;
     let spec = NetworkSpec {
         subnets: vec![subnet],
@@ -291,8 +365,12 @@ impl DockerPool {
             None => self.find_first_free_address(ctx, &spec)?,
         };
 
-        if !(spec.is_managed() && existing == Some(ip)) {
-            self.exclude_address(ctx, ip, existing.is_none())?;
+        // A managed network's own gateway is reserved already.
+        let is_managed_gateway = spec.is_managed() && existing == Some(ip);
+        if !is_managed_gateway {
+            // A subnet has one gateway, so a second one is only excluded from allocation.
+            let becomes_gateway = existing.is_none();
+            self.exclude_address(ctx, ip, becomes_gateway)?;
         }
         address_with_subnet_prefix(&spec, &self.network, ip)
     }
@@ -332,21 +410,22 @@ impl DockerPool {
                 engine_exclusions,
                 ..
             } = record;
-            if is_gateway_or_excluded(spec, ip) {
-                // Record nothing if this pool has the exclusion already, or if the network's own
-                // definition excludes the address: that exclusion must remain after the pool is
-                // released.
-                if engine_exclusions.contains(&exclusion)
-                    || !engine_exclusions.iter().any(|other| other.ip == ip)
-                {
-                    return;
+            if !is_gateway_or_excluded(spec, ip) {
+                if is_gateway {
+                    spec.gateways.push(ip);
+                } else {
+                    spec.exclude.push(ip.into());
                 }
-            } else if is_gateway {
-                spec.gateways.push(ip);
-            } else {
-                spec.exclude.push(ip.into());
+                engine_exclusions.push(exclusion.clone());
+                return;
             }
-            engine_exclusions.push(exclusion.clone());
+
+            // Share the exclusion only if a pool made it. If the network's own definition excludes the
+            // address, that must remain after the pool is released.
+            let is_excluded_for_pool = engine_exclusions.iter().any(|other| other.ip == ip);
+            if is_excluded_for_pool && !engine_exclusions.contains(&exclusion) {
+                engine_exclusions.push(exclusion.clone());
+            }
         })
     }
 
@@ -419,14 +498,13 @@ pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
     for (name, record) in registry.network_records()? {
         if record.users == [NetworkRecord::PLACEHOLDER_USER] {
             // No lock is needed, because store transactions serialize changes to a network's users.
-            match release_and_delete_if_last_user(
-                ctx,
-                &NetworkBridgeOrTunnelName::Network(name),
-                &ObjectUser::Pool(NetworkRecord::PLACEHOLDER_USER.into()),
-                false,
-            ) {
-                Err(error) if error.kind() != ErrorKind::Conflict => return Err(error),
-                _ => {}
+            let object = NetworkBridgeOrTunnelName::Network(name);
+            let user = ObjectUser::Pool(NetworkRecord::PLACEHOLDER_USER.into());
+            let is_creator = false;
+            if let Err(error) = release_and_delete_if_last_user(ctx, &object, &user, is_creator)
+                && error.kind() != ErrorKind::Conflict
+            {
+                return Err(error);
             }
         }
     }

@@ -1,5 +1,6 @@
-//! Turns Docker's port bindings into published ports: selects the bindings by address family, and
-//! chooses the host ports.
+//! Turns Docker's port bindings into published ports: `parse_requested_ports` reads them, and
+//! `choose_host_ports_and_publish` chooses the host ports and stores them in the attachment record,
+//! netpipe's record of a container's link.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -55,6 +56,7 @@ impl RequestedPort {
         };
 
         let first = PortMapping {
+            // Publish on this host only, not on every host of a multi-host fabric.
             fabric: false,
             address: parse_ip(&binding.host_ip)?,
             host_port,
@@ -66,25 +68,69 @@ impl RequestedPort {
         Ok(Self { first, last })
     }
 
+    /// Returns whether the user left the host port entirely to netpipe, as in `-p 80`.
+    fn accepts_any_host_port(&self) -> bool {
+        self.first.host_port == 0
+    }
+
     /// Returns the mapping if the request allows exactly one host port.
     fn fixed_mapping(&self) -> Option<PortMapping> {
-        (self.first.host_port > 0 && self.first.host_port == self.last).then_some(self.first)
+        let is_fixed = !self.accepts_any_host_port() && self.first.host_port == self.last;
+        is_fixed.then_some(self.first)
+    }
+
+    /// Returns whether netpipe could have chosen `host_port` for this request.
+    fn fits_host_port(&self, host_port: u16) -> bool {
+        if self.accepts_any_host_port() {
+            publish::AUTO_PORT_RANGE.contains(&host_port)
+        } else {
+            (self.first.host_port..=self.last).contains(&host_port)
+        }
     }
 
     /// Returns the mapping that `earlier` has for this container port, if its host port still fits
     /// the request.
     fn find_previous_mapping(&self, earlier: &[PortMapping]) -> Option<PortMapping> {
-        let Self { first, last } = *self;
         let host_port = earlier
             .iter()
-            .filter(|mapping| mapping.protocol == first.protocol)
-            .filter_map(|mapping| mapping.host_port_for(first.container_port))
-            .find(|host_port| match first.host_port {
-                0 => publish::AUTO_PORT_RANGE.contains(host_port),
-                _ => (first.host_port..=last).contains(host_port),
-            })?;
-        Some(PortMapping { host_port, ..first })
+            .filter(|mapping| mapping.protocol == self.first.protocol)
+            .filter_map(|mapping| mapping.host_port_for(self.first.container_port))
+            .find(|host_port| self.fits_host_port(*host_port))?;
+        Some(PortMapping {
+            host_port,
+            ..self.first
+        })
     }
+
+    pub(super) fn covers_ipv4(&self) -> bool {
+        let is_ipv6 = false;
+        self.first.covers_ip_family(is_ipv6)
+    }
+
+    /// Returns whether the port is on `[::1]`, or on `[::]` for a container without IPv6.
+    fn is_on_unusable_ipv6_address(&self, has_ipv6: bool) -> bool {
+        self.first.address.is_some_and(|ip| {
+            ip == Ipv6Addr::LOCALHOST || (ip == Ipv6Addr::UNSPECIFIED && !has_ipv6)
+        })
+    }
+
+    fn key(&self) -> PortKey {
+        PortKey {
+            is_udp: self.first.protocol == PortProtocol::Udp,
+            container_port: self.first.container_port,
+            first_host_port: self.first.host_port,
+            last_host_port: self.last,
+        }
+    }
+}
+
+/// A requested port without its host address. The order of the fields is the sort order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct PortKey {
+    is_udp: bool,
+    container_port: u16,
+    first_host_port: u16,
+    last_host_port: u16,
 }
 
 /// Parses Docker's port bindings, and sorts them by host address, protocol and container port.
@@ -100,22 +146,17 @@ pub(super) fn parse_requested_ports(
         .iter()
         .map(RequestedPort::parse)
         .collect::<Result<_>>()?;
-    let key = |RequestedPort { first, last }: &RequestedPort| {
-        let is_udp = first.protocol == PortProtocol::Udp;
-        (is_udp, first.container_port, first.host_port, *last)
-    };
     let ipv4_keys: BTreeSet<_> = ports
         .iter()
-        .filter(|port| port.first.covers_ip_family(false))
-        .map(key)
+        .filter(|port| port.covers_ipv4())
+        .map(RequestedPort::key)
         .collect();
-    let cannot_work =
-        |ip: IpAddr| ip == Ipv6Addr::LOCALHOST || ip == Ipv6Addr::UNSPECIFIED && !has_ipv6;
-    ports.retain(|port| {
-        !(port.first.address.is_some_and(cannot_work) && ipv4_keys.contains(&key(port)))
-    });
+    let is_redundant_ipv6_half = |port: &RequestedPort| {
+        port.is_on_unusable_ipv6_address(has_ipv6) && ipv4_keys.contains(&port.key())
+    };
+    ports.retain(|port| !is_redundant_ipv6_half(port));
 
-    ports.sort_by_key(|port| (port.first.address, key(port)));
+    ports.sort_by_key(|port| (port.first.address, port.key()));
     Ok(ports)
 }
 
@@ -127,7 +168,10 @@ pub(super) fn restrict_to_ip_family(ports: &mut Vec<RequestedPort>, ipv6: bool) 
     } else {
         Ipv4Addr::UNSPECIFIED.into()
     };
-    ports.retain_mut(|port| port.first.address.get_or_insert(wildcard).is_ipv6() == ipv6);
+    for port in ports.iter_mut() {
+        port.first.address = port.first.address.or(Some(wildcard));
+    }
+    ports.retain(|port| port.first.address.is_some_and(|ip| ip.is_ipv6() == ipv6));
 }
 
 /// Replaces an attachment's published ports atomically. Previously chosen host ports keep their
@@ -181,7 +225,9 @@ fn choose_host_ports(
     for port in unassigned {
         let mapping = match port.find_previous_mapping(earlier) {
             Some(previous) if has_no_port_conflict(&previous, &mappings) => previous,
-            _ if port.first.host_port == 0 => allocator.choose_free_port(port.first, &mappings)?,
+            _ if port.accepts_any_host_port() => {
+                allocator.choose_free_port(port.first, &mappings)?
+            }
             _ => find_free_port_in_range(ctx, owner, port, &mappings)?,
         };
         mappings.push(mapping);
@@ -249,6 +295,8 @@ mod tests {
 
     #[test]
     fn only_the_ipv6_half_of_a_pair_is_left_out() {
+        // Each row has the host address and port of an IPv4 and of an IPv6 binding, whether the
+        // container has IPv6, and the number of ports that remain.
         for (v4, v6, has_ipv6, expected_count) in [
             (("0.0.0.0", 1), ("::", 1), false, 1),
             (("0.0.0.0", 1), ("::", 1), true, 2),
@@ -283,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chosen_port_is_found_again_but_a_named_one_is_not_taken_for_it() {
+    fn request_for_any_port_reuses_only_an_automatically_chosen_port() {
         let earlier: [PortMapping; 2] =
             ["8080:80", "62000-62001:79-80"].map(|text| text.parse().unwrap());
         let any = parse_requested_ports(&[sample_binding("", 0)], true).unwrap()[0];

@@ -1,10 +1,14 @@
 //! Handles published ports (`docker run -p`). For each address family, Docker chooses one endpoint
 //! of a container for outbound access, and gives it the default route and the ports.
 //!
-//! Docker passes all ports to each of these endpoints. With `NO_PROXY_6TO4_OPTION`, Docker 29 flags
-//! the endpoint that lacks IPv6 but not the endpoint that lacks IPv4, and Docker 28 flags whichever
-//! joins second (`sbJoin` in moby's libnetwork/endpoint.go). Docker has set the default routes by
-//! then, so netpipe reads the address family from those routes.
+//! Docker passes all ports to each of these endpoints, and does not reliably say for which family.
+//! `NO_PROXY_6TO4_OPTION` marks an IPv4-only role, but nothing marks an IPv6-only role, and Docker
+//! 28 sets the option on whichever endpoint joins second (`sbJoin` in moby's
+//! libnetwork/endpoint.go). So netpipe also looks at the default routes, which Docker has set by
+//! then.
+//!
+//! A backend is a container behind a service, netpipe's load-balanced name. The backends of one
+//! service may publish the same host port. Start at `program_external_connectivity`.
 
 use std::net::IpAddr;
 
@@ -53,63 +57,69 @@ pub(super) fn program_external_connectivity(
         return Err(Error::usage(message).with_hint(hint));
     };
 
-    let open_sandbox = || {
-        let joined_path = driver.sandboxes.read_netns_path(endpoint);
-        Netns::open(&joined_path.or_else(|| record.sandbox.as_ref().and_then(Target::netns_path))?)
-            .ok()
-    };
+    let open_netns = || open_container_netns(driver, endpoint, &record);
 
-    // Find the address families in which this endpoint has the default route.
-    let mut gateways = records::gateways_for_attachment(&spec, &record);
-    let is_flagged = options.get(NO_PROXY_6TO4_OPTION) == Some(&Value::Bool(true));
-    let ipv6_elsewhere = is_flagged && gateways.iter().any(IpAddr::is_ipv4);
-    if ipv6_elsewhere {
-        gateways.retain(IpAddr::is_ipv4);
-    } else if gateways.len() > 1
-        && let Some(routes) =
-            open_sandbox().and_then(|netns| EndpointDefaultRoutes::read(&netns, &record, &spec))
-        && !routes.gateways.is_empty()
-    {
-        gateways = routes.gateways;
-    }
-
-    let (ports, unpublishable) =
-        partition_publishable_ports(&bindings, &record, &gateways, ipv6_elsewhere)?;
-    if let Some(port) = unpublishable.first() {
+    let is_flagged_ipv4_only = options.get(NO_PROXY_6TO4_OPTION) == Some(&Value::Bool(true));
+    let routes = EndpointDefaultRoutes::infer(&record, &spec, is_flagged_ipv4_only, open_netns);
+    let ports = select_ports_for_endpoint(&bindings, &record, &routes)?;
+    if let Some(port) = ports.needing_ipv6.first() {
         let error = port_needs_ipv6_error(port);
-        // An IPv6 port cannot be published here. Fail only if the container is starting, and no
-        // network that it joins later can take the port. After a disconnect, only warn: Docker
-        // would merely log the error, and the other ports would be lost too.
-        if record.awaits_engine_move() && !may_later_join_ipv6_network(ctx, open_sandbox().as_ref())
+        // Fail only if the container is starting, and no network that it joins later can take the
+        // port. After a disconnect, only warn: Docker would merely log the error, and the other ports
+        // would be lost too.
+        if is_container_starting(&record)
+            && !may_later_join_ipv6_network(ctx, open_netns().as_ref())
         {
             return Err(error);
         }
         ctx.warn(error.to_string());
     }
 
-    // Move the services and ports from the container's labels to this endpoint, since it gets the
-    // `-p` ports.
-    if !ports.is_empty() {
-        if has_container_exited(ctx, &record) {
-            return Ok(());
-        }
-        if let Some(netns) = open_sandbox() {
-            service_labels::move_services_and_ports_to(ctx, &record, netns.cookie()?)?;
-            if service_labels::may_later_link_be_backend(ctx, &record, &spec, &netns)? {
-                return publish_or_warn_on_conflict(ctx, endpoint, &ports, &gateways);
-            }
+    let has_ports = !ports.publishable.is_empty();
+    if has_ports && has_container_exited(ctx, &record) {
+        return Ok(());
+    }
+    if has_ports && let Some(netns) = open_netns() {
+        // The services and ports from the container's labels follow the `-p` ports.
+        service_labels::move_services_and_ports_to(ctx, &record, netns.cookie()?)?;
+        if service_labels::may_later_link_be_backend(ctx, &record, &spec, &netns)? {
+            return publish_or_warn_on_conflict(
+                ctx,
+                endpoint,
+                &ports.publishable,
+                &routes.gateways,
+            );
         }
     }
 
     retry_after_deleting_stale(driver, ctx, || {
-        publish_ports_and_record_gateways(ctx, endpoint, &ports, &gateways)
+        publish_ports_and_record_gateways(ctx, endpoint, &ports.publishable, &routes.gateways)
     })
+}
+
+/// Opens the container's network namespace, at the path from `Join` or else at the recorded path.
+fn open_container_netns(
+    driver: &DockerDriver,
+    endpoint: &str,
+    record: &AttachmentRecord,
+) -> Option<Netns> {
+    let path = match driver.sandboxes.read_netns_path(endpoint) {
+        Some(joined_path) => joined_path,
+        None => record.sandbox.as_ref()?.netns_path()?,
+    };
+    Netns::open(&path).ok()
+}
+
+/// Returns whether the endpoint's container is still starting: until Docker reports the start, the
+/// record does not say where the link was moved.
+fn is_container_starting(record: &AttachmentRecord) -> bool {
+    record.awaits_engine_move()
 }
 
 /// Returns whether the endpoint's container has exited. Docker removes an exited container's
 /// endpoints one by one, and passes its ports on to the next endpoint each time.
 fn has_container_exited(ctx: &Context, record: &AttachmentRecord) -> bool {
-    !record.awaits_engine_move()
+    !is_container_starting(record)
         && matches!(
             target_state::query_for_record(ctx, record),
             Ok(TargetState::Gone(_))
@@ -167,36 +177,39 @@ pub(super) fn publish_on_new_default_route_link(
     // so takes effect last.
     let _lock = ctx.lock_target(&target)?;
     for record in ctx.registry()?.attachments_of_target(&target)? {
-        let Some(spec) = records::managed_network_of_attachment(ctx, &record)? else {
-            continue;
-        };
-        let is_complete =
-            record.gateways.len() >= records::gateways_for_attachment(&spec, &record).len();
-        if is_complete || !record.is_routed_by_docker() || !spec.has_outbound_nat() {
-            continue;
+        if let Some(routes) = find_unrecorded_default_routes(ctx, &record, &netns)? {
+            let ports = select_ports_for_endpoint(&container.ports, &record, &routes)?;
+            let endpoint = records::endpoint_id_of_attachment(&record);
+            publish_ports_and_record_gateways(ctx, endpoint, &ports.publishable, &routes.gateways)?;
         }
-
-        let Some(routes) = EndpointDefaultRoutes::read(&netns, &record, &spec) else {
-            continue;
-        };
-        let has_new_gateway = routes
-            .gateways
-            .iter()
-            .any(|ip| !record.gateways.contains(ip));
-        if !has_new_gateway {
-            continue;
-        }
-
-        let (ports, _) = partition_publishable_ports(
-            &container.ports,
-            &record,
-            &routes.gateways,
-            routes.ipv6_elsewhere,
-        )?;
-        let endpoint = records::endpoint_id_of_attachment(&record);
-        publish_ports_and_record_gateways(ctx, endpoint, &ports, &routes.gateways)?;
     }
     Ok(())
+}
+
+/// Returns the endpoint's default routes, if it can publish ports and has a default route that its
+/// record lacks.
+fn find_unrecorded_default_routes(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    netns: &Netns,
+) -> Result<Option<EndpointDefaultRoutes>> {
+    let Some(spec) = records::managed_network_of_attachment(ctx, record)? else {
+        return Ok(None);
+    };
+    let possible_gateways = records::gateways_for_attachment(&spec, record);
+    let has_all_gateways = record.gateways.len() >= possible_gateways.len();
+    if has_all_gateways || !record.is_routed_by_docker() || !spec.has_outbound_nat() {
+        return Ok(None);
+    }
+
+    let Some(routes) = EndpointDefaultRoutes::read(netns, record, &spec) else {
+        return Ok(None);
+    };
+    let has_new_gateway = routes
+        .gateways
+        .iter()
+        .any(|ip| !record.gateways.contains(ip));
+    Ok(has_new_gateway.then_some(routes))
 }
 
 /// A container's default routes, as seen from one of its endpoints.
@@ -208,6 +221,36 @@ struct EndpointDefaultRoutes {
 }
 
 impl EndpointDefaultRoutes {
+    /// Works out which default routes Docker's call is about. `is_flagged_ipv4_only` is the value of
+    /// `NO_PROXY_6TO4_OPTION`. The namespace is opened only if the endpoint has several gateways.
+    fn infer(
+        record: &AttachmentRecord,
+        spec: &NetworkSpec,
+        is_flagged_ipv4_only: bool,
+        open_netns: impl Fn() -> Option<Netns>,
+    ) -> Self {
+        let mut gateways = records::gateways_for_attachment(spec, record);
+        if is_flagged_ipv4_only && gateways.iter().any(IpAddr::is_ipv4) {
+            gateways.retain(IpAddr::is_ipv4);
+            return Self {
+                gateways,
+                ipv6_elsewhere: true,
+            };
+        }
+
+        if gateways.len() > 1
+            && let Some(netns) = open_netns()
+            && let Some(actual) = Self::read(&netns, record, spec)
+            && !actual.gateways.is_empty()
+        {
+            gateways = actual.gateways;
+        }
+        Self {
+            gateways,
+            ipv6_elsewhere: false,
+        }
+    }
+
     /// Reads the default routes in `netns`, except those of internal networks. Returns `None` if
     /// the namespace cannot be read, or the endpoint's link is not in it.
     fn read(netns: &Netns, record: &AttachmentRecord, spec: &NetworkSpec) -> Option<Self> {
@@ -230,29 +273,38 @@ impl EndpointDefaultRoutes {
     }
 }
 
-/// Splits Docker's bindings into the ports that an endpoint with default routes via `gateways` can
-/// publish, and the ports that it cannot because they need IPv6 and it has no IPv6 address. Ports
-/// that are left to another network are in neither list. `ipv6_elsewhere` means that another
-/// network has the IPv6 default route.
-fn partition_publishable_ports(
+/// The ports that fall to one endpoint. Ports that are left to another network are in neither list.
+struct EndpointPorts {
+    publishable: Vec<RequestedPort>,
+    /// The ports on IPv6 host addresses, if the endpoint has no IPv6 address.
+    needing_ipv6: Vec<RequestedPort>,
+}
+
+/// Selects the bindings of the address families in which the endpoint has a default route.
+fn select_ports_for_endpoint(
     bindings: &[DockerPortBinding],
     record: &AttachmentRecord,
-    gateways: &[IpAddr],
-    ipv6_elsewhere: bool,
-) -> Result<(Vec<RequestedPort>, Vec<RequestedPort>)> {
-    let has_ipv6 = record.addresses.iter().any(|address| address.is_ipv6());
-    let mut ports = port_bindings::parse_requested_ports(bindings, has_ipv6)?;
+    routes: &EndpointDefaultRoutes,
+) -> Result<EndpointPorts> {
+    let has_ipv6_address = record.addresses.iter().any(|address| address.is_ipv6());
+    let mut ports = port_bindings::parse_requested_ports(bindings, has_ipv6_address)?;
 
-    let routes_ipv4 = gateways.iter().any(IpAddr::is_ipv4);
-    let routes_ipv6 = gateways.iter().any(IpAddr::is_ipv6);
-    if routes_ipv6 && !routes_ipv4 {
-        port_bindings::restrict_to_ip_family(&mut ports, true);
-    } else if routes_ipv4 && !routes_ipv6 && (has_ipv6 || ipv6_elsewhere) {
-        port_bindings::restrict_to_ip_family(&mut ports, false);
+    let routes_ipv4 = routes.gateways.iter().any(IpAddr::is_ipv4);
+    let routes_ipv6 = routes.gateways.iter().any(IpAddr::is_ipv6);
+    let takes_only_ipv6 = routes_ipv6 && !routes_ipv4;
+    let takes_only_ipv4 =
+        routes_ipv4 && !routes_ipv6 && (has_ipv6_address || routes.ipv6_elsewhere);
+    if takes_only_ipv6 || takes_only_ipv4 {
+        port_bindings::restrict_to_ip_family(&mut ports, takes_only_ipv6);
     }
 
-    let is_publishable = |port: &RequestedPort| has_ipv6 || port.first.covers_ip_family(false);
-    Ok(ports.into_iter().partition(is_publishable))
+    let (publishable, needing_ipv6) = ports
+        .into_iter()
+        .partition(|port| has_ipv6_address || port.covers_ipv4());
+    Ok(EndpointPorts {
+        publishable,
+        needing_ipv6,
+    })
 }
 
 fn port_needs_ipv6_error(RequestedPort { first, .. }: &RequestedPort) -> Error {
@@ -296,19 +348,26 @@ fn publish_ports_and_record_gateways(
     // Loop, because the agent may rename the record before the lock is taken.
     while let Some(unlocked) = records::find_endpoint_attachment(ctx, endpoint)? {
         let _lock = ctx.lock_target(&unlocked.owner.target)?;
-        let current = ctx.registry()?.attachment(&unlocked.owner)?;
-        if let Some(record) =
-            current.filter(|current| current.engine_network == unlocked.engine_network)
-        {
-            let before = port_bindings::choose_host_ports_and_publish(ctx, &record, ports)?;
-            let mut after = before.clone();
-            after.default_route = !gateways.is_empty();
-            after.gateways = gateways.to_vec();
-            if after != before {
-                ctx.registry()?.update_attachment(&before, &after)?;
-            }
-            break;
+        let Some(record) = ctx.registry()?.attachment(&unlocked.owner)? else {
+            continue;
+        };
+        if record.engine_network != unlocked.engine_network {
+            continue;
         }
+
+        let published = port_bindings::choose_host_ports_and_publish(ctx, &record, ports)?;
+        return record_gateways(ctx, &published, gateways);
+    }
+    Ok(())
+}
+
+/// Stores `gateways` as those of the link's default routes.
+fn record_gateways(ctx: &Context, before: &AttachmentRecord, gateways: &[IpAddr]) -> Result<()> {
+    let mut after = before.clone();
+    after.default_route = !gateways.is_empty();
+    after.gateways = gateways.to_vec();
+    if after != *before {
+        ctx.registry()?.update_attachment(before, &after)?;
     }
     Ok(())
 }

@@ -1,4 +1,8 @@
-//! The HTTP server on which the agent answers Docker's calls to its plugin.
+//! The HTTP server on which the agent, netpipe's daemon, answers Docker's calls to its plugin.
+//! Start at `start_plugin_server_thread`.
+//!
+//! Open connections are kept in systemd's file descriptor store, so that a restarted agent can
+//! answer the calls that the previous one left unfinished.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
@@ -37,13 +41,18 @@ const MAX_CONNECTIONS: usize = 128;
 
 /// Limits how many of Docker's removal calls run at once. These calls mostly wait for the same
 /// lock, and each holds a connection to the store while it runs.
-static REMOVAL_SEMAPHORE: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(8);
+static REMOVAL_SEMAPHORE: tokio::sync::Semaphore =
+    tokio::sync::Semaphore::const_new(MAX_CONCURRENT_REMOVALS);
+const MAX_CONCURRENT_REMOVALS: usize = 8;
 
 /// The timeout for reading a request's headers, and again for reading its body.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The pause after a failed `accept`, and the read timeout while a startup error is being sent.
-const ERROR_WAIT_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a failed `accept`.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The read timeout while a startup error is being sent.
+const STARTUP_ERROR_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long running calls may take at shutdown. Without systemd, calls that take longer are cut
 /// off. Docker then repeats them without their bodies, which fails a container's start.
@@ -55,8 +64,15 @@ pub struct DockerPluginServer {
     /// The socket file to delete on drop, if the agent created it. Docker would try for 15 seconds
     /// to reach a socket without a listener.
     socket_path: Option<PathBuf>,
-    /// The sender that stops the server, and the receiver that signals when it has stopped.
-    shutdown: Option<(oneshot::Sender<()>, Receiver<()>)>,
+    /// `None` if no server thread runs.
+    shutdown: Option<ShutdownChannels>,
+}
+
+struct ShutdownChannels {
+    /// Tells the server thread to stop.
+    stop_tx: oneshot::Sender<()>,
+    /// Signals when the server thread has stopped.
+    stopped_rx: Receiver<()>,
 }
 
 impl Drop for DockerPluginServer {
@@ -64,7 +80,10 @@ impl Drop for DockerPluginServer {
         if let Some(path) = &self.socket_path {
             let _ = fs::remove_file(path);
         }
-        if let Some((stop_tx, stopped_rx)) = self.shutdown.take()
+        if let Some(ShutdownChannels {
+            stop_tx,
+            stopped_rx,
+        }) = self.shutdown.take()
             && stop_tx.send(()).is_ok()
         {
             let _ = stopped_rx.recv_timeout(SHUTDOWN_TIMEOUT);
@@ -75,9 +94,11 @@ impl Drop for DockerPluginServer {
 /// The socket at which Docker looks for the drivers.
 const DEFAULT_SOCKET: &str = "/run/docker/plugins/netpipe.sock";
 
-/// Returns whether this process runs in a Docker container, in which case a starting Docker would
-/// wait for the plugin. The file `/.dockerenv` is no proof if the Docker daemon sees it too, as on
-/// a machine that was built from an image.
+/// Returns whether this process runs in a Docker container. Such an agent must not be Docker's
+/// plugin: a starting Docker would wait for a plugin that only it can start.
+///
+/// The sign is a file `/.dockerenv` that the Docker daemon does not see. A machine that was built
+/// from an image has that file everywhere.
 fn is_agent_in_docker_container() -> bool {
     let has_dockerenv = |root: &Path| root.join(".dockerenv").exists();
     let daemon_pid = fs::read_to_string("/run/docker.pid").ok();
@@ -91,9 +112,7 @@ fn is_agent_in_docker_container() -> bool {
 /// Listens on the default plugin socket, if this is the host's main agent and systemd does not own
 /// that socket. The main agent uses the default state directory, and does not run in a Docker
 /// container.
-fn listen_on_default_socket(
-    settings: &ResolvedHostOptions,
-) -> Option<(UnixListener, &'static Path)> {
+fn listen_on_default_socket(settings: &ResolvedHostOptions) -> Option<PluginSocket> {
     let path = Path::new(DEFAULT_SOCKET);
     let is_main_agent = settings.state_dir == HostGlobalOptions::default().state_dir_or_default()
         && !is_agent_in_docker_container();
@@ -105,7 +124,10 @@ fn listen_on_default_socket(
     let listener = bind_unix_socket(path)
         .inspect_err(|error| tracing::info!(%error, "the Docker plugin is not running"))
         .ok()?;
-    Some((listener, path))
+    Some(PluginSocket {
+        listener,
+        file_to_delete: Some(path.into()),
+    })
 }
 
 /// Creates the Docker driver, and starts its server thread if a plugin socket is available: the one
@@ -118,72 +140,115 @@ pub fn start_plugin_server_thread(
     queue_cleanup: impl Fn(DockerCleanupTask) + Send + Sync + 'static,
     warn: impl Fn(&str) + Send + Sync + 'static,
 ) -> Result<DockerPluginServer> {
-    // Choose the listening socket, and the file to delete on exit. A socket from systemd gets no
-    // path, because the agent must not delete its file.
-    let socket = if let Some(path) = socket_path {
-        Some((bind_unix_socket(path)?, Some(path)))
-    } else if let Some(listener) = fd_store::socket_activated_listener() {
-        Some((listener, None))
-    } else {
-        listen_on_default_socket(settings).map(|(listener, path)| (listener, Some(path)))
-    };
+    let socket = choose_socket(settings, socket_path)?;
+    let is_serving = socket.is_some();
+    let driver = Arc::new(build_driver(
+        options,
+        settings,
+        is_serving,
+        Box::new(queue_cleanup),
+        Box::new(warn),
+    )?);
 
-    let driver = Arc::new(DockerDriver {
-        settings: settings.clone(),
-        standalone_settings: ResolvedHostOptions {
-            host_name: settings.host_name.clone(),
-            ..options
-                .with_settings_file_defaults()?
-                .to_settings_without_fabric()?
-        },
-        queue_cleanup: Box::new(queue_cleanup),
-        warn: Box::new(warn),
-        is_serving: socket.is_some(),
-        sandboxes: netpipe_dns::DockerEndpointFiles::new(&settings.state_dir),
-        serve_discovery_client: Default::default(),
-        started: Instant::now(),
-        api_responds: false.into(),
-        daemon_pid: Default::default(),
-        data_root: Default::default(),
-        displaced_routes: Default::default(),
-        new_services: Default::default(),
-        ended_endpoints_lock: ().into(),
-        allocated: Default::default(),
-        unclaimed: Default::default(),
-        placeholder_gateways: Default::default(),
-        pending: Default::default(),
-        boot: Default::default(),
-    });
-
-    let Some((listener, path)) = socket else {
+    let Some(socket) = socket else {
         return Ok(DockerPluginServer {
             driver,
             socket_path: None,
             shutdown: None,
         });
     };
+    let shutdown = spawn_server_thread(socket.listener, Arc::clone(&driver))?;
+    Ok(DockerPluginServer {
+        driver,
+        socket_path: socket.file_to_delete,
+        shutdown: Some(shutdown),
+    })
+}
 
-    let path = path.map(Into::into);
+struct PluginSocket {
+    listener: UnixListener,
+    /// The socket's file, unless it belongs to systemd.
+    file_to_delete: Option<PathBuf>,
+}
+
+fn choose_socket(
+    settings: &ResolvedHostOptions,
+    socket_path: Option<&Path>,
+) -> Result<Option<PluginSocket>> {
+    if let Some(path) = socket_path {
+        return Ok(Some(PluginSocket {
+            listener: bind_unix_socket(path)?,
+            file_to_delete: Some(path.into()),
+        }));
+    }
+    if let Some(listener) = fd_store::socket_activated_listener() {
+        return Ok(Some(PluginSocket {
+            listener,
+            file_to_delete: None,
+        }));
+    }
+    Ok(listen_on_default_socket(settings))
+}
+
+fn build_driver(
+    options: &HostGlobalOptions,
+    settings: &ResolvedHostOptions,
+    is_serving: bool,
+    queue_cleanup: Box<dyn Fn(DockerCleanupTask) + Send + Sync>,
+    warn: Box<dyn Fn(&str) + Send + Sync>,
+) -> Result<DockerDriver> {
+    let standalone_settings = ResolvedHostOptions {
+        host_name: settings.host_name.clone(),
+        ..options
+            .with_settings_file_defaults()?
+            .to_settings_without_fabric()?
+    };
+
+    Ok(DockerDriver {
+        settings: settings.clone(),
+        standalone_settings,
+        queue_cleanup,
+        warn,
+        is_serving,
+        sandboxes: netpipe_dns::DockerEndpointFiles::new(&settings.state_dir),
+        serve_discovery_client: Default::default(),
+        started_at: Instant::now(),
+        api_responds: false.into(),
+        daemon_pid: Default::default(),
+        data_root: Default::default(),
+        displaced_routes: Default::default(),
+        new_services: Default::default(),
+        ended_endpoints_lock: ().into(),
+        recent_allocations: Default::default(),
+        unclaimed: Default::default(),
+        placeholder_gateways: Default::default(),
+        pending: Default::default(),
+        boot: Default::default(),
+    })
+}
+
+/// Starts the thread that runs the driver's recovery, and then serves `listener`.
+fn spawn_server_thread(
+    listener: UnixListener,
+    driver: Arc<DockerDriver>,
+) -> Result<ShutdownChannels> {
     let context = || "cannot start the Docker plugin".to_owned();
     listener.set_nonblocking(true).or_fail_with(context)?;
     let runtime = watch::new_current_thread_runtime()?;
 
-    let thread_driver = Arc::clone(&driver);
     let (stop_tx, stop_rx) = oneshot::channel();
     let (stopped_tx, stopped_rx) = mpsc::channel();
     std::thread::spawn(move || {
         runtime.spawn(watchdog::start_systemd_pings_and_hang_killer());
-        thread_driver.recover_at_startup();
-        if let Err(error) = runtime.block_on(run_accept_loop(listener, thread_driver, stop_rx)) {
+        driver.recover_at_startup();
+        if let Err(error) = runtime.block_on(run_accept_loop(listener, driver, stop_rx)) {
             tracing::error!(%error, "the Docker plugin has stopped");
         }
         let _ = stopped_tx.send(());
     });
-
-    Ok(DockerPluginServer {
-        driver,
-        socket_path: path,
-        shutdown: Some((stop_tx, stopped_rx)),
+    Ok(ShutdownChannels {
+        stop_tx,
+        stopped_rx,
     })
 }
 
@@ -193,23 +258,29 @@ pub fn send_startup_error_to_queued_calls(error: &Error) {
     let listener =
         fd_store::socket_activated_listener().filter(|socket| socket.set_nonblocking(true).is_ok());
     let body = error_response(&error.to_string()).to_string();
-    let head = "HTTP/1.1 500 Internal Server Error\r\nConnection: close\r\nContent-Length";
-
     // Answer the connections that the previous agent left open, then those in the backlog.
-    let inherited = fd_store::list_unclaimed_names(FD_STORE_NAME_PREFIX)
-        .into_iter()
-        .filter_map(|name| {
-            let (fd, _) = fd_store::claim_inherited_fd(&name)?;
-            Some(UnixStream::from(fd))
-        });
-    let incoming = listener.iter().flat_map(UnixListener::incoming);
-    for mut stream in inherited.chain(incoming.map_while(io::Result::ok)) {
-        let _ = stream.set_read_timeout(Some(ERROR_WAIT_INTERVAL));
-        // Read the request first: Go's HTTP client treats an early response as a broken connection.
-        let _ = stream.read(&mut [0; 4096]);
-        let _ = write!(stream, "{head}: {}\r\n\r\n{body}", body.len());
-        let _ = io::copy(&mut stream.take(MAX_BODY_BYTES as u64), &mut io::sink());
+    for name in fd_store::list_unclaimed_names(FD_STORE_NAME_PREFIX) {
+        if let Some((fd, _)) = fd_store::claim_inherited_fd(&name) {
+            respond_with_server_error(UnixStream::from(fd), &body);
+        }
     }
+    if let Some(listener) = listener {
+        for stream in listener.incoming().map_while(io::Result::ok) {
+            respond_with_server_error(stream, &body);
+        }
+    }
+}
+
+/// Answers one call with status 500 and `body`, ignoring any failure.
+fn respond_with_server_error(mut stream: UnixStream, body: &str) {
+    let _ = stream.set_read_timeout(Some(STARTUP_ERROR_READ_TIMEOUT));
+    // Read the request first: Go's HTTP client treats an early response as a broken connection.
+    let _ = stream.read(&mut [0; 4096]);
+
+    let head = "HTTP/1.1 500 Internal Server Error\r\nConnection: close\r\nContent-Length";
+    let _ = write!(stream, "{head}: {}\r\n\r\n{body}", body.len());
+    // Read the rest of the request: closing a socket with unread data resets the connection.
+    let _ = io::copy(&mut stream.take(MAX_BODY_BYTES as u64), &mut io::sink());
 }
 
 /// Listens at `path`, replacing a stale socket file. Fails if another program listens there.
@@ -238,16 +309,18 @@ async fn run_accept_loop(
     mut stop_rx: oneshot::Receiver<()>,
 ) -> std::io::Result<()> {
     let listener = tokio::net::UnixListener::from_std(listener)?;
-    let inherited = ConnectionKeptAcrossRestart::claim_inherited(FD_STORE_NAME_PREFIX)
-        .map(|connection| serve_connection(Ok(connection), Arc::clone(&driver), true));
-    let mut connections = JoinSet::from_iter(inherited);
-    let serve_new = |stream| {
-        serve_connection(
-            ConnectionKeptAcrossRestart::register_in_fd_store(FD_STORE_NAME_PREFIX, stream),
-            Arc::clone(&driver),
-            false,
-        )
+    let serve_inherited = |connection| {
+        let is_repeated = true;
+        serve_connection(Ok(connection), Arc::clone(&driver), is_repeated)
     };
+    let serve_new = |stream| {
+        let connection =
+            ConnectionKeptAcrossRestart::register_in_fd_store(FD_STORE_NAME_PREFIX, stream);
+        let is_repeated = false;
+        serve_connection(connection, Arc::clone(&driver), is_repeated)
+    };
+    let inherited = ConnectionKeptAcrossRestart::claim_inherited(FD_STORE_NAME_PREFIX);
+    let mut connections = JoinSet::from_iter(inherited.map(serve_inherited));
 
     loop {
         let accepted = tokio::select! {
@@ -260,7 +333,7 @@ async fn run_accept_loop(
             // Probably out of file descriptors, so pause: retrying at once would spin.
             Err(error) => {
                 tracing::warn!(%error, "cannot accept Docker's connection");
-                tokio::time::sleep(ERROR_WAIT_INTERVAL).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
@@ -342,6 +415,7 @@ async fn run_handler(
     let is_removal = ["Delete", "Release", "Revoke"]
         .into_iter()
         .any(|verb| method.contains(verb));
+    // Acquiring zero permits never waits, so only removals are limited.
     let permits = if is_removal { 1 } else { 0 };
     let work = move || {
         let started = Instant::now();

@@ -1,11 +1,14 @@
 //! Applies the labels `netpipe.service` and `netpipe.publish` to containers on Docker networks.
 //!
-//! A backend is a container's link that receives a service's connections. A link's share is the
-//! part of the labelled services and ports that belongs on that link.
+//! A service is a load-balanced name and address, and a backend is a container's link that receives
+//! its connections. The offer is all services and ports in a container's labels, and a link's share
+//! is the part that belongs on that link. Each link has an `AttachmentRecord`. A fabric-wide port
+//! is published on all hosts that share netpipe's database.
 //!
-//! From Docker 28 on, the labels are known at `Join`. An invalid label then fails a backend's
-//! start, and a service is recorded before Docker passes the ports that its backends share. With an
-//! older Docker, the labels take effect when Docker reports the start.
+//! From Docker 28 on, the labels are known at `Join`, and `apply_at_join` applies them. An invalid
+//! label then fails a backend's start, and a service is recorded before Docker passes the ports
+//! that its backends share. With an older Docker, `apply_to_running_container` applies the labels
+//! when Docker reports the start.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -56,21 +59,21 @@ fn list_other_attachments(
 ) -> Result<Vec<AttachmentRecord>> {
     let short_id = id.get(..runc_init::SHORT_ID_LEN).unwrap_or(id);
     let boot_id = ctx.boot_id()?;
-    let mut links = ctx
+    let mut other_links = ctx
         .registry()?
         .find_attachments(&[AttachmentFilter::ShortId(short_id)])?;
 
-    links.retain(|link| {
+    other_links.retain(|link| {
         let awaits_move = link.awaits_engine_move() && link.boot_id == boot_id;
         link.owner != record.owner && (awaits_move || link.is_in_netns(boot_id, cookie))
     });
-    Ok(links)
+    Ok(other_links)
 }
 
-/// Returns whether Docker will connect the container to more networks, beyond `others` and the
-/// network that it is joining now.
-fn will_join_more_networks(starting: &StartingContainer, others: &[AttachmentRecord]) -> bool {
-    let other_networks = others
+/// Returns whether Docker will connect the container to more networks, beyond those of
+/// `other_links` and the network that it is joining now.
+fn will_join_more_networks(starting: &StartingContainer, other_links: &[AttachmentRecord]) -> bool {
+    let other_networks = other_links
         .iter()
         .filter(|link| link.is_docker_endpoint())
         .count();
@@ -85,10 +88,9 @@ pub(super) fn may_later_link_be_backend(
     network: &NetworkSpec,
     netns: &Netns,
 ) -> Result<bool> {
-    if !record.awaits_engine_move()
-        || record.dns.is_none()
-        || network.router_bypass_reason().is_none()
-    {
+    // `Join` records DNS names only for a container that it has identified.
+    let is_identified_and_joining = record.awaits_engine_move() && record.dns.is_some();
+    if !is_identified_and_joining || can_have_backends(network) {
         return Ok(false);
     }
 
@@ -97,8 +99,13 @@ pub(super) fn may_later_link_be_backend(
     else {
         return Ok(false);
     };
-    let links = list_other_attachments(ctx, record, &starting.container.id, netns.cookie()?)?;
-    Ok(will_join_more_networks(&starting, &links))
+    let other_links = list_other_attachments(ctx, record, &starting.container.id, netns.cookie()?)?;
+    Ok(will_join_more_networks(&starting, &other_links))
+}
+
+/// Returns whether the network's traffic passes netpipe's router, which does the load balancing.
+fn can_have_backends(network: &NetworkSpec) -> bool {
+    network.router_bypass_reason().is_none()
 }
 
 /// Registers the services and publishes the ports from the container's labels that belong on a
@@ -150,24 +157,12 @@ fn add_offer_to_joining_link(
         return Ok(());
     }
 
-    // Choose which of the labelled services and ports go on this link. The container's last link
-    // also takes all that no earlier link has taken.
-    let links = list_other_attachments(ctx, record, &starting.container.id, cookie)?;
-    let network = service_labels::read_network_with_internal_flag(ctx, record)?;
-    let other_links = OtherContainerLink::from_records(ctx, &links)?;
-    let share = if will_join_more_networks(starting, &links) {
-        service_labels::select_for_link(offer, &network, &other_links)
-    } else {
-        service_labels::select_remainder_for_last_link(offer, &network, &other_links)
-    };
+    let other_links = list_other_attachments(ctx, record, &starting.container.id, cookie)?;
+    let share = choose_share_of_joining_link(ctx, record, starting, &other_links, offer)?;
+    remember_new_services(driver, ctx, record, &share)?;
 
-    // Remember which services are new, so that a failed start can delete them.
-    let new_services =
-        services::allocate::find_missing_services(ctx, record.network.as_ref(), &share.services)?;
-    let endpoint = records::endpoint_id_of_attachment(record);
-    lock_ignoring_poison(&driver.new_services).insert(endpoint.into(), new_services);
-
-    let attempt = || add_services_and_ports(ctx, record, &links, &share, BackendHealth::Starting);
+    let attempt =
+        || add_services_and_ports(ctx, record, &other_links, &share, BackendHealth::Starting);
     let updated = match attempt() {
         // An exited container may still hold the port, so delete stale endpoints and retry.
         Err(error) if error.kind() == ErrorKind::Conflict => {
@@ -176,11 +171,43 @@ fn add_offer_to_joining_link(
         }
         updated => updated?,
     };
-    service_labels::deregister_other_links_as_backends(ctx, &updated, &links);
+    service_labels::deregister_other_links_as_backends(ctx, &updated, &other_links);
 
     if updated.backend.is_some() && !driver.api_responds.load(Ordering::Relaxed) {
         warn_if_docker_not_listening(ctx, &starting.container.name);
     }
+    Ok(())
+}
+
+/// Chooses the part of `offer` that goes on a joining link. The container's last link also takes all
+/// that no earlier link has taken.
+fn choose_share_of_joining_link(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    starting: &StartingContainer,
+    other_links: &[AttachmentRecord],
+    offer: &ServicesAndPorts,
+) -> Result<ServicesAndPorts> {
+    let network = service_labels::read_network_with_internal_flag(ctx, record)?;
+    let competitors = OtherContainerLink::from_records(ctx, other_links)?;
+    Ok(if will_join_more_networks(starting, other_links) {
+        service_labels::select_for_link(offer, &network, &competitors)
+    } else {
+        service_labels::select_remainder_for_last_link(offer, &network, &competitors)
+    })
+}
+
+/// Notes which services of `share` do not exist yet, so that a failed start can delete them.
+fn remember_new_services(
+    driver: &DockerDriver,
+    ctx: &Context,
+    record: &AttachmentRecord,
+    share: &ServicesAndPorts,
+) -> Result<()> {
+    let new_services =
+        services::allocate::find_missing_services(ctx, record.network.as_ref(), &share.services)?;
+    let endpoint = records::endpoint_id_of_attachment(record);
+    lock_ignoring_poison(&driver.new_services).insert(endpoint.into(), new_services);
     Ok(())
 }
 
@@ -246,29 +273,29 @@ fn add_services_and_ports(
     let _lock = ctx.lock_target(&record.owner.target)?;
     let network = service_labels::read_network_with_internal_flag(ctx, record)?;
     let addresses = service_labels::list_service_addresses(ctx, &network, &share.services)?;
-    let mut current = edit_stored_attachment_fields(ctx, record, |stored| {
+    let mut updated = edit_stored_attachment_fields(ctx, record, |stored| {
         multihomed::add_reply_routes_to_record(stored, &network);
         if share.services != stored.service_names() {
             multihomed::add_service_routes_to_record(stored, &network, &addresses, other_links);
         }
     })?;
 
-    if let Some(sandbox) = &current.sandbox {
+    if let Some(sandbox) = &updated.sandbox {
         let resolved_target = ResolvedTarget::from_sandbox(
-            &current.owner.target,
+            &updated.owner.target,
             sandbox,
             &ContainerWaitOptions::default(),
         )?;
-        add_reply_and_service_routes(ctx, &current, &resolved_target)?;
+        add_reply_and_service_routes(ctx, &updated, &resolved_target)?;
     }
 
-    if !share.services.is_empty() && share.services != current.service_names() {
-        current = backend::set_services(ctx, &current, &share.services, health)?;
+    if !share.services.is_empty() && share.services != updated.service_names() {
+        updated = backend::set_services(ctx, &updated, &share.services, health)?;
     }
     if share.ports.is_empty() {
-        Ok(current)
+        Ok(updated)
     } else {
-        publish_label_ports(ctx, &current, &share.ports)
+        publish_label_ports(ctx, &updated, &share.ports)
     }
 }
 
@@ -301,6 +328,14 @@ fn edit_stored_attachment_fields(
     updated.ok_or_else(|| Error::not_found("the container has left the network"))
 }
 
+/// Opens a container's namespace for changes, and reads its links and routes but no sysctls.
+fn open_container<'a>(
+    ctx: &Context,
+    resolved_target: &'a ResolvedTarget,
+) -> Result<OpenTarget<'a>> {
+    OpenTarget::open(ctx, resolved_target, |_| Vec::new())
+}
+
 /// Adds the routing table for a link's replies and the routes to its services, if Docker has moved
 /// the link into `resolved_target`.
 fn add_reply_and_service_routes(
@@ -308,7 +343,7 @@ fn add_reply_and_service_routes(
     record: &AttachmentRecord,
     resolved_target: &ResolvedTarget,
 ) -> Result<()> {
-    let mut open_target = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
+    let mut open_target = open_container(ctx, resolved_target)?;
     let Some(link) = open_target.netns_state.link_by_mac(record.mac) else {
         return Ok(());
     };
@@ -343,7 +378,7 @@ pub(super) fn remove_service_routes_during_join(
     record: &AttachmentRecord,
     resolved_target: &ResolvedTarget,
 ) -> Result<()> {
-    let mut open_target = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
+    let mut open_target = open_container(ctx, resolved_target)?;
     let mut displaced = Vec::new();
     for route in &open_target.netns_state.routes {
         let spec = RouteSpec {
@@ -390,7 +425,7 @@ pub(super) fn restore_service_routes(
     let resolved_target = ifname::resolve_sandbox_target(&sandbox.to_string_lossy())?;
     add_reply_and_service_routes(ctx, record, &resolved_target)?;
     let steps = Vec::from_iter(displaced.into_iter().flatten().map(Step::AddRoute));
-    let mut open_target = OpenTarget::open(ctx, &resolved_target, |_| Vec::new())?;
+    let mut open_target = open_container(ctx, &resolved_target)?;
     first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))
 }
 
@@ -409,22 +444,8 @@ pub(super) fn move_services_and_ports_to(
         return Ok(());
     };
 
-    // Find the link that has the services or labelled ports now, and no `-p` ports.
-    let links = list_other_attachments(ctx, record, id, cookie)?;
-    let can_serve = !links.is_empty()
-        && service_labels::read_network_with_internal_flag(ctx, record)?
-            .router_bypass_reason()
-            .is_none();
-    let is_movable = |link: &&AttachmentRecord| {
-        let fits = match link.backend {
-            Some(_) => can_serve && link.tenant == record.tenant,
-            None => !link.labelled_ports.is_empty(),
-        };
-        let mut ports = link.publish.iter();
-        fits && link.is_docker_endpoint() && ports.all(|port| link.labelled_ports.contains(port))
-    };
-
-    let Some(source_link) = links.iter().find(is_movable) else {
+    let other_links = list_other_attachments(ctx, record, id, cookie)?;
+    let Some(source_link) = find_link_to_take_share_from(ctx, record, &other_links)? else {
         return Ok(());
     };
 
@@ -439,10 +460,40 @@ pub(super) fn move_services_and_ports_to(
         _ => BackendHealth::Starting,
     };
 
-    publish_label_ports(ctx, source_link, &[])?;
-    let updated = add_services_and_ports(ctx, record, &links, &share, health)?;
-    service_labels::deregister_other_links_as_backends(ctx, &updated, &links);
+    let no_ports = [];
+    publish_label_ports(ctx, source_link, &no_ports)?;
+    let updated = add_services_and_ports(ctx, record, &other_links, &share, health)?;
+    service_labels::deregister_other_links_as_backends(ctx, &updated, &other_links);
     Ok(())
+}
+
+/// Finds the Docker endpoint whose services or labelled ports can move to `record`. A link that has
+/// `-p` ports keeps its share.
+fn find_link_to_take_share_from<'a>(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    other_links: &'a [AttachmentRecord],
+) -> Result<Option<&'a AttachmentRecord>> {
+    if other_links.is_empty() {
+        return Ok(None);
+    }
+    let network = service_labels::read_network_with_internal_flag(ctx, record)?;
+
+    for link in other_links {
+        let has_movable_share = if link.backend.is_some() {
+            can_have_backends(&network) && link.tenant == record.tenant
+        } else {
+            !link.labelled_ports.is_empty()
+        };
+        let has_only_labelled_ports = link
+            .publish
+            .iter()
+            .all(|port| link.labelled_ports.contains(port));
+        if has_movable_share && link.is_docker_endpoint() && has_only_labelled_ports {
+            return Ok(Some(link));
+        }
+    }
+    Ok(None)
 }
 
 /// Applies the service and port labels of a container that is already running. This is needed if
@@ -476,18 +527,18 @@ pub(super) fn apply_to_running_container(ctx: &Context, container: &Container) -
             continue;
         };
 
-        let links = list_other_attachments(ctx, &record, &container.id, record.netns_cookie)?;
+        let other_links = list_other_attachments(ctx, &record, &container.id, record.netns_cookie)?;
         let network = service_labels::read_network_with_internal_flag(ctx, &record)?;
         let share = service_labels::select_for_link(
             &offer,
             &network,
-            &OtherContainerLink::from_records(ctx, &links)?,
+            &OtherContainerLink::from_records(ctx, &other_links)?,
         );
 
         let health = container.health.unwrap_or(BackendHealth::Healthy);
-        match add_services_and_ports(ctx, &record, &links, &share, health) {
+        match add_services_and_ports(ctx, &record, &other_links, &share, health) {
             Ok(updated) if !share.services.is_empty() => {
-                service_labels::deregister_other_links_as_backends(ctx, &updated, &links);
+                service_labels::deregister_other_links_as_backends(ctx, &updated, &other_links);
             }
             Ok(_) => {}
             Err(error) if error.kind() == ErrorKind::Unreachable => return Err(error),

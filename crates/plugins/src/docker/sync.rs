@@ -1,5 +1,11 @@
 //! Updates netpipe's records from Docker's API, which reveals which container got a link or an
-//! address. A link or address is unclaimed if Docker requested it, but no container has it.
+//! address. The agent calls `compare_records_with_docker`, and then `sync_container` and
+//! `free_unclaimed` of `DockerDriver`.
+//!
+//! A new link awaits its move: it is recorded under a placeholder name until netpipe learns into
+//! which container Docker has moved it. A link or address is unclaimed if Docker requested it, but
+//! no container has it. `converge` brings the host's routers and firewall in line with the records.
+//! An owner mark is the text on a kernel link by which netpipe recognises it.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
@@ -23,6 +29,7 @@ use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
 use netpipe_lookup::{ContainerWaitOptions, ResolvedTarget};
 use netpipe_plan::Step;
+use netpipe_registry::Registry;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, EngineNetworkName};
 use netpipe_spec::Target;
@@ -41,28 +48,38 @@ pub struct UnsyncedContainersAndEndpoints {
     pub unclaimed: Vec<String>,
 }
 
-/// The endpoints and addresses that belonged to no container at the time of one check.
+/// The endpoints and addresses that belong to no container.
 #[derive(Default)]
-pub(super) struct EndpointsAndIpsWithoutContainer {
+struct Unclaimed {
     endpoints: Vec<String>,
     addresses: Vec<ContainerIpReservation>,
+}
+
+/// What one check found unclaimed, and when.
+pub(super) struct UnclaimedCheck {
+    time: Instant,
+    found: Unclaimed,
 }
 
 /// Compares the attachment records with Docker's container list. Does not query Docker if the host
 /// has no endpoints.
 pub fn compare_records_with_docker(ctx: &Context) -> Result<UnsyncedContainersAndEndpoints> {
-    if !ctx
-        .registry()?
-        .has_matching_attachment(AttachmentFilter::DockerNetwork)?
-    {
+    if !has_docker_endpoints(ctx)? {
         return Ok(UnsyncedContainersAndEndpoints::default());
     }
 
-    let listed = address_owner::list_containers_with_retries(ctx, None, || true)?;
+    let filter = None;
+    let always_retry = || true;
+    let listed = address_owner::list_containers_with_retries(ctx, filter, always_retry)?;
     Ok(diff_records_and_containers(
         &records::list_endpoint_attachments(ctx)?,
         &listed,
     ))
+}
+
+fn has_docker_endpoints(ctx: &Context) -> Result<bool> {
+    ctx.registry()?
+        .has_matching_attachment(AttachmentFilter::DockerNetwork)
 }
 
 /// Returns whether a record has the details that only Docker's API provides. Records from earlier
@@ -120,15 +137,11 @@ impl DockerDriver {
         mut endpoints: Vec<String>,
         keeps_addresses: impl FnOnce() -> bool,
     ) -> Result<Option<Duration>> {
-        // Load what the previous check found without a container. Once its grace period has passed,
-        // whatever is still unclaimed is freed below.
-        let previous = lock_ignoring_poison(&self.unclaimed).remove(socket);
-        let (mut overdue, waiting) = match previous {
-            Some((since, previous)) if since.elapsed() >= UNCLAIMED_GRACE_PERIOD => {
-                (previous, None)
-            }
-            waiting => (EndpointsAndIpsWithoutContainer::default(), waiting),
-        };
+        // What the previous check found becomes overdue once its grace period has passed.
+        let mut previous_check = lock_ignoring_poison(&self.unclaimed).remove(socket);
+        let expired_check =
+            previous_check.take_if(|check| check.time.elapsed() >= UNCLAIMED_GRACE_PERIOD);
+        let mut overdue = expired_check.map(|check| check.found).unwrap_or_default();
 
         for id in endpoints.extract_if(.., |id| overdue.endpoints.contains(id)) {
             self.delete_orphaned_endpoint(ctx, &id)?;
@@ -136,21 +149,23 @@ impl DockerDriver {
         if !overdue.addresses.is_empty() && keeps_addresses() {
             overdue.addresses.clear();
         }
+        let at_once = false;
         let addresses =
-            address_owner::free_or_retain_unused_addresses(ctx, &overdue.addresses, false)?;
+            address_owner::free_or_retain_unused_addresses(ctx, &overdue.addresses, at_once)?;
         if endpoints.is_empty() && addresses.is_empty() {
             return Ok(None);
         }
 
-        let unclaimed = EndpointsAndIpsWithoutContainer {
-            endpoints,
-            addresses,
-        };
-        // If the previous check's grace period is still running, keep that check's result and time,
-        // so that the period does not restart.
-        let (since, unclaimed) = waiting.unwrap_or((Instant::now(), unclaimed));
-        let remaining = UNCLAIMED_GRACE_PERIOD.saturating_sub(since.elapsed());
-        lock_ignoring_poison(&self.unclaimed).insert(socket.into(), (since, unclaimed));
+        // Keep a previous check whose grace period is still running, so that it does not restart.
+        let check = previous_check.unwrap_or_else(|| UnclaimedCheck {
+            time: Instant::now(),
+            found: Unclaimed {
+                endpoints,
+                addresses,
+            },
+        });
+        let remaining = UNCLAIMED_GRACE_PERIOD.saturating_sub(check.time.elapsed());
+        lock_ignoring_poison(&self.unclaimed).insert(socket.into(), check);
         Ok(Some(remaining))
     }
 
@@ -166,17 +181,14 @@ impl DockerDriver {
     }
 
     /// Updates a running container's records from Docker's API: where Docker moved its links, its
-    /// current name, and any missed disconnects. Returns the renamed records, and the errors that
-    /// occurred.
+    /// current name, and any missed disconnects. The list has an `Ok` for each renamed record, and
+    /// an `Err` for each step that failed without stopping the others.
     pub fn sync_container(
         &self,
         ctx: &Context,
         container_id: &str,
     ) -> Result<Vec<Result<AttachmentRecord>>> {
-        if !ctx
-            .registry()?
-            .has_matching_attachment(AttachmentFilter::DockerNetwork)?
-        {
+        if !has_docker_endpoints(ctx)? {
             return Ok(Vec::new());
         }
 
@@ -258,67 +270,89 @@ fn sync_endpoint_record_from_container(
         };
     }
 
-    // Fill in the container's details. Nothing more is needed if the link's move is already
-    // recorded under the right name.
     let record = &access::apply_access_lists_after_start(ctx, record, container)?;
-    let dns = Some(Box::new(dns::collect_container_names_and_servers(
-        container, endpoint,
-    )));
-    let compose = record
-        .compose
-        .clone()
-        .or_else(|| container.compose_identity());
-    if !record.awaits_engine_move() && record.owner.target == *target {
-        let after = AttachmentRecord {
-            dns,
-            compose,
-            ..record.clone()
-        };
-        registry.update_attachment(record, &after)?;
-        converge(ctx, ConvergeScope::Renamed(record, &after))?;
+    let detailed = with_container_details(record, container, endpoint);
+    let is_move_recorded = !record.awaits_engine_move() && record.owner.target == *target;
+    if is_move_recorded {
+        registry.update_attachment(record, &detailed)?;
+        converge(ctx, ConvergeScope::Renamed(record, &detailed))?;
         return Ok(None);
     }
 
-    // Find the link in the container.
     let resolved_target =
         ResolvedTarget::from_sandbox(target, sandbox, &ContainerWaitOptions::default())?;
     let mut open_target =
         OpenTarget::open(ctx, &resolved_target, |_| inspect::list_sysctl_keys(record))?;
-    let Some(after) = build_record_for_moved_link(ctx, record, &mut open_target, endpoint)? else {
+    let Some(mut moved) = build_record_for_moved_link(ctx, record, &mut open_target, endpoint)?
+    else {
         return Ok(None);
     };
-    let after = AttachmentRecord {
-        dns,
-        compose,
-        ..after
-    };
+    moved.dns = detailed.dns;
+    moved.compose = detailed.compose;
 
-    // Store the record under the container's name, and update whatever refers to the old name.
+    store_under_container_name(ctx, &registry, &mut open_target, record, &moved, container)?;
+    let repaired = add_what_docker_left_out(ctx, &registry, &mut open_target, target, moved)?;
+    announce_addresses(ctx, &mut open_target, &repaired)?;
+    Ok(Some(repaired))
+}
+
+/// Returns a copy of `record` with the container's DNS settings and Compose identity.
+fn with_container_details(
+    record: &AttachmentRecord,
+    container: &Container,
+    endpoint: &ContainerEndpoint,
+) -> AttachmentRecord {
+    let mut detailed = record.clone();
+    detailed.dns = Some(Box::new(dns::collect_container_names_and_servers(
+        container, endpoint,
+    )));
+    if detailed.compose.is_none() {
+        detailed.compose = container.compose_identity();
+    }
+    detailed
+}
+
+/// Replaces the record `before` with `after`, and updates whatever refers to the old name.
+fn store_under_container_name(
+    ctx: &Context,
+    registry: &Registry<'_>,
+    open_target: &mut OpenTarget<'_>,
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+    container: &Container,
+) -> Result<()> {
     rename_or_remove_conflicting_record(ctx, &after.owner)?;
-    registry.rename_attachment(record, &after)?;
-    converge(ctx, ConvergeScope::Renamed(record, &after))?;
+    registry.rename_attachment(before, after)?;
+
+    converge(ctx, ConvergeScope::Renamed(before, after))?;
     open_target
         .executor(ctx)
-        .run_steps(&[owner_mark_step_after_rename(record, &after)])?;
+        .run_steps(&[owner_mark_step_after_rename(before, after)])?;
     if let Some(network) = &after.network {
         for ip in &after.reserved {
             address_owner::record_container_as_owner(ctx, network, *ip, container)?;
         }
     }
+    Ok(())
+}
 
-    // Add whatever Docker did not configure in the container, and announce the addresses.
+/// Configures in the container what `record` has and Docker did not set. Returns the current record.
+fn add_what_docker_left_out(
+    ctx: &Context,
+    registry: &Registry<'_>,
+    open_target: &mut OpenTarget<'_>,
+    target: &Target,
+    record: AttachmentRecord,
+) -> Result<AttachmentRecord> {
     let attachments = registry.attachments_of_target(target)?;
     let repaired = repair::repair_attachment(
         ctx,
-        &mut open_target,
-        &after,
+        open_target,
+        &record,
         &attachments,
         repair::NetAdminRepairMode::AddMissing,
     )?;
-    let after = repaired.unwrap_or(after);
-
-    announce_addresses(ctx, &mut open_target, &after)?;
-    Ok(Some(after))
+    Ok(repaired.unwrap_or(record))
 }
 
 /// Announces a link's addresses, because neighbours may still map them to the MAC from the previous
@@ -403,27 +437,34 @@ fn rename_or_remove_conflicting_record(ctx: &Context, owner: &AttachmentId) -> R
         return Ok(());
     };
 
-    let resolved_target = match target_state::query_for_record(ctx, &conflicting_record)? {
-        TargetState::Here(resolved_target) if conflicting_record.is_docker_endpoint() => {
-            resolved_target
+    let is_docker_endpoint = conflicting_record.is_docker_endpoint();
+    match target_state::query_for_record(ctx, &conflicting_record)? {
+        TargetState::Here(resolved_target) if is_docker_endpoint => {
+            rename_record_to_placeholder(ctx, &conflicting_record, &resolved_target)
         }
         TargetState::Here(resolved_target) if conflicting_record.engine_network.is_some() => {
-            return engine_network::rename_record_to_id_with_alias(
+            engine_network::rename_record_to_id_with_alias(
                 ctx,
                 &conflicting_record,
                 &resolved_target,
-            );
+            )
         }
-        TargetState::Here(_) | TargetState::Stopped if !conflicting_record.is_docker_endpoint() => {
-            return Err(name_taken_by_container_error(owner));
+        TargetState::Here(_) | TargetState::Stopped if !is_docker_endpoint => {
+            Err(name_taken_by_container_error(owner))
         }
-        _ => return remove::remove_attachment(ctx, TargetPresence::Gone, &conflicting_record),
-    };
+        _ => remove::remove_attachment(ctx, TargetPresence::Gone, &conflicting_record),
+    }
+}
 
-    let placeholder =
-        records::driver_call_for_unknown_container(endpoint_id_of_attachment(&conflicting_record))?
-            .target;
-    rekey_record_and_update_link_mark(ctx, &conflicting_record, &resolved_target, placeholder)
+/// Gives an endpoint's record its placeholder name again, until Docker reports the real one.
+fn rename_record_to_placeholder(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    resolved_target: &ResolvedTarget,
+) -> Result<()> {
+    let endpoint = endpoint_id_of_attachment(record);
+    let placeholder = records::driver_call_for_unknown_container(endpoint)?.target;
+    rekey_record_and_update_link_mark(ctx, record, resolved_target, placeholder)
 }
 
 #[cfg(test)]
@@ -453,6 +494,8 @@ mod tests {
             ..ListedContainer::default()
         }];
 
+        // `recorded` is the record's container name, its endpoint ID, and whether its link has
+        // moved.
         for (case, recorded, is_stale, is_unclaimed) in [
             ("current", ("web", "e1", true), false, false),
             ("just moved", ("docker-e1", "e1", false), true, false),

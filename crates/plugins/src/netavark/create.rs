@@ -1,6 +1,9 @@
 //! netavark's `create` command: validates a new network, and fills in the defaults that Podman's
 //! built-in drivers would (containers/common, libnetwork/netavark/config.go). Podman stores the
-//! returned network.
+//! returned network. `validate_and_fill_defaults` lists the steps.
+//!
+//! The link is what containers are attached to, such as a bridge or a NIC. A registered network is
+//! a network in netpipe's own database, which supplies subnets and gateways.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -22,6 +25,7 @@ use netpipe_context::{Context, StoreAccessMode, WarningPrinter, links};
 use netpipe_spec::{
     AttachLinkArgs, IfName, LinkArg, NetworkName, escape_and_truncate, subnets_overlap,
 };
+use netpipe_sys::link::Link;
 use netpipe_sys::route::{self, Route};
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::ipam::network as networks;
@@ -29,7 +33,7 @@ use netpipe_tenants::ipam::network as networks;
 /// How a Podman network's link was chosen.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LinkChoice {
-    /// The user named the link with a netpipe-specific option.
+    /// netpipe infers no link: the user named it with a netpipe-specific option, or it is missing.
     Named,
     /// The link leads to a LAN, like the parent of Podman's macvlan driver.
     Lan,
@@ -52,83 +56,106 @@ pub(super) fn validate_and_complete_network(
 /// its `ipam_options`.
 fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> Result<()> {
     check_ipam_driver(network)?;
-    // Clear the host bits of each subnet.
-    for entry in network.subnets.iter_mut().flatten() {
-        let subnet = IpNetwork::new(entry.subnet.network(), entry.subnet.prefix());
-        entry.subnet = subnet.unwrap_or(entry.subnet);
-    }
-
-    // Choose the link, and check the subnets against the netpipe network that the options name. The
-    // error's hint needs no prefix before its `--subnet` arguments.
+    clear_host_bits_of_subnets(network);
     let link_choice = fill_link_option(ctx, network)?;
-    let (_, args) = network.build_attach_args(&[], &IfName::eth_numbered(0))?;
-    let registered_network = match &args.link {
-        LinkArg::Network(name) => Some(name),
-        _ => args.options.network.as_ref(),
-    };
-    if let Some(name) = registered_network {
+
+    let args = parse_as_attach_args(network)?;
+    if let Some(name) = named_registered_network(&args) {
+        let hint_prefix = "";
         builtin_driver_options::require_subnets_in_network(
             ctx,
             name,
             &subnets_of_network(network),
-            "",
+            hint_prefix,
         )?;
     }
+    let mut ipam_options = fill_subnets_and_gateways(ctx, network, &args, link_choice)?;
 
-    let has_addresses = registered_network.is_some() || !args.options.subnets.is_empty();
-    let driver = choose_ipam_driver(ctx, network, &args, link_choice, has_addresses)?;
-
-    let mut ipam_options = BTreeMap::from([("driver".to_owned(), driver.to_owned())]);
-    // Record which gateways the user specified, because Podman later invents a gateway for a subnet
-    // without one.
-    let user_gateways: Vec<_> = network
-        .subnets()
-        .filter_map(|entry| entry.gateway)
-        .collect();
-    ipam_options.insert(
-        USER_GATEWAYS_KEY.into(),
-        join_ips_with_spaces(&user_gateways),
-    );
-    if link_choice == LinkChoice::OwnBridge && driver == "netpipe" {
-        fill_missing_subnets_at_random(ctx, network, has_addresses)?;
-    }
-
-    // Guess the missing gateways as Podman's built-in drivers do, unless a registered network or an
-    // option supplies them.
-    let has_gateways = registered_network.is_some()
-        || args
-            .options
-            .gateways
-            .iter()
-            .any(|ip| !user_gateways.contains(ip));
-    if link_choice != LinkChoice::Named && !has_gateways {
-        ipam_options.insert(
-            ASSUMED_GATEWAYS_KEY.into(),
-            join_ips_with_spaces(&fill_missing_gateways(ctx, network)?),
-        );
-    }
-
-    // On the network's own bridge, the host gets the gateway addresses.
-    let gateways: Vec<_> = network
-        .subnets()
-        .filter_map(|entry| entry.gateway)
-        .collect();
-    if link_choice == LinkChoice::OwnBridge && args.options.vlan.is_none() && !gateways.is_empty() {
-        ipam_options.insert(BRIDGE_ADDRESSES_KEY.into(), join_ips_with_spaces(&gateways));
-    }
     // Move the DNS servers into `ipam_options`: Podman rejects them on a network that has its DNS
     // disabled.
     if let Some(servers) = network.network_dns_servers.take() {
         ipam_options.insert(DNS_SERVERS_KEY.into(), join_ips_with_spaces(&servers));
     }
-
     warn_of_missing_nat_dns_or_ipv6(ctx, network, link_choice);
     network.dns_enabled = false;
     network.ipam_options = Some(ipam_options);
 
     // Validate the completed network.
-    network.build_attach_args(&[], &IfName::eth_numbered(0))?;
+    parse_as_attach_args(network)?;
     Ok(())
+}
+
+fn clear_host_bits_of_subnets(network: &mut NetavarkNetwork) {
+    for entry in network.subnets.iter_mut().flatten() {
+        let subnet = IpNetwork::new(entry.subnet.network(), entry.subnet.prefix());
+        entry.subnet = subnet.unwrap_or(entry.subnet);
+    }
+}
+
+/// Returns the attach arguments that a container without any settings of its own would get.
+fn parse_as_attach_args(network: &NetavarkNetwork) -> Result<AttachLinkArgs> {
+    let static_ips = [];
+    let (_global_options, args) =
+        network.build_attach_args(&static_ips, &IfName::eth_numbered(0))?;
+    Ok(args)
+}
+
+fn named_registered_network(args: &AttachLinkArgs) -> Option<&NetworkName> {
+    match &args.link {
+        LinkArg::Network(name) => Some(name),
+        _ => args.options.network.as_ref(),
+    }
+}
+
+/// Chooses the IPAM driver, and adds missing subnets and gateways to `network`. Returns the IPAM
+/// options that record these choices.
+fn fill_subnets_and_gateways(
+    ctx: &Context,
+    network: &mut NetavarkNetwork,
+    args: &AttachLinkArgs,
+    link_choice: LinkChoice,
+) -> Result<BTreeMap<String, String>> {
+    let is_registered = named_registered_network(args).is_some();
+    let has_own_bridge = link_choice == LinkChoice::OwnBridge;
+    let has_addresses = is_registered || !args.options.subnets.is_empty();
+    let driver = choose_ipam_driver(ctx, network, args, link_choice, has_addresses)?;
+    let mut ipam_options = BTreeMap::from([("driver".to_owned(), driver.to_owned())]);
+    if has_own_bridge && driver == "netpipe" {
+        fill_missing_subnets_at_random(ctx, network, has_addresses)?;
+    }
+
+    // Record which gateways the user specified, because Podman later invents a gateway for a subnet
+    // without one.
+    let user_gateways = gateways_of_network(network);
+    ipam_options.insert(
+        USER_GATEWAYS_KEY.into(),
+        join_ips_with_spaces(&user_gateways),
+    );
+
+    // Guess the missing gateways as Podman's built-in drivers do, unless a registered network or an
+    // option supplies them.
+    let has_gateway_option = args
+        .options
+        .gateways
+        .iter()
+        .any(|ip| !user_gateways.contains(ip));
+    if link_choice != LinkChoice::Named && !is_registered && !has_gateway_option {
+        let assumed_gateways = fill_missing_gateways(ctx, network)?;
+        ipam_options.insert(
+            ASSUMED_GATEWAYS_KEY.into(),
+            join_ips_with_spaces(&assumed_gateways),
+        );
+    }
+
+    // On the network's own bridge, the host gets the gateway addresses.
+    let all_gateways = gateways_of_network(network);
+    if has_own_bridge && args.options.vlan.is_none() && !all_gateways.is_empty() {
+        ipam_options.insert(
+            BRIDGE_ADDRESSES_KEY.into(),
+            join_ips_with_spaces(&all_gateways),
+        );
+    }
+    Ok(ipam_options)
 }
 
 /// Returns the IPAM driver to store. A LAN without any other source of addresses uses DHCP.
@@ -137,10 +164,10 @@ fn choose_ipam_driver(
     ctx: &Context,
     network: &NetavarkNetwork,
     args: &AttachLinkArgs,
-    link: LinkChoice,
+    link_choice: LinkChoice,
     has_addresses: bool,
 ) -> Result<&'static str> {
-    let may_need_dhcp = link == LinkChoice::Lan && !has_addresses;
+    let may_need_dhcp = link_choice == LinkChoice::Lan && !has_addresses;
     Ok(match network.ipam_driver() {
         Some("dhcp") => "dhcp",
         Some("none") => "none",
@@ -158,6 +185,13 @@ fn join_ips_with_spaces(ips: &[IpAddr]) -> String {
 
 fn subnets_of_network(network: &NetavarkNetwork) -> Vec<IpNetwork> {
     network.subnets().map(|entry| entry.subnet).collect()
+}
+
+fn gateways_of_network(network: &NetavarkNetwork) -> Vec<IpAddr> {
+    network
+        .subnets()
+        .filter_map(|entry| entry.gateway)
+        .collect()
 }
 
 /// Fails on an unknown IPAM driver or IPAM option, and on `dhcp` or `none` together with a subnet.
@@ -188,7 +222,7 @@ fn fill_link_option(ctx: &Context, network: &mut NetavarkNetwork) -> Result<Link
     let translated = network.translated_options()?;
     let mut options = network.options.take().unwrap_or_default();
 
-    let link = if has_attach_point_option(&translated.options) {
+    let link_choice = if has_attach_point_option(&translated.options) {
         if let Some(name) = &translated.interface
             && !translated
                 .options
@@ -210,7 +244,7 @@ fn fill_link_option(ctx: &Context, network: &mut NetavarkNetwork) -> Result<Link
     };
 
     network.options = Some(options);
-    Ok(link)
+    Ok(link_choice)
 }
 
 /// Writes into `options` the link that Podman's built-in drivers would use. The other options
@@ -221,75 +255,141 @@ fn fill_default_bridge_or_parent(
     translated: &TranslatedOptions,
     options: &mut DriverOptionMap,
 ) -> Result<LinkChoice> {
-    let is_on_nic = builtin_driver_options::get_nic_mode(&translated.options).is_some()
-        || network.ipam_driver() == Some("dhcp");
-    let existing_link = match &translated.interface {
-        Some(name) => links::find(&mut ctx.open_host_netlink()?, name)?,
-        None => None,
-    };
+    let has_nic_mode = builtin_driver_options::get_nic_mode(&translated.options).is_some();
+    let wants_nic = has_nic_mode || network.ipam_driver() == Some("dhcp");
     let has_vlan = translated.options.contains_key("vlan");
+    let host = HostLinks::read(ctx, network, translated)?;
 
-    // Ignore an overlap if `vlan` is set: a VLAN on a bridge may reuse a subnet that the host has
-    // elsewhere.
-    let host_overlap =
-        builtin_driver_options::find_host_subnet_overlap(ctx, &subnets_of_network(network))?;
-    let host_overlap = if has_vlan { None } else { host_overlap };
-    let uplink = engine_host::find_default_route_interface(ctx)?;
-    // A network in the uplink's subnet must be meant for the LAN, because Podman refuses a bridge
-    // in one of the host's subnets.
-    let overlap_and_uplink = host_overlap.as_ref().zip(uplink.as_ref());
-    let is_in_lan = overlap_and_uplink.is_some_and(|((_, link), name)| link.name == name.as_str());
+    let expects_host_as_gateway =
+        !wants_nic && !translated.is_unmanaged && !has_vlan && !network.internal;
+    if expects_host_as_gateway {
+        warn_if_existing_bridge_gets_no_gateway(ctx, network, &host);
+    }
 
-    // Warn that the host will not be the gateway if the bridge exists already, although Podman's
-    // bridge driver would make it the gateway.
-    let is_managed = !(is_on_nic || translated.is_unmanaged || has_vlan || network.internal);
-    let lacks_gateway = is_managed && host_overlap.is_none() && network.subnets().next().is_some();
-    if lacks_gateway
-        && let Some(bridge) = &existing_link
-        && bridge.is_bridge()
+    let (key, name, link_choice) = match choose_default_link(network, translated, &host, wants_nic)?
     {
+        DefaultLink::UnmanagedBridge(name) => ("bridge", name, LinkChoice::Lan),
+        DefaultLink::Parent(name) => ("parent", name, LinkChoice::Lan),
+        DefaultLink::OwnBridge(name) => ("bridge", name, LinkChoice::OwnBridge),
+        // Set no link option. The network is validated later, which reports the missing link.
+        DefaultLink::Unknown => return Ok(LinkChoice::Named),
+    };
+    options.insert(key.into(), name.as_str().into());
+    if has_vlan && !has_nic_mode && host.existing_bridge().is_some() {
+        options.insert("vlan-filtering".into(), "true".into());
+    }
+    Ok(link_choice)
+}
+
+/// The host's links that matter for choosing a network's default link.
+struct HostLinks {
+    /// The link with the network's interface name, if it exists.
+    named_link: Option<Link>,
+    /// A subnet of the network that the host uses already, and the link that has it.
+    overlap: Option<(IpNetwork, Link)>,
+    /// The interface of the host's default route.
+    uplink: Option<IfName>,
+}
+
+impl HostLinks {
+    fn read(
+        ctx: &Context,
+        network: &NetavarkNetwork,
+        translated: &TranslatedOptions,
+    ) -> Result<Self> {
+        let named_link = match &translated.interface {
+            Some(name) => links::find(&mut ctx.open_host_netlink()?, name)?,
+            None => None,
+        };
+        let overlap =
+            builtin_driver_options::find_host_subnet_overlap(ctx, &subnets_of_network(network))?;
+        // A VLAN on a bridge may reuse a subnet that the host has elsewhere.
+        let has_vlan = translated.options.contains_key("vlan");
+
+        Ok(Self {
+            named_link,
+            overlap: if has_vlan { None } else { overlap },
+            uplink: engine_host::find_default_route_interface(ctx)?,
+        })
+    }
+
+    fn existing_bridge(&self) -> Option<&Link> {
+        self.named_link.as_ref().filter(|link| link.is_bridge())
+    }
+
+    /// Returns whether the network is in the uplink's subnet. It must then be meant for the LAN,
+    /// because Podman refuses a bridge in one of the host's subnets.
+    fn overlaps_uplink(&self) -> bool {
+        let Some((_, link)) = &self.overlap else {
+            return false;
+        };
+        self.uplink
+            .as_ref()
+            .is_some_and(|uplink| link.name == uplink.as_str())
+    }
+}
+
+/// Warns that the host will not be the gateway on a bridge that exists already, although Podman's
+/// bridge driver would make it the gateway.
+fn warn_if_existing_bridge_gets_no_gateway(
+    ctx: &Context,
+    network: &NetavarkNetwork,
+    host: &HostLinks,
+) {
+    let has_subnet_new_to_host = network.subnets().next().is_some() && host.overlap.is_none();
+    if has_subnet_new_to_host && let Some(bridge) = host.existing_bridge() {
         let name = escape_and_truncate(&bridge.name);
         ctx.warn(format!(
             "the bridge `{name}` keeps its addresses, so the host is not the gateway; for that, \
-             give it one: netpipe bridge add {name} --address ADDRESS"
+                 give it one: netpipe bridge add {name} --address ADDRESS"
         ));
     }
+}
 
-    // Choose the option that names the link, and its value.
-    let (key, name, link) = match (&translated.interface, host_overlap) {
-        (Some(name), _) if translated.is_unmanaged => ("bridge", name.clone(), LinkChoice::Lan),
-        (Some(name), _) if existing_link.is_some() || is_on_nic => {
-            ("parent", name.clone(), LinkChoice::Lan)
-        }
-        (None, _) if is_on_nic || is_in_lan => {
-            let no_uplink_error = || {
-                Error::usage("the network specifies no parent, and the host has no default route")
-            };
-            let name =
-                uplink.ok_or_else(|| no_uplink_error().with_hint("name one: -o parent=eth0"))?;
-            ("parent", name, LinkChoice::Lan)
-        }
-        (_, Some((subnet, link))) => {
-            return Err(builtin_driver_options::subnet_used_by_host_link_error(
-                subnet, &link,
-            ));
-        }
-        (Some(name), None) => ("bridge", name.clone(), LinkChoice::OwnBridge),
-        (None, None) => match bridge::name_for_network_id(&network.id) {
-            Some(name) => ("bridge", name, LinkChoice::OwnBridge),
-            // Set no link option. The network is validated later, which reports the missing link.
-            None => return Ok(LinkChoice::Named),
-        },
-    };
+enum DefaultLink {
+    /// An existing bridge that the network uses as it is.
+    UnmanagedBridge(IfName),
+    /// A NIC, or any existing link.
+    Parent(IfName),
+    /// A bridge that netpipe creates for the network.
+    OwnBridge(IfName),
+    /// No bridge name can be derived from the network's ID.
+    Unknown,
+}
 
-    options.insert(key.into(), name.as_str().into());
-    if has_vlan
-        && existing_link.is_some_and(|link| link.is_bridge())
-        && builtin_driver_options::get_nic_mode(&translated.options).is_none()
-    {
-        options.insert("vlan-filtering".into(), "true".into());
+/// Chooses the link. `wants_nic` says that the options are those of a macvlan or ipvlan.
+fn choose_default_link(
+    network: &NetavarkNetwork,
+    translated: &TranslatedOptions,
+    host: &HostLinks,
+    wants_nic: bool,
+) -> Result<DefaultLink> {
+    if let Some(name) = &translated.interface {
+        if translated.is_unmanaged {
+            return Ok(DefaultLink::UnmanagedBridge(name.clone()));
+        }
+        if wants_nic || host.named_link.is_some() {
+            return Ok(DefaultLink::Parent(name.clone()));
+        }
+    } else if wants_nic || host.overlaps_uplink() {
+        let Some(uplink) = &host.uplink else {
+            let error =
+                Error::usage("the network specifies no parent, and the host has no default route");
+            return Err(error.with_hint("name one: -o parent=eth0"));
+        };
+        return Ok(DefaultLink::Parent(uplink.clone()));
     }
-    Ok(link)
+
+    if let Some((subnet, link)) = &host.overlap {
+        return Err(builtin_driver_options::subnet_used_by_host_link_error(
+            *subnet, link,
+        ));
+    }
+    let name = translated
+        .interface
+        .clone()
+        .or_else(|| bridge::name_for_network_id(&network.id));
+    Ok(name.map_or(DefaultLink::Unknown, DefaultLink::OwnBridge))
 }
 
 fn list_host_routes(ctx: &Context) -> Result<Vec<Route>> {
@@ -305,8 +405,8 @@ fn link_has_registered_network(ctx: &Context, args: &AttachLinkArgs) -> Result<b
     let default_name = NetworkName::default_for_link(&link, args.options.vlan);
     let mut registered = networks::list(ctx)?.into_iter();
     Ok(registered.any(|(name, spec)| {
-        name == default_name
-            || spec.bridge.as_ref() == Some(&link) && spec.vlan == args.options.vlan
+        let is_on_link = spec.bridge.as_ref() == Some(&link) && spec.vlan == args.options.vlan;
+        name == default_name || is_on_link
     }))
 }
 
@@ -320,16 +420,14 @@ fn fill_missing_subnets_at_random(
     has_addresses: bool,
 ) -> Result<()> {
     let subnets = subnets_of_network(network);
-    let lacks = |is_ipv4: bool| {
-        network.ipv6_enabled && subnets.iter().all(|subnet| subnet.is_ipv4() != is_ipv4)
-    };
-    // The address families that need a subnet: `true` for IPv4, `false` for IPv6.
-    let mut needed_families = Vec::new();
-    if !has_addresses || lacks(true) {
-        needed_families.push(true);
+    let has_ipv4 = subnets.iter().any(IpNetwork::is_ipv4);
+    let has_ipv6 = subnets.iter().any(IpNetwork::is_ipv6);
+    let mut subnet_builders: Vec<SubnetBuilder> = Vec::new();
+    if !has_addresses || (network.ipv6_enabled && !has_ipv4) {
+        subnet_builders.push(private_ipv4_subnet);
     }
-    if lacks(false) {
-        needed_families.push(false);
+    if network.ipv6_enabled && !has_ipv6 {
+        subnet_builders.push(private_ipv6_subnet);
     }
 
     let routes = list_host_routes(ctx)?
@@ -342,8 +440,8 @@ fn fill_missing_subnets_at_random(
             .flat_map(|(_, spec)| spec.subnets),
     );
 
-    for is_ipv4 in needed_families {
-        let subnet = pick_free_private_subnet(is_ipv4, &used)?;
+    for build_subnet in subnet_builders {
+        let subnet = pick_free_private_subnet(build_subnet, &used)?;
         network
             .subnets
             .get_or_insert_default()
@@ -356,11 +454,14 @@ fn fill_missing_subnets_at_random(
     Ok(())
 }
 
+/// Builds a private subnet of one address family from random bits.
+type SubnetBuilder = fn(u64) -> Option<IpNetwork>;
+
 /// Picks a random private subnet that overlaps nothing in `used`.
-fn pick_free_private_subnet(is_ipv4: bool, used: &[IpNetwork]) -> Result<IpNetwork> {
+fn pick_free_private_subnet(build_subnet: SubnetBuilder, used: &[IpNetwork]) -> Result<IpNetwork> {
     let random = RandomState::new();
     (0..MAX_RANDOM_SUBNET_ATTEMPTS)
-        .filter_map(|attempt| private_subnet_from_bits(is_ipv4, random.hash_one(attempt)))
+        .filter_map(|attempt| build_subnet(random.hash_one(attempt)))
         .find(|subnet| !used.iter().any(|other| subnets_overlap(*subnet, *other)))
         .ok_or_else(|| {
             Error::conflict("all private subnets are in use on this host")
@@ -370,15 +471,22 @@ fn pick_free_private_subnet(is_ipv4: bool, used: &[IpNetwork]) -> Result<IpNetwo
 
 const MAX_RANDOM_SUBNET_ATTEMPTS: u32 = 256;
 
-/// Builds a /24 in 10.128.0.0/9, or a /64 in fd00::/8 (RFC 4193), from random `bits`.
-fn private_subnet_from_bits(is_ipv4: bool, bits: u64) -> Option<IpNetwork> {
-    let [a, b, ..] = bits.to_be_bytes();
-    if is_ipv4 {
-        IpNetwork::new(Ipv4Addr::new(10, 128 | a, b, 0).into(), 24).ok()
-    } else {
-        let prefix = u128::from((0xfd_u64 << 56) | (bits >> 8)) << 64;
-        IpNetwork::new(Ipv6Addr::from_bits(prefix).into(), 64).ok()
-    }
+/// Builds a /24 in 10.128.0.0/9.
+fn private_ipv4_subnet(random_bits: u64) -> Option<IpNetwork> {
+    let [second_octet, third_octet, ..] = random_bits.to_be_bytes();
+    IpNetwork::new(
+        Ipv4Addr::new(10, 128 | second_octet, third_octet, 0).into(),
+        24,
+    )
+    .ok()
+}
+
+/// Builds a /64 in fd00::/8 (RFC 4193): the byte `fd`, followed by seven random bytes.
+fn private_ipv6_subnet(random_bits: u64) -> Option<IpNetwork> {
+    let mut octets = [0_u8; 16];
+    octets[0] = 0xfd;
+    octets[1..8].copy_from_slice(&random_bits.to_be_bytes()[..7]);
+    IpNetwork::new(Ipv6Addr::from(octets).into(), 64).ok()
 }
 
 /// Gives each subnet without a gateway the host's default router if that is in the subnet, or else
@@ -402,8 +510,12 @@ fn fill_missing_gateways(ctx: &Context, network: &mut NetavarkNetwork) -> Result
 }
 
 /// Warns about features that Podman's built-in drivers would provide, but netpipe does not.
-fn warn_of_missing_nat_dns_or_ipv6(ctx: &Context, network: &NetavarkNetwork, link: LinkChoice) {
-    if link == LinkChoice::OwnBridge && !network.internal {
+fn warn_of_missing_nat_dns_or_ipv6(
+    ctx: &Context,
+    network: &NetavarkNetwork,
+    link_choice: LinkChoice,
+) {
+    if link_choice == LinkChoice::OwnBridge && !network.internal {
         ctx.warn(
             "this network has no NAT: its containers reach each other and the host, but not \
              external networks; `netpipe network add` with --nat or --tenant creates a network \
@@ -411,7 +523,7 @@ fn warn_of_missing_nat_dns_or_ipv6(ctx: &Context, network: &NetavarkNetwork, lin
                 .into(),
         );
     }
-    if link == LinkChoice::OwnBridge && network.dns_enabled {
+    if link_choice == LinkChoice::OwnBridge && network.dns_enabled {
         ctx.warn(
             "DNS names of containers resolve in this network only while `netpipe agent` \
              runs"

@@ -1,5 +1,10 @@
 //! netpipe as a plugin of Podman's netavark. The command is the first argument, and the request is
-//! JSON on standard input.
+//! JSON on standard input. Start at `dispatch_command`.
+//!
+//! `setup` translates netavark's `ContainerRequest` into an `AttachRequest`, which creates the
+//! container's link. Access lists are a container's firewall rules. Reply routes send the replies
+//! from published ports back through the link on which the request arrived. The access mode
+//! `RESTORE` falls back on a local copy while netpipe's database is unreachable.
 
 mod create;
 mod network;
@@ -30,8 +35,8 @@ use netpipe_host::bridge::ovs_bridge;
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkMembership, EngineNetworkName};
 use netpipe_spec::labels::{guess_access_label_from_typo, requests_discovery_api_access};
 use netpipe_spec::{
-    AccessLists, AddressSpec, AttachLinkOptions, AttachRequest, ContainerLabels, DhcpHostname,
-    IPV6_MIN_MTU, IfName, LinkKind, NetworkSpec, ServicesAndPorts, Sysctl, Target,
+    AccessLists, AddressSpec, AttachLinkArgs, AttachLinkOptions, AttachRequest, ContainerLabels,
+    DhcpHostname, IPV6_MIN_MTU, IfName, LinkKind, NetworkSpec, ServicesAndPorts, Sysctl, Target,
     escape_and_truncate,
 };
 use netpipe_sys::boot::{self, BootPhase};
@@ -159,6 +164,7 @@ impl PerContainerOptions {
 /// Removes and parses the options `in` and `out`, which may also be spelled `netpipe.in` and
 /// `netpipe.out`. Fails on a key that looks like a misspelling of either.
 fn take_access_list_options(options: &mut DriverOptionMap) -> Result<AccessLists> {
+    // The options are parsed like the container labels `netpipe.in` and `netpipe.out`.
     let mut labels = BTreeMap::new();
     for key in Vec::from_iter(options.keys().cloned()) {
         let label = format!("netpipe.{}", key.trim_start_matches("netpipe."));
@@ -211,14 +217,14 @@ fn handle_setup(
         {
             request.network.fill_subnets_from_registry(ctx)?;
         }
-        set_up_container(ctx, &request, &target, warn)
+        connect_and_apply_labels(ctx, &request, &target, warn)
     };
     ctx.for_origin(RequestOrigin::Driver(driver_call))
         .run_final_operation(warn, |ctx| ctx.retry_after_store_outage(work))
 }
 
 /// Connects the container, applies its labels, and returns the `setup` response.
-fn set_up_container(
+fn connect_and_apply_labels(
     ctx: &Context,
     request: &ContainerRequest,
     target: &Target,
@@ -237,7 +243,7 @@ fn set_up_container(
         ctx,
         target,
         &container.labels.parse().services_and_ports?,
-        |offer| connect_container(ctx, request, target.clone(), &container, offer, warn),
+        |offer| create_link(ctx, request, target.clone(), &container, offer, warn),
     );
     let mut record = record.inspect_err(|_| delete_bridge_if_unused(ctx, network))?;
     save_compose_identity(ctx, &mut record, container.compose_identity());
@@ -247,28 +253,35 @@ fn set_up_container(
         crate::discovery_client::grant_api_access_or_warn(ctx, &request.container_id, &record);
     }
     let needs_health_watch = container.health.is_some() && record.backend.is_some();
-    if needs_health_watch && !health::agent_watches_engine(ctx, None) {
+    let default_podman_socket = None;
+    if needs_health_watch && !health::agent_watches_engine(ctx, default_podman_socket) {
         // Also log to syslog, because Podman shows a plugin's output only if it fails.
         let warning = health::unwatched_health_check_warning(&record.owner.target);
         syslog::send_warning(&warning);
         ctx.warn(warning);
     }
 
-    Ok(set_up_dns_and_build_response(
-        ctx,
-        network,
-        &record,
-        container.dns,
-    ))
+    let dns_servers = set_up_dns(ctx, network, &record, container.dns);
+    Ok(build_setup_response_json(&record, dns_servers))
 }
 
-/// Chooses the container's DNS servers, and builds the `setup` response with them.
-fn set_up_dns_and_build_response(
+/// The DNS servers that Podman writes to the container's resolv.conf.
+enum DnsServers {
+    /// The servers that the user chose for the container or the network.
+    Configured(Vec<IpAddr>),
+    /// netpipe's own server.
+    Netpipe(IpAddr),
+    /// The servers from the container's DHCP leases, if there are any.
+    Leased,
+}
+
+/// Chooses the container's DNS servers.
+fn set_up_dns(
     ctx: &Context,
     network: &NetavarkNetwork,
     record: &AttachmentRecord,
     container_servers: Vec<IpAddr>,
-) -> Value {
+) -> DnsServers {
     // The container's own servers take precedence over the network's. Podman itself writes the
     // container's servers to resolv.conf only if no network returns any.
     let network_servers = network
@@ -281,22 +294,25 @@ fn set_up_dns_and_build_response(
         container_servers
     };
     if has_network_servers && !netpipe_dns::needs_netpipe_dns(ctx, record) {
-        return build_setup_response_json(record, Some(servers), None);
+        return DnsServers::Configured(servers);
     }
 
     // In all other cases, record the servers as the upstream servers of netpipe's DNS. The agent
     // can enforce an access list with domain names only if it resolves those names for the
     // container.
     if !servers.is_empty() {
-        record_container_dns_servers(ctx, record, &servers, None);
+        let docker_process = None;
+        record_container_dns_servers(ctx, record, &servers, docker_process);
     }
-    let agent_server = netpipe_dns::find_usable_netpipe_nameserver(ctx, record);
-    build_setup_response_json(record, None, agent_server)
+    match netpipe_dns::find_usable_netpipe_nameserver(ctx, record) {
+        Some(server) => DnsServers::Netpipe(server),
+        None => DnsServers::Leased,
+    }
 }
 
 /// Creates the container's link. `offer` holds all services and ports in the container's labels;
 /// the link gets those that belong on this network.
-fn connect_container(
+fn create_link(
     ctx: &Context,
     netavark_request: &ContainerRequest,
     target: Target,
@@ -304,16 +320,49 @@ fn connect_container(
     offer: &ServicesAndPorts,
     warn: WarningPrinter<'_>,
 ) -> Result<AttachmentRecord> {
-    let network = &netavark_request.network;
+    let args = build_container_attach_args(netavark_request, container, warn)?;
+    let podman_network = &netavark_request.network;
+    if let Some((name, addresses)) = podman_network.own_bridge_and_addresses() {
+        bridge::create_if_missing(ctx, &name, &args.options, &addresses)?;
+    }
+
+    let mut request = attach::build_request(ctx, target, args)?;
+    request.ranges = podman_network.lease_ranges();
+    request.exclude = podman_network.gateway_exclusions();
+    let (_name, mut netpipe_network) = engine_host::load_ipam_network_for_request(ctx, &request)?;
+    add_aliases_routes_and_ports(ctx, netavark_request, &netpipe_network, &mut request)?;
+
+    // For the labelled services and ports, the network is internal if either definition says so.
+    netpipe_network.internal |= podman_network.internal;
+    let is_last_network = offer.is_empty()
+        || count_connected_links(ctx, &request.target)? + 1 >= container.networks as usize;
+    let other_links = service_labels::add_services_and_ports_to_request(
+        ctx,
+        offer,
+        &mut request,
+        &netpipe_network,
+        is_last_network,
+    )?;
+
+    let record = engine_network::attach_for_plugin_call(ctx, &request.validated()?)?.record;
+    service_labels::deregister_other_links_as_backends(ctx, &record, &other_links);
+    Ok(record)
+}
+
+/// Builds the attach arguments from the network's options, and the container's options and labels.
+fn build_container_attach_args(
+    netavark_request: &ContainerRequest,
+    container: &Container,
+    warn: WarningPrinter<'_>,
+) -> Result<AttachLinkArgs> {
     let container_options = &netavark_request.network_options;
     let ips = container_options.static_ips.as_deref().unwrap_or_default();
-    // Build the attach arguments from the network's and the container's options.
-    let (_, mut args) = network.build_attach_args(ips, &container_options.interface_name)?;
-    container_options.merge_into_link_config(
-        &mut args.options,
-        container.labels.parse().lists?,
-        warn,
-    )?;
+    let (_global_options, mut args) = netavark_request
+        .network
+        .build_attach_args(ips, &container_options.interface_name)?;
+    let label_lists = container.labels.parse().lists?;
+    container_options.merge_into_link_config(&mut args.options, label_lists, warn)?;
+
     let needs_dhcp_hostname =
         args.addresses.contains(&AddressSpec::Dhcp) && args.options.dhcp_hostname.is_none();
     if needs_dhcp_hostname && let Some(hostname) = container.hostname.as_deref() {
@@ -322,56 +371,44 @@ fn connect_container(
             .ok()
             .or_else(|| DhcpHostname::from_text_lossy(hostname));
     }
+    Ok(args)
+}
 
-    if let Some((name, addresses)) = network.own_bridge_and_addresses() {
-        bridge::create_if_missing(ctx, &name, &args.options, &addresses)?;
-    }
-
-    // Build the request, with its address pool, aliases, routes and published ports.
-    let mut request = attach::build_request(ctx, target, args)?;
-    request.ranges = network.lease_ranges();
-    request.exclude = network.gateway_exclusions();
-    let (_, mut spec) = engine_host::load_ipam_network_for_request(ctx, &request)?;
-    if !network.internal {
-        add_accept_ra_to_request(ctx, &mut request, &container_options.interface_name)?;
+/// Adds the container's aliases, its routing settings and its `-p` ports to `request`.
+fn add_aliases_routes_and_ports(
+    ctx: &Context,
+    netavark_request: &ContainerRequest,
+    netpipe_network: &NetworkSpec,
+    request: &mut AttachRequest,
+) -> Result<()> {
+    let podman_network = &netavark_request.network;
+    let container_options = &netavark_request.network_options;
+    if !podman_network.internal {
+        add_accept_ra_to_request(ctx, request, &container_options.interface_name)?;
     }
     let aliases = container_options.aliases.as_deref().unwrap_or_default();
     push_valid_aliases(ctx, &mut request.aliases, aliases);
-    if spec.gives_default_route() {
-        request.engine_sets_routes = network.is_default_route_disabled()? && !spec.internal;
+    if netpipe_network.gives_default_route() {
+        // This flag keeps netpipe from adding its usual default route.
+        request.engine_sets_routes =
+            podman_network.is_default_route_disabled()? && !netpipe_network.internal;
     }
 
+    if netpipe_network.has_outbound_nat() && !podman_network.internal {
+        return add_ports_and_route_to_request(ctx, netavark_request, netpipe_network, request);
+    }
     let ports = netavark_request
         .port_mappings
         .as_deref()
         .unwrap_or_default();
-    if spec.has_outbound_nat() && !network.internal {
-        add_ports_and_route_to_request(ctx, netavark_request, &spec, &mut request)?;
-    } else if !ports.is_empty() {
+    if !ports.is_empty() {
         // Only warn: another network of the container may publish the ports.
         ctx.warn(format!(
             "network `{}` publishes no ports (-p), because it has no NAT",
-            escape_and_truncate(&network.name)
+            escape_and_truncate(&podman_network.name)
         ));
     }
-
-    // Add the labelled services and ports, and attach the container.
-    if network.internal {
-        spec.internal = true;
-    }
-    let is_last = offer.is_empty()
-        || count_connected_links(ctx, &request.target)? + 1 >= container.networks as usize;
-    let other_links = service_labels::add_services_and_ports_to_request(
-        ctx,
-        offer,
-        &mut request,
-        &spec,
-        is_last,
-    )?;
-
-    let record = engine_network::attach_for_plugin_call(ctx, &request.validated()?)?.record;
-    service_labels::deregister_other_links_as_backends(ctx, &record, &other_links);
-    Ok(record)
+    Ok(())
 }
 
 /// Returns how many links of the container are up, not counting the loopback.
@@ -410,7 +447,9 @@ fn add_accept_ra_to_request(
 
     let key = |name| format!("net/ipv6/conf/{ifname}/{name}");
     let is_set = |name| request.sysctls.iter().any(|sysctl| sysctl.key == key(name));
-    if !is_on_nic || !has_ipv6 || uses_ra_addressing || is_set("accept_ra") {
+    let is_configured_by_user = uses_ra_addressing || is_set("accept_ra");
+    let can_receive_ra = is_on_nic && has_ipv6;
+    if !can_receive_ra || is_configured_by_user {
         return Ok(());
     }
 
@@ -426,7 +465,7 @@ fn add_accept_ra_to_request(
 fn add_ports_and_route_to_request(
     ctx: &Context,
     netavark_request: &ContainerRequest,
-    network: &NetworkSpec,
+    netpipe_network: &NetworkSpec,
     request: &mut AttachRequest,
 ) -> Result<()> {
     let ports = ports::parse_port_mappings(
@@ -437,7 +476,8 @@ fn add_ports_and_route_to_request(
     );
     let ports = ports.map_err(|error| error.with_prefix("-p"))?;
     let ifname = &netavark_request.network_options.interface_name;
-    let ports = publish::select_ports_for_network(ctx, &request.target, ifname, network, ports)?;
+    let ports =
+        publish::select_ports_for_network(ctx, &request.target, ifname, netpipe_network, ports)?;
     request.publish.extend(ports);
 
     let fallback_metric = multihomed::metric_after_default_routes(
@@ -452,8 +492,13 @@ fn add_ports_and_route_to_request(
 
     // Also add reply routes if the network has IPv6: a later built-in Podman network would take
     // over the IPv6 default route with its metric of 100.
-    if fallback_metric.is_some() || network.subnets.iter().any(|subnet| subnet.is_ipv6()) {
-        multihomed::add_reply_routes_to_request(request, network);
+    if fallback_metric.is_some()
+        || netpipe_network
+            .subnets
+            .iter()
+            .any(|subnet| subnet.is_ipv6())
+    {
+        multihomed::add_reply_routes_to_request(request, netpipe_network);
     }
     Ok(())
 }
@@ -468,23 +513,21 @@ fn delete_bridge_if_unused(ctx: &Context, network: &NetavarkNetwork) {
     }
 }
 
-/// Builds netavark's `setup` response. The DNS servers are `dns_servers`, else `agent_server`, else
-/// the servers from the DHCP leases.
-fn build_setup_response_json(
-    record: &AttachmentRecord,
-    dns_servers: Option<Vec<IpAddr>>,
-    agent_server: Option<IpAddr>,
-) -> Value {
-    let servers = dns_servers.or(agent_server.map(|agent_server| vec![agent_server]));
+/// Builds netavark's `setup` response.
+fn build_setup_response_json(record: &AttachmentRecord, dns_servers: DnsServers) -> Value {
     let leases = || record.leasing.leases.iter();
-    let leased_servers = || leases().flat_map(|lease| lease.dns.clone()).collect();
-
-    let domains = leases().flat_map(|lease| lease.domain.iter().chain(&lease.search));
-    let mut domains: Vec<_> = domains.map(ToString::to_string).collect();
+    let leased_domains = leases().flat_map(|lease| lease.domain.iter().chain(&lease.search));
+    let mut domains: Vec<_> = leased_domains.map(ToString::to_string).collect();
     domains.dedup();
-    if agent_server.is_some() {
+    if matches!(dns_servers, DnsServers::Netpipe(_)) {
         domains = crate::oci_hook::dns::choose_search_domains(&domains);
     }
+
+    let servers = match dns_servers {
+        DnsServers::Configured(servers) => servers,
+        DnsServers::Netpipe(server) => vec![server],
+        DnsServers::Leased => leases().flat_map(|lease| lease.dns.clone()).collect(),
+    };
 
     let subnets = record.static_and_leased_addresses().into_iter().map(|ip| {
         let mut subnet_gateways = record
@@ -497,7 +540,7 @@ fn build_setup_response_json(
 
     json!({
         "dns_search_domains": domains,
-        "dns_server_ips": servers.unwrap_or_else(leased_servers),
+        "dns_server_ips": servers,
         "interfaces": {
             record.owner.ifname.as_str(): { "mac_address": record.mac, "subnets": subnets },
         },

@@ -1,5 +1,8 @@
 //! A Podman network (netavark's `Network`), and the attach arguments that it implies for each
-//! container.
+//! container; see `build_attach_args`.
+//!
+//! A subnet's gateway has one of three origins. The user specified it, or netpipe assumed it when
+//! the network was created, or Podman invented it later. Only the first two are used.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -157,6 +160,7 @@ impl NetavarkNetwork {
         })
     }
 
+    /// Parses the translated options as netpipe's own.
     pub fn parse_options(&self) -> Result<PluginNetworkOptions> {
         let TranslatedOptions {
             mut options,
@@ -226,13 +230,12 @@ impl NetavarkNetwork {
     /// Returns a subnet's gateway, unless Podman invented it. Networks from earlier releases do not
     /// record who chose a gateway, so their gateways are always returned.
     fn effective_gateway(&self, entry: &NetavarkSubnet) -> Option<IpAddr> {
-        let is_from_user = |ip: &IpAddr| {
-            self.ips_in_ipam_option(USER_GATEWAYS_KEY)
-                .is_none_or(|ips| ips.contains(ip))
+        let gateway = entry.gateway?;
+        let Some(user_gateways) = self.ips_in_ipam_option(USER_GATEWAYS_KEY) else {
+            return Some(gateway);
         };
-        entry
-            .gateway
-            .filter(|ip| is_from_user(ip) || self.has_ip_in_ipam_option(ASSUMED_GATEWAYS_KEY, *ip))
+        let is_assumed = self.has_ip_in_ipam_option(ASSUMED_GATEWAYS_KEY, gateway);
+        (user_gateways.contains(&gateway) || is_assumed).then_some(gateway)
     }
 
     /// Returns the name of the bridge that netpipe creates for this network, and the host's gateway
@@ -275,42 +278,59 @@ impl NetavarkNetwork {
         ips: &[IpAddr],
         ifname: &IfName,
     ) -> Result<(HostGlobalOptions, AttachLinkArgs)> {
-        let lacks_static_ip =
-            |entry: &&NetavarkSubnet| ips.iter().all(|ip| ip.is_ipv4() != entry.subnet.is_ipv4());
         let auto_subnets: Vec<_> = self
             .subnets()
-            .filter(lacks_static_ip)
             .map(|entry| entry.subnet)
+            .filter(|subnet| has_no_ip_of_family(ips, *subnet))
             .collect();
-        let static_addresses = ips.iter().map(|ip| {
-            self.ip_with_subnet_prefix(*ip)?
-                .to_string()
-                .parse::<AddressSpec>()
-        });
-        let mut addresses: Vec<AddressSpec> = static_addresses.collect::<Result<_>>()?;
+        let addresses = self.choose_addresses(ips, &auto_subnets)?;
+
+        let network_options = self.parse_options()?;
+        let hint = "create it with `-o bridge=br0`, or with `network`, `parent` or `ovs`";
+        let mut args = network_options.build_attach_args(addresses, hint)?;
+        self.add_routes_to_link_config(&mut args.options, self.choose_gateways(ips), ifname)?;
+        // Podman's subnets go before those from netpipe's `subnet` option.
+        args.options.subnets.splice(..0, auto_subnets);
+        Ok((network_options.host, args))
+    }
+
+    /// Returns the address arguments: the `static_ips`, then the source of any further address.
+    fn choose_addresses(
+        &self,
+        static_ips: &[IpAddr],
+        auto_subnets: &[IpNetwork],
+    ) -> Result<Vec<AddressSpec>> {
+        let mut addresses = Vec::new();
+        for ip in static_ips {
+            let address = self.ip_with_subnet_prefix(*ip)?;
+            addresses.push(address.to_string().parse::<AddressSpec>()?);
+        }
+
+        let needs_allocation = static_ips.is_empty() || !auto_subnets.is_empty();
         match self.ipam_driver() {
             Some("dhcp") => addresses.push(AddressSpec::Dhcp),
             Some("none") => addresses.push(AddressSpec::None),
-            _ if ips.is_empty() || !auto_subnets.is_empty() => addresses.push(AddressSpec::Auto),
+            _ if needs_allocation => addresses.push(AddressSpec::Auto),
             _ => {}
         }
+        Ok(addresses)
+    }
 
-        let network = self.parse_options()?;
-        let hint = "create it with `-o bridge=br0`, or with `network`, `parent` or `ovs`";
-        let mut args = network.build_attach_args(addresses, hint)?;
-
-        // Route via the gateways of the subnets in which the container gets an address.
-        let is_used = |entry: &&NetavarkSubnet| {
-            lacks_static_ip(entry) || ips.iter().any(|ip| entry.subnet.contains(*ip))
-        };
-        let used_subnets = self.subnets().filter(is_used);
-        let mut gateways: Vec<_> = used_subnets
-            .filter_map(|entry| self.effective_gateway(entry))
-            .collect();
-        gateways.retain(|gateway| !ips.contains(gateway));
-        self.add_routes_to_link_config(&mut args.options, gateways, ifname)?;
-        args.options.subnets.splice(..0, auto_subnets);
-        Ok((network.host, args))
+    /// Returns the gateways of the subnets in which the container gets an address. A container that
+    /// has the gateway's address itself does not route through it.
+    fn choose_gateways(&self, static_ips: &[IpAddr]) -> Vec<IpAddr> {
+        let mut gateways = Vec::new();
+        for entry in self.subnets() {
+            let gets_address = has_no_ip_of_family(static_ips, entry.subnet)
+                || static_ips.iter().any(|ip| entry.subnet.contains(*ip));
+            if gets_address
+                && let Some(gateway) = self.effective_gateway(entry)
+                && !static_ips.contains(&gateway)
+            {
+                gateways.push(gateway);
+            }
+        }
+        gateways
     }
 
     /// Adds the network's routes to `options`, and one default route per address family. The
@@ -346,12 +366,7 @@ impl NetavarkNetwork {
         }
 
         let gateways = first_of_each_family(gateways);
-        let may_lead_nowhere = |ip: &IpAddr| {
-            self.has_ip_in_ipam_option(ASSUMED_GATEWAYS_KEY, *ip)
-                || self.has_ip_in_ipam_option(BRIDGE_ADDRESSES_KEY, *ip)
-        };
-        if options.metric.is_none() && !gateways.is_empty() && gateways.iter().all(may_lead_nowhere)
-        {
+        if options.metric.is_none() && self.may_all_lead_nowhere(&gateways) {
             options.metric = Some(fallback_metric_for_interface(ifname));
         }
 
@@ -363,12 +378,25 @@ impl NetavarkNetwork {
         Ok(())
     }
 
+    /// Returns whether there are gateways, and each is only assumed or is the host without NAT.
+    fn may_all_lead_nowhere(&self, gateways: &[IpAddr]) -> bool {
+        let may_lead_nowhere = |ip: &IpAddr| {
+            self.has_ip_in_ipam_option(ASSUMED_GATEWAYS_KEY, *ip)
+                || self.has_ip_in_ipam_option(BRIDGE_ADDRESSES_KEY, *ip)
+        };
+        !gateways.is_empty() && gateways.iter().all(may_lead_nowhere)
+    }
+
     fn ip_with_subnet_prefix(&self, ip: IpAddr) -> Result<IpNetwork> {
         self.subnets()
             .find(|entry| entry.subnet.contains(ip))
             .and_then(|entry| IpNetwork::new(ip, entry.subnet.prefix()).ok())
             .ok_or_else(|| Error::usage(format!("{ip} is outside the subnets of the network")))
     }
+}
+
+fn has_no_ip_of_family(ips: &[IpAddr], subnet: IpNetwork) -> bool {
+    ips.iter().all(|ip| ip.is_ipv4() != subnet.is_ipv4())
 }
 
 /// Returns the first IPv4 and the first IPv6 address of `ips`, in their original order.
@@ -403,6 +431,7 @@ impl NetavarkRoute {
             ));
         }
 
+        // Build the route's text and parse it, because the parser validates the route.
         let via = self.gateway.map(|ip| format!(",via={ip}"));
         let metric = self.metric.map(|metric| format!(",metric={metric}"));
         let [via, metric] = [via, metric].map(Option::unwrap_or_default);

@@ -1,4 +1,6 @@
-//! Sets the DNS servers of containers that the OCI hook connects.
+//! Sets the DNS servers of containers that the OCI hook connects. Start at
+//! `set_agent_as_first_nameserver`. The agent's nameserver is netpipe's own DNS server, which
+//! resolves the names of containers.
 //!
 //! Docker 26 and later write their embedded server to a container's resolv.conf after the hook, and
 //! only if the file is unmodified (`rebuildDNS` in libnetwork/sandbox_dns_unix.go). Podman 5 has an
@@ -33,14 +35,17 @@ const RESOLV_CONF_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const HOST_RESOLV_CONF_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 
 /// The IPv4 nameservers that engines write if the host has none that containers can reach.
-const FALLBACK_NAMESERVERS_IPV4: &str = "nameserver 8.8.8.8\nnameserver 8.8.4.4\n";
-const FALLBACK_NAMESERVERS_IPV6: &str =
+const PUBLIC_NAMESERVERS_IPV4: &str = "nameserver 8.8.8.8\nnameserver 8.8.4.4\n";
+const PUBLIC_NAMESERVERS_IPV6: &str =
     "nameserver 2001:4860:4860::8888\nnameserver 2001:4860:4860::8844\n";
 
-/// Makes netpipe the first nameserver in a starting container's resolv.conf, unless a label
-/// disables netpipe's DNS. If the container has its own DNS servers, the file stays unchanged, and
-/// netpipe only replaces Docker's embedded server. If an outbound access list needs netpipe's DNS,
-/// netpipe becomes the only server in either case.
+/// Makes netpipe the first nameserver in a starting container's resolv.conf. There are exceptions:
+///
+/// - If a label disables netpipe's DNS, nothing changes.
+/// - If the container has its own DNS servers, the file stays unchanged, and netpipe only replaces
+///   Docker's embedded server.
+/// - If an outbound access list (a firewall rule that names domains) needs netpipe's DNS, netpipe
+///   becomes the only server even in these two cases.
 pub fn set_agent_as_first_nameserver(
     ctx: &Context,
     starting: &StartingContainer,
@@ -54,24 +59,16 @@ pub fn set_agent_as_first_nameserver(
 
     record_container_servers_if_needed(ctx, starting, records, record_needing_dns.copied());
 
-    let may_change =
-        starting.container.dns.is_empty() || (is_only_server && !starting.uses_docker_dns);
-    if !may_change {
+    let has_own_servers = !starting.container.dns.is_empty();
+    // With Docker's embedded server, netpipe answers in its place, so the file can stay.
+    let must_replace_own_servers = is_only_server && !starting.uses_docker_dns;
+    if has_own_servers && !must_replace_own_servers {
         return;
     }
     let Some(file) = starting.container.resolv_conf.clone() else {
         return;
     };
-
-    // Prefer a link to a tenant's network, because only its DNS server resolves the tenant's names.
-    // Among the tenant links, internal networks sort last, because they have the highest metric.
-    let mut records = records.to_vec();
-    records.sort_by_key(|record| {
-        (
-            record.tenant.is_none(),
-            record.tenant.as_ref().and(record.metric),
-        )
-    });
+    let records = sort_by_dns_preference(records);
     let Some(server) = records
         .iter()
         .find_map(|record| find_usable_netpipe_nameserver(ctx, record))
@@ -79,28 +76,35 @@ pub fn set_agent_as_first_nameserver(
         return;
     };
 
-    let process = starting.container.pid;
-    let nameserver = NetpipeNameserver { server, process };
-    let source = match (starting.is_docker(), starting.uses_docker_dns) {
-        (true, true) => ResolvConfSource::DockersServer,
-        (true, false) => ResolvConfSource::DockersCopy,
-        (false, _) => ResolvConfSource::Podmans,
-    };
-
+    // A server was found, so there is a record. All records have the same network namespace.
     let cookie = records[0].netns_cookie;
     agent::make_dns_server_reload_container(&ctx.state_dir, cookie);
-    let hides_fallback =
-        FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).are_other_nameservers_hidden(cookie);
     let edit = PrependAgentNameserverEdit {
         file,
-        listed: nameserver,
+        listed: NetpipeNameserver {
+            server,
+            process: starting.container.pid,
+        },
         is_alone: is_only_server,
-        hides_fallback,
-        source,
+        hides_fallback: FallbackDnsBlockSymlinkDir::new(&ctx.state_dir)
+            .are_other_nameservers_hidden(cookie),
+        source: ResolvConfSource::of(starting),
     };
     if let Err(error) = edit.apply_now_or_in_background() {
         ctx.warn(format!("cannot set {server} as its DNS server: {error}"));
     }
+}
+
+/// Puts the links to a tenant's network first, because only a tenant's DNS server resolves the names
+/// in that group of networks. These links are ordered by metric, which puts internal networks last.
+fn sort_by_dns_preference<'a>(records: &[&'a AttachmentRecord]) -> Vec<&'a AttachmentRecord> {
+    let (mut sorted, other_links): (Vec<&AttachmentRecord>, Vec<&AttachmentRecord>) = records
+        .iter()
+        .copied()
+        .partition(|record| record.tenant.is_some());
+    sorted.sort_by_key(|record| record.metric);
+    sorted.extend(other_links);
+    sorted
 }
 
 /// Records the container's own DNS servers, if netpipe's server takes their place and must forward
@@ -112,10 +116,13 @@ fn record_container_servers_if_needed(
     record_needing_dns: Option<&AttachmentRecord>,
 ) {
     let servers = &starting.container.dns;
+    let has_own_servers = !servers.is_empty();
     let must_record = if record_needing_dns.is_some() {
-        starting.uses_docker_dns || !servers.is_empty()
+        // netpipe replaces whichever server the container would use.
+        starting.uses_docker_dns || has_own_servers
     } else {
-        starting.uses_docker_dns && !servers.is_empty()
+        // netpipe replaces only Docker's embedded server, which would forward to the own servers.
+        starting.uses_docker_dns && has_own_servers
     };
     if !must_record {
         return;
@@ -140,7 +147,7 @@ fn has_only_inherited_nameservers(text: &str, host_files: &[String]) -> bool {
         return true;
     }
 
-    let defaults = format!("{FALLBACK_NAMESERVERS_IPV4}{FALLBACK_NAMESERVERS_IPV6}");
+    let defaults = format!("{PUBLIC_NAMESERVERS_IPV4}{PUBLIC_NAMESERVERS_IPV6}");
     host_files.iter().chain([&defaults]).any(|source| {
         let servers = resolv_conf::parse_nameservers(source);
         let non_loopback: Vec<_> = servers
@@ -158,7 +165,7 @@ fn has_only_inherited_nameservers(text: &str, host_files: &[String]) -> bool {
 }
 
 /// Removes loopback nameservers, as Docker 28 does to an unmodified resolv.conf after the hook
-/// (`TransformForLegacyNw`). If no nameserver remains, adds the fallback servers.
+/// (`TransformForLegacyNw`). If no nameserver remains, adds the public servers.
 fn without_loopback_nameservers(text: &str) -> String {
     let is_kept = |line: &&str| {
         !resolv_conf::parse_nameservers(line)
@@ -172,7 +179,7 @@ fn without_loopback_nameservers(text: &str) -> String {
         .collect();
 
     if resolv_conf::parse_nameservers(&filtered).is_empty() {
-        filtered + FALLBACK_NAMESERVERS_IPV4
+        filtered + PUBLIC_NAMESERVERS_IPV4
     } else {
         filtered
     }
@@ -189,6 +196,18 @@ enum ResolvConfSource {
     Podmans,
 }
 
+impl ResolvConfSource {
+    fn of(starting: &StartingContainer) -> Self {
+        if !starting.is_docker() {
+            Self::Podmans
+        } else if starting.uses_docker_dns {
+            Self::DockersServer
+        } else {
+            Self::DockersCopy
+        }
+    }
+}
+
 /// A pending edit that lists netpipe before the engine's servers in a resolv.conf.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PrependAgentNameserverEdit {
@@ -201,6 +220,7 @@ pub struct PrependAgentNameserverEdit {
     /// Whether the engine's servers are commented out while netpipe's server is in use.
     #[serde(default)]
     hides_fallback: bool,
+    /// What the engine writes into `file`.
     #[serde(rename = "engines")]
     source: ResolvConfSource,
 }
@@ -302,7 +322,7 @@ pub fn choose_search_domains(leased: &[String]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::{
-        FALLBACK_NAMESERVERS_IPV4, has_only_inherited_nameservers, without_loopback_nameservers,
+        PUBLIC_NAMESERVERS_IPV4, has_only_inherited_nameservers, without_loopback_nameservers,
     };
 
     fn resolv_conf_text(servers: &str) -> String {
@@ -313,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_that_somebody_asked_for_are_told_from_the_hosts() {
+    fn inherited_nameservers_are_distinguished_from_chosen_ones() {
         let hosts = [
             resolv_conf_text("127.0.0.1 192.0.2.1 fd00::1 192.0.2.2"),
             resolv_conf_text(""),
@@ -340,13 +360,13 @@ mod tests {
     }
 
     #[test]
-    fn the_hosts_loopback_is_not_the_containers() {
+    fn loopback_nameservers_are_removed() {
         assert_eq!(
             without_loopback_nameservers(&resolv_conf_text("::1 192.0.2.1")),
             resolv_conf_text("192.0.2.1")
         );
 
         let filtered = without_loopback_nameservers("nameserver 127.0.0.53\nsearch lan");
-        assert_eq!(filtered, format!("search lan\n{FALLBACK_NAMESERVERS_IPV4}"));
+        assert_eq!(filtered, format!("search lan\n{PUBLIC_NAMESERVERS_IPV4}"));
     }
 }

@@ -1,4 +1,9 @@
-//! Parses the labels with which a container requests links from the OCI hook.
+//! Parses the labels with which a container requests links from the OCI hook, and turns them into
+//! attach requests. Start at `OciHookLabels::parse`.
+//!
+//! A service is a load-balanced name, and a backend is a link that receives its connections. The
+//! offer is all services and ports in the labels, and a link's share is the part that belongs on
+//! that link. A tenant is an isolated group of networks.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +22,7 @@ use netpipe_spec::labels::{
 use netpipe_spec::options::format_clap_error;
 use netpipe_spec::{
     AccessLists, AddressSpec, AttachLinkArgs, AttachLinkOptions, AttachRequest, ContainerLabels,
-    LinkArg, NetworkName, PortMapping, ServicesAndPorts, StaticAddress, Target,
+    LinkArg, NetworkName, NetworkSpec, PortMapping, ServicesAndPorts, StaticAddress, Target,
 };
 use netpipe_tenants::ipam::network;
 
@@ -93,6 +98,7 @@ impl<'l> OciHookLabels<'l> {
                 .map_err(|error| {
                     prefix_error_with_label(&format!("{ATTACH_LABEL}, line {number}"), error)
                 })?;
+            // The record keeps the line, to recognise the link at the container's next start.
             request.at_start = Some((*line).to_owned());
             requests.push(request);
         }
@@ -150,22 +156,20 @@ fn build_network_request(
     name: NetworkName,
     addresses: Vec<StaticAddress>,
 ) -> Result<AttachRequest> {
-    let (address_text, addresses) = if addresses.is_empty() {
-        ("auto".to_owned(), vec![AddressSpec::Auto])
-    } else {
+    let mut address_text = "auto".to_owned();
+    let mut address_args = vec![AddressSpec::Auto];
+    if !addresses.is_empty() {
         let texts: Vec<_> = addresses.iter().map(ToString::to_string).collect();
-        (
-            texts.join(" "),
-            addresses.into_iter().map(AddressSpec::Static).collect(),
-        )
-    };
+        address_text = texts.join(" ");
+        address_args = addresses.into_iter().map(AddressSpec::Static).collect();
+    }
 
     // Store the equivalent `netpipe.attach` line in the record, to recognise the link at the next
     // start.
     let line = format!("net:{name} {address_text}");
     let args = AttachLinkArgs {
         link: LinkArg::Network(name),
-        addresses,
+        addresses: address_args,
         options: AttachLinkOptions::default(),
     };
     let mut request = attach::build_request(ctx, target.clone(), args)?;
@@ -181,72 +185,118 @@ pub(super) fn add_services_and_ports_to_requests(
     starting: &StartingContainer,
     requests: &mut [AttachRequest],
 ) -> Result<()> {
-    if offer.ports.is_empty() && (offer.services.is_empty() || requests.is_empty()) {
+    let has_services_to_assign = !offer.services.is_empty() && !requests.is_empty();
+    if offer.ports.is_empty() && !has_services_to_assign {
         return Ok(());
     }
 
     let is_multihomed = requests.len() > 1 || starting.container.networks > 0;
-    let target: Target = starting.container.name.parse()?;
-    let resolved_target = ctx.resolve_target(&target, None)?;
-    let mut other_links = OtherContainerLink::from_records(
-        ctx,
-        &service_labels::list_engine_attachments_in_netns(ctx, resolved_target.netns.cookie()?)?,
-    )?;
-
-    let mut links = Vec::with_capacity(requests.len());
-    // Visit the requests in reverse: the last request gets the default route, so it is preferred
-    // for the ports.
-    for request in requests.iter_mut().rev() {
-        let (_, network) = engine_host::load_ipam_network_for_request(ctx, request)?;
-        links.push((request, network));
-    }
-    // Requests with `--service` come first, because that option overrides the label within its
-    // tenant. Then come the networks with outbound NAT.
-    links.sort_by_key(|(request, network)| {
-        (request.services.is_empty(), !network.has_outbound_nat())
-    });
-
-    // Give each link the labelled services and ports that fit its network, and that no earlier link
-    // has taken.
-    for (request, network) in &mut links {
-        let share = service_labels::select_for_link(offer, network, &other_links);
-        if request.services.is_empty()
-            && !other_links.iter().any(|link| link.is_backend_in(network))
-        {
-            request.services = share.services;
-        }
-        if !share.ports.is_empty() {
-            request.publish.extend(share.ports);
-            PortMapping::validate_list(&request.publish)
-                .map_err(|error| prefix_error_with_label(PUBLISH_LABEL, error))?;
-            if is_multihomed && request.services.is_empty() {
-                multihomed::add_reply_routes_to_request(request, network);
-            }
-        }
-        other_links.push(OtherContainerLink::from_request(request, network));
+    let mut served_links = list_links_from_engine(ctx, starting)?;
+    let mut new_links = order_by_preference(ctx, requests)?;
+    for link in &mut new_links {
+        link.take_share(offer, &served_links, is_multihomed)?;
+        served_links.push(OtherContainerLink::from_request(
+            link.request,
+            &link.network,
+        ));
     }
 
-    // Docker connects its networks after the hook, and netpipe's driver then assigns the remaining
-    // services and ports.
+    // A container with Docker's embedded DNS server is on a user-defined network. Docker connects
+    // those after the hook, and netpipe's driver then assigns the remaining services and ports.
     if starting.uses_docker_dns && !ctx.registry()?.docker_networks()?.is_empty() {
         return Ok(());
     }
 
-    let unassigned = service_labels::find_unassigned_services_and_ports(offer, &other_links);
+    let unassigned = service_labels::find_unassigned_services_and_ports(offer, &served_links);
     if !unassigned.services.is_empty()
-        && let Some((request, _)) = links.first_mut()
+        && let Some(link) = new_links.first_mut()
     {
         // No link can be a backend. Assign the services anyway, so that the attach fails with the
         // reason.
-        request.services = unassigned.services;
+        link.request.services = unassigned.services;
     } else if !unassigned.ports.is_empty() {
-        let error = Error::usage("none of the container's links can publish ports").with_hint(
-            "pass `--network NETWORK` or `--device netpipe/net=NETWORK`, for a network with \
-                 --nat, or with --tenant and without --internal",
-        );
-        return Err(prefix_error_with_label(PUBLISH_LABEL, error));
+        return Err(no_link_for_ports_error());
     }
     Ok(())
+}
+
+/// A link that the hook is about to create.
+struct NewLink<'a> {
+    request: &'a mut AttachRequest,
+    network: NetworkSpec,
+}
+
+impl NewLink<'_> {
+    /// Takes the services and ports of `offer` that fit this link's network, and that none of
+    /// `served_links` has.
+    fn take_share(
+        &mut self,
+        offer: &ServicesAndPorts,
+        served_links: &[OtherContainerLink],
+        is_multihomed: bool,
+    ) -> Result<()> {
+        let share = service_labels::select_for_link(offer, &self.network, served_links);
+        if self.request.services.is_empty()
+            && !served_links
+                .iter()
+                .any(|link| link.is_backend_in(&self.network))
+        {
+            self.request.services = share.services;
+        }
+        if share.ports.is_empty() {
+            return Ok(());
+        }
+
+        self.request.publish.extend(share.ports);
+        PortMapping::validate_list(&self.request.publish)
+            .map_err(|error| prefix_error_with_label(PUBLISH_LABEL, error))?;
+        if is_multihomed && self.request.services.is_empty() {
+            multihomed::add_reply_routes_to_request(self.request, &self.network);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the links that the engine has already given to the container through netpipe.
+fn list_links_from_engine(
+    ctx: &Context,
+    starting: &StartingContainer,
+) -> Result<Vec<OtherContainerLink>> {
+    let target: Target = starting.container.name.parse()?;
+    let container_start_timeout = None;
+    let resolved_target = ctx.resolve_target(&target, container_start_timeout)?;
+    let records =
+        service_labels::list_engine_attachments_in_netns(ctx, resolved_target.netns.cookie()?)?;
+    OtherContainerLink::from_records(ctx, &records)
+}
+
+/// Pairs each request with its network, in the order in which they choose their share.
+fn order_by_preference<'a>(
+    ctx: &Context,
+    requests: &'a mut [AttachRequest],
+) -> Result<Vec<NewLink<'a>>> {
+    let mut links = Vec::with_capacity(requests.len());
+    // The last request gets the default route, so among equals it is preferred for the ports.
+    for request in requests.iter_mut().rev() {
+        let (_, network) = engine_host::load_ipam_network_for_request(ctx, request)?;
+        links.push(NewLink { request, network });
+    }
+
+    // Requests with `--service` come first, because that option overrides the label within its
+    // tenant. Then come the networks with outbound NAT.
+    links.sort_by_key(|link| {
+        let has_service_option = !link.request.services.is_empty();
+        std::cmp::Reverse((has_service_option, link.network.has_outbound_nat()))
+    });
+    Ok(links)
+}
+
+fn no_link_for_ports_error() -> Error {
+    let error = Error::usage("none of the container's links can publish ports").with_hint(
+        "pass `--network NETWORK` or `--device netpipe/net=NETWORK`, for a network with \
+             --nat, or with --tenant and without --internal",
+    );
+    prefix_error_with_label(PUBLISH_LABEL, error)
 }
 
 /// Parses one line of `netpipe.attach`, which has the arguments of `netpipe attach` after the

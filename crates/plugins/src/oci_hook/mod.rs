@@ -1,6 +1,9 @@
 //! The OCI hook for the `createRuntime` stage: connects a container before its process starts.
 //!
-//! A container requests links with labels, or with a device such as `--device netpipe/net=NAME`.
+//! A container requests links with labels, or with a CDI device such as
+//! `--device netpipe/net=NAME`, which passes no hardware and only names a netpipe network. Access
+//! lists are firewall rules from the container's labels, and the offer is the services and ports in
+//! them. Start at `connect_starting_container`.
 
 pub mod dns;
 mod labels;
@@ -23,7 +26,7 @@ use netpipe_host::setup::runc_wrapper::{HOOK_IGNORE_ERRORS_ENV_VAR, HOOK_TIMEOUT
 use netpipe_spec::labels::{
     OPTIONAL_LABEL, PUBLISH_LABEL, parse_bool_label, requests_discovery_api_access,
 };
-use netpipe_spec::{NetworkName, ServicesAndPorts, Target, escape_and_truncate};
+use netpipe_spec::{AttachRequest, NetworkName, ServicesAndPorts, Target, escape_and_truncate};
 use netpipe_sys::netns::PinnedProcDir;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::syslog;
@@ -55,16 +58,14 @@ pub fn connect_starting_container(
     };
 
     let labels = OciHookLabels::parse(&starting.container.labels);
-    let has_lists = starting.container.labels.has_access_lists();
-    // Determine whether the container requests any link; invalid labels count as a request. If it
-    // requests none, a failure in netpipe must not stop its start.
-    let wants_links = network.is_some()
-        || has_lists
-        || !starting.devices.is_empty()
-        || labels
-            .as_ref()
-            .ok()
-            .is_none_or(OciHookLabels::has_link_requests);
+    // Invalid labels count as a request for links.
+    let labels_want_links = match &labels {
+        Ok(labels) => labels.has_link_requests(),
+        Err(_) => true,
+    };
+    let has_devices = network.is_some() || !starting.devices.is_empty();
+    let wants_links =
+        labels_want_links || has_devices || starting.container.labels.has_access_lists();
 
     let result = labels.and_then(|labels| {
         run_attach_operation(host, interrupt, &starting, &labels, network, &warn)
@@ -73,24 +74,33 @@ pub fn connect_starting_container(
 
     // Invalid access lists are fatal even for an optional attach: the container may still have
     // other networks, or get its recorded links from the agent.
-    if has_lists && error.kind() == ErrorKind::Usage {
+    if starting.container.labels.has_access_lists() && error.kind() == ErrorKind::Usage {
         return Err(error);
     }
-    let optional = starting.container.labels.get(OPTIONAL_LABEL);
-    if !wants_links || optional.is_some_and(|text| parse_bool_label(text) == Some(true)) {
-        warn(&error.to_string());
-        return Ok(Vec::new());
+    if wants_links && !has_optional_label(&starting) {
+        return Err(explain_failed_start(error));
     }
+    warn(&error.to_string());
+    Ok(Vec::new())
+}
 
+/// Returns whether the container may start without the links that it requests.
+fn has_optional_label(starting: &StartingContainer) -> bool {
+    let label = starting.container.labels.get(OPTIONAL_LABEL);
+    label.is_some_and(|text| parse_bool_label(text) == Some(true))
+}
+
+/// Puts the hook's timeout into words, and adds a hint on how to start the container anyway.
+fn explain_failed_start(error: Error) -> Error {
     let error = match error.kind() {
         ErrorKind::Interrupted(libc::SIGALRM) => Error::failed(format!(
             "its links were not created within {RUN_TIMEOUT_SECS} s"
         )),
         _ => error,
     };
-    Err(error.with_hint(format!(
+    error.with_hint(format!(
         "the label {OPTIONAL_LABEL}=true starts the container without its links"
-    )))
+    ))
 }
 
 /// Builds the hook's context, and attaches the container in it.
@@ -102,6 +112,7 @@ fn run_attach_operation(
     network: Option<&NetworkName>,
     warn: WarningPrinter<'_>,
 ) -> Result<Vec<AttachOutcome>> {
+    // Only a container's first start fails on an entry that parses but is probably a mistake.
     if starting.is_new {
         labels.lists.clone().reject_misleading()?;
     }
@@ -130,8 +141,8 @@ pub fn run_deferred_resolv_conf_edit(json: &str) -> Result<()> {
     result.inspect_err(|error| syslog::send_warning(&format!("{error}: {json}")))
 }
 
-/// If this process is the hook of a container that requests no links, logs `error` to syslog and
-/// returns true. Such a container must start despite any failure.
+/// If `HOOK_IGNORE_ERRORS_ENV_VAR` is set, logs `error` to syslog and returns true. The variable
+/// marks the hook of a container that requests no links, which must start despite any failure.
 pub fn log_if_ignore_errors_env_is_set(error: &str) -> bool {
     let Ok(id) = std::env::var(HOOK_IGNORE_ERRORS_ENV_VAR) else {
         return false;
@@ -177,39 +188,15 @@ fn attach_requested_links(
     labels: &OciHookLabels<'_>,
     network: Option<&NetworkName>,
 ) -> Result<Vec<AttachOutcome>> {
-    // Build one request for each link that a label or a device asks for.
-    let mut networks = starting.devices.clone();
-    if let Some(network) = network {
-        networks.push(network.to_string());
-    }
-    networks.sort();
-    networks.dedup();
-
     let target: Target = starting.container.name.parse()?;
     let mut requests = labels.build_attach_requests(ctx, &target)?;
+    let networks = list_device_networks(starting, network);
     requests.extend(labels.build_device_network_requests(ctx, &target, &networks)?);
 
-    let attach = |services_and_ports: &ServicesAndPorts| {
-        let mut requests = requests.clone();
-        labels::add_services_and_ports_to_requests(
-            ctx,
-            services_and_ports,
-            starting,
-            &mut requests,
-        )?;
-        let wants_links = !requests.is_empty() || !labels.lists.is_empty();
-        if !wants_links && starting.is_new && !ctx.registry()?.target_has_attachments(&target)? {
-            return Ok(Vec::new());
-        }
-        start_hook::attach_starting_container(ctx, &target, requests)
+    let attach = |offer: &ServicesAndPorts| {
+        attach_with_offer(ctx, starting, labels, &target, requests.clone(), offer)
     };
-
-    // Attach the links. If the ports from the labels cannot be published and are not required,
-    // attach again without those ports.
-    let container_labels = &starting.container.labels;
-    let needs_ports = container_labels.has_services_or_ports()
-        && (starting.is_docker() || container_labels.is_annotation(PUBLISH_LABEL));
-    let mut outcomes = if needs_ports {
+    let mut outcomes = if are_labelled_ports_required(starting) {
         attach(&labels.offer)?
     } else {
         connect_or_retry_without_ports(ctx, &target, &labels.offer, attach)?
@@ -226,6 +213,45 @@ fn attach_requested_links(
         }
     }
     Ok(outcomes)
+}
+
+/// Returns the networks that the container's devices select, sorted and without duplicates.
+fn list_device_networks(
+    starting: &StartingContainer,
+    triggering_network: Option<&NetworkName>,
+) -> Vec<String> {
+    let mut networks = starting.devices.clone();
+    networks.extend(triggering_network.map(ToString::to_string));
+    networks.sort();
+    networks.dedup();
+    networks
+}
+
+/// Returns whether the start must fail if the labelled ports cannot be published. That is so under
+/// Docker, and for ports from an annotation. Otherwise the attach is retried without them.
+fn are_labelled_ports_required(starting: &StartingContainer) -> bool {
+    let labels = &starting.container.labels;
+    labels.has_services_or_ports() && (starting.is_docker() || labels.is_annotation(PUBLISH_LABEL))
+}
+
+/// Distributes `offer` over `requests`, and attaches them.
+fn attach_with_offer(
+    ctx: &Context,
+    starting: &StartingContainer,
+    labels: &OciHookLabels<'_>,
+    target: &Target,
+    mut requests: Vec<AttachRequest>,
+    offer: &ServicesAndPorts,
+) -> Result<Vec<AttachOutcome>> {
+    labels::add_services_and_ports_to_requests(ctx, offer, starting, &mut requests)?;
+
+    // Even without requests, a container may have recorded links to restore. It has none if it has
+    // never run, and nothing is recorded under its name.
+    let requests_nothing = requests.is_empty() && labels.lists.is_empty();
+    if requests_nothing && starting.is_new && !ctx.registry()?.target_has_attachments(target)? {
+        return Ok(Vec::new());
+    }
+    start_hook::attach_starting_container(ctx, target, requests)
 }
 
 /// Reads the container's OCI state from standard input. Fails immediately if that is a terminal.

@@ -1,5 +1,5 @@
 //! Chooses a container's addresses in a tenant's network when the Docker network does not use
-//! netpipe's IPAM driver.
+//! netpipe's IPAM driver. A tenant is an isolated group of networks, which may span several hosts.
 //!
 //! Docker's default IPAM driver knows only one host, and a network driver cannot change its choice.
 //! So netpipe keeps Docker's address only if it is free in the tenant's network. Otherwise netpipe
@@ -27,8 +27,9 @@ use netpipe_sys::netns::Netns;
 use netpipe_tenants::services::allocate::retry_after_reclaiming_addresses;
 
 /// Chooses a container's addresses, preferring those that Docker `offered`. Skips an offered
-/// address of a family that the network lacks. `conflicts` counts the earlier attempts that lost
-/// their address to another container.
+/// address of a family that the network lacks. If the network is full, first frees the addresses of
+/// unused services (the "gc"). `conflicts` counts the earlier attempts that lost their address to
+/// another container.
 pub fn pick_offered_or_free_ips_with_gc(
     driver: &DockerDriver,
     ctx: &Context,
@@ -50,36 +51,55 @@ pub fn pick_offered_or_free_ips_with_gc(
             continue;
         };
 
-        // Keep Docker's address if it is free. If it is taken, and the user is known to have
-        // requested it, fail instead of replacing it.
-        let is_excluded = pool::is_gateway_or_excluded(spec, ip);
-        if containing_subnet.is_some() && !is_excluded && !registry.is_address_used(name, ip)? {
-            chosen.extend(IpNetwork::new(ip, subnet.prefix()));
-            continue;
-        }
-        if containing_subnet.is_some() && is_requested_static_ip(driver, ctx, name, ip) {
-            let hint = format!("see `netpipe ip list {name}`, and specify another address");
-            return Err(
-                Error::conflict(format!("{ip} is in use in network `{name}`")).with_hint(hint),
-            );
+        let is_in_network = containing_subnet.is_some();
+        if is_in_network {
+            if !pool::is_gateway_or_excluded(spec, ip) && !registry.is_address_used(name, ip)? {
+                if let Ok(address) = IpNetwork::new(ip, subnet.prefix()) {
+                    chosen.push(address);
+                }
+                continue;
+            }
+            reject_replacing_static_ip(driver, ctx, name, ip)?;
         }
 
-        let spec = NetworkSpec {
+        // If Docker allocates from the same subnet, leave the low addresses to each host's Docker
+        // IPAM and to static addresses. After the store was restored, it may not yet know which low
+        // addresses other hosts use.
+        let from_top = is_in_network || ctx.records.is_awaiting_hosts_after_restore()?;
+        let single_subnet_spec = NetworkSpec {
             subnets: vec![*subnet],
             ..spec.clone()
         };
+        let also_used = [];
         let pool = AddressPool {
-            // If Docker allocates from the same subnet, allocate from the top, leaving the low
-            // addresses to each host's Docker IPAM and to static addresses.
-            from_top: containing_subnet.is_some()
-                || ctx.records.is_awaiting_hosts_after_restore()?,
-            ..AddressPool::new(name, &spec, &[])
+            from_top,
+            ..AddressPool::new(name, &single_subnet_spec, &also_used)
         };
-        chosen.extend(retry_after_reclaiming_addresses(ctx, name, &[], || {
-            pool.find_free_addresses(&registry, conflicts)
-        })?);
+
+        let kept_services = [];
+        let find_free = || pool.find_free_addresses(&registry, conflicts);
+        chosen.extend(retry_after_reclaiming_addresses(
+            ctx,
+            name,
+            &kept_services,
+            find_free,
+        )?);
     }
     Ok(chosen)
+}
+
+/// Fails if the user is known to have requested the taken address `ip`.
+fn reject_replacing_static_ip(
+    driver: &DockerDriver,
+    ctx: &Context,
+    name: &NetworkName,
+    ip: IpAddr,
+) -> Result<()> {
+    if !is_requested_static_ip(driver, ctx, name, ip) {
+        return Ok(());
+    }
+    let hint = format!("see `netpipe ip list {name}`, and specify another address");
+    Err(Error::conflict(format!("{ip} is in use in network `{name}`")).with_hint(hint))
 }
 
 /// Returns one wildcard address per address family of the network. Used in place of Docker's
@@ -126,9 +146,11 @@ pub fn docker_address_to_keep(
     spec: &NetworkSpec,
     offered: &[IpNetwork],
 ) -> Result<Option<IpNetwork>> {
+    // A `layer2` network is one Ethernet segment, so the router does not route to each container.
     if !spec.is_routed() || spec.layer2 {
         return Ok(None);
     }
+    // A prefix length of 0 marks a wildcard, which is no address of Docker's.
     let Some(docker_ip) = offered.iter().find(|ip| ip.is_ipv4() && ip.prefix() > 0) else {
         return Ok(None);
     };
@@ -148,7 +170,8 @@ pub fn replace_docker_ips_with_recorded(
     sandbox: &Path,
 ) -> Result<()> {
     let resolved_target = ifname::resolve_sandbox_target(&sandbox.to_string_lossy())?;
-    let mut open_target = OpenTarget::open(ctx, &resolved_target, |_| Vec::new())?;
+    let no_sysctls = |_: &netpipe_lookup::NetnsSnapshot| Vec::new();
+    let mut open_target = OpenTarget::open(ctx, &resolved_target, no_sysctls)?;
     let Some(link) = open_target.netns_state.link_by_mac(record.mac) else {
         return Ok(());
     };
@@ -189,11 +212,16 @@ pub fn replace_docker_ips_with_recorded(
     }
 
     first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))?;
-    let starting = StartingContainer::find_by_netns_or_none(&Netns::open(sandbox)?);
-    let Some(file) = starting.map(|starting| starting.docker_hosts_file()) else {
+    rewrite_hosts_file(sandbox, &replacements)
+}
+
+/// Replaces each first address with the second in the /etc/hosts of the container in `sandbox`.
+fn rewrite_hosts_file(sandbox: &Path, replacements: &[(IpAddr, IpAddr)]) -> Result<()> {
+    let Some(starting) = StartingContainer::find_by_netns_or_none(&Netns::open(sandbox)?) else {
         return Ok(());
     };
-    hosts_file::rewrite_addresses(&file, &replacements).or_file_error("change", &file)
+    let file = starting.docker_hosts_file();
+    hosts_file::rewrite_addresses(&file, replacements).or_file_error("change", &file)
 }
 
 /// Returns the steps that replace `docker_ip` with `new_ip` as the link's first address of its

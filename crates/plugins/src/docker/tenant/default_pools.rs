@@ -4,6 +4,8 @@
 //! That driver takes the first free subnet of its default pools (moby,
 //! libnetwork/ipams/defaultipam), so any other subnet must be the user's.
 
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
 use ipnetwork::IpNetwork;
 use sha2::{Digest as _, Sha256};
 
@@ -39,30 +41,20 @@ pub(super) fn is_subnet_chosen_by_docker(
     let info = engine.query_info(&ctx.interrupt)?;
     let pools = pools_for_family(info.address_pools(), info.id(), subnet.is_ipv6());
 
-    // Docker skips subnets that overlap the host's addresses, routes or nameservers.
-    let (addresses, routes) =
-        links::list_addresses_and_routes(&mut ctx.open_host_netlink()?, subnet.is_ipv6())?;
-    let mut used_subnets = Vec::from_iter(addresses.iter().map(|address| address.ip));
-    let routes = routes.iter().filter(|route| !route.is_default());
-    used_subnets.extend(routes.map(|route| route.destination));
-    let resolv_text = procfile::read("/etc/resolv.conf").unwrap_or_default();
-    used_subnets.extend(
-        resolv_conf::parse_nameservers(&resolv_text)
-            .into_iter()
-            .map(IpNetwork::from),
-    );
-
+    let mut used_subnets = list_host_subnets(ctx, subnet)?;
     // Docker also skips the subnets of its other networks.
-    let recorded = ctx.registry()?.docker_networks()?.into_iter();
-    used_subnets.extend(
-        recorded
-            .flat_map(|network| network.declaration)
-            .flat_map(|declaration| declaration.pools),
-    );
-    let listed = engine
-        .list_docker_networks(None, &ctx.interrupt)?
-        .into_iter();
-    used_subnets.extend(listed.flatten().flat_map(|network| network.subnets));
+    for network in ctx.registry()?.docker_networks()? {
+        if let Some(declaration) = network.declaration {
+            used_subnets.extend(declaration.pools);
+        }
+    }
+    let name_filter = None;
+    for network in engine
+        .list_docker_networks(name_filter, &ctx.interrupt)?
+        .unwrap_or_default()
+    {
+        used_subnets.extend(network.subnets);
+    }
 
     Ok(is_among_first_free_subnets(
         subnet,
@@ -72,22 +64,69 @@ pub(super) fn is_subnet_chosen_by_docker(
     ))
 }
 
-/// Returns Docker's default pools for one address family, each with the prefix length of its
-/// subnets. `pools` are the configured pools, and `id` is the engine's ID.
-fn pools_for_family(mut pools: Vec<(IpNetwork, u8)>, id: &str, ipv6: bool) -> Vec<(IpNetwork, u8)> {
-    let is_configured = !pools.is_empty();
-    pools.retain(|(pool, _)| pool.is_ipv6() == ipv6);
+/// Returns the host's addresses, routes and nameservers, which Docker avoids when it picks a subnet
+/// of the same family as `subnet`.
+fn list_host_subnets(ctx: &Context, subnet: IpNetwork) -> Result<Vec<IpNetwork>> {
+    let (addresses, routes) =
+        links::list_addresses_and_routes(&mut ctx.open_host_netlink()?, subnet.is_ipv6())?;
+    let mut subnets = Vec::from_iter(addresses.iter().map(|address| address.ip));
+    let specific_routes = routes.iter().filter(|route| !route.is_default());
+    subnets.extend(specific_routes.map(|route| route.destination));
 
-    if ipv6 && pools.is_empty() {
-        let pool = IpNetwork::new(derive_ula_prefix(id).into(), ULA_POOL_PREFIX_LEN);
-        if let Ok(pool) = pool {
-            pools.push((pool, ULA_SUBNET_PREFIX_LEN));
+    let resolv_text = procfile::read("/etc/resolv.conf").unwrap_or_default();
+    let nameservers = resolv_conf::parse_nameservers(&resolv_text);
+    subnets.extend(nameservers.into_iter().map(IpNetwork::from));
+    Ok(subnets)
+}
+
+/// A range from which Docker takes subnets.
+struct DefaultPool {
+    base: IpNetwork,
+    subnet_prefix_len: u8,
+}
+
+/// Returns Docker's default pools for one address family. `configured` are the pools of daemon.json,
+/// each with the prefix length of its subnets.
+fn pools_for_family(
+    configured: Vec<(IpNetwork, u8)>,
+    engine_id: &str,
+    ipv6: bool,
+) -> Vec<DefaultPool> {
+    // Configuring any pool replaces all built-in IPv4 pools.
+    if !ipv6 && configured.is_empty() {
+        return builtin_ipv4_pools();
+    }
+
+    let mut pools = Vec::new();
+    for (base, subnet_prefix_len) in configured {
+        if base.is_ipv6() == ipv6 {
+            pools.push(DefaultPool {
+                base,
+                subnet_prefix_len,
+            });
         }
-    } else if !is_configured {
-        for (pool, size) in BUILTIN_IPV4_POOLS {
-            if let Ok(pool) = pool.parse() {
-                pools.push((pool, size));
-            }
+    }
+    // Only an IPv6 pool replaces the built-in IPv6 pool.
+    if ipv6
+        && pools.is_empty()
+        && let Ok(base) = IpNetwork::new(derive_ula_prefix(engine_id).into(), ULA_POOL_PREFIX_LEN)
+    {
+        pools.push(DefaultPool {
+            base,
+            subnet_prefix_len: ULA_SUBNET_PREFIX_LEN,
+        });
+    }
+    pools
+}
+
+fn builtin_ipv4_pools() -> Vec<DefaultPool> {
+    let mut pools = Vec::new();
+    for (text, subnet_prefix_len) in BUILTIN_IPV4_POOLS {
+        if let Ok(base) = text.parse() {
+            pools.push(DefaultPool {
+                base,
+                subnet_prefix_len,
+            });
         }
     }
     pools
@@ -98,8 +137,9 @@ const ULA_SUBNET_PREFIX_LEN: u8 = 64;
 
 /// Derives Docker's default IPv6 pool from the engine's ID, as `deriveULABaseNetwork` in moby's
 /// daemon does. The pool is a unique local prefix (RFC 4193): `fd`, then a 40-bit global ID.
-fn derive_ula_prefix(engine_id: &str) -> std::net::Ipv6Addr {
+fn derive_ula_prefix(engine_id: &str) -> Ipv6Addr {
     let digest = Sha256::digest(engine_id);
+    // The global ID is the low 40 bits of the digest's first 64 bits.
     let global_id = &digest[3..8];
     let mut octets = [0_u8; 16];
     octets[0] = 0xfd;
@@ -111,7 +151,7 @@ fn derive_ula_prefix(engine_id: &str) -> std::net::Ipv6Addr {
 /// `used`. `subnet` itself always counts as free.
 fn is_among_first_free_subnets(
     subnet: IpNetwork,
-    pools: &[(IpNetwork, u8)],
+    pools: &[DefaultPool],
     used: &[IpNetwork],
     count: usize,
 ) -> bool {
@@ -119,7 +159,7 @@ fn is_among_first_free_subnets(
         |candidate: &IpNetwork| !used.iter().any(|used| subnets_overlap(*used, *candidate));
     pools
         .iter()
-        .flat_map(|(pool, size)| split_into_subnets(*pool, *size))
+        .flat_map(|pool| split_into_subnets(pool.base, pool.subnet_prefix_len))
         .filter(|candidate| *candidate == subnet || is_free(candidate))
         .take(count)
         .any(|candidate| candidate == subnet)
@@ -127,25 +167,26 @@ fn is_among_first_free_subnets(
 
 /// Splits `pool` into subnets with `prefix_len`, up to the limit of `MAX_SUBNET_BITS`.
 fn split_into_subnets(pool: IpNetwork, prefix_len: u8) -> impl Iterator<Item = IpNetwork> {
-    let count = 1_u32
-        << prefix_len
-            .saturating_sub(pool.prefix())
-            .min(MAX_SUBNET_BITS);
-    (0..count).filter_map(move |index| {
-        let first = match pool {
-            IpNetwork::V4(pool) => {
-                let offset =
-                    index.checked_shl(std::net::Ipv4Addr::BITS.checked_sub(prefix_len.into())?)?;
-                std::net::Ipv4Addr::from_bits(pool.network().to_bits() | offset).into()
-            }
-            IpNetwork::V6(pool) => {
-                let offset = u128::from(index)
-                    .checked_shl(std::net::Ipv6Addr::BITS.checked_sub(prefix_len.into())?)?;
-                std::net::Ipv6Addr::from_bits(pool.network().to_bits() | offset).into()
-            }
-        };
-        IpNetwork::new(first, prefix_len).ok()
-    })
+    let subnet_bits = prefix_len.saturating_sub(pool.prefix());
+    let count = 1_u32 << subnet_bits.min(MAX_SUBNET_BITS);
+    (0..count).filter_map(move |index| nth_subnet(pool, prefix_len, index))
+}
+
+/// Returns the subnet of `pool` at `index`, or `None` if `prefix_len` is impossible.
+fn nth_subnet(pool: IpNetwork, prefix_len: u8, index: u32) -> Option<IpNetwork> {
+    let first_ip: IpAddr = match pool {
+        IpNetwork::V4(pool) => {
+            let host_bits = Ipv4Addr::BITS.checked_sub(prefix_len.into())?;
+            let offset = index.checked_shl(host_bits)?;
+            Ipv4Addr::from_bits(pool.network().to_bits() | offset).into()
+        }
+        IpNetwork::V6(pool) => {
+            let host_bits = Ipv6Addr::BITS.checked_sub(prefix_len.into())?;
+            let offset = u128::from(index).checked_shl(host_bits)?;
+            Ipv6Addr::from_bits(pool.network().to_bits() | offset).into()
+        }
+    };
+    IpNetwork::new(first_ip, prefix_len).ok()
 }
 
 #[cfg(test)]

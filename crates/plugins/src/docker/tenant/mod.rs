@@ -1,5 +1,7 @@
 //! Docker networks with `-o tenant=NAME`. Each creates or joins the tenant's network that has the
-//! same name as the Docker network.
+//! same name as the Docker network. A tenant is an isolated group of networks, with its own router
+//! and exit (path to external networks). The declaration in a Docker network's record is what its
+//! options and subnets ask of the tenant's network.
 //!
 //! Docker does not pass a network's name to the driver, so `CreateNetwork` only records the
 //! request. netpipe reads the name from Docker's API once the network exists. This happens on
@@ -49,13 +51,13 @@ fn record_declaration(
         return Err(Error::usage("the option `tenant` has no value"));
     };
 
-    // A `pending_count` of 0 means that Docker sent no `GwAllocCheck`, so it is older than 28.
-    // Reject those versions, because they make no driver call between moving a link and starting
-    // the container.
-    let Some(other_pending) = pending_count.checked_sub(1) else {
+    // Docker before 28 sends no `GwAllocCheck`, so nothing is pending. Reject those versions, because
+    // they make no driver call between moving a link and starting the container.
+    if pending_count == 0 {
         let hint = format!("instead, run: netpipe network add NAME --tenant {tenant}");
         return Err(Error::usage("the option `tenant` needs Docker 28 or later").with_hint(hint));
-    };
+    }
+    let other_pending = pending_count - 1;
 
     // Validate the `exit` option only if it changes the tenant's exit. The current exit stays valid
     // even while its link is down or missing.
@@ -83,7 +85,7 @@ fn record_declaration(
 }
 
 /// Builds the declaration of a tenant's network from the subnets in `CreateNetwork`, and takes over
-/// the tokens of the pools that netpipe's IPAM driver issued for them. `other_pending` is the
+/// the tokens (IDs) of the pools that netpipe's IPAM driver issued for them. `other_pending` is the
 /// number of other networks that Docker is creating concurrently.
 fn build_declaration_taking_pool_tokens(
     driver: &DockerDriver,
@@ -106,41 +108,51 @@ fn build_declaration_taking_pool_tokens(
         has_had_lists: false,
     };
 
-    for subnet in request.subnets() {
-        let pool = subnet.pool_subnet();
-        let gateway = subnet.gateway_ip()?;
-        if subnet.is_ipv6() {
+    for ipam_data in request.subnets() {
+        let subnet = ipam_data.pool_subnet();
+        let gateway = ipam_data.gateway_ip()?;
+        if ipam_data.is_ipv6() {
             declaration.ipv6 = true;
         } else {
             declaration.ipv4 = true;
         }
-
-        if subnet.is_from_netpipe_ipam() {
+        if ipam_data.is_from_netpipe_ipam() {
             declaration
                 .tokens
                 .push(driver.pending.take_pool_token(gateway)?);
-        } else if let Some(pool) = pool {
-            declaration.pools.push(pool);
-            if default_pools::is_subnet_chosen_by_docker(ctx, pool, other_pending)? {
-                continue;
-            }
+        } else {
+            declaration.pools.extend(subnet);
         }
 
         // Only a subnet that the user chose becomes part of the tenant's network.
-        let Some(pool) = pool else { continue };
-        declaration.subnets.push(pool);
-        if let Some(gateway) = gateway {
-            declaration.gateways.push(gateway);
+        if let Some(subnet) = subnet
+            && is_chosen_by_user(ctx, ipam_data, subnet, other_pending)?
+        {
+            let auxiliary = ipam_data.parse_aux_addresses()?.into_iter();
+            declaration.subnets.push(subnet);
+            declaration.gateways.extend(gateway);
+            declaration
+                .exclude
+                .extend(auxiliary.map(AddressRange::from));
         }
-        let auxiliary = subnet.parse_aux_addresses()?.into_iter();
-        declaration
-            .exclude
-            .extend(auxiliary.map(AddressRange::from));
     }
 
-    declaration.to_network_request(false).validated()?;
+    // Check that the declaration describes a valid network.
+    let internal = false;
+    declaration.to_network_request(internal).validated()?;
     reject_host_subnet_overlap(ctx, &declaration.subnets)?;
     Ok(declaration)
+}
+
+/// Returns whether the user specified `subnet`. Only Docker's own IPAM driver picks subnets itself.
+fn is_chosen_by_user(
+    ctx: &Context,
+    ipam_data: &network::DockerIpamData,
+    subnet: IpNetwork,
+    other_pending: usize,
+) -> Result<bool> {
+    Ok(ipam_data.is_from_netpipe_ipam()
+        || !default_pools::is_subnet_chosen_by_docker(ctx, subnet, other_pending)?)
 }
 
 fn reject_host_subnet_overlap(ctx: &Context, subnets: &[IpNetwork]) -> Result<()> {
@@ -164,44 +176,53 @@ pub(super) fn create_or_join_network(
         return Ok(None);
     }
 
-    // On first use, get the network's name from Docker, and replace the placeholder `LINK`
-    // argument.
     if network.tenant_network_name().is_none() {
-        let docker_networks = ctx
-            .connect_engine()?
-            .list_docker_networks(None, &ctx.interrupt)?;
-        let listed = docker_networks
-            .into_iter()
-            .flatten()
-            .find(|listed| listed.id == network.id);
-        let listed = listed.ok_or_else(|| Error::not_found("Docker does not list the network"))?;
-        let link = format!("net:{}", NetworkName::parse_or_shorten(&listed.name)?);
-        *network = update_docker_network_record(ctx, &network.id, |network| {
-            network.attach_args.splice(..1, [link]);
-        })?;
+        *network = record_name_from_docker(ctx, &network.id)?;
     }
-
     let Some(name) = network.tenant_network_name() else {
         return Ok(None);
     };
-    let spec = docker_declared::create_or_join_network(ctx, &name, network)?;
 
-    // Record that the network's access lists or exit have now been applied once.
-    let is_first_with_lists = |declaration: &TenantNetworkDeclaration| {
-        (!declaration.lists.is_empty() || declaration.exit.is_some()) && !declaration.has_had_lists
-    };
+    let spec = docker_declared::create_or_join_network(ctx, &name, network)?;
     if network
         .declaration
         .as_ref()
-        .is_some_and(is_first_with_lists)
+        .is_some_and(has_unapplied_lists_or_exit)
     {
-        *network = update_docker_network_record(ctx, &network.id, |network| {
-            if let Some(declaration) = &mut network.declaration {
-                declaration.has_had_lists = true;
-            }
-        })?;
+        *network = mark_lists_and_exit_applied(ctx, &network.id)?;
     }
     Ok(Some((name, spec)))
+}
+
+/// Asks Docker for the name of network `id`, and stores it in the record. Returns the new record.
+fn record_name_from_docker(ctx: &Context, id: &str) -> Result<DockerNetworkRecord> {
+    let name_filter = None;
+    let docker_networks = ctx
+        .connect_engine()?
+        .list_docker_networks(name_filter, &ctx.interrupt)?
+        .unwrap_or_default();
+    let Some(listed) = docker_networks.iter().find(|listed| listed.id == id) else {
+        return Err(Error::not_found("Docker does not list the network"));
+    };
+
+    let link = format!("net:{}", NetworkName::parse_or_shorten(&listed.name)?);
+    update_docker_network_record(ctx, id, |network| {
+        // The first argument is the link, which has had a placeholder name until now.
+        network.attach_args.splice(..1, [link]);
+    })
+}
+
+fn has_unapplied_lists_or_exit(declaration: &TenantNetworkDeclaration) -> bool {
+    (!declaration.lists.is_empty() || declaration.exit.is_some()) && !declaration.has_had_lists
+}
+
+/// Records that the declared access lists and exit have been applied once. Returns the new record.
+fn mark_lists_and_exit_applied(ctx: &Context, id: &str) -> Result<DockerNetworkRecord> {
+    update_docker_network_record(ctx, id, |network| {
+        if let Some(declaration) = &mut network.declaration {
+            declaration.has_had_lists = true;
+        }
+    })
 }
 
 fn update_docker_network_record(
@@ -243,25 +264,26 @@ pub fn join_new_and_delete_gone_networks(ctx: &Context) -> Result<Vec<Unrepaired
         let docker_network = listed
             .iter()
             .find(|docker_network| docker_network.id == network.id);
-        match (docker_network, network.tenant_network_name()) {
-            (Some(docker_network), None) => {
-                // Only report the error: Docker also shows it at each start of a container.
-                if let Err(error) = create_or_join_network(ctx, &mut network) {
-                    let name = escape_and_truncate(&docker_network.name);
-                    let summary = format!("no container can start on the Docker network `{name}`");
-                    let hint = format!("run `docker network rm {name}`, and correct its options");
-                    let detail = crate::format_error_line(&error.with_prefix(&summary));
-                    problems.push(UnrepairedProblemReport::new("engine", name, detail, &hint));
-                }
+        let has_name = network.tenant_network_name().is_some();
+        if let Some(docker_network) = docker_network {
+            // Only report an error: Docker also shows it at each start of a container.
+            if !has_name && let Err(error) = create_or_join_network(ctx, &mut network) {
+                problems.push(report_failed_join(&docker_network.name, error));
             }
-            (None, Some(_)) => {
-                let _lock = network::lock_networks_and_delete_unfinished(ctx)?;
-                network::delete(ctx, &network.id)?;
-            }
-            _ => {}
+        } else if has_name {
+            let _lock = network::lock_networks_and_delete_unfinished(ctx)?;
+            network::delete(ctx, &network.id)?;
         }
     }
     Ok(problems)
+}
+
+fn report_failed_join(docker_name: &str, error: Error) -> UnrepairedProblemReport {
+    let name = escape_and_truncate(docker_name);
+    let summary = format!("no container can start on the Docker network `{name}`");
+    let hint = format!("run `docker network rm {name}`, and correct its options");
+    let detail = crate::format_error_line(&error.with_prefix(&summary));
+    UnrepairedProblemReport::new("engine", name, detail, &hint)
 }
 
 /// Returns the subnets of all networks of the tenant, which no address assigned by Docker may

@@ -1,5 +1,5 @@
-//! Correlates the calls that Docker makes for a new network with `-o tenant`. These calls have no
-//! ID in common.
+//! Correlates the calls that Docker makes for a new network with `-o tenant`, which becomes part of
+//! a tenant, an isolated group of netpipe networks. These calls have no ID in common.
 //!
 //! `GwAllocCheck` comes first, and has the options. With `--ipam-driver netpipe`, the requests for
 //! pools and their gateways follow. These cannot name the tenant's network, so the pool gets only a
@@ -31,31 +31,44 @@ const CONCURRENT_CREATION_WINDOW: Duration = Duration::from_secs(1);
 pub struct PendingTenantNetworks {
     /// For each tenant network that Docker is creating, the time when the creation began.
     start_times: Mutex<Vec<Instant>>,
-    /// The gateway of each pending pool, with the pool's token.
-    gateways: Mutex<Vec<(IpAddr, String)>>,
+    pools: Mutex<Vec<PendingPool>>,
+}
+
+/// A pool that has its gateway, but whose `CreateNetwork` has not arrived yet.
+struct PendingPool {
+    gateway: IpAddr,
+    token: String,
+}
+
+/// Returns whether the pool has the subnet `0.0.0.0/0` or `::/0`, which leaves the choice to netpipe.
+fn has_wildcard_subnet(pool: &DockerPool) -> bool {
+    pool.subnet.prefix() == 0
 }
 
 impl PendingTenantNetworks {
-    /// Records that Docker has begun to create a network. If it has no `tenant` option, drops the
-    /// pending entries older than `CONCURRENT_CREATION_WINDOW`, whose creation has presumably
-    /// failed. Otherwise the new network's pools would be mistaken for a tenant's.
+    /// Records that Docker has begun to create a network.
+    ///
+    /// The pools of a network without the `tenant` option must not be mistaken for a tenant's. So
+    /// such a network drops the pending entries older than `CONCURRENT_CREATION_WINDOW`, whose
+    /// creation has presumably failed.
     pub(in super::super) fn mark_creation_started(&self, options: &DockerNetworkOptions) {
         let mut start_times = lock_ignoring_poison(&self.start_times);
         // A network on a `net:` link, such as Docker's copy of a netpipe network, must not expire
         // the pending entries. The agent creates such copies at any time, and their pools name
         // their network explicitly.
-        let is_mirror = options
+        let names_netpipe_network = options
             .link
             .as_ref()
             .is_some_and(|link| link.starts_with("net:"));
 
         if options.tenant.is_some() {
             start_times.push(Instant::now());
-        } else if !is_mirror {
+        } else if !names_netpipe_network {
             start_times.retain(|since| since.elapsed() < CONCURRENT_CREATION_WINDOW);
         }
     }
 
+    /// Records that one creation has ended. Its entry cannot be identified, so the latest one goes.
     pub fn mark_creation_finished(&self) {
         lock_ignoring_poison(&self.start_times).pop();
     }
@@ -74,17 +87,18 @@ impl PendingTenantNetworks {
         pool: &DockerPool,
         requested: Option<IpAddr>,
     ) -> Result<IpNetwork> {
-        let mut gateways = lock_ignoring_poison(&self.gateways);
+        let mut pools = lock_ignoring_poison(&self.pools);
         // The dummies are in 0.0.0.0/8 and in the discard prefix 100::/64, which no real network
         // uses.
         let dummy_address = |number: u16| match pool.subnet {
             IpNetwork::V4(_) => IpAddr::from(Ipv4Addr::from_bits(number.into())),
             IpNetwork::V6(_) => IpAddr::from(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, number)),
         };
-        let is_free = |ip: &IpAddr| gateways.iter().all(|(other, _)| other != ip);
-        let default_gateway = match pool.subnet.prefix() {
-            0 => (1..=u16::MAX).map(dummy_address).find(is_free),
-            _ => first_usable_ip_of_subnet(pool.subnet),
+        let is_free = |ip: &IpAddr| pools.iter().all(|pending| pending.gateway != *ip);
+        let default_gateway = if has_wildcard_subnet(pool) {
+            (1..=u16::MAX).map(dummy_address).find(is_free)
+        } else {
+            first_usable_ip_of_subnet(pool.subnet)
         };
         let gateway = requested
             .or(default_gateway)
@@ -92,42 +106,48 @@ impl PendingTenantNetworks {
             .ok_or_else(|| Error::usage(format!("{} has no room for a gateway", pool.subnet)))?;
 
         // Reject a duplicate gateway: `CreateNetwork` identifies a pool by its gateway.
-        if gateways.iter().any(|(other, _)| *other == gateway.ip()) {
+        if !is_free(&gateway.ip()) {
             let message = format!("Docker is creating another network with the gateway {gateway}");
             return Err(Error::conflict(message).with_hint("try again"));
         }
-        gateways.push((gateway.ip(), pool.token.clone()));
+        pools.push(PendingPool {
+            gateway: gateway.ip(),
+            token: pool.token.clone(),
+        });
         Ok(gateway)
     }
 
     /// Returns whether a pending pool has this gateway.
     pub fn has_gateway(&self, gateway: IpAddr) -> bool {
-        lock_ignoring_poison(&self.gateways)
+        lock_ignoring_poison(&self.pools)
             .iter()
-            .any(|(ip, _)| *ip == gateway)
+            .any(|pending| pending.gateway == gateway)
     }
 
     /// Takes the token of the pool with this gateway.
     pub(super) fn take_pool_token(&self, gateway: Option<IpAddr>) -> Result<String> {
-        let mut gateways = lock_ignoring_poison(&self.gateways);
-        let Some(index) = gateways.iter().position(|(ip, _)| Some(*ip) == gateway) else {
+        let mut pools = lock_ignoring_poison(&self.pools);
+        let Some(index) = pools
+            .iter()
+            .position(|pending| Some(pending.gateway) == gateway)
+        else {
+            // A pool is not pending if `--ipam-opt network=NAME` gave it a network at once.
             return Err(
                 Error::usage("a network with the option `tenant` accepts no IPAM options")
                     .with_hint("leave --ipam-opt out"),
             );
         };
-        let (_, token) = gateways.remove(index);
-        Ok(token)
+        Ok(pools.remove(index).token)
     }
 
     /// Forgets a pending pool when Docker releases it, which happens if the network's creation
     /// fails.
     pub fn remove_pool(&self, pool: &DockerPool) {
-        lock_ignoring_poison(&self.gateways).retain(|(_, token)| *token != pool.token);
+        lock_ignoring_poison(&self.pools).retain(|pending| pending.token != pool.token);
     }
 }
 
-/// Returns the Docker network whose declaration has the token of this placeholder pool.
+/// Returns the Docker network whose `CreateNetwork` recorded the token of this placeholder pool.
 fn find_docker_network_by_pool_token(
     ctx: &Context,
     pool: &DockerPool,
@@ -170,9 +190,12 @@ pub fn resolve_or_create_pool_network(
         .tenant_network_name()
         .ok_or_else(no_record_error)?;
     let subnets = network::find(ctx, &name)?.unwrap_or_default().subnets;
-    let matches_pool = |subnet: &IpNetwork| match pool.subnet.prefix() {
-        0 => subnet.is_ipv4() == pool.subnet.is_ipv4(),
-        _ => *subnet == pool.subnet,
+    let matches_pool = |subnet: &IpNetwork| {
+        if has_wildcard_subnet(pool) {
+            subnet.is_ipv4() == pool.subnet.is_ipv4()
+        } else {
+            *subnet == pool.subnet
+        }
     };
     Ok(DockerPool {
         network: name,
