@@ -86,11 +86,13 @@ fn parse_loopback_tcp_remote(text: &str) -> Result<OvsdbRemote, &'static str> {
         return Err("`tcp:` needs an IP address, and may have a port");
     };
 
-    if address.ip().is_loopback() && address.port() != 0 {
-        Ok(OvsdbRemote::Tcp(address))
-    } else {
-        Err("it is not a loopback address")
+    if !address.ip().is_loopback() {
+        return Err("it is not a loopback address");
     }
+    if address.port() == 0 {
+        return Err("the port must not be 0");
+    }
+    Ok(OvsdbRemote::Tcp(address))
 }
 
 impl fmt::Display for OvsdbRemote {

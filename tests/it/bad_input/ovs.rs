@@ -34,7 +34,7 @@ const VLAN: &str = "a VLAN is a number from 1 to 4094";
 
 pub const CASES: &[BadInputCase<'_>] = &[
     address!("tcp:10.0.0.1:6640", "it is not a loopback address"),
-    address!("tcp:127.0.0.1:0", "it is not a loopback address"),
+    address!("tcp:127.0.0.1:0", "the port must not be 0"),
     address!("tcp:localhost", "`tcp:` needs an IP address"),
     address!(
         "ssl:127.0.0.1:6640",
