@@ -81,7 +81,7 @@ fn write_nft_table_changes(snapshot: &VlanBridgeNotrackSnapshot) -> KernelResult
             None => return Ok(TableUpdate::AlreadyUpToDate),
             Some(NftTableDiff::Definition) => desired.create_or_replace()?,
             Some(NftTableDiff::Elements(edit)) => {
-                edit.apply_in_family(NftFamily::Bridge, NOTRACK_TABLE, AgentRecheck::Skip)?
+                edit.apply_in_family(NftFamily::Bridge, NOTRACK_TABLE, AgentRecheck::Skip)?;
             }
         },
     }
