@@ -298,7 +298,7 @@ impl EndpointLinkRequest<'_> {
     }
 }
 
-/// Converts addresses to the arguments of `netpipe attach`, in which no address is written `none`.
+/// Converts addresses to the arguments of `netpipe attach`. An empty list becomes `none`.
 fn to_address_args(addresses: &[IpNetwork]) -> Result<Vec<AddressSpec>> {
     if addresses.is_empty() {
         return Ok(vec![AddressSpec::None]);

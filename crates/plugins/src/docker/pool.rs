@@ -3,7 +3,7 @@
 //!
 //! A pool's addresses are kept in a network registered with netpipe. The `users` of that network's
 //! record tell who it exists for:
-//! - empty: a user added the network, and it is never removed here;
+//! - empty: the network was not registered for a pool, and is never removed here;
 //! - `NEW_NETWORK_PLACEHOLDER_USER`: it was just registered for a pool;
 //! - the tokens of pools: it exists for these pools;
 //! - `NetworkRecord::PLACEHOLDER_USER`: its last pool is gone, and it goes with its last address.

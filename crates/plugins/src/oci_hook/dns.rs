@@ -44,7 +44,7 @@ const PUBLIC_NAMESERVERS_IPV6: &str =
 /// - If a label disables netpipe's DNS, nothing changes.
 /// - If the container has its own DNS servers, the file stays unchanged, and netpipe only replaces
 ///   Docker's embedded server.
-/// - If an outbound access list (a firewall rule that names domains) needs netpipe's DNS, netpipe
+/// - If a link needs netpipe's DNS, for its outbound access list or its tenant's exit, netpipe
 ///   becomes the only server even in these two cases.
 pub fn set_agent_as_first_nameserver(
     ctx: &Context,
