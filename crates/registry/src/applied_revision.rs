@@ -52,8 +52,8 @@ impl AppliedRevisionsByHost {
                 continue;
             };
 
-            // A host can only have applied revisions from before it wrote its report. A restore starts
-            // the revisions afresh, so a report with higher ones refers to the old store.
+            // A host can only have applied revisions from before it wrote its report. A restored
+            // store reuses revisions, so a report with higher ones refers to the old store.
             let is_from_before_restore = report.members.max(report.networks) >= pair.mod_revision;
             if !is_from_before_restore {
                 applied.insert(host, AppliedRevisions::new(report.members, report.networks));
