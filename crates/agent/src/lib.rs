@@ -7,8 +7,9 @@
 //! without the agent.
 //!
 //! The store is the database of records. A fabric is a group of hosts that share a store, and the
-//! mesh is the tunnels between them. Each tenant, an isolated group of networks, has a router on
-//! each of its hosts. The heartbeat is the entry in the store that shows that this agent is alive.
+//! mesh is what this host knows of the other hosts' records. Each tenant, an isolated group of
+//! networks, has a router on each of its hosts. The heartbeat is the entry in the store that shows
+//! that this agent is alive.
 
 mod container_health;
 mod discovery;

@@ -60,7 +60,7 @@ impl ContainerHealthState {
         self.reported.is_none() || self.stop_signals.is_none()
     }
 
-    /// Applies the result of a health check, unless the container is paused or stopping.
+    /// Applies the result of a health check, unless the container is paused, stopping or stopped.
     fn apply_check_result(&mut self, result: BackendHealth) {
         use BackendHealth::{Healthy, Starting, Unhealthy};
         let takes_effect = match self.reported {

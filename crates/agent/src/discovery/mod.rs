@@ -136,7 +136,7 @@ impl DiscoveryState {
         self.index.set_excluded_hosts(excluded);
     }
 
-    /// Marks `host` as drained or not. A mark that the store may only have lost is kept.
+    /// Marks `host` as drained or not. Keeps the mark if a wiped or restored store may have lost it.
     fn apply_drain_change(&mut self, host: &str, is_drained: bool, contents: &CacheContents) {
         if is_drained {
             self.drained.insert(host.to_owned());
@@ -213,7 +213,7 @@ impl DiscoveryServer {
         Ok(discovery)
     }
 
-    /// Loads the index from disk, if this fabric host served discovery before. A store that was
+    /// Loads the index from disk, if the saved records of other hosts have listings. A store that was
     /// wiped or restored meanwhile lacks containers that are still running.
     fn preload_from_disk(&self, ctx: &Context) {
         if ctx.fabric_overlay().is_none()

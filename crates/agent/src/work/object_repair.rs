@@ -4,7 +4,7 @@
 //! An object is something recorded, such as an attachment, a bridge or a router. To repair it is to
 //! make the host match its record. To prune it is to release it because it is no longer needed, as
 //! when its container is gone. If an attachment is a veth pair between two containers, `peer_view`
-//! is the record as seen from the other end. A record has a `sandbox` if an engine's plugin or hook
+//! is the record as seen from the other end. A record has a `sandbox` if an engine's plugin call
 //! created it.
 
 use std::path::PathBuf;
