@@ -19,7 +19,7 @@ pub fn find_default_route_interface(ctx: &Context) -> Result<Option<IfName>> {
     let routes = route::list_main_table(&mut netlink)
         .or_fail_with(error_message)?
         .into_iter();
-    // A route that uses a next-hop object has no link of its own, and is listed with the index 0.
+    // The link index is 0 if the link is not known, as for a route with several next hops.
     let defaults = routes.filter(|route| route.is_default() && route.link != 0);
     let ipv4_first_then_metric = |route: &route::Route| (route.destination.is_ipv6(), route.metric);
     let Some(preferred) = defaults.min_by_key(ipv4_first_then_metric) else {

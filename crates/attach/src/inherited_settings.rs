@@ -352,7 +352,7 @@ pub(crate) fn describe_inherited_changes(
         parts.push(format!("{negation}port security"));
     }
 
-    // Only the network's gateway changed, which the member uses as its DNS server.
+    // With no other difference, what changed is the network's gateway, the member's DNS server.
     if parts.is_empty() {
         return "the new gateway".into();
     }

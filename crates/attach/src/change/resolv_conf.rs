@@ -1,10 +1,10 @@
 //! Maintains netpipe's `nameserver` line in the `resolv.conf` of a running container that gains or
 //! loses a link.
 //!
-//! Netpipe's DNS server runs in the *agent*, netpipe's daemon, and answers at the gateway of each
-//! *managed network*, which is one whose gateway netpipe provides. A record's `described_in` is the
-//! path where the engine stores its containers' metadata. `at_start` marks a link that is created
-//! at each start of the container.
+//! Netpipe's DNS server is started by the *agent*, netpipe's daemon, and answers at the gateway of
+//! each *managed network*, which is one whose gateway netpipe provides. A record's `described_in`
+//! is the path where the engine stores its containers' metadata. `at_start` marks a link that is
+//! created at each start of the container.
 
 use std::io;
 use std::net::IpAddr;
