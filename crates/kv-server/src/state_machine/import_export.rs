@@ -73,7 +73,7 @@ pub fn import_embedded_store(
     dir: &Path,
     position: &AppliedLogIdAndMembership,
 ) -> netpipe_base::Result<()> {
-    // A cluster keeps no deadlines in its tables, so the leases' start time is arbitrary.
+    // A cluster ignores the deadlines in its tables, so the leases' start time is arbitrary.
     let lease_start = 0;
     let mut rows = store.export_rows(lease_start)?.into_iter().map(Ok);
     create_state_file(dir, position, |txn| {
