@@ -189,8 +189,8 @@ impl ResolvedTarget {
         let netns = process.open_netns()?;
         if is_one_off(&container.labels) {
             // A one-off container (`docker compose run`) gets the permissions of its Compose
-            // service only once its own labels are told from its image's. Ignore errors: it then
-            // merely lacks those permissions.
+            // service only after its image's labels have been removed. Ignore errors: the container
+            // then merely lacks those permissions.
             let _ = engine.remove_image_labels(&mut container.labels, interrupt);
         }
 
