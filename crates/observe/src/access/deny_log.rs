@@ -357,8 +357,6 @@ fn refused_lookups_to_flows(
             packets: *queries,
             is_watched: client_lookups.is_watched,
             age: None,
-            // A watching list lets the name resolve, so the resolver had no refusal to retry with
-            // its search domains.
             is_searched: !client_lookups.is_watched && client_lookups.searched.contains(name),
         })
     })

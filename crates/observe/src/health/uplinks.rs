@@ -2,8 +2,8 @@
 //!
 //! A tenant's router translates outbound traffic to one address from the SNAT range, and sends the
 //! traffic to the host through a veth pair, the uplink. The host's ends of the uplinks are named
-//! `npr…`. The range is normally a private one. On hosts that were set up earlier it is link-local,
-//! and the user's own rules for private ranges then do not match the tenants.
+//! `npr…`. The range is normally a private one. It can also be link-local, for example if no
+//! private range is free. The user's own rules for private ranges then do not match the tenants.
 
 use std::net::IpAddr;
 
