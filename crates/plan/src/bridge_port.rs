@@ -609,7 +609,7 @@ pub fn port_record_with_new_nic_config(
     let mut addresses = snapshot.nic_addresses_to_move();
     addresses.retain(|new| !moved.addresses.iter().any(|recorded| recorded.is_same(new)));
     let (mut connected, mut routes) = nic_routes_to_move(snapshot);
-    // A `shared` route has several next hops, and netpipe does not move it.
+    // A `shared` route, such as one with several next hops, cannot be moved with the NIC.
     routes.retain(|new| !new.shared && !moved.routes.iter().any(|recorded| recorded.is_same(new)));
     connected.retain(|new| !moved.connected.iter().any(|recorded| recorded.is_same(new)));
     if addresses.is_empty() && routes.is_empty() {
