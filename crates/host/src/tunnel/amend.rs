@@ -269,7 +269,7 @@ impl PeerAndVlanChange {
 fn recreate_links_and_peers(ctx: &Context, record: &TunnelRecord) -> Result<()> {
     let uninterruptible_ctx = &ctx.to_uninterruptible();
     let netlink = &mut ctx.open_host_netlink()?;
-    // With equal old and new records, the plan only adds what is missing.
+    // With equal old and new records, the plan removes no peers, VLANs or routes.
     let old_record = record;
     let steps =
         reconcile::plan_converge_to_record(uninterruptible_ctx, netlink, old_record, record)?;

@@ -63,7 +63,7 @@ fn plan_missing_parts(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
 ) -> Result<Vec<Step>> {
-    // With equal old and new records, the plan removes nothing.
+    // With equal old and new records, the plan removes no peers, VLANs or routes.
     let old_record = record;
     plan_converge_to_record(ctx, netlink, old_record, record)
 }
