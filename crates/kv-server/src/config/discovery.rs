@@ -239,8 +239,8 @@ impl ClusterDiscoveryClient {
         Ok(key)
     }
 
-    /// Waits until `size` members have registered under `prefix`, and returns the first `size`, who
-    /// found the cluster. Fails if this member, which registered as `key`, is not among them.
+    /// Waits until `size` members have registered under `prefix`, and returns the founders: the
+    /// first `size`. Fails if this member, which registered as `key`, is not among them.
     #[allow(clippy::print_stderr)]
     fn wait_for_founders(&self, prefix: &str, key: &str, size: usize) -> Result<PeerUrlsByName> {
         loop {

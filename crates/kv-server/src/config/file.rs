@@ -52,7 +52,7 @@ impl ConfigFileParser {
         match event {
             Event::MappingStart(..) => {
                 let section = self.key.take().unwrap_or_default();
-                // Only the top level may contain mappings, and a list may not.
+                // A section cannot be nested in another section or in a list.
                 let is_inside_section = self.sections.len() > 1;
                 if is_inside_section || self.list.is_some() {
                     return Err(Error::usage(format!(

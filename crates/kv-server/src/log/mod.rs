@@ -5,8 +5,8 @@
 //!
 //! # Terms
 //!
-//! - A *record* stores one entry, vote, truncation or purge. Records are in the order in which
-//!   openraft requested them, so a vote is never reordered with entries.
+//! - A *record* stores one change, such as an entry, a vote, a truncation or a purge. These are in
+//!   the order in which openraft requested them, so a vote is never reordered with entries.
 //! - A *segment* is one file of records.
 //! - A *spare* is a preallocated file that will become a segment.
 //! - A *position* is a segment number and an offset, packed into a `u64`.

@@ -172,7 +172,7 @@ fn header_field<const N: usize>(header: &[u8; HEADER_BYTES], offset: usize) -> [
 
 /// Returns an unpredictable number.
 pub(super) fn random_salt() -> u64 {
-    // Each `RandomState` has new random keys, so even the hash of nothing is random.
+    // Each `RandomState` has its own randomly seeded keys, so even the hash of `()` varies.
     RandomState::new().hash_one(())
 }
 

@@ -333,8 +333,8 @@ impl pb::auth_server::Auth for EtcdServices {
         request: Request<pb::AuthRoleGrantPermissionRequest>,
     ) -> GrpcResult<pb::AuthRoleGrantPermissionResponse> {
         let message = request.get_ref().clone();
-        // An invalid request never reaches the state machine. Check the user here, so that others
-        // than administrators get a permission error instead.
+        // An invalid request never reaches the state machine. Check the user here, so that a
+        // non-administrator gets a permission error instead.
         let Some(permission) = message.perm else {
             self.require_admin_linearized(&request).await?;
             return Err(EtcdError::PermissionNotGiven.into());
