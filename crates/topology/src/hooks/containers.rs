@@ -158,8 +158,8 @@ impl LockedProjectHooks {
         Ok(None)
     }
 
-    /// Returns whether the hook at `index` is the hook at `position`, or an unexpired hook for the same
-    /// target that comes before it.
+    /// Returns whether the hook at `index` is unexpired, and is either the hook at `position` or an
+    /// earlier hook for the same target.
     fn is_earlier_sibling(&self, index: usize, position: usize) -> bool {
         let hook = &self.record.hooks[index];
         let current_hook = &self.record.hooks[position];
