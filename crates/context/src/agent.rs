@@ -141,7 +141,7 @@ pub enum AgentEventKind {
     Attached,
     Detached,
     Repaired,
-    /// The addresses of an attachment have been freed.
+    /// The agent has cleaned up an object, for example by freeing an attachment's addresses.
     Released,
     HostJoined,
     HostLeft,
@@ -274,7 +274,7 @@ pub fn try_acquire_agent_locks(state_dir: &Path) -> Result<Option<[PidFileLock; 
         let Some(lock) = lock::try_acquire_pid_lock(state_dir, AGENT_LOCK, name)? else {
             return Ok(None);
         };
-        // The newest lock goes to the front, so that the locks are released in reverse order.
+        // Each lock goes to the front, so that the locks are released in reverse order.
         // Otherwise this agent could briefly look like an older version, which holds fewer locks.
         locks.insert(0, lock);
     }

@@ -2,7 +2,7 @@
 //! it.
 //!
 //! A host may instead use a shared store, an etcd-compatible cluster. It then keeps a local copy of
-//! its own records there, which also shows that it has used a shared store.
+//! its records in the state directory. That copy also shows that it has used a shared store.
 
 use std::fs;
 use std::path::Path;

@@ -37,7 +37,7 @@ pub enum HostQueryKind {
     /// The backends' connection counts, and the port conflicts.
     Services,
     /// Like `Services`, but a drained host (one that takes no new connections) first closes the
-    /// connections that its backends still have.
+    /// connections that its drain is waiting for.
     Close,
     /// The results of the host's own health checks.
     Health,
