@@ -118,7 +118,7 @@ impl JoinedDockerEndpoints {
     /// cookie that Docker's driver reported, because the record lacks it if Docker had not yet
     /// reported the container's start.
     pub(super) fn last_known_netns_cookie(&self, record: &AttachmentRecord) -> u64 {
-        // For a Docker network, the record's field `container` holds the endpoint's ID.
+        // For a Docker network, `engine_network.container` holds the endpoint's ID.
         let engine_network = record.engine_network.as_ref();
         let remembered = engine_network.and_then(|network| {
             lock_ignoring_poison(&self.0)
