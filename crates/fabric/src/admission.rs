@@ -371,7 +371,7 @@ impl FabricAdminClient {
         number: u16,
         txn: &mut Txn,
     ) -> Result<()> {
-        // The fabric's first host needs no token, and is its first manager.
+        // Only the host that creates or restores the fabric has no token. It becomes a manager.
         let is_first_host = joining_host.token.is_none();
         let node = NodeRecord {
             version: RECORD_VERSION,

@@ -155,7 +155,7 @@ impl FabricAdminClient {
         let agents = host::list_running_agents(&self.kv)?;
 
         self.retry_while_unreachable(ctx, |admin| {
-            // The host's records are deleted last, below, once the other hosts drop its packets.
+            // The host's records are deleted last, below, after its removal has been published.
             admin.remove_host(host, |_registry| Ok(()))?;
             admin.revoke_removed_managers(&RemovedHosts::read(&admin.kv)?)?;
 
