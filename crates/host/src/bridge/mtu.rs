@@ -394,7 +394,8 @@ fn attachment_mtu_after_bridge_change(
     old_limit: u32,
     limit: u32,
 ) -> u32 {
-    // Without that information, assume that an unchanged MTU equal to the old limit was the default.
+    // If `is_explicit` is unknown, an MTU that was never lowered and equals the old limit is taken
+    // to be the default.
     let looks_like_default = original_mtu.is_none() && current_mtu == old_limit;
     let follows_bridge = match is_explicit {
         Some(is_explicit) => !is_explicit,

@@ -3,9 +3,9 @@
 //! netpipe's server is not running. `must_block_docker_dns` has the rule, and
 //! `sync_docker_dns_block` applies it to one container.
 //!
-//! A tenant is an isolated group of networks with its own router, and an attachment's "port" is its
-//! link's end at that router. An outbound list (ACL) limits where a container may connect. An exit
-//! is a fixed address or interface for a tenant's outbound traffic.
+//! A tenant is an isolated group of networks with its own router. An attachment's "port" is the
+//! other end of its link, at that router or on a bridge. An outbound list (ACL) limits where a
+//! container may connect. An exit is a fixed address or interface for a tenant's outbound traffic.
 
 use std::io::ErrorKind;
 
