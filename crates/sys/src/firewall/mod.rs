@@ -157,7 +157,7 @@ pub fn has_tables_besides_iptables_and_engines() -> Result<bool> {
     )?;
 
     let is_iptables_or_engine_table = |(family, name): &(&str, String)| {
-        // iptables and Docker use only the families `ip` and `ip6`. Podman's table has any family.
+        // iptables and Docker use only the families `ip` and `ip6`. Podman's `netavark` is `inet`.
         let has_expected_family = family.starts_with("ip") || name == "netavark";
         IPTABLES_AND_ENGINE_TABLES.contains(&name.as_str()) && has_expected_family
     };

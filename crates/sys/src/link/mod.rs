@@ -1,5 +1,5 @@
-//! Reads, creates, changes and deletes network interfaces (rtnetlink(7), ip-link(8)). The functions
-//! follow the `Link` type in that order.
+//! Reads, creates, changes and deletes network interfaces (rtnetlink(7), ip-link(8)). The `Link` type
+//! comes first, and then the functions, in that order.
 //!
 //! netpipe recognises its own links by an owner mark, a text in the link's alias. Until the mark is
 //! set, a new link may be in a creation group: an interface group whose number is derived from the

@@ -467,8 +467,8 @@ impl OvsPortConfig {
     /// The index of the operation that fails if the port already exists.
     const ASSERT_ABSENT_OP: usize = 1;
 
-    /// Builds the operations that give the port this configuration in place of `other`. Columns
-    /// that neither needs to change are left out.
+    /// Builds the operations that give the port this configuration in place of `other`. They set
+    /// `protected` only if either configuration has it, and the VLAN columns only if those differ.
     fn build_update_ops(&self, name: &str, other: &Self) -> [Value; 2] {
         let mut row = json!({});
         if self.protected || other.protected {

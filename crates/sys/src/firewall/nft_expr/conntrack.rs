@@ -109,7 +109,7 @@ fn emit_ct_mark_store(attrs: &mut AttributeWriter) {
     });
 }
 
-/// Loads a conntrack value that is stored once per connection into the first register.
+/// Loads the conntrack value `key` into the first register, for a key that takes no direction.
 fn emit_undirected_ct_load(attrs: &mut AttributeWriter, key: u32) {
     let direction = None;
     emit_ct_load(attrs, key, direction, FIRST_REGISTER);

@@ -90,8 +90,8 @@ fn summarize_chain(
             }
             summary.may_return = true;
         }
-        // No packet passes a certain match. A stateful rule is the exception, because it is certain
-        // only for the simulated connection state.
+        // The packet never gets past a rule that certainly matches. Go on after a stateful rule,
+        // because its match is certain only for the simulated connection state.
         if rule.is_certain && !rule.is_stateful {
             break;
         }
