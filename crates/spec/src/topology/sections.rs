@@ -8,7 +8,7 @@
 //! vlans: { eth1: { bridge: br0, tagged: 10 } }
 //! ```
 //!
-//! The file has one block per section: its item type, its allowed keys and its parser. To report
+//! This module has one block per section: its item type, its allowed keys and its parser. To report
 //! all of an item's mistakes at once, a parser adds each mistake to `problems` and carries on. So
 //! a value that failed to parse stays an `Option`, and gets its `?` only after the other keys have
 //! been read. A grown `problems.count()` shows that one of those keys was invalid.
