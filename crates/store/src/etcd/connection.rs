@@ -190,7 +190,8 @@ impl EtcdConnection {
     /// Makes a call, and repeats it if it fails only because of authentication:
     ///
     /// - With a configured user, a rejected token is renewed, and the call is repeated once.
-    /// - Without one, the call is repeated for as long as users or roles change during it.
+    /// - Without one, the call is repeated if users or roles change during it, up to
+    ///   `MAX_STALE_AUTH_RETRIES` times.
     pub async fn call_with_reauth<T, F, R>(&self, call: F) -> std::result::Result<T, Status>
     where
         F: Fn(Self) -> R,

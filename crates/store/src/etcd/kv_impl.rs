@@ -1,7 +1,8 @@
 //! Implements [`Kv`] for `EtcdKv`, the client for a store that serves etcd's API.
 //!
-//! A write whose response is lost is sent again. The retry can then fail only because the first
-//! attempt succeeded, so such errors count as success here.
+//! A compaction, or a lease's grant or revocation, is sent again if its response is lost. If the
+//! first attempt has run, the retry fails with an error such as `LeaseNotFound`. That error counts
+//! as success, except for the grant of a lease whose id the caller chose.
 
 use std::hash::{BuildHasher, RandomState};
 
