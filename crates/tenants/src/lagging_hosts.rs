@@ -72,7 +72,7 @@ pub fn has_this_host_applied_networks(
 /// tenant's networks, and warns about each host that has not. The change is kept either way.
 pub(crate) fn wait_and_warn_of_lagging_hosts(ctx: &Context, tenant: &TenantName) {
     // Do not wait in the agent: the agent changes networks on behalf of a container engine, which
-    // must not be delayed. Only the agent has a record cache.
+    // must not be delayed. Unlike a command, the agent has a record cache.
     let is_agent = ctx.records.config().cache.is_some();
     if ctx.fabric_overlay().is_none() || is_agent || netpipe_exec::dry_run::is_enabled() {
         return;

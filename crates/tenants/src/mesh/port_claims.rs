@@ -31,8 +31,8 @@ pub fn read_fabric_port_claims(ctx: &Context) -> Result<FabricPortClaims> {
 
     let mut claims = match registry.read_port_claims() {
         Ok((claims, _)) => claims,
-        // `Failed` means that the record is unreadable. Use the saved claims then, because that
-        // must not prevent the repair of NAT and the routers.
+        // An unreadable record gives `Failed`. It must not prevent the repair of NAT and the
+        // routers, so use the saved claims.
         Err(error) if error.kind() == ErrorKind::Failed => return Ok(saved),
         Err(error) => return Err(error),
     };
