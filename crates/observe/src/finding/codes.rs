@@ -1,13 +1,19 @@
 //! The table of all finding codes. A finding is the result of one health check, and its code says
 //! what kind of problem it is. docs/status.md has the same list for users.
 //!
-//! A fabric is a set of hosts that are joined by tunnels and share a store. A manager is a host
-//! that keeps a copy of that store. A list is an access list: a container's firewall rules.
+//! Terms in the table:
+//! - A fabric is a set of hosts that are joined by tunnels and share a store of records.
+//! - A manager is a host that keeps a copy of that store, and a member is one of the store's
+//!   servers.
+//! - The agent is netpipe's daemon on each host.
+//! - A tenant is an isolated group of networks.
+//! - A list is an access list: a container's firewall rules.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+/// How serious a finding is, which decides the commands that fail because of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Severity {
     /// A risk, or a state that the user probably intended. `netpipe status` still succeeds.
@@ -18,6 +24,7 @@ pub enum Severity {
     Fatal,
 }
 
+/// What all findings with the same code have in common.
 pub struct FindingCodeDefinition {
     /// The stable name of the check that reports this code. If empty, the finding's subject is used
     /// as the name.
@@ -32,8 +39,12 @@ pub struct FindingCodeDefinition {
     pub explained_by: &'static [FindingCode],
 }
 
-/// Defines `FindingCode` and `FINDING_CODE_DEFINITIONS`. Each row has a code, and then the fields
-/// of its `FindingCodeDefinition`.
+/// Defines `FindingCode` and `FINDING_CODE_DEFINITIONS` from one table. Each row has a code, and
+/// then the fields of its `FindingCodeDefinition`:
+///
+/// `CODE: SEVERITY after SECONDS s, check "NAME", explained by [CAUSE, ...];`
+///
+/// `SECONDS` is the `min_duration`. The `explained by` part is optional.
 macro_rules! define_finding_codes {
     ($(
         $(#[$attribute:meta])*
