@@ -1,5 +1,10 @@
 //! Reconciles attachments with their DHCP leases, and the firewall rules that a bridge's
-//! attachments share. Drift is a difference between an object's record and the host.
+//! attachments share. Start at `impl ReconciledObject for AttachmentObject`.
+//!
+//! An attachment is an interface that netpipe has given to a target: a container, process or
+//! namespace. Its peer is the other end of a veth pair between two targets. Drift is a difference
+//! between an object's record and the host. A record is unfinished while a command changes it, or
+//! after that command was killed. To prune an object is to remove it if it is abandoned.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::object::{
     DriftRemedy, ObjectDiff, PruneOutcome, ReconciledObject, ReconciledObjects, UnreadableRecord,
-    WatchKey, box_as_reconciled_objects,
+    WatchKey,
 };
 use crate::port_security::PortSecurityAttachments;
 use netpipe_attach::change::{recover, remove};
@@ -20,20 +25,28 @@ use netpipe_context::targets::target_state::{self, TargetPresence, TargetState};
 use netpipe_context::undo::run_steps_or_roll_back;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::{self, linux_bridge};
+use netpipe_lookup::ResolvedTarget;
 use netpipe_plan::Step;
 use netpipe_registry::attachment_list::{AttachmentList, UnreadableAttachment};
 use netpipe_registry::keys;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{IfName, LinkKind, Target, escape_and_truncate};
+use netpipe_spec::{IfName, LinkKind, escape_and_truncate};
 use netpipe_sys::firewall::{self, BridgeAcceptRule};
 use netpipe_sys::link::Link;
 
-pub struct AttachmentObject(pub AttachmentRecord);
+/// An attachment, as an object that can be compared with the host, repaired and pruned.
+pub struct AttachmentObject {
+    pub record: AttachmentRecord,
+}
 
+/// Returns an object for each record in `list`, with the unreadable records last.
 pub(super) fn attachments_to_reconciled_objects(list: AttachmentList) -> ReconciledObjects {
-    let mut objects =
-        box_as_reconciled_objects(list.records.into_iter().map(AttachmentObject).map(Ok));
+    let mut objects = ReconciledObjects::new();
+    for record in list.records {
+        objects.push(Box::new(AttachmentObject { record }));
+    }
+
     for UnreadableAttachment { key, owner, error } in list.unreadable {
         let owner = owner.as_ref();
         let fields = json!({
@@ -52,212 +65,314 @@ pub(super) fn attachments_to_reconciled_objects(list: AttachmentList) -> Reconci
     objects
 }
 
-/// Returns whether all the drift was caused by `netpipe dhcp release`. An expired lease does not
-/// count as released, because it stays in the record. Neither does a lease that netpipe must keep
-/// renewed.
-fn is_drift_from_dhcp_release(record: &AttachmentRecord, drift: &[Drift]) -> bool {
-    let leasing = &record.leasing;
-    let is_released_lease = |item: &Drift| match item {
-        Drift::Lease(kind, _) => {
-            *kind != LeaseKind::Slaac && leasing.leases_of_kind(*kind).next().is_none()
-        }
-        _ => false,
-    };
-    let is_consequence = |item: &Drift| matches!(item, Drift::NoRoute(..) | Drift::NoPolicy(_));
-    !leasing.keep_renewed
-        && drift.iter().any(is_released_lease)
-        && drift
-            .iter()
-            .all(|item| is_released_lease(item) || is_consequence(item))
-}
-
-/// Turns an attachment's drift into a diff. The first item of `drift` decides the remedy.
-fn drift_to_diff_with_remedy(record: &AttachmentRecord, drift: &[Drift]) -> ObjectDiff {
-    let drift_at_either_end = drift.iter().map(|item| match item {
-        Drift::Peer(peer_drift) => &**peer_drift,
-        local_drift => local_drift,
-    });
-    let remedy = match drift_at_either_end.clone().next() {
-        Some(Drift::Stopped(name)) => Some(DriftRemedy::Start(name.clone())),
-        Some(Drift::TargetGone(_)) => Some(DriftRemedy::Prune),
-        Some(Drift::TargetUnreadable(_)) => Some(DriftRemedy::Unknown),
-        Some(_) => Some(DriftRemedy::Repair),
-        None => record.is_unfinished().then_some(DriftRemedy::Repair),
-    };
-
-    let network = record.engine_network.as_ref();
-    let is_chained = network.is_some_and(|network| network.allows_cni_chaining());
-    let is_route = |item: &Drift| matches!(item, Drift::NoRoute(..));
-    let lacks_only_chained_routes = is_chained && drift.iter().all(is_route);
-    ObjectDiff {
-        lines: drift.iter().map(ToString::to_string).collect(),
-        remedy,
-        rebuild: needs_new_link(record, drift),
-        restarted: drift_at_either_end
-            .clone()
-            .any(|item| *item == Drift::NewNamespace),
-        may_be_intentional: !drift.is_empty()
-            && (lacks_only_chained_routes || is_drift_from_dhcp_release(record, drift)),
-    }
-}
-
 impl ReconciledObject for AttachmentObject {
     fn label(&self) -> String {
-        format!("{} {}", self.0.owner.target, self.0.owner.ifname)
+        format!("{} {}", self.record.owner.target, self.record.owner.ifname)
     }
 
     fn unique_key(&self) -> Vec<u8> {
-        keys::attachment_key(&self.0.owner)
+        keys::attachment_key(&self.record.owner)
     }
 
     fn json_id_fields(&self) -> Value {
-        json!({ "target": self.0.owner.target, "ifname": self.0.owner.ifname })
+        json!({ "target": self.record.owner.target, "ifname": self.record.owner.ifname })
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        Ok(drift_to_diff_with_remedy(
-            &self.0,
-            &checker.find_drift(&self.0)?,
-        ))
+        let record = &self.record;
+        let drift = checker.find_drift(record)?;
+        Ok(ObjectDiff {
+            lines: drift.iter().map(ToString::to_string).collect(),
+            remedy: choose_remedy(record, &drift),
+            rebuild: needs_new_link(record, &drift),
+            restarted: has_either_end_restarted(&drift),
+            may_be_intentional: is_drift_from_chained_plugin(record, &drift)
+                || is_drift_from_dhcp_release(record, &drift),
+        })
     }
 
     fn repair(&self, ctx: &Context, diff: &ObjectDiff) -> Result<()> {
-        if matches!(self.0.kind, LinkKind::Bridge | LinkKind::Ovs) {
+        if matches!(self.record.kind, LinkKind::Bridge | LinkKind::Ovs) {
             // Recreate the recorded bridge first, or repairing the attachment would create a
             // default bridge in its place.
-            bridge::repair::recreate_if_missing(ctx, &self.0.link)?;
+            bridge::repair::recreate_if_missing(ctx, &self.record.link)?;
         }
-        check::repair_attachment_and_renewer(ctx, &self.0, diff.rebuild)
+        check::repair_attachment_and_renewer(ctx, &self.record, diff.rebuild)
     }
 
     fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<PruneOutcome>> {
-        let Some(locked) = target_state::query_and_lock_attachment(ctx, &self.0)? else {
+        let Some(locked) = target_state::query_and_lock_attachment(ctx, &self.record)? else {
             return Ok(None);
         };
+
         let record = &locked.record;
-        let resolved_target = match &locked.target_state {
-            TargetState::Here(resolved_target) => Some(&**resolved_target),
-            // Keep the record of a stopped or recreated container. A repair attaches whichever
-            // container has the name by then, with the same addresses.
-            TargetState::Recreated(_) | TargetState::Stopped => None,
-            // Remove the attachment if its target no longer exists. That includes a namespace that
-            // was replaced by a new one of the same name.
+        match &locked.target_state {
+            // The recorded container or namespace exists.
+            TargetState::Here(resolved_target) => {
+                prune_with_running_target(ctx, record, resolved_target)
+            }
+            // The container is stopped, or a new container has its name. Its record is still
+            // needed: a repair attaches whichever container has the name by then, with the same
+            // addresses.
+            TargetState::Recreated(_) | TargetState::Stopped => {
+                prune_with_stopped_target(ctx, record)
+            }
+            // The target no longer exists. That includes a namespace that was replaced by a new one
+            // of the same name (`Renewed`).
             TargetState::Renewed(_) | TargetState::Gone(_) => {
                 recover::remove_orphaned_attachment(ctx, record)?;
-                return Ok(Some(PruneOutcome::Released("the target no longer exists")));
+                Ok(Some(PruneOutcome::Released("the target no longer exists")))
             }
-        };
-
-        if veth::is_peer_target_gone_for_good(ctx, record)? {
-            let presence = resolved_target.map_or(TargetPresence::Gone, TargetPresence::Here);
-            remove::remove_attachment(ctx, presence, record)?;
-            return Ok(Some(PruneOutcome::Released(
-                "the target of its other end no longer exists",
-            )));
         }
-
-        if record.is_unfinished() {
-            let recovered = recover::complete_or_roll_back(ctx, resolved_target, record)?;
-            return Ok(Some(PruneOutcome::Other(recovered.to_string())));
-        }
-
-        if resolved_target.is_none() && ovs_side::remove_dead_port(ctx, record)? {
-            let message = "removed its port from Open vSwitch, the target is not running";
-            return Ok(Some(PruneOutcome::Other(message.into())));
-        }
-
-        let was_restored =
-            resolved_target.is_none() && physical_nic::restore_nic_after_stop(ctx, record)?;
-        let nic = &record.link;
-        let message = format!("`{nic}` is back on the host, the target is not running");
-        Ok(was_restored.then_some(PruneOutcome::Other(message)))
     }
 
     fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
-        ctx.lock_target_and_peer(&self.0).map(drop)
+        ctx.lock_target_and_peer(&self.record).map(drop)
     }
 
     fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
-        let record = &self.0;
-        let shim = record.host_shim().ok().flatten().map(|shim| shim.name);
-        let links = [&record.link, record.parent_link()].into_iter();
-        let mut watch_keys = WatchKey::for_links(links.chain(&record.host_ifname).chain(&shim));
-        watch_keys.extend(shim.map(|_| WatchKey::Routes));
+        let record = &self.record;
+        let mut watch_keys = host_side_watch_keys(record);
+        watch_keys.extend(target_watch_keys(record));
+        if let Some(peer_end) = record.peer_view() {
+            watch_keys.extend(target_watch_keys(&peer_end));
+        }
+        watch_keys.extend(switch_or_router_watch_keys(ctx, record));
 
-        if record.is_host_target() {
-            watch_keys.extend(WatchKey::for_links([&record.owner.ifname]));
-            watch_keys.push(WatchKey::Routing);
-        }
-
-        // Watch the target at each end of the link.
-        let both_ends = [Some(record.clone()), record.peer_view()];
-        for end in both_ends.into_iter().flatten() {
-            let target = end.owner.target;
-            let is_file = !target.is_pid_based() && !matches!(target, Target::Container(_));
-            if is_file {
-                watch_keys.extend(target.netns_path().map(WatchKey::File));
-            }
-            watch_keys.extend([
-                WatchKey::Namespace(end.netns_cookie),
-                WatchKey::Target(target),
-            ]);
-            watch_keys.extend(end.container.map(WatchKey::Container));
-        }
-
-        if record.kind == LinkKind::Ovs {
-            let database = record.ovs_db.clone();
-            watch_keys.extend(WatchKey::for_ovsdb(
-                database.unwrap_or_else(|| ctx.ovsdb_address()),
-            ));
-        }
-        if let Some(tenant) = &record.tenant
-            && record.kind == LinkKind::Routed
-        {
-            watch_keys.extend(crate::router::netns_file_watch_keys(ctx, tenant));
-        }
-        if !record.leasing.requested_kinds.is_empty() {
-            watch_keys.push(WatchKey::File(renewer_process::lock_file_path(
-                ctx,
-                &record.owner,
-            )));
+        // The process that renews the leases keeps its lock file open until it exits.
+        let has_requested_leases = !record.leasing.requested_kinds.is_empty();
+        if has_requested_leases {
+            let lock_file = renewer_process::lock_file_path(ctx, &record.owner);
+            watch_keys.push(WatchKey::File(lock_file));
         }
         watch_keys
     }
 
     fn attachment_record(&self) -> Option<&AttachmentRecord> {
-        Some(&self.0)
+        Some(&self.record)
     }
+}
+
+/// Chooses the remedy by the first item of `drift`. Returns `None` if nothing needs doing.
+fn choose_remedy(record: &AttachmentRecord, drift: &[Drift]) -> Option<DriftRemedy> {
+    let Some(first_item) = drift.first() else {
+        return record.is_unfinished().then_some(DriftRemedy::Repair);
+    };
+    Some(match drift_at_either_end(first_item) {
+        Drift::Stopped(name) => DriftRemedy::Start(name.clone()),
+        Drift::TargetGone(_) => DriftRemedy::Prune,
+        Drift::TargetUnreadable(_) => DriftRemedy::Unknown,
+        _ => DriftRemedy::Repair,
+    })
+}
+
+/// Returns whether the target or its peer has a new namespace, as after a container's restart.
+fn has_either_end_restarted(drift: &[Drift]) -> bool {
+    drift
+        .iter()
+        .any(|item| *drift_at_either_end(item) == Drift::NewNamespace)
+}
+
+/// Returns the drift itself, without the wrapper that places it at the peer's end.
+fn drift_at_either_end(item: &Drift) -> &Drift {
+    match item {
+        Drift::Peer(peer_drift) => peer_drift,
+        local_drift => local_drift,
+    }
+}
+
+/// Returns whether only routes are missing, in a CNI network. A plugin that runs after netpipe may
+/// have removed them on purpose.
+fn is_drift_from_chained_plugin(record: &AttachmentRecord, drift: &[Drift]) -> bool {
+    let Some(network) = &record.engine_network else {
+        return false;
+    };
+    let is_missing_route = |item: &Drift| matches!(item, Drift::NoRoute(..));
+    network.allows_cni_chaining() && !drift.is_empty() && drift.iter().all(is_missing_route)
+}
+
+/// Returns whether `netpipe dhcp release` explains all the drift: a lease was released, and
+/// otherwise only routes are missing.
+fn is_drift_from_dhcp_release(record: &AttachmentRecord, drift: &[Drift]) -> bool {
+    // A lease that netpipe must keep renewed never counts as released.
+    if record.leasing.keep_renewed {
+        return false;
+    }
+
+    let mut has_released_lease = false;
+    for item in drift {
+        match item {
+            Drift::Lease(kind, _) if is_lease_released(record, *kind) => has_released_lease = true,
+            // Routes and policy routes disappear together with the leased address.
+            Drift::NoRoute(..) | Drift::NoPolicy(_) => {}
+            _ => return false,
+        }
+    }
+    has_released_lease
+}
+
+/// Returns whether `kind` is a kind of DHCP lease that the record no longer has. An expired lease
+/// stays in the record, so it does not count as released.
+fn is_lease_released(record: &AttachmentRecord, kind: LeaseKind) -> bool {
+    kind != LeaseKind::Slaac && record.leasing.leases_of_kind(kind).next().is_none()
+}
+
+/// Prunes a locked attachment whose target is running. Returns what was done, if anything.
+fn prune_with_running_target(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    resolved_target: &ResolvedTarget,
+) -> Result<Option<PruneOutcome>> {
+    if veth::is_peer_target_gone_for_good(ctx, record)? {
+        return remove_attachment_without_peer(ctx, TargetPresence::Here(resolved_target), record)
+            .map(Some);
+    }
+    if record.is_unfinished() {
+        return recover_unfinished_change(ctx, Some(resolved_target), record).map(Some);
+    }
+    Ok(None)
+}
+
+/// Prunes a locked attachment whose container is not running. Returns what was done, if anything.
+fn prune_with_stopped_target(
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<Option<PruneOutcome>> {
+    if veth::is_peer_target_gone_for_good(ctx, record)? {
+        return remove_attachment_without_peer(ctx, TargetPresence::Gone, record).map(Some);
+    }
+    if record.is_unfinished() {
+        let no_running_target = None;
+        return recover_unfinished_change(ctx, no_running_target, record).map(Some);
+    }
+
+    // The record stays. Only clean up what the container has left on the host.
+    if ovs_side::remove_dead_port(ctx, record)? {
+        let message = "removed its port from Open vSwitch, the target is not running";
+        return Ok(Some(PruneOutcome::Other(message.into())));
+    }
+    if physical_nic::restore_nic_after_stop(ctx, record)? {
+        let nic = &record.link;
+        let message = format!("`{nic}` is back on the host, the target is not running");
+        return Ok(Some(PruneOutcome::Other(message)));
+    }
+    Ok(None)
+}
+
+/// Removes an attachment whose peer's target no longer exists. `presence` describes the
+/// attachment's own target.
+fn remove_attachment_without_peer(
+    ctx: &Context,
+    presence: TargetPresence<'_>,
+    record: &AttachmentRecord,
+) -> Result<PruneOutcome> {
+    remove::remove_attachment(ctx, presence, record)?;
+    Ok(PruneOutcome::Released(
+        "the target of its other end no longer exists",
+    ))
+}
+
+/// Completes or rolls back the change that a killed command has left unfinished.
+fn recover_unfinished_change(
+    ctx: &Context,
+    running_target: Option<&ResolvedTarget>,
+    record: &AttachmentRecord,
+) -> Result<PruneOutcome> {
+    let recovered = recover::complete_or_roll_back(ctx, running_target, record)?;
+    Ok(PruneOutcome::Other(recovered.to_string()))
+}
+
+/// Returns the watch keys for the host's links and routes on which the attachment depends.
+fn host_side_watch_keys(record: &AttachmentRecord) -> Vec<WatchKey> {
+    let mut watch_keys = WatchKey::for_links([&record.link, record.parent_link()]);
+    watch_keys.extend(WatchKey::for_links(&record.host_ifname));
+
+    // The shim is the link through which the host reaches its containers on a NIC.
+    if let Ok(Some(shim)) = record.host_shim() {
+        watch_keys.extend(WatchKey::for_links([&shim.name]));
+        watch_keys.push(WatchKey::Routes);
+    }
+
+    // If the target is the host itself, the attached interface is a host link too. `Routing` covers
+    // the forwarding sysctls in addition to what `Routes` covers.
+    if record.is_host_target() {
+        watch_keys.extend(WatchKey::for_links([&record.owner.ifname]));
+        watch_keys.push(WatchKey::Routing);
+    }
+    watch_keys
+}
+
+/// Returns the watch keys for the target at one end of the link: its namespace, name and container.
+fn target_watch_keys(end: &AttachmentRecord) -> Vec<WatchKey> {
+    let target = &end.owner.target;
+    let mut watch_keys = Vec::new();
+    if !target.is_pid_based()
+        && let Some(netns_file) = target.netns_path()
+    {
+        watch_keys.push(WatchKey::File(netns_file));
+    }
+    watch_keys.push(WatchKey::Namespace(end.netns_cookie));
+    watch_keys.push(WatchKey::Target(target.clone()));
+    if let Some(container_id) = &end.container {
+        watch_keys.push(WatchKey::Container(container_id.clone()));
+    }
+    watch_keys
+}
+
+/// Returns the watch keys for the Open vSwitch database or the tenant's router that the attachment
+/// uses, if any. A tenant is an isolated group of networks, and its router is a namespace.
+fn switch_or_router_watch_keys(ctx: &Context, record: &AttachmentRecord) -> Vec<WatchKey> {
+    let mut watch_keys = Vec::new();
+    if record.kind == LinkKind::Ovs {
+        let database = record.ovs_db.clone().unwrap_or_else(|| ctx.ovsdb_address());
+        watch_keys.extend(WatchKey::for_ovsdb(database));
+    }
+    if record.kind == LinkKind::Routed
+        && let Some(tenant) = &record.tenant
+    {
+        watch_keys.extend(crate::router::netns_file_watch_keys(ctx, tenant));
+    }
+    watch_keys
+}
+
+/// Lists the firewall rules that finished attachments share: one object for the port security of
+/// all attachments that have it, and then one for each bridge's accept rules.
+pub(super) fn list_port_security_and_bridge_rules(ctx: &Context) -> Result<ReconciledObjects> {
+    let mut secured_records = Vec::new();
+    let mut bridges = BTreeSet::new();
+    for record in ctx.registry()?.attachments()?.records {
+        if record.is_unfinished() {
+            continue;
+        }
+        if record.kind == LinkKind::Bridge && record.firewall {
+            bridges.insert(record.link.clone());
+        }
+        if record.has_port_security() {
+            secured_records.push(record);
+        }
+    }
+
+    let mut objects = ReconciledObjects::new();
+    if !secured_records.is_empty() {
+        objects.push(Box::new(PortSecurityAttachments(secured_records)));
+    }
+    for bridge in bridges {
+        objects.push(Box::new(BridgeFirewallRules { bridge }));
+    }
+    Ok(objects)
 }
 
 /// The firewall rules of a bridge that has attachments. A firewall reload affects all of the
 /// bridge's attachments alike, so this object needs one comparison instead of one per attachment.
-struct BridgeFirewallRules(IfName);
-
-pub(super) fn list_port_security_and_bridge_rules(ctx: &Context) -> Result<ReconciledObjects> {
-    let mut records = ctx.registry()?.attachments()?.records;
-    records.retain(|record| !record.is_unfinished());
-    let secured = Vec::from_iter(
-        records
-            .iter()
-            .filter(|record| record.has_port_security())
-            .cloned(),
-    );
-    let mut objects = box_as_reconciled_objects(
-        (!secured.is_empty()).then_some(Ok(PortSecurityAttachments(secured))),
-    );
-
-    records.retain(|record| record.kind == LinkKind::Bridge && record.firewall);
-    let bridges: BTreeSet<_> = records.into_iter().map(|record| record.link).collect();
-    objects.extend(box_as_reconciled_objects(
-        bridges.into_iter().map(BridgeFirewallRules).map(Ok),
-    ));
-    Ok(objects)
+struct BridgeFirewallRules {
+    bridge: IfName,
 }
 
 impl BridgeFirewallRules {
+    /// Returns the accept rules that the bridge needs and lacks. A missing bridge needs none.
     fn find_missing(&self, ctx: &Context) -> Result<Vec<BridgeAcceptRule>> {
         let mut netlink = ctx.open_host_netlink()?;
-        let Some(bridge) = links::find(&mut netlink, &self.0)?.filter(Link::is_bridge) else {
+        let Some(bridge) = links::find(&mut netlink, &self.bridge)?.filter(Link::is_bridge) else {
             return Ok(Vec::new());
         };
         let missing = firewall::missing_bridge_accept_rules(&bridge.name, bridge.nf_call)?;
@@ -273,11 +388,11 @@ impl BridgeFirewallRules {
 
 impl ReconciledObject for BridgeFirewallRules {
     fn label(&self) -> String {
-        format!("firewall of {}", self.0)
+        format!("firewall of {}", self.bridge)
     }
 
     fn json_id_fields(&self) -> Value {
-        json!({ "bridge": self.0 })
+        json!({ "bridge": self.bridge })
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
@@ -287,20 +402,20 @@ impl ReconciledObject for BridgeFirewallRules {
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
-        let _lock = ctx.lock_bridge(&self.0)?;
+        let _lock = ctx.lock_bridge(&self.bridge)?;
         let steps = [Step::AddRules(self.find_missing(ctx)?)];
         run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)?;
         netpipe_host::firewall_check::warn_of_blocking_rules(ctx, |collector| {
-            collector.check_bridge(self.0.as_str(), &[])
+            collector.check_bridge(self.bridge.as_str(), &[])
         });
         Ok(())
     }
 
     fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
-        ctx.lock_bridge(&self.0).map(drop)
+        ctx.lock_bridge(&self.bridge).map(drop)
     }
 
     fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
-        WatchKey::for_links([&self.0])
+        WatchKey::for_links([&self.bridge])
     }
 }

@@ -1,5 +1,9 @@
 //! Reconciles the settings that netpipe's bridges need regardless of their records: multicast
-//! snooping off, and no connection tracking of their VLANs.
+//! snooping off, and no connection tracking of their VLANs. The "notrack table" is the nftables
+//! table that exempts those VLANs from tracking.
+//!
+//! Start at `compare_with_host`, which reports drift: the ways in which the host differs from these
+//! settings.
 
 use serde_json::{Value, json};
 
@@ -12,32 +16,47 @@ use netpipe_exec::vlan_notrack;
 use netpipe_lookup::vlan_bridges::{NOTRACK_TABLE, VlanBridgeNotrackSnapshot};
 use netpipe_plan::link_kind::bridge::disable_mcast_snooping_step;
 use netpipe_spec::IfName;
+use netpipe_sys::link::Link;
 
+/// The multicast snooping and connection tracking of all bridges, reconciled as one object.
 pub(super) struct SnoopingAndConntrackObject {
-    /// Whether to count it as drift that a bridge has multicast snooping on, or that the nftables
-    /// table for VLAN bridges is missing. Releases up to 0.5.0 left both that way, so they must not
-    /// make `check` fail after an upgrade. A repair corrects both, and `status` warns where they do
-    /// harm.
-    pub repairs: bool,
+    pub legacy_defaults: LegacyDefaults,
 }
 
-/// Returns the bridges that filter VLANs, and netpipe's bridges on which multicast snooping is
-/// still on and could cut ports off.
-fn list_snooping_or_vlan_bridges(ctx: &Context) -> Result<Vec<IfName>> {
-    let mut bridges = links::list(&mut ctx.open_host_netlink()?)?;
-    bridges.retain(|link| link.vlan_filtering || disable_mcast_snooping_step(link).is_some());
-    Ok(bridges
-        .iter()
-        .filter_map(|link| link.name.parse().ok())
-        .collect())
+/// How to treat what releases up to 0.5.0 left behind: multicast snooping on, and no notrack table.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LegacyDefaults {
+    /// Accept them, so that `check` does not fail after an upgrade. `status` warns where they do
+    /// harm.
+    Tolerate,
+    /// Report them as drift, so that a repair corrects them.
+    ReportAsDrift,
 }
 
 impl SnoopingAndConntrackObject {
-    /// Creates the object through which the agent repairs bridge settings. Returns `None` unless
-    /// the host has a bridge that filters VLANs or whose multicast snooping must be turned off.
+    /// Creates the object through which the agent, netpipe's daemon, repairs bridge settings.
+    /// Returns `None` unless the host has a bridge that filters VLANs or whose multicast snooping
+    /// must be turned off.
     pub fn new_if_needed(ctx: &Context) -> Result<Option<Self>> {
-        let is_needed = !list_snooping_or_vlan_bridges(ctx)?.is_empty();
-        Ok(is_needed.then_some(Self { repairs: true }))
+        if list_snooping_or_vlan_bridges(ctx)?.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(Self {
+            legacy_defaults: LegacyDefaults::ReportAsDrift,
+        }))
+    }
+
+    /// Returns whether the multicast snooping of `link` counts as drift.
+    fn has_snooping_drift(&self, link: &Link) -> bool {
+        self.legacy_defaults == LegacyDefaults::ReportAsDrift && must_disable_snooping(link)
+    }
+
+    /// Returns whether the notrack table is outdated, or is missing and that is not tolerated.
+    fn has_notrack_table_drift(&self, snapshot: &VlanBridgeNotrackSnapshot) -> bool {
+        if snapshot.table.is_none() && self.legacy_defaults == LegacyDefaults::Tolerate {
+            return false;
+        }
+        vlan_notrack::is_nft_table_outdated(snapshot)
     }
 }
 
@@ -51,17 +70,16 @@ impl ReconciledObject for SnoopingAndConntrackObject {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        let tracking = VlanBridgeNotrackSnapshot::read(&mut checker.ctx.open_host_netlink()?)?;
+        // The snapshot has the host's links as well as the notrack table.
+        let snapshot = VlanBridgeNotrackSnapshot::read(&mut checker.ctx.open_host_netlink()?)?;
+
         let mut lines = Vec::new();
-        for link in &tracking.links {
-            if self.repairs && disable_mcast_snooping_step(link).is_some() {
+        for link in &snapshot.links {
+            if self.has_snooping_drift(link) {
                 lines.push(format!("`{}` has multicast snooping on", link.name));
             }
         }
-
-        if (self.repairs || tracking.table.is_some())
-            && vlan_notrack::is_nft_table_outdated(&tracking)
-        {
+        if self.has_notrack_table_drift(&snapshot) {
             lines.push(format!(
                 "the table `{NOTRACK_TABLE}`, which exempts VLANs from connection tracking, is \
                  missing or outdated"
@@ -72,11 +90,10 @@ impl ReconciledObject for SnoopingAndConntrackObject {
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
         let mut host = ctx.open_host_netlink()?;
-        for step in links::list(&mut host)?
-            .iter()
-            .filter_map(disable_mcast_snooping_step)
-        {
-            run_step_without_rollback(ctx, &mut host, step)?;
+        for link in links::list(&mut host)? {
+            if let Some(step) = disable_mcast_snooping_step(&link) {
+                run_step_without_rollback(ctx, &mut host, step)?;
+            }
         }
         vlan_notrack::sync_nft_table_with_bridges(&mut host)
     }
@@ -89,9 +106,25 @@ impl ReconciledObject for SnoopingAndConntrackObject {
     }
 
     fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
-        let mut watch_keys =
-            WatchKey::for_links(&list_snooping_or_vlan_bridges(ctx).unwrap_or_default());
+        let bridges = list_snooping_or_vlan_bridges(ctx).unwrap_or_default();
+        let mut watch_keys = WatchKey::for_links(&bridges);
         watch_keys.extend([WatchKey::BridgePorts, WatchKey::Routes]);
         watch_keys
     }
+}
+
+/// Returns the bridges that filter VLANs, and those whose multicast snooping must be turned off.
+fn list_snooping_or_vlan_bridges(ctx: &Context) -> Result<Vec<IfName>> {
+    let mut bridges = links::list(&mut ctx.open_host_netlink()?)?;
+    bridges.retain(|link| link.vlan_filtering || must_disable_snooping(link));
+    Ok(bridges
+        .iter()
+        .filter_map(|link| link.name.parse().ok())
+        .collect())
+}
+
+/// Returns whether `link` is one of netpipe's bridges, on which multicast snooping is still on and
+/// could cut ports off.
+fn must_disable_snooping(link: &Link) -> bool {
+    disable_mcast_snooping_step(link).is_some()
 }

@@ -1,4 +1,13 @@
-//! The kinds of reconciled objects, and the order in which they are repaired.
+//! The kinds of reconciled objects, and the order in which they are repaired. Start at
+//! `ObjectKind`.
+//!
+//! A reconciled object is something that netpipe compares with its record in the store, and
+//! repairs. To prune an object is to remove it if it is abandoned. An orphan has no record, but has
+//! netpipe's owner mark: a text in the kernel, such as a link's alias.
+//!
+//! An attachment is an interface that netpipe has given to a target, such as a container. A tenant
+//! is an isolated group of networks with its own router. A fabric is a group of hosts that share
+//! tunnels and a store.
 
 use crate::bridge_defaults::SnoopingAndConntrackObject;
 use crate::object::{PruneReport, ReconciledObject, ReconciledObjects, box_as_reconciled_objects};
@@ -9,6 +18,7 @@ use netpipe_context::Context;
 use netpipe_exec::vlan_notrack;
 use netpipe_registry::keys;
 use netpipe_registry::port::{DirectRouteRecord, NicPortRecord};
+use netpipe_registry::record::AttachmentId;
 use netpipe_spec::TenantName;
 use netpipe_tenants::ConvergeComponentId;
 
@@ -16,10 +26,13 @@ use netpipe_tenants::ConvergeComponentId;
 /// reverse order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ObjectKind {
-    /// The claim of a Compose service on bridges, networks and tunnels.
+    /// A Compose claim: the record that a Compose service uses certain bridges, networks and
+    /// tunnels.
     Claim,
-    /// The CDI spec file and the files of Podman's networks.
+    /// The files through which container engines offer netpipe's networks: the Container Device
+    /// Interface (CDI) spec file, and the files of Podman's networks.
     Devices,
+    /// A bridge that has a record.
     Bridge,
     /// A NIC that is a port of a bridge. It is repaired before tunnels, because it may provide a
     /// tunnel's source address.
@@ -58,6 +71,7 @@ pub struct ObjectId {
 }
 
 impl ObjectKind {
+    /// All kinds, in the order of repair.
     pub const ALL: [Self; 13] = [
         Self::Claim,
         Self::Devices,
@@ -74,19 +88,20 @@ impl ObjectKind {
         Self::Records,
     ];
 
-    /// Returns the kind's name in `netpipe agent status` and in metrics.
+    /// Returns the kind's name in `netpipe agent status` and in metrics. These names are for users,
+    /// so some differ from the variants' names, and both kinds of tunnel share one.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Claim => "compose",
             Self::Devices => "devices",
             Self::Bridge => "bridge",
+            Self::Port => "port",
             Self::Tunnel | Self::SwitchTunnel => "tunnel",
-            Self::Nat => "nat",
             Self::Hub => "fabric",
+            Self::Nat => "nat",
             Self::Router => "router",
             Self::Attachment => "attachment",
             Self::Rules => "firewall",
-            Self::Port => "port",
             Self::Route => "route",
             Self::Records => "record",
         }
@@ -95,55 +110,48 @@ impl ObjectKind {
     /// Returns the store key prefix of the records that define this kind's objects on `host`, or
     /// `None` if the kind has no records of its own.
     pub fn store_key_prefix(self, host: &str) -> Option<Vec<u8>> {
-        Some(match self {
-            Self::Claim => keys::one_host_compose_prefix(host),
-            Self::Devices => keys::networks_prefix(),
-            Self::Bridge => keys::one_host_bridges_prefix(host),
-            Self::Tunnel => keys::one_host_tunnels_prefix(host),
-            Self::Attachment => keys::one_host_attachments_prefix(host),
-            Self::Port => keys::host_nic_ports_prefix(host),
-            Self::Route => keys::direct_routes_prefix(host),
+        match self {
+            Self::Claim => Some(keys::one_host_compose_prefix(host)),
+            Self::Devices => Some(keys::networks_prefix()),
+            Self::Bridge => Some(keys::one_host_bridges_prefix(host)),
+            Self::Port => Some(keys::host_nic_ports_prefix(host)),
+            Self::Tunnel => Some(keys::one_host_tunnels_prefix(host)),
+            Self::Attachment => Some(keys::one_host_attachments_prefix(host)),
+            Self::Route => Some(keys::direct_routes_prefix(host)),
             Self::SwitchTunnel
-            | Self::Nat
             | Self::Hub
+            | Self::Nat
             | Self::Router
             | Self::Rules
-            | Self::Records => {
-                return None;
-            }
-        })
+            | Self::Records => None,
+        }
     }
 
     /// Returns all objects of this kind on this host.
     pub fn list_objects(self, ctx: &Context) -> Result<ReconciledObjects> {
         let registry = ctx.registry()?;
-        let prefix = self.store_key_prefix(&ctx.host).unwrap_or_default();
         Ok(match self {
             Self::Claim => box_as_reconciled_objects(registry.list_compose_records()?),
             Self::Devices => cdi_devices::list_spec_file_object(ctx),
             Self::Bridge => host_network::list_bridge_objects(ctx)?,
+            Self::Port => {
+                let prefix = keys::host_nic_ports_prefix(&ctx.host);
+                box_as_reconciled_objects(registry.list_records::<NicPortRecord>(&prefix)?)
+            }
             Self::Tunnel => host_network::list_tunnel_objects(ctx)?,
             Self::SwitchTunnel => host_network::list_unrecorded_ovs_tunnels(ctx)?,
+            Self::Hub => router::list_fabric_hub_objects(ctx)?,
+            Self::Nat => router::list_nat_and_host_member_objects(ctx)?,
+            Self::Router => router::list_router_objects(ctx)?,
             Self::Attachment => {
                 attachment::attachments_to_reconciled_objects(registry.attachments()?)
             }
-            Self::Nat => router::list_nat_and_host_member_objects(ctx)?,
-            Self::Hub => router::list_fabric_hub_objects(ctx)?,
-            Self::Router => router::list_router_objects(ctx)?,
-            Self::Records => record_problems::list_store_inconsistencies(ctx)?,
-            Self::Rules => {
-                let mut objects = attachment::list_port_security_and_bridge_rules(ctx)?;
-                objects.extend(box_as_reconciled_objects(
-                    SnoopingAndConntrackObject::new_if_needed(ctx)?.map(Ok),
-                ));
-                objects
-            }
-            Self::Port => {
-                box_as_reconciled_objects(registry.list_records::<NicPortRecord>(&prefix)?)
-            }
+            Self::Rules => list_shared_rule_objects(ctx)?,
             Self::Route => {
+                let prefix = keys::direct_routes_prefix(&ctx.host);
                 box_as_reconciled_objects(registry.list_records::<DirectRouteRecord>(&prefix)?)
             }
+            Self::Records => record_problems::list_store_inconsistencies(ctx)?,
         })
     }
 
@@ -163,44 +171,60 @@ impl ObjectKind {
         report: &mut PruneReport,
     ) -> Result<()> {
         match self {
-            Self::Router => router::remove_unused_routers(ctx, force, report),
+            Self::Bridge => remove_orphan_links_rules_and_addresses(ctx, force, report),
+            Self::Tunnel => orphans::remove_orphan_tunnels(ctx, force, report),
             Self::Nat => {
                 router::remove_unused_nat(ctx, report);
                 Ok(())
             }
-            Self::Tunnel => orphans::remove_orphan_tunnels(ctx, force, report),
-            // Remove links before firewall rules: a bridge is kept while it has ports, and its
-            // rules while it has attachments.
-            Self::Bridge => {
-                orphans::remove_orphan_links(ctx, force, report)?;
-                ovs_orphans::remove_orphans_in_all_ovsdbs(ctx, force, report)?;
-                orphans::remove_orphan_firewall_rules(ctx, report)?;
-                crate::port_security::remove_unused_tables(ctx, report)?;
-                if let Err(error) =
-                    vlan_notrack::sync_nft_table_with_bridges(&mut ctx.open_host_netlink()?)
-                {
-                    report.errors.push(error);
-                }
-                orphans::free_orphan_addresses(ctx, report)
-            }
+            Self::Router => router::remove_unused_routers(ctx, force, report),
             _ => Ok(()),
         }
     }
 }
 
+/// Lists the objects of `ObjectKind::Rules`.
+fn list_shared_rule_objects(ctx: &Context) -> Result<ReconciledObjects> {
+    let mut objects = attachment::list_port_security_and_bridge_rules(ctx)?;
+    if let Some(bridge_settings) = SnoopingAndConntrackObject::new_if_needed(ctx)? {
+        objects.push(Box::new(bridge_settings));
+    }
+    Ok(objects)
+}
+
+/// Removes what bridges and attachments have left behind: first links, then firewall rules, and
+/// last addresses.
+fn remove_orphan_links_rules_and_addresses(
+    ctx: &Context,
+    force: bool,
+    report: &mut PruneReport,
+) -> Result<()> {
+    orphans::remove_orphan_links(ctx, force, report)?;
+    ovs_orphans::remove_orphans_in_all_ovsdbs(ctx, force, report)?;
+
+    // The rules come after the links, because a bridge is kept while it has ports, and its rules
+    // while it has attachments.
+    orphans::remove_orphan_firewall_rules(ctx, report)?;
+    crate::port_security::remove_unused_tables(ctx, report)?;
+    if let Err(error) = vlan_notrack::sync_nft_table_with_bridges(&mut ctx.open_host_netlink()?) {
+        report.errors.push(error);
+    }
+
+    orphans::free_orphan_addresses(ctx, report)
+}
+
 impl ObjectId {
     /// Returns the IDs of the host's NAT and, if there is a tenant, of its router.
     pub fn for_nat_and_router(tenant: Option<TenantName>) -> Vec<Self> {
-        let id_of = |kind, object: &dyn ReconciledObject| Self {
-            kind,
-            key: object.unique_key(),
-        };
-        let mut ids = vec![id_of(ObjectKind::Nat, &ConvergeComponentId::Nat)];
+        let mut ids = vec![Self {
+            kind: ObjectKind::Nat,
+            key: ConvergeComponentId::Nat.unique_key(),
+        }];
         if let Some(name) = tenant {
-            ids.push(id_of(
-                ObjectKind::Router,
-                &ConvergeComponentId::Router(name),
-            ));
+            ids.push(Self {
+                kind: ObjectKind::Router,
+                key: ConvergeComponentId::Router(name).unique_key(),
+            });
         }
         ids
     }
@@ -216,20 +240,45 @@ impl ObjectId {
     /// Loads the object from its current record, or returns `None` if it no longer exists. For an
     /// attachment or a link without a record, reads only the objects of its own target.
     pub fn load_object(&self, ctx: &Context) -> Result<Option<Box<dyn ReconciledObject>>> {
-        let candidates = if let Some(owner) = keys::parse_attachment_id(&self.key) {
-            let list = ctx.registry()?.attachment_list_of_target(&owner.target)?;
-            attachment::attachments_to_reconciled_objects(list)
-        } else if let Ok((cookie, _)) = serde_json::from_slice::<(_, String)>(&self.key) {
-            // The key of a link without a record is a JSON pair that starts with its namespace's
-            // cookie.
-            let strays = stray_links::find_in_host_and_netns(ctx, cookie)?;
-            box_as_reconciled_objects(strays.into_iter().map(Ok))
-        } else {
-            self.kind.list_objects(ctx)?
+        let candidates = match ParsedKey::parse(&self.key) {
+            ParsedKey::Attachment(attachment_id) => {
+                let list = ctx
+                    .registry()?
+                    .attachment_list_of_target(&attachment_id.target)?;
+                attachment::attachments_to_reconciled_objects(list)
+            }
+            ParsedKey::StrayLink { netns_cookie } => {
+                let strays = stray_links::find_in_host_and_netns(ctx, netns_cookie)?;
+                box_as_reconciled_objects(strays.into_iter().map(Ok))
+            }
+            ParsedKey::Other => self.kind.list_objects(ctx)?,
         };
 
         Ok(candidates
             .into_iter()
             .find(|object| object.unique_key() == self.key))
+    }
+}
+
+/// What an object's unique key says about where to find the object.
+enum ParsedKey {
+    /// The key is the store key of this attachment's record.
+    Attachment(AttachmentId),
+    /// The key of a link without a record, which is the JSON pair `[netns_cookie, owner_mark]`. The
+    /// cookie is the kernel's ID of the link's namespace, or `None` for the host.
+    StrayLink { netns_cookie: Option<u64> },
+    /// The object can only be found by listing all objects of its kind.
+    Other,
+}
+
+impl ParsedKey {
+    fn parse(key: &[u8]) -> Self {
+        if let Some(attachment_id) = keys::parse_attachment_id(key) {
+            return Self::Attachment(attachment_id);
+        }
+        match serde_json::from_slice::<(Option<u64>, String)>(key) {
+            Ok((netns_cookie, _owner_mark)) => Self::StrayLink { netns_cookie },
+            Err(_) => Self::Other,
+        }
     }
 }

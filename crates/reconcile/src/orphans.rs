@@ -1,10 +1,19 @@
 //! Removes orphans: links, bridges, firewall rules and addresses that have netpipe's owner mark but
-//! no record. The owner mark is a text in the kernel, such as a link's alias, by which netpipe
-//! recognises its objects. The records are checked again under the lock that `attach` holds, so
-//! that nothing is removed while an `attach` is creating it.
+//! no record. Start at `remove_orphan_links`. The records are checked again under the lock that
+//! `attach` holds, so that nothing is removed while an `attach` is creating it.
+//!
+//! - An attachment is an interface that netpipe has given to a target, such as a container.
+//! - The owner mark is a text by which netpipe recognises its objects. A link has it as its alias.
+//!   An attachment's mark is `netpipe:STORE/HOST/TARGET/IFNAME`, and `owner` in this file is its
+//!   `TARGET/IFNAME` part. A NIC that was moved into a target has ` was NAME` appended.
+//! - A stray link is an attachment's link that has no record, but is still in use in a live
+//!   namespace.
+//! - An automatic bridge or VLAN is one that netpipe created because an attachment needed it.
+//! - A shim is the link through which the host reaches its containers on a NIC.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashSet};
+use std::net::IpAddr;
 
 use crate::object::PruneReport;
 use netpipe_attach::stray_links;
@@ -17,7 +26,8 @@ use netpipe_host::bridge::{bridge_record, linux_bridge};
 use netpipe_host::tunnel;
 use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::{NetnsSide, NicMovedIntoTarget, PhysicalNicStep, Step};
-use netpipe_registry::host_address::HostAddress;
+use netpipe_registry::Registry;
+use netpipe_registry::host_address::{HostAddress, HostLinkId};
 use netpipe_registry::link_ends::{OLD_NAME_SEPARATOR, OriginalNicState, parse_original_nic_name};
 use netpipe_registry::nic_link::{auto_vlan_owner_mark, host_shim_owner_mark};
 use netpipe_registry::record::{
@@ -25,62 +35,50 @@ use netpipe_registry::record::{
     mark_may_be_truncated,
 };
 use netpipe_registry::tunnel::parse_name_from_mark;
-use netpipe_spec::{IfName, LinkKind, StoreId, Target, escape_and_truncate};
+use netpipe_spec::{IfName, LinkKind, NetworkName, StoreId, Target, escape_and_truncate};
 use netpipe_sys::firewall;
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::other_netns;
 
-/// The host links that the current attachment records own.
-pub struct RecordedLinks {
-    names: HashSet<IfName>,
-    /// The owner marks of links that are identified by mark, and of attachments whose record cannot
-    /// be read.
-    marks: HashSet<String>,
-}
+/// Removes the links that have netpipe's owner mark but no record, and unused automatic bridges,
+/// VLANs and shims. Without `force`, keeps a veth whose other end is in another namespace.
+pub fn remove_orphan_links(ctx: &Context, force: bool, report: &mut PruneReport) -> Result<()> {
+    let mut netlink = ctx.open_host_netlink()?;
+    let host_links = sort_children_first(links::list(&mut netlink)?);
+    let classifier = LinkClassifier::read(ctx)?;
 
-impl RecordedLinks {
-    pub fn read(ctx: &Context, store: StoreId) -> Result<Self> {
-        let attachments = ctx.registry()?.attachments()?;
+    for host_link in &host_links {
+        ctx.interrupt.fail_if_interrupted()?;
+        let Some(mark) = classifier.owner_mark_of(host_link) else {
+            continue;
+        };
+        let Ok(name) = host_link.name.parse::<IfName>() else {
+            continue;
+        };
+        let Some(kind) = classifier.classify(&name, mark) else {
+            continue;
+        };
 
-        // Three kinds of link are identified by their owner mark alone: a NIC, whose name the host
-        // chose; a link that an engine is about to move; and the host's own link into a tenant.
-        let link_marks: Vec<String> = attachments
-            .records
-            .iter()
-            .filter(|record| {
-                record.kind == LinkKind::Phys
-                    || record.awaits_engine_move()
-                    || record.is_host_target()
-            })
-            .map(AttachmentRecord::owner_mark)
-            .collect();
-        let names = attachments
-            .records
-            .into_iter()
-            .filter_map(|record| record.host_ifname);
-        let owners = attachments
-            .unreadable
-            .into_iter()
-            .filter_map(|broken| broken.owner);
-
-        Ok(Self {
-            names: names.collect(),
-            marks: owners
-                .map(|owner| format_owner_mark(Some(store), &owner.to_string()))
-                .chain(link_marks)
-                .collect(),
-        })
+        let description = kind.describe_removal(&name);
+        let candidate = OrphanCandidate::new(ctx, &name, mark);
+        let outcome = match kind {
+            CandidateKind::AutoBridge => candidate.delete_unused_bridge(&mut netlink),
+            CandidateKind::AutoVlan => candidate.delete_unused_vlan(&mut netlink),
+            CandidateKind::Shim => candidate.delete_unused_shim(&mut netlink),
+            CandidateKind::ReturnedNic {
+                owner,
+                original_name,
+            } => candidate.restore_nic(&mut netlink, owner, host_link, original_name),
+            CandidateKind::AttachmentPort { owner } => {
+                let master = find_master(&host_links, host_link);
+                candidate.delete_port(&mut netlink, owner, host_link, master, force)
+            }
+        };
+        report.add_outcome(description, outcome);
     }
-
-    /// Returns whether a record owns the link that has this name and alias.
-    pub fn contains(&self, name: &IfName, alias: &str) -> bool {
-        // Also try the alias without its suffix, the NIC's original name: that name is unknown if
-        // the NIC's record cannot be read.
-        let (mark, _) = alias.rsplit_once(OLD_NAME_SEPARATOR).unwrap_or((alias, ""));
-        self.names.contains(name) || self.marks.contains(alias) || self.marks.contains(mark)
-    }
+    Ok(())
 }
 
 /// Sorts children before their parents, because a bridge or VLAN that is in use is not deleted.
@@ -91,70 +89,163 @@ fn sort_children_first(mut links: Vec<Link>) -> Vec<Link> {
     links
 }
 
-/// Removes the links that have netpipe's owner mark but no record, and unused automatic bridges,
-/// VLANs and shims. Without `force`, keeps a veth whose other end is in another namespace.
-pub fn remove_orphan_links(ctx: &Context, force: bool, report: &mut PruneReport) -> Result<()> {
-    let mut netlink = ctx.open_host_netlink()?;
-    let links = sort_children_first(links::list(&mut netlink)?);
-    let store = ctx.store_id()?;
-    let recorded_links = RecordedLinks::read(ctx, store)?;
+/// Returns the link, such as a bridge, of which `port` is a port.
+fn find_master<'a>(host_links: &'a [Link], port: &Link) -> Option<&'a Link> {
+    let master_index = port.master?;
+    host_links.iter().find(|link| link.index == master_index)
+}
 
-    // Match only this host's and this store's marks. Links of other hosts in this namespace, and of
-    // other stores on this host, are left to their own `gc`.
-    let own_mark_prefix = format_owner_mark(Some(store), &format!("{}/", ctx.host));
-    let auto_bridge_mark = auto_bridge_owner_mark(Some(store));
-    let auto_vlan_mark = auto_vlan_owner_mark(Some(store));
-    let shim_mark = host_shim_owner_mark(Some(store), &ctx.host);
+/// The kinds of host link that may be orphans.
+enum CandidateKind<'a> {
+    AutoBridge,
+    AutoVlan,
+    Shim,
+    /// A NIC without a record that has returned from a target. It is not deleted, but gets its
+    /// original name back.
+    ReturnedNic {
+        owner: &'a str,
+        original_name: IfName,
+    },
+    /// The host-side link of an attachment that has no record.
+    AttachmentPort {
+        owner: &'a str,
+    },
+}
 
-    for host_link in &links {
-        ctx.interrupt.fail_if_interrupted()?;
-        // A killed command may have created an automatic bridge without marking it.
-        let is_half_created = host_link.is_bridge()
-            && host_link.is_unmarked_in_creation_group(Some(&auto_bridge_mark));
-        let alias = host_link
-            .alias
-            .as_ref()
-            .or(is_half_created.then_some(&auto_bridge_mark));
-        let (Some(alias), Ok(name)) = (alias, host_link.name.parse::<IfName>()) else {
-            continue;
-        };
-
-        let candidate = OrphanCandidate::new(ctx, &name, alias);
-        let unrecorded_owner = match alias.strip_prefix(&own_mark_prefix) {
-            Some(owner) if !recorded_links.contains(&name, alias) => Some(owner),
-            _ => None,
-        };
-        // Act according to the kind of link that the owner mark names.
-        let removed = if *alias == auto_bridge_mark {
-            candidate.delete_unused_bridge(&mut netlink)
-        } else if *alias == auto_vlan_mark {
-            candidate.delete_unused_vlan(&mut netlink)
-        } else if *alias == shim_mark {
-            candidate.delete_unused_shim(&mut netlink)
-        } else if let Some(owner) = unrecorded_owner
-            && let Some(original_name) = parse_original_nic_name(alias)
-        {
-            // A NIC is not deleted, but gets its original name back.
-            let description =
-                format!("interface {original_name}: returned to the host, it has no record");
-            let restored = candidate.restore_nic(&mut netlink, owner, host_link, original_name);
-            report.add_outcome(description, restored);
-            continue;
-        } else if let Some(owner) = unrecorded_owner
-            && parse_name_from_mark(owner).is_none()
-        {
-            let master = links
-                .iter()
-                .find(|link| Some(link.index) == host_link.master);
-            let keep = stray_links::is_cross_netns_veth(host_link) && !force;
-            candidate.delete_port(&mut netlink, owner, master, keep)
-        } else {
-            continue;
-        };
-
-        report.add_outcome(format!("link {name}: removed, it has no record"), removed);
+impl CandidateKind<'_> {
+    /// Returns the report's line for the successful removal of the link `name`.
+    fn describe_removal(&self, name: &IfName) -> String {
+        match self {
+            Self::ReturnedNic { original_name, .. } => {
+                format!("interface {original_name}: returned to the host, it has no record")
+            }
+            _ => format!("link {name}: removed, it has no record"),
+        }
     }
-    Ok(())
+}
+
+/// Tells from a link's owner mark whether the link may be an orphan. It matches only this host's
+/// and this store's marks. Links of other hosts in this namespace, and of other stores on this
+/// host, are left to their own `gc`.
+struct LinkClassifier {
+    recorded_links: RecordedLinks,
+    /// `netpipe:STORE/HOST/`, with which the marks of this host's attachments and tunnels start.
+    host_mark_prefix: String,
+    auto_bridge_mark: String,
+    auto_vlan_mark: String,
+    shim_mark: String,
+}
+
+impl LinkClassifier {
+    fn read(ctx: &Context) -> Result<Self> {
+        let store = ctx.store_id()?;
+        Ok(Self {
+            recorded_links: RecordedLinks::read(ctx, store)?,
+            host_mark_prefix: format_owner_mark(Some(store), &format!("{}/", ctx.host)),
+            auto_bridge_mark: auto_bridge_owner_mark(Some(store)),
+            auto_vlan_mark: auto_vlan_owner_mark(Some(store)),
+            shim_mark: host_shim_owner_mark(Some(store), &ctx.host),
+        })
+    }
+
+    /// Returns the link's alias. If a killed command has created an automatic bridge without
+    /// marking it, returns the mark that the bridge should have.
+    fn owner_mark_of<'a>(&'a self, link: &'a Link) -> Option<&'a str> {
+        if let Some(alias) = &link.alias {
+            return Some(alias.as_str());
+        }
+        let bridge_mark = self.auto_bridge_mark.as_str();
+        let is_half_created =
+            link.is_bridge() && link.is_unmarked_in_creation_group(Some(bridge_mark));
+        is_half_created.then_some(bridge_mark)
+    }
+
+    /// Returns the kind of the link that has this name and mark, or `None` to leave the link alone.
+    fn classify<'a>(&self, name: &IfName, mark: &'a str) -> Option<CandidateKind<'a>> {
+        if mark == self.auto_bridge_mark {
+            return Some(CandidateKind::AutoBridge);
+        }
+        if mark == self.auto_vlan_mark {
+            return Some(CandidateKind::AutoVlan);
+        }
+        if mark == self.shim_mark {
+            return Some(CandidateKind::Shim);
+        }
+
+        let owner = mark.strip_prefix(self.host_mark_prefix.as_str())?;
+        if self.recorded_links.contains(name, mark) {
+            return None;
+        }
+        if let Some(original_name) = parse_original_nic_name(mark) {
+            return Some(CandidateKind::ReturnedNic {
+                owner,
+                original_name,
+            });
+        }
+
+        // Tunnels are left to `remove_orphan_tunnels`.
+        let is_tunnel = parse_name_from_mark(owner).is_some();
+        if is_tunnel {
+            return None;
+        }
+        Some(CandidateKind::AttachmentPort { owner })
+    }
+}
+
+/// The host links that the current attachment records own.
+pub struct RecordedLinks {
+    names: HashSet<IfName>,
+    /// The owner marks of links that are identified by mark, and of attachments whose record cannot
+    /// be read.
+    marks: HashSet<String>,
+}
+
+impl RecordedLinks {
+    /// Reads the links of this host's attachments from the store whose ID is `store`.
+    pub fn read(ctx: &Context, store: StoreId) -> Result<Self> {
+        let attachments = ctx.registry()?.attachments()?;
+        let mut names = HashSet::new();
+        let mut marks = HashSet::new();
+
+        for record in attachments.records {
+            // Three kinds of link are identified by their owner mark alone: a NIC, whose name the
+            // host chose; a link that an engine is about to move; and the host's own link into a
+            // tenant.
+            if record.kind == LinkKind::Phys
+                || record.awaits_engine_move()
+                || record.is_host_target()
+            {
+                marks.insert(record.owner_mark());
+            }
+            if let Some(name) = record.host_ifname {
+                names.insert(name);
+            }
+        }
+
+        for unreadable in attachments.unreadable {
+            if let Some(attachment_id) = unreadable.owner {
+                marks.insert(format_owner_mark(Some(store), &attachment_id.to_string()));
+            }
+        }
+        Ok(Self { names, marks })
+    }
+
+    /// Returns whether a record owns the link that has this name and owner mark.
+    pub fn contains(&self, name: &IfName, mark: &str) -> bool {
+        // Also try the mark without a NIC's original name, because that name is unknown if the
+        // NIC's record cannot be read.
+        self.names.contains(name)
+            || self.marks.contains(mark)
+            || self.marks.contains(strip_original_nic_name(mark))
+    }
+}
+
+/// Returns `text` without the ` was NAME` that ends the owner mark of a moved NIC.
+fn strip_original_nic_name(text: &str) -> &str {
+    match text.rsplit_once(OLD_NAME_SEPARATOR) {
+        Some((stripped, _original_name)) => stripped,
+        None => text,
+    }
 }
 
 /// Parses the target from `owner`, the `TARGET/IFNAME` part of a link's owner mark. The target may
@@ -195,6 +286,7 @@ impl<'a> OrphanCandidate<'a> {
         self.ctx.lock_target(&target)
     }
 
+    /// Reads the records again, and returns whether one of them owns the link.
     pub fn is_recorded(&self) -> Result<bool> {
         Ok(RecordedLinks::read(self.ctx, self.ctx.store_id()?)?.contains(self.name, self.mark))
     }
@@ -205,17 +297,24 @@ impl<'a> OrphanCandidate<'a> {
         lock_link_if_unused(self.ctx, self.name, is_used)
     }
 
-    /// Deletes the host-side link of an attachment that has no record, unless `keep` is set.
+    /// Deletes `port`, the host-side link of an attachment that has no record. Without `force`,
+    /// keeps a veth whose other end is in another namespace.
     fn delete_port(
         &self,
         netlink: &mut NetlinkSocket,
         owner: &str,
+        port: &Link,
         master: Option<&Link>,
-        keep: bool,
+        force: bool,
     ) -> Result<bool> {
+        // Locking fails if the mark names no target. That is reported even for a port that is kept.
         let _target_lock = self.lock_target(owner)?;
         let _bridge_lock = self.lock_parent(master)?;
-        if keep || self.is_recorded()? {
+
+        if stray_links::is_cross_netns_veth(port) && !force {
+            return Ok(false);
+        }
+        if self.is_recorded()? {
             return Ok(false);
         }
         self.delete(netlink)
@@ -228,13 +327,9 @@ impl<'a> OrphanCandidate<'a> {
         netlink: &mut NetlinkSocket,
         owner: &str,
         link: &Link,
-        name: IfName,
+        original_name: IfName,
     ) -> Result<bool> {
-        let _target_lock = self.lock_target(
-            owner
-                .rsplit_once(OLD_NAME_SEPARATOR)
-                .map_or(owner, |(owner, _)| owner),
-        )?;
+        let _target_lock = self.lock_target(strip_original_nic_name(owner))?;
         if self.is_recorded()? {
             return Ok(false);
         }
@@ -243,7 +338,7 @@ impl<'a> OrphanCandidate<'a> {
         };
 
         let nic = NicMovedIntoTarget {
-            name,
+            name: original_name,
             ifname: self.name.clone(),
             mark: self.mark.to_owned(),
             original_state: OriginalNicState {
@@ -269,6 +364,7 @@ impl<'a> OrphanCandidate<'a> {
         Ok(true)
     }
 
+    /// Deletes an automatic bridge and its record, if nothing uses the bridge.
     fn delete_unused_bridge(&self, netlink: &mut NetlinkSocket) -> Result<bool> {
         let Some(_lock) = self.lock_if_unused()? else {
             return Ok(false);
@@ -280,9 +376,11 @@ impl<'a> OrphanCandidate<'a> {
             mark: self.mark.to_owned(),
         };
         let is_deleted = self.run_delete_step(netlink, &step)?;
-        bridge_record::delete_if_auto_bridge_gone(self.ctx, self.name).map(|()| is_deleted)
+        bridge_record::delete_if_auto_bridge_gone(self.ctx, self.name)?;
+        Ok(is_deleted)
     }
 
+    /// Deletes an automatic VLAN link, if nothing uses it.
     fn delete_unused_vlan(&self, netlink: &mut NetlinkSocket) -> Result<bool> {
         if is_any_parent_link_missing(self.ctx, netlink)? {
             return Ok(false);
@@ -291,48 +389,42 @@ impl<'a> OrphanCandidate<'a> {
             return Ok(false);
         };
 
+        // A stray link may sit on this VLAN, and has no record that would say so.
+        if has_stray_links(self.ctx)? {
+            return Ok(false);
+        }
+
         let name = self.name.clone();
         let mark = self.mark.to_owned();
         let step = Step::Nic(NicSubinterfaceStep::DelUnusedVlan { name, mark });
-        if !stray_links::find_all(self.ctx)?.is_empty() {
-            return Ok(false);
-        }
         self.run_delete_step(netlink, &step)
     }
 
-    /// Deletes the shim, the link through which the host reaches the containers on a NIC, if no
-    /// attachment needs it.
+    /// Deletes a shim, if no attachment needs it.
     fn delete_unused_shim(&self, netlink: &mut NetlinkSocket) -> Result<bool> {
-        let Self { ctx, name, .. } = *self;
-        let is_needed = || -> Result<bool> {
-            let attachments = ctx.registry()?.attachments()?;
-            let mut shims = attachments
-                .records
-                .iter()
-                .filter_map(|record| record.host_shim().ok()?);
-            // An attachment whose record cannot be read may need the shim too.
-            Ok(!attachments.unreadable.is_empty() || shims.any(|shim| shim.name == *name))
-        };
-        if is_needed()? || !stray_links::find_all(ctx)?.is_empty() {
+        // A stray link may need the shim, and has no record that would say so.
+        if is_shim_needed(self.ctx, self.name)? || has_stray_links(self.ctx)? {
             return Ok(false);
         }
 
-        let parent = match links::find(netlink, name)?.and_then(|link| link.peer) {
-            Some(parent) => link::get_by_index(netlink, parent)
-                .or_fail_with(|| format!("cannot look up the link `{name}`"))?,
-            None => None,
-        };
-
+        let parent = find_parent_link(netlink, self.name)?;
         let _lock = self.lock_parent(parent.as_ref())?;
-        if is_needed()? {
+        if is_shim_needed(self.ctx, self.name)? {
             return Ok(false);
         }
         self.delete(netlink)
     }
 
+    /// Locks the bridge or NIC that the link sits on. Returns `None` if there is none, or if its
+    /// name is not a valid `IfName`.
     fn lock_parent(&self, parent: Option<&Link>) -> Result<Option<FileLock>> {
-        let name = parent.and_then(|parent| parent.name.parse().ok());
-        name.map(|name| self.ctx.lock_bridge(&name)).transpose()
+        let Some(parent) = parent else {
+            return Ok(None);
+        };
+        let Ok(name) = parent.name.parse::<IfName>() else {
+            return Ok(None);
+        };
+        self.ctx.lock_bridge(&name).map(Some)
     }
 
     /// Deletes the link if it still has the owner mark.
@@ -352,6 +444,37 @@ impl<'a> OrphanCandidate<'a> {
         // Another process may have deleted the link first.
         Ok(was_deleted || links::find(netlink, self.name)?.is_none())
     }
+}
+
+/// Returns whether any namespace has a stray link.
+fn has_stray_links(ctx: &Context) -> Result<bool> {
+    Ok(!stray_links::find_all(ctx)?.is_empty())
+}
+
+/// Returns whether an attachment needs the shim `name`. One whose record cannot be read may need it
+/// too.
+fn is_shim_needed(ctx: &Context, name: &IfName) -> Result<bool> {
+    let attachments = ctx.registry()?.attachments()?;
+    if !attachments.unreadable.is_empty() {
+        return Ok(true);
+    }
+    for record in &attachments.records {
+        if let Ok(Some(shim)) = record.host_shim()
+            && shim.name == *name
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the link on which the link `name` sits, or `None` if either does not exist.
+fn find_parent_link(netlink: &mut NetlinkSocket, name: &IfName) -> Result<Option<Link>> {
+    let Some(parent_index) = links::find(netlink, name)?.and_then(|link| link.peer) else {
+        return Ok(None);
+    };
+    link::get_by_index(netlink, parent_index)
+        .or_fail_with(|| format!("cannot look up the link `{name}`"))
 }
 
 /// Locks a link if it is unused, checking both before and after taking the lock.
@@ -383,6 +506,7 @@ fn is_any_parent_link_missing(ctx: &Context, netlink: &mut NetlinkSocket) -> Res
     Ok(is_any_missing || !attachments.unreadable.is_empty())
 }
 
+/// Runs one step on the host. Nothing is undone if it fails.
 pub fn run_step_without_rollback(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -485,16 +609,10 @@ fn bridge_has_attachments(
 /// whose record is unreadable, and of unrecorded links that are in use.
 pub fn free_orphan_addresses(ctx: &Context, report: &mut PruneReport) -> Result<()> {
     let registry = ctx.registry()?;
-    let broken = registry.attachments()?.unreadable.into_iter();
-    let mut kept_owners: HashSet<AttachmentId> = broken.filter_map(|record| record.owner).collect();
-    for stray in stray_links::find_all(ctx)? {
-        warn_orphan_kept_while_in_use(ctx, &stray.display_name());
-        if let Some(owner) = stray.owner {
-            kept_owners.insert(owner);
-        }
-    }
+    let kept_owners = list_owners_to_keep_and_warn(ctx, &registry)?;
 
-    for result in registry.used_address_results(None)? {
+    let in_any_network = None;
+    for result in registry.used_address_results(in_any_network)? {
         ctx.interrupt.fail_if_interrupted()?;
         let (network, ip, address_record) = match result {
             Ok(entry) => entry,
@@ -504,34 +622,68 @@ pub fn free_orphan_addresses(ctx: &Context, report: &mut PruneReport) -> Result<
             }
         };
 
-        // Free an address of one of this host's own links, if no record has it any more.
-        if let Some(link_id) = address_record
-            .host_link
-            .clone()
-            .filter(|link| link.host == ctx.host)
+        if let Some(link_id) = address_record.host_link
+            && link_id.host == ctx.host
         {
-            let description = format!("address {ip} of {}: freed, no record has it", link_id.name);
-            report.add_outcome(
-                description,
-                registry.find_or_free_stale_address(&HostAddress { owner: link_id, ip }, true),
-            );
+            free_stale_host_link_address(&registry, link_id, ip, report);
         }
-
-        // Free the address of a local attachment, if the attachment has no record.
-        let may_free =
-            |owner: &AttachmentId| owner.host == ctx.host && !kept_owners.contains(owner);
-        let Some(owner) = address_record.owner.filter(may_free) else {
-            continue;
-        };
-        let freed = ctx
-            .lock_target(&owner.target)
-            .and_then(|_lock| registry.free_orphan_address(&network, ip, &owner));
-        report.add_outcome(
-            format!("address {ip} of {network}: freed, its attachment no longer exists"),
-            freed,
-        );
+        if let Some(attachment_id) = address_record.owner
+            && attachment_id.host == ctx.host
+            && !kept_owners.contains(&attachment_id)
+        {
+            let description =
+                format!("address {ip} of {network}: freed, its attachment no longer exists");
+            let freed =
+                free_address_of_missing_attachment(ctx, &registry, &network, ip, &attachment_id);
+            report.add_outcome(description, freed);
+        }
     }
     Ok(())
+}
+
+/// Returns the attachments that keep their addresses without a readable record: those whose record
+/// is unreadable, and those of stray links. Warns about each stray link.
+fn list_owners_to_keep_and_warn(
+    ctx: &Context,
+    registry: &Registry<'_>,
+) -> Result<HashSet<AttachmentId>> {
+    let unreadable = registry.attachments()?.unreadable.into_iter();
+    let mut kept_owners: HashSet<AttachmentId> =
+        unreadable.filter_map(|record| record.owner).collect();
+    for stray in stray_links::find_all(ctx)? {
+        warn_orphan_kept_while_in_use(ctx, &stray.display_name());
+        if let Some(attachment_id) = stray.owner {
+            kept_owners.insert(attachment_id);
+        }
+    }
+    Ok(kept_owners)
+}
+
+/// Frees an address of one of this host's own links, if the link's record no longer has it.
+fn free_stale_host_link_address(
+    registry: &Registry<'_>,
+    link_id: HostLinkId,
+    ip: IpAddr,
+    report: &mut PruneReport,
+) {
+    let description = format!("address {ip} of {}: freed, no record has it", link_id.name);
+    let address = HostAddress { owner: link_id, ip };
+    let free_if_stale = true;
+    let freed = registry.find_or_free_stale_address(&address, free_if_stale);
+    report.add_outcome(description, freed);
+}
+
+/// Frees an attachment's address under its target's lock, unless the attachment has a record that
+/// lists the address. Returns whether it was freed.
+fn free_address_of_missing_attachment(
+    ctx: &Context,
+    registry: &Registry<'_>,
+    network: &NetworkName,
+    ip: IpAddr,
+    attachment_id: &AttachmentId,
+) -> Result<bool> {
+    let _target_lock = ctx.lock_target(&attachment_id.target)?;
+    registry.free_orphan_address(network, ip, attachment_id)
 }
 
 #[cfg(test)]
@@ -539,7 +691,7 @@ mod tests {
     use super::parse_target_from_mark;
 
     #[test]
-    fn a_mark_tells_its_target() {
+    fn parses_the_target_from_an_owner_mark() {
         let name = "np0123456789ab".parse().unwrap();
         for target in ["web", "netns:blue", "/proc/1/ns/net"] {
             let parsed = parse_target_from_mark(&name, "short", &format!("{target}/eth1")).unwrap();

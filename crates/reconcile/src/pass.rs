@@ -1,17 +1,25 @@
-//! Runs one pass over a host's objects, for `check`, `check --repair` and `gc`.
+//! Runs one pass over a host's objects. Start at `check_or_repair_scope` for `check` and
+//! `check --repair`, and at `prune_objects_and_remove_orphans` for `gc`.
+//!
+//! An object is something that netpipe has recorded, such as a bridge or a tunnel. Drift is a
+//! difference between its record and the host. To prune an object is to remove it if it is
+//! abandoned. An attachment is an interface that netpipe has given to a target, such as a
+//! container. A tenant is an isolated group of networks with its own router.
 
 use std::collections::HashSet;
 
-use crate::bridge_defaults::SnoopingAndConntrackObject;
+use crate::bridge_defaults::{LegacyDefaults, SnoopingAndConntrackObject};
 use crate::kind::ObjectKind;
 use crate::object::{
-    DriftRemedy, ObjectDiff, PruneOutcome, PruneReport, ReconciledObject, WatchKey,
+    DriftRemedy, ObjectDiff, PruneOutcome, PruneReport, ReconciledObject, ReconciledObjects,
+    WatchKey,
 };
 use crate::{attachment, duplicate_addresses, services};
 use netpipe_attach::check::{self, DriftChecker};
-use netpipe_base::{Error, Result};
+use netpipe_base::{ErrorKind, Result};
 use netpipe_context::Context;
 use netpipe_host::address::migration;
+use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::Target;
 
 /// Which objects a pass checks.
@@ -51,13 +59,77 @@ impl ObjectReconcileOutcome {
     }
 }
 
-/// Splits a result: an interruption by a signal becomes the outer error, and any other result is
-/// returned for the caller to handle.
-fn propagate_interrupt<T>(result: Result<T>) -> Result<Result<T>> {
-    match result {
-        Err(error) if matches!(error.kind(), netpipe_base::ErrorKind::Interrupted(_)) => Err(error),
-        result => Ok(result),
+/// An object that is yet to be checked.
+struct ObjectWithKind {
+    kind: ObjectKind,
+    object: Box<dyn ReconciledObject>,
+}
+
+/// Compares the objects in `scope` with the host, and repairs them if `should_repair` is set. Calls
+/// `progress` with the number of finished objects and the total.
+pub fn check_or_repair_scope(
+    ctx: &Context,
+    scope: ReconcileScope<'_>,
+    should_repair: bool,
+    progress: impl Fn(usize, usize),
+) -> Result<Vec<ObjectReconcileOutcome>> {
+    migration::backfill_host_addresses(ctx)?;
+    let mut objects = list_objects_in_scope(ctx, scope)?;
+    let mut checker = DriftChecker::new(ctx);
+
+    let records = attachment_records_of(&objects);
+    let conflicts = list_address_conflicts(ctx, scope, &records)?;
+    if matches!(scope, ReconcileScope::All) {
+        // These are all of the host's attachments, which saves the checker a store read per target.
+        checker.records = Some(records.into_iter().cloned().collect());
     }
+    objects.extend(with_kind(ObjectKind::Records, conflicts));
+
+    let total = objects.len();
+    let mut outcomes = Vec::with_capacity(total);
+    for (index, ObjectWithKind { kind, object }) in objects.into_iter().enumerate() {
+        progress(index, total);
+        let outcome = check_or_repair_object(ctx, &mut checker, kind, object, should_repair)?;
+        outcomes.push(outcome);
+    }
+    repair_ports_and_bridges_again(ctx, &mut checker, &mut outcomes)?;
+
+    // The bridges' settings come last, because they depend on the other repairs.
+    if matches!(scope, ReconcileScope::All | ReconcileScope::Host) {
+        outcomes.extend(check_or_repair_bridge_settings(
+            ctx,
+            &mut checker,
+            should_repair,
+        )?);
+    }
+    Ok(outcomes)
+}
+
+/// Compares one object, and repairs it if it differs and `should_repair` is set. An unreadable
+/// record is never repaired.
+pub fn check_or_repair_object(
+    ctx: &Context,
+    checker: &mut DriftChecker<'_>,
+    kind: ObjectKind,
+    object: Box<dyn ReconciledObject>,
+    should_repair: bool,
+) -> Result<ObjectReconcileOutcome> {
+    ctx.interrupt.fail_if_interrupted()?;
+    let diff = compare_object_with_host(checker, &*object)?;
+    let is_repairable = !matches!(diff.remedy, None | Some(DriftRemedy::Unreadable));
+
+    let mut outcome = ObjectReconcileOutcome {
+        kind,
+        object,
+        diff,
+        repair: None,
+    };
+    if should_repair && is_repairable {
+        checker.clear_cache();
+        let result = outcome.object.repair(ctx, &outcome.diff);
+        outcome.repair = Some(propagate_interrupt(result)?);
+    }
+    Ok(outcome)
 }
 
 /// Compares one object with the host. A failure is reported as drift, so that the other objects are
@@ -70,61 +142,31 @@ pub fn compare_object_with_host(
     Ok(compared.unwrap_or_else(|error| ObjectDiff::from_lines(vec![error.to_string()])))
 }
 
-/// Compares one object, and repairs it if it differs and `repair` is set. An unreadable record is
-/// never repaired.
-pub fn check_or_repair_object(
-    ctx: &Context,
-    checker: &mut DriftChecker<'_>,
-    kind: ObjectKind,
-    object: Box<dyn ReconciledObject>,
-    repair: bool,
-) -> Result<ObjectReconcileOutcome> {
-    ctx.interrupt.fail_if_interrupted()?;
-    let diff = compare_object_with_host(checker, &*object)?;
-    let repair = match &diff.remedy {
-        Some(remedy) if repair && *remedy != DriftRemedy::Unreadable => {
-            checker.clear_cache();
-            Some(propagate_interrupt(object.repair(ctx, &diff))?)
-        }
-        _ => None,
-    };
-    Ok(ObjectReconcileOutcome {
-        kind,
-        object,
-        diff,
-        repair,
-    })
+/// Splits a result: an interruption by a signal becomes the outer error, and any other result is
+/// returned for the caller to handle.
+fn propagate_interrupt<T>(result: Result<T>) -> Result<Result<T>> {
+    match result {
+        Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
+        result => Ok(result),
+    }
 }
 
-/// Objects to check, each with its kind.
-type ObjectsWithKinds = Vec<(ObjectKind, Box<dyn ReconciledObject>)>;
-
-fn with_kind(kind: ObjectKind, objects: Vec<Box<dyn ReconciledObject>>) -> ObjectsWithKinds {
-    objects.into_iter().map(|object| (kind, object)).collect()
-}
-
-fn list_objects_in_scope(ctx: &Context, scope: ReconcileScope<'_>) -> Result<ObjectsWithKinds> {
+/// Lists the objects in `scope`, in the order in which they are repaired.
+fn list_objects_in_scope(ctx: &Context, scope: ReconcileScope<'_>) -> Result<Vec<ObjectWithKind>> {
     // List record problems first, so that the records are corrected before the host is made to
     // match them.
-    let mut objects = list_record_problems(ctx, scope)?;
+    let mut objects = with_kind(ObjectKind::Records, list_record_problems(ctx, scope)?);
     if let ReconcileScope::Target(target) = scope {
         objects.extend(list_objects_of_target(ctx, target)?);
         return Ok(objects);
     }
 
     for kind in ObjectKind::ALL {
-        let objects_of_kind = match (kind, scope) {
+        let objects_of_kind = match kind {
             // Skip these kinds: Compose claims are only pruned, each attachment reports its own
             // missing rules, and record problems are already listed.
-            (ObjectKind::Claim | ObjectKind::Rules | ObjectKind::Records, _) => continue,
-            (ObjectKind::Attachment, ReconcileScope::Host) => {
-                attachment::attachments_to_reconciled_objects(
-                    ctx.registry()?.attachment_list_of_target(&Target::Host)?,
-                )
-            }
-            (ObjectKind::Attachment, _) => attachment::attachments_to_reconciled_objects(
-                check::load_attachments_to_check(ctx, None)?,
-            ),
+            ObjectKind::Claim | ObjectKind::Rules | ObjectKind::Records => continue,
+            ObjectKind::Attachment => list_attachments(ctx, scope)?,
             _ => kind.list_objects(ctx)?,
         };
         objects.extend(with_kind(kind, objects_of_kind));
@@ -132,41 +174,43 @@ fn list_objects_in_scope(ctx: &Context, scope: ReconcileScope<'_>) -> Result<Obj
     Ok(objects)
 }
 
-/// Lists the problems in the records that concern `scope`. A store that has lost changes concerns
-/// every target.
-fn list_record_problems(ctx: &Context, scope: ReconcileScope<'_>) -> Result<ObjectsWithKinds> {
-    let mut problems = match scope {
-        ReconcileScope::Host => Vec::new(),
-        _ => ObjectKind::Records.list_objects(ctx)?,
-    };
+/// Lists the problems in the records that concern `scope`.
+fn list_record_problems(ctx: &Context, scope: ReconcileScope<'_>) -> Result<ReconciledObjects> {
+    if matches!(scope, ReconcileScope::Host) {
+        return Ok(Vec::new());
+    }
 
-    let keeps_all_problems = problems.is_empty() || ctx.records.is_store_behind()?;
-    if let ReconcileScope::Target(target) = scope
-        && !keeps_all_problems
-    {
+    let mut problems = ObjectKind::Records.list_objects(ctx)?;
+    // A store that has lost changes concerns every target.
+    if problems.is_empty() || ctx.records.is_store_behind()? {
+        return Ok(problems);
+    }
+
+    if let ReconcileScope::Target(target) = scope {
         let target_key = WatchKey::Target(ctx.recorded_target_name(target)?);
         problems.retain(|object| object.watch_keys(ctx).contains(&target_key));
     }
-    Ok(with_kind(ObjectKind::Records, problems))
+    Ok(problems)
+}
+
+/// Lists the host's own attachments for the `Host` scope, and otherwise those of all targets.
+fn list_attachments(ctx: &Context, scope: ReconcileScope<'_>) -> Result<ReconciledObjects> {
+    let list = if matches!(scope, ReconcileScope::Host) {
+        ctx.registry()?.attachment_list_of_target(&Target::Host)?
+    } else {
+        let any_target = None;
+        check::load_attachments_to_check(ctx, any_target)?
+    };
+    Ok(attachment::attachments_to_reconciled_objects(list))
 }
 
 /// Lists the bridges, NAT and routers that a target's attachments use, and then the attachments.
-fn list_objects_of_target(ctx: &Context, target: &Target) -> Result<ObjectsWithKinds> {
+fn list_objects_of_target(ctx: &Context, target: &Target) -> Result<Vec<ObjectWithKind>> {
     let attachment_list = check::load_attachments_to_check(ctx, Some(target))?;
     let records = &attachment_list.records;
+    let mut objects = with_kind(ObjectKind::Bridge, list_bridges_used_by(ctx, records)?);
 
-    // Keep only the bridges that the attachments use. A bridge is identified by its first watch
-    // key, which is its own link.
-    let used_links = WatchKey::for_links(records.iter().map(|record| &record.link));
-    let mut bridges = ObjectKind::Bridge.list_objects(ctx)?;
-    bridges.retain(|object| {
-        object
-            .watch_keys(ctx)
-            .first()
-            .is_some_and(|key| used_links.contains(key))
-    });
-    let mut objects = with_kind(ObjectKind::Bridge, bridges);
-
+    // A managed network is one whose gateway netpipe provides, for a tenant or with NAT.
     let managed_networks = netpipe_tenants::lookup::read_managed_networks(ctx)?.networks;
     let networks: Vec<_> = records
         .iter()
@@ -190,66 +234,51 @@ fn list_objects_of_target(ctx: &Context, target: &Target) -> Result<ObjectsWithK
     Ok(objects)
 }
 
-/// Compares the objects in `scope` with the host, and repairs them if `repair` is set. Calls
-/// `progress` with the number of finished objects and the total.
-pub fn check_or_repair_scope(
+/// Lists the bridges that the attachments in `records` are plugged into.
+fn list_bridges_used_by(ctx: &Context, records: &[AttachmentRecord]) -> Result<ReconciledObjects> {
+    let used_links = WatchKey::for_links(records.iter().map(|record| &record.link));
+    let mut used_bridges = Vec::new();
+    for bridge in ObjectKind::Bridge.list_objects(ctx)? {
+        // Of the things that a bridge watches for changes, the first is its own link.
+        let watch_keys = bridge.watch_keys(ctx);
+        if let Some(bridge_link) = watch_keys.first()
+            && used_links.contains(bridge_link)
+        {
+            used_bridges.push(bridge);
+        }
+    }
+    Ok(used_bridges)
+}
+
+fn with_kind(kind: ObjectKind, objects: ReconciledObjects) -> Vec<ObjectWithKind> {
+    objects
+        .into_iter()
+        .map(|object| ObjectWithKind { kind, object })
+        .collect()
+}
+
+/// Returns the records of those `objects` that are attachments.
+fn attachment_records_of(objects: &[ObjectWithKind]) -> Vec<&AttachmentRecord> {
+    objects
+        .iter()
+        .filter_map(|entry| entry.object.attachment_record())
+        .collect()
+}
+
+/// Lists the duplicate addresses of the attachments in `records`. The `All` scope also covers those
+/// of the host's own links.
+fn list_address_conflicts(
     ctx: &Context,
     scope: ReconcileScope<'_>,
-    repair: bool,
-    progress: impl Fn(usize, usize),
-) -> Result<Vec<ObjectReconcileOutcome>> {
-    migration::backfill_host_addresses(ctx)?;
-    let mut objects = list_objects_in_scope(ctx, scope)?;
-    let mut checker = DriftChecker::new(ctx);
-
-    // Skip address conflicts in the `Host` scope, which runs at boot, so that the boot does not
-    // fail for a conflict that cannot be repaired.
-    if !matches!(scope, ReconcileScope::Host) {
-        let records: Vec<_> = objects
-            .iter()
-            .filter_map(|(_, object)| object.attachment_record())
-            .collect();
-        let conflicts = duplicate_addresses::list_ip_conflict_objects(
-            ctx,
-            &records,
-            !matches!(scope, ReconcileScope::Target(_)),
-        )?;
-        if matches!(scope, ReconcileScope::All) {
-            checker.records = Some(records.into_iter().cloned().collect());
-        }
-        objects.extend(
-            conflicts
-                .into_iter()
-                .map(|object| (ObjectKind::Records, object)),
-        );
-    }
-
-    let total = objects.len();
-    let mut findings = Vec::with_capacity(total);
-    for (index, (kind, object)) in objects.into_iter().enumerate() {
-        progress(index, total);
-        findings.push(check_or_repair_object(
-            ctx,
-            &mut checker,
-            kind,
-            object,
-            repair,
-        )?);
-    }
-
-    repair_ports_and_bridges_again(ctx, &mut checker, &mut findings)?;
-
-    // Check multicast snooping and connection tracking last, because they depend on the other
-    // repairs. These settings have no record, so they are listed only if they differ.
-    if !matches!(scope, ReconcileScope::Target(_)) {
-        let bridging = Box::new(SnoopingAndConntrackObject { repairs: repair });
-        let finding =
-            check_or_repair_object(ctx, &mut checker, ObjectKind::Rules, bridging, repair)?;
-        if finding.diff.remedy.is_some() {
-            findings.push(finding);
-        }
-    }
-    Ok(findings)
+    records: &[&AttachmentRecord],
+) -> Result<ReconciledObjects> {
+    let include_host_links = match scope {
+        ReconcileScope::All => true,
+        ReconcileScope::Target(_) => false,
+        // This scope runs at boot, which must not fail for a conflict that cannot be repaired.
+        ReconcileScope::Host => return Ok(Vec::new()),
+    };
+    duplicate_addresses::list_ip_conflict_objects(ctx, records, include_host_links)
 }
 
 /// Revisits the ports and bridges that were handled before the last successful repair, because
@@ -257,45 +286,66 @@ pub fn check_or_repair_scope(
 fn repair_ports_and_bridges_again(
     ctx: &Context,
     checker: &mut DriftChecker<'_>,
-    findings: &mut [ObjectReconcileOutcome],
+    outcomes: &mut [ObjectReconcileOutcome],
 ) -> Result<()> {
-    let last_repaired = findings
-        .iter()
-        .rposition(|finding| matches!(finding.repair, Some(Ok(()))));
-    let earlier_findings = &mut findings[..last_repaired.unwrap_or(0)];
+    let was_repaired = |outcome: &ObjectReconcileOutcome| matches!(outcome.repair, Some(Ok(())));
+    let Some(last_repaired) = outcomes.iter().rposition(was_repaired) else {
+        return Ok(());
+    };
+    let earlier_outcomes = &mut outcomes[..last_repaired];
 
     // Retry failed port repairs: a later repair of a tunnel or an attachment may have created the
     // port's bridge.
-    for finding in &mut *earlier_findings {
-        if finding.kind == ObjectKind::Port && matches!(finding.repair, Some(Err(_))) {
-            let result = finding.object.repair(ctx, &finding.diff);
-            finding.repair = Some(propagate_interrupt(result)?);
+    for outcome in &mut *earlier_outcomes {
+        if outcome.kind == ObjectKind::Port && matches!(outcome.repair, Some(Err(_))) {
+            let result = outcome.object.repair(ctx, &outcome.diff);
+            outcome.repair = Some(propagate_interrupt(result)?);
         }
     }
 
     // Check the bridges again: ports that joined a bridge after its repair still lack their VLANs.
-    for finding in earlier_findings {
-        if finding.kind == ObjectKind::Bridge
-            && let Ok(diff) = finding.object.compare_with_host(checker)
+    for outcome in earlier_outcomes {
+        if outcome.kind == ObjectKind::Bridge
+            && let Ok(diff) = outcome.object.compare_with_host(checker)
             && diff.remedy.is_some()
         {
-            finding.repair = Some(propagate_interrupt(finding.object.repair(ctx, &diff))?);
-            if finding.diff.remedy.is_none() {
-                finding.diff = diff;
+            let result = outcome.object.repair(ctx, &diff);
+            outcome.repair = Some(propagate_interrupt(result)?);
+            if outcome.diff.remedy.is_none() {
+                outcome.diff = diff;
             }
         }
     }
     Ok(())
 }
 
-/// Prunes all objects of this host, and removes orphans, which have netpipe's owner mark but no
-/// record. An object whose state cannot be determined is kept. Without `force`, orphans that
-/// containers still use are kept too. `free_kept` frees the addresses that engines' drivers still
-/// reserve, and adds a report line for each.
+/// Checks or repairs the bridges' multicast snooping and connection tracking. These settings have
+/// no record, so an outcome is returned only if they differ.
+fn check_or_repair_bridge_settings(
+    ctx: &Context,
+    checker: &mut DriftChecker<'_>,
+    should_repair: bool,
+) -> Result<Option<ObjectReconcileOutcome>> {
+    let legacy_defaults = if should_repair {
+        LegacyDefaults::ReportAsDrift
+    } else {
+        LegacyDefaults::Tolerate
+    };
+    let settings = Box::new(SnoopingAndConntrackObject { legacy_defaults });
+    let outcome = check_or_repair_object(ctx, checker, ObjectKind::Rules, settings, should_repair)?;
+    Ok(outcome.diff.remedy.is_some().then_some(outcome))
+}
+
+/// Prunes all objects of this host, and removes orphans, which netpipe has marked as its own but
+/// which have no record. An object whose state cannot be determined is kept. Without `force`,
+/// orphans that containers still use are kept too.
+///
+/// `free_engine_reservations` frees the addresses that container engines' drivers still reserve,
+/// and adds a report line for each.
 pub fn prune_objects_and_remove_orphans(
     ctx: &Context,
     force: bool,
-    free_kept: impl Fn(&Context, &mut Vec<String>) -> Result<()>,
+    free_engine_reservations: impl Fn(&Context, &mut Vec<String>) -> Result<()>,
     progress: impl Fn(usize, usize),
 ) -> Result<PruneReport> {
     migration::backfill_host_addresses(ctx)?;
@@ -305,23 +355,34 @@ pub fn prune_objects_and_remove_orphans(
         // Free the reserved addresses before pruning Compose claims, because an address keeps a
         // claim's network from being removed.
         if kind == ObjectKind::Claim {
-            let freed = free_kept(ctx, &mut report.actions);
+            let freed = free_engine_reservations(ctx, &mut report.actions);
             ctx.interrupt.fail_if_interrupted()?;
-            if let Err(error) = freed {
-                report.errors.push(error);
-            }
+            report.errors.extend(freed.err());
         }
-        if kind.is_prunable() {
-            prune_objects_of_kind(ctx, kind, &progress, &mut report)?;
-        }
-        if kind == ObjectKind::Attachment {
-            services::remove_services_without_backends(ctx, &mut report)?;
-        }
-        kind.remove_orphans(ctx, force, &mut report)?;
+        clean_up_kind(ctx, kind, force, &progress, &mut report)?;
     }
     Ok(report)
 }
 
+/// Prunes the objects of one kind, and then removes its orphans.
+fn clean_up_kind(
+    ctx: &Context,
+    kind: ObjectKind,
+    force: bool,
+    progress: impl Fn(usize, usize),
+    report: &mut PruneReport,
+) -> Result<()> {
+    if kind.is_prunable() {
+        prune_objects_of_kind(ctx, kind, progress, report)?;
+    }
+    // A pruned attachment may have been the last backend of a service.
+    if kind == ObjectKind::Attachment {
+        services::remove_services_without_backends(ctx, report)?;
+    }
+    kind.remove_orphans(ctx, force, report)
+}
+
+/// Prunes each object of one kind. An object's failure goes into `report`, and the others go on.
 fn prune_objects_of_kind(
     ctx: &Context,
     kind: ObjectKind,
@@ -332,39 +393,72 @@ fn prune_objects_of_kind(
     let total = objects.len();
     // Skip an engine once it is unreachable, or every one of its containers would wait for the
     // timeout.
-    let mut unreachable_engines = HashSet::new();
+    let mut unreachable_engines: HashSet<ContainerEngine> = HashSet::new();
 
     for (index, object) in objects.into_iter().enumerate() {
         ctx.interrupt.fail_if_interrupted()?;
         progress(index, total);
-        let record = object.attachment_record();
-        let record = record.filter(|record| matches!(record.owner.target, Target::Container(_)));
-        let engine = record.map(|record| record.engine.clone());
-        if engine.is_some() && unreachable_engines.contains(&engine) {
+        let engine = container_engine_of(&*object);
+        if let Some(engine) = &engine
+            && unreachable_engines.contains(engine)
+        {
             continue;
         }
 
-        let owner = object
-            .attachment_record()
-            .map(|record| record.owner.clone());
-        let label = object.label();
-        match object.prune(ctx) {
-            Ok(None) => {}
-            Ok(Some(outcome)) => {
-                if matches!(outcome, PruneOutcome::Released(_))
-                    && let Some(owner) = owner
-                {
-                    report.released.push(owner);
-                }
-                report.actions.push(format!("{label}: {outcome}"));
+        if let Err(error) = prune_object(ctx, object, report) {
+            if error.kind() == ErrorKind::Unreachable
+                && let Some(engine) = engine
+            {
+                unreachable_engines.insert(engine);
             }
-            Err(error) => {
-                if error.kind() == netpipe_base::ErrorKind::Unreachable {
-                    unreachable_engines.insert(engine);
-                }
-                report.errors.push(Error::with_prefix(error, &label));
-            }
+            report.errors.push(error);
         }
     }
     Ok(())
+}
+
+/// Prunes one object, and adds what was done to `report`. An error starts with the object's label.
+fn prune_object(
+    ctx: &Context,
+    object: Box<dyn ReconciledObject>,
+    report: &mut PruneReport,
+) -> Result<()> {
+    // Pruning consumes the object, so take what the report needs first.
+    let attachment_id = object
+        .attachment_record()
+        .map(|record| record.owner.clone());
+    let label = object.label();
+    let pruned = object
+        .prune(ctx)
+        .map_err(|error| error.with_prefix(&label))?;
+    let Some(outcome) = pruned else {
+        return Ok(());
+    };
+
+    if matches!(outcome, PruneOutcome::Released(_))
+        && let Some(attachment_id) = attachment_id
+    {
+        report.released.push(attachment_id);
+    }
+    report.actions.push(format!("{label}: {outcome}"));
+    Ok(())
+}
+
+/// Identifies a container engine, such as Docker.
+#[derive(PartialEq, Eq, Hash)]
+struct ContainerEngine {
+    /// The engine's socket. All records that name no socket count as having the same engine.
+    socket: Option<String>,
+}
+
+/// Returns the engine of the object's container, or `None` unless the object is the attachment of a
+/// container.
+fn container_engine_of(object: &dyn ReconciledObject) -> Option<ContainerEngine> {
+    let record = object.attachment_record()?;
+    match record.owner.target {
+        Target::Container(_) => Some(ContainerEngine {
+            socket: record.engine.clone(),
+        }),
+        _ => None,
+    }
 }

@@ -1,6 +1,16 @@
-//! Finds and repairs cases where the records are wrong instead of the host: changes that the store
-//! has lost, links without a record, and addresses with two owners. Only the repair of a disputed
-//! address in a fabric touches a link that is in use.
+//! Finds and repairs cases where the records are wrong instead of the host. Start at
+//! `list_store_inconsistencies`. Each kind of problem is a `ReconciledObject`:
+//!
+//! - `StoreMissingChanges`: the store has lost changes.
+//! - `StrayLink` and `UnrecordedTunnel`: a link has netpipe's alias, but no record.
+//! - `DisputedAddress`: an address has several owners, or is used by an "unlisted owner": an
+//!   attachment (an interface that netpipe gave to a container) that its record does not list.
+//!
+//! The first recorded owner of an address keeps it, and the later owners are its rivals. Only the
+//! repair of a disputed address in a fabric, a group of hosts that share a store, touches a link
+//! that is in use.
+
+use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
@@ -16,8 +26,8 @@ use netpipe_context::Context;
 use netpipe_context::records::STORE_BEHIND_WARNING;
 use netpipe_host::tunnel;
 use netpipe_registry::address_conflict::DisputedAddress;
-use netpipe_registry::keys;
-use netpipe_registry::record::{AddressRecord, AttachmentId};
+use netpipe_registry::record::{AddressRecord, AttachmentId, AttachmentRecord};
+use netpipe_registry::{Registry, keys};
 use netpipe_spec::IfName;
 
 /// Lists the problems in the records. If the store has lost changes, lists only that problem.
@@ -26,19 +36,21 @@ pub(super) fn list_store_inconsistencies(ctx: &Context) -> Result<ReconciledObje
         return Ok(box_as_reconciled_objects([Ok(StoreMissingChanges)]));
     }
 
-    let tunnels = tunnel::list_unrecorded(ctx)?.into_iter();
-    let mut problems =
-        box_as_reconciled_objects(tunnels.map(|name| name.parse().map(UnrecordedTunnel)));
-    problems.extend(box_as_reconciled_objects(
-        stray_links::find_all(ctx)?.into_iter().map(Ok),
-    ));
+    let tunnel_names = tunnel::list_unrecorded(ctx)?;
+    let tunnels = tunnel_names
+        .iter()
+        .map(|name| UnrecordedTunnel::from_name(name));
+    let mut problems = box_as_reconciled_objects(tunnels);
+    for stray in stray_links::find_all(ctx)? {
+        problems.push(Box::new(stray));
+    }
 
     // Skip these checks while the shared store is unreachable: the local copy lacks other hosts'
     // addresses.
     if !ctx.records.is_offline() {
-        problems.extend(box_as_reconciled_objects(
-            find_disputed_addresses(ctx)?.into_iter().map(Ok),
-        ));
+        for dispute in find_disputed_addresses(ctx)? {
+            problems.push(Box::new(dispute));
+        }
         problems.extend(crate::services::list_backend_services_not_in_store(ctx)?);
     }
     Ok(problems)
@@ -48,25 +60,43 @@ pub(super) fn list_store_inconsistencies(ctx: &Context) -> Result<ReconciledObje
 /// without being recorded as an owner.
 fn find_disputed_addresses(ctx: &Context) -> Result<Vec<DisputedAddress>> {
     let registry = ctx.registry()?;
-    let journal_keys = ctx.records.journal_records().into_keys();
-    let journal_keys = journal_keys.filter(|key| keys::parse_network_and_ip(key).is_some());
+    // The journal is this host's log of its own writes since boot. It also has addresses that no
+    // attachment uses, such as reservations.
+    let written_keys = ctx.records.journal_records().into_keys();
+    let written_address_keys = written_keys
+        .filter(|key| keys::parse_network_and_ip(key).is_some())
+        .collect();
+    let records = registry.attachments()?.records;
 
     let mut disputes = Vec::new();
-    for dispute in registry
-        .find_disputed_addresses(&registry.attachments()?.records, journal_keys.collect())?
-    {
-        // Skip an address that a bridge took over while the attachment's target was down. The
-        // bridge keeps that address.
-        let segment_owner = if dispute.owners.is_empty() {
-            registry.find_owner_on_segment(&dispute.network, dispute.ip)?
-        } else {
-            None
-        };
-        if segment_owner.is_none_or(|(_, address_record)| address_record.host_link.is_none()) {
+    for dispute in registry.find_disputed_addresses(&records, written_address_keys)? {
+        if !is_taken_over_by_bridge(&registry, &dispute)? {
             disputes.push(dispute);
         }
     }
     Ok(disputes)
+}
+
+/// Returns whether a bridge took the address over while the attachment's container was down. The
+/// bridge keeps such an address.
+fn is_taken_over_by_bridge(registry: &Registry<'_>, dispute: &DisputedAddress) -> Result<bool> {
+    if !dispute.owners.is_empty() {
+        return Ok(false);
+    }
+    match registry.find_owner_on_segment(&dispute.network, dispute.ip)? {
+        Some((_network, address_record)) => Ok(address_record.host_link.is_some()),
+        None => Ok(false),
+    }
+}
+
+/// Returns the disputes over the addresses of the attachments in `records` only.
+fn find_disputes_of_attachments(
+    ctx: &Context,
+    records: &[AttachmentRecord],
+) -> Result<Vec<DisputedAddress>> {
+    let no_other_keys = BTreeSet::new();
+    ctx.registry()?
+        .find_disputed_addresses(records, no_other_keys)
 }
 
 /// The problem that the store has lost recent changes. Only a read-only command reports this
@@ -99,6 +129,7 @@ impl ReconciledObject for StrayLink {
     }
 
     fn unique_key(&self) -> Vec<u8> {
+        // `ObjectId::load_object` parses this pair to find the link's namespace.
         json!([self.cookie, self.mark]).to_string().into()
     }
 
@@ -116,8 +147,8 @@ impl ReconciledObject for StrayLink {
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
-        if self.cookie.is_none()
-            && stray_links::delete_link_returned_by_docker(ctx, self.link.name.parse()?)?
+        let is_on_host = self.cookie.is_none();
+        if is_on_host && stray_links::delete_link_returned_by_docker(ctx, self.link.name.parse()?)?
         {
             return Ok(());
         }
@@ -125,36 +156,46 @@ impl ReconciledObject for StrayLink {
         let record = self.adopt_into_registry(ctx)?;
         // Check for conflicts: the store may have given the link's addresses to other owners
         // meanwhile.
-        let disputed = ctx
-            .registry()?
-            .find_disputed_addresses(&[record], [].into())?;
-        let message = disputed.iter().find_map(|dispute| {
-            let message = describe_address_conflict(dispute)?;
-            Some(format!(
-                "it has a record now, but {} is in {message}",
-                dispute.ip
-            ))
-        });
-        message.map_or(Ok(()), |message| Err(Error::conflict(message)))
+        for dispute in find_disputes_of_attachments(ctx, &[record])? {
+            if let Some(message) = describe_address_conflict(&dispute) {
+                // The message starts with "conflict: ", which completes this sentence.
+                return Err(Error::conflict(format!(
+                    "it has a record now, but {} is in {message}",
+                    dispute.ip
+                )));
+            }
+        }
+        Ok(())
     }
 
     fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
-        let owner = self.owner.iter();
-        owner
-            .map(|owner| WatchKey::Target(owner.target.clone()))
-            .collect()
+        match &self.owner {
+            Some(attachment_id) => vec![WatchKey::Target(attachment_id.target.clone())],
+            None => Vec::new(),
+        }
     }
 }
 
-struct UnrecordedTunnel(IfName);
+/// A tunnel's link that has netpipe's alias, but no record. A repair writes the record.
+struct UnrecordedTunnel {
+    name: IfName,
+}
+
+impl UnrecordedTunnel {
+    fn from_name(name: &str) -> Result<Self> {
+        Ok(Self {
+            name: name.parse()?,
+        })
+    }
+}
 
 impl ReconciledObject for UnrecordedTunnel {
     fn label(&self) -> String {
-        format!("tunnel {}", self.0)
+        format!("tunnel {}", self.name)
     }
 
     fn json_id_fields(&self) -> Value {
-        json!({ "tunnel": self.0 })
+        json!({ "tunnel": self.name })
     }
 
     fn compare_with_host(&self, _checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
@@ -162,57 +203,12 @@ impl ReconciledObject for UnrecordedTunnel {
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
-        tunnel::adopt_unrecorded(ctx, &self.0)
+        tunnel::adopt_unrecorded(ctx, &self.name)
     }
 
     fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
-        WatchKey::for_links([&self.0])
+        WatchKey::for_links([&self.name])
     }
-}
-
-/// Returns whether `owner_record` is a container engine's address reservation on this host. If the
-/// reservation is not the address's first owner, the engine cannot find it, and so never frees it.
-fn is_local_engine_reservation(ctx: &Context, owner_record: &AddressRecord) -> bool {
-    owner_record.owner.is_none() && owner_record.owner_host() == Some(&ctx.host)
-}
-
-fn has_unused_local_reservation(ctx: &Context, dispute: &DisputedAddress) -> Result<bool> {
-    let mut extra_owners = dispute.owners.iter().skip(1);
-    Ok(
-        extra_owners.any(|owner_record| is_local_engine_reservation(ctx, owner_record))
-            && !stray_links::is_address_in_use(ctx, &dispute.network, dispute.ip)?,
-    )
-}
-
-/// Describes the conflict for an address with several owners. Returns `None` if it has only one
-/// owner.
-fn describe_address_conflict(dispute: &DisputedAddress) -> Option<String> {
-    let unlisted = dispute
-        .unlisted_owner
-        .iter()
-        .map(AddressRecord::new_owned_by);
-    let owners = dispute.owners.iter().cloned().chain(unlisted);
-    let owners: Vec<_> = owners.map(|owner| owner.describe_owner()).collect();
-    (owners.len() > 1).then(|| format!("conflict: it belongs to {}", owners.join(" and to ")))
-}
-
-/// Returns this host's attachments that lose the disputed address in a fabric, each with the
-/// reason.
-fn find_local_losers_of_ip_conflict<'d>(
-    ctx: &Context,
-    dispute: &'d DisputedAddress,
-) -> Result<Vec<(&'d AttachmentId, String)>> {
-    let extra_owners = dispute.owners.iter().skip(1);
-    let mut losers = Vec::new();
-    for owner in extra_owners
-        .filter_map(|owner_record| owner_record.owner.as_ref())
-        .chain(&dispute.unlisted_owner)
-    {
-        if let Some(reason) = evict::explain_lost_address_or_network(ctx, owner)? {
-            losers.push((owner, reason));
-        }
-    }
-    Ok(losers)
 }
 
 impl ReconciledObject for DisputedAddress {
@@ -221,98 +217,214 @@ impl ReconciledObject for DisputedAddress {
     }
 
     fn json_id_fields(&self) -> Value {
-        let unlisted = self.unlisted_owner.iter().map(AddressRecord::new_owned_by);
-        let owners = self.owners.iter().cloned().chain(unlisted);
-        let holders = owners
-            .map(|owner| json!({ "host": owner.owner_host(), "holder": owner.describe_owner() }));
-        let holders: Vec<_> = holders.collect();
+        let mut holders = Vec::new();
+        for owner in recorded_and_unlisted_owners(self) {
+            holders.push(json!({ "host": owner.owner_host(), "holder": owner.describe_owner() }));
+        }
         json!({ "network": self.network, "address": self.ip, "holders": holders })
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
         let ctx = checker.ctx;
-        if let Some(owner) = &self.unlisted_owner {
-            // Check again: a command may have changed the attachment between reading its record and
-            // reading the address.
-            let record = ctx.registry()?.attachment(owner)?;
-            let current_disputes = ctx
-                .registry()?
-                .find_disputed_addresses(record.as_slice(), [].into())?;
-            if !current_disputes.contains(self) {
-                return Ok(ObjectDiff::default());
+        if is_dispute_outdated(ctx, self)? {
+            return Ok(ObjectDiff::default());
+        }
+
+        let conflict = describe_address_conflict(self);
+        Ok(match choose_resolution(ctx, self)? {
+            Resolution::Evict(evictions) => {
+                let lines = evictions.iter().map(|eviction| eviction.describe(self));
+                ObjectDiff::from_lines(lines.collect())
             }
-        }
-
-        // In a fabric, report the local attachments that lose the address.
-        let mut evictions = Vec::new();
-        for (AttachmentId { ifname, target, .. }, reason) in
-            find_local_losers_of_ip_conflict(ctx, self)?
-        {
-            let ip = self.ip;
-            evictions.push(format!(
-                "conflict: `{ifname}` on `{target}` loses {ip} and is disconnected, because \
-                         {reason}"
-            ));
-        }
-        if !evictions.is_empty() {
-            return Ok(ObjectDiff::from_lines(evictions));
-        }
-
-        // No local attachment is evicted, so just report the conflict. If a repair cannot resolve
-        // it, the user must choose the address's owner.
-        let unlisted = self.unlisted_owner.as_ref().map(|owner| {
-            let ifname = &owner.ifname;
-            let target = &owner.target;
-            format!("`{ifname}` on `{target}` has it, but it is not registered")
-        });
-        let diff = ObjectDiff::from_lines(
-            describe_address_conflict(self)
-                .or(unlisted)
-                .into_iter()
-                .collect(),
-        );
-        let needs_users_choice =
-            self.unlisted_owner.is_none() && !has_unused_local_reservation(ctx, self)?;
-        Ok(diff.with_remedy(needs_users_choice.then_some(DriftRemedy::ChooseAddressOwner)))
+            Resolution::RegisterOwner(attachment_id) => {
+                let line = conflict.unwrap_or_else(|| describe_unlisted_owner(attachment_id));
+                ObjectDiff::from_lines(vec![line])
+            }
+            Resolution::DropReservations => ObjectDiff::from_lines(Vec::from_iter(conflict)),
+            Resolution::AskUser => ObjectDiff::from_lines(Vec::from_iter(conflict))
+                .with_remedy(Some(DriftRemedy::ChooseAddressOwner)),
+        })
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
         let registry = ctx.registry()?;
-        let losers = find_local_losers_of_ip_conflict(ctx, self)?;
-        if !losers.is_empty() {
-            for (owner, _) in &losers {
-                evict::detach_if_evictable(ctx, owner)?;
+        match choose_resolution(ctx, self)? {
+            Resolution::Evict(evictions) => {
+                for eviction in evictions {
+                    evict::detach_if_evictable(ctx, eviction.attachment_id)?;
+                }
+                Ok(())
             }
-            return Ok(());
-        }
-
-        if let Some(owner) = &self.unlisted_owner {
-            let _lock = ctx.lock_target(&owner.target)?;
-            if let Some(record) = registry.attachment(owner)? {
-                registry.add_as_address_owner(&record)?;
+            Resolution::RegisterOwner(attachment_id) => {
+                register_unlisted_owner(ctx, &registry, attachment_id)?;
+                fail_if_several_owners(self)
             }
-        } else if has_unused_local_reservation(ctx, self)? {
-            // Drop the engine's reservations among the additional owners. The first owner stays.
-            let key = keys::address_key(&self.network, self.ip);
-            return registry.update_address_owners(&key, |owners| {
-                let mut extra_owners = owners.split_off(owners.len().min(1));
-                extra_owners.retain(|owner_record| !is_local_engine_reservation(ctx, owner_record));
-                owners.append(&mut extra_owners);
-            });
+            Resolution::DropReservations => {
+                let key = keys::address_key(&self.network, self.ip);
+                registry.update_address_owners(&key, |owners| drop_rival_reservations(ctx, owners))
+            }
+            Resolution::AskUser => fail_if_several_owners(self),
         }
-        describe_address_conflict(self).map_or(Ok(()), |message| Err(Error::conflict(message)))
     }
 
     fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
-        let listed = self
-            .owners
-            .iter()
-            .filter_map(|owner_record| owner_record.owner.as_ref());
-        let local_owners = listed
+        attachments_among(&self.owners)
             .chain(&self.unlisted_owner)
-            .filter(|owner| owner.host == ctx.host);
-        local_owners
-            .map(|owner| WatchKey::Target(owner.target.clone()))
+            .filter(|attachment_id| attachment_id.host == ctx.host)
+            .map(|attachment_id| WatchKey::Target(attachment_id.target.clone()))
             .collect()
     }
+}
+
+/// What a repair does about a disputed address.
+enum Resolution<'d> {
+    /// Disconnect this host's attachments that lose the address. This happens only in a fabric.
+    Evict(Vec<Eviction<'d>>),
+    /// Add the unlisted owner to the address's record.
+    RegisterOwner(&'d AttachmentId),
+    /// Drop the rivals that are unused reservations of a container engine on this host.
+    DropReservations,
+    /// A repair cannot help, so the user must choose the address's owner.
+    AskUser,
+}
+
+/// An attachment on this host that loses a disputed address.
+struct Eviction<'d> {
+    attachment_id: &'d AttachmentId,
+    reason: String,
+}
+
+impl Eviction<'_> {
+    fn describe(&self, dispute: &DisputedAddress) -> String {
+        let AttachmentId { ifname, target, .. } = self.attachment_id;
+        let ip = dispute.ip;
+        let reason = &self.reason;
+        format!(
+            "conflict: `{ifname}` on `{target}` loses {ip} and is disconnected, because {reason}"
+        )
+    }
+}
+
+/// Returns the first resolution that applies, in the order of the variants. Changes nothing.
+fn choose_resolution<'d>(ctx: &Context, dispute: &'d DisputedAddress) -> Result<Resolution<'d>> {
+    let evictions = find_evictions(ctx, dispute)?;
+    if !evictions.is_empty() {
+        return Ok(Resolution::Evict(evictions));
+    }
+    if let Some(attachment_id) = &dispute.unlisted_owner {
+        return Ok(Resolution::RegisterOwner(attachment_id));
+    }
+    if has_unused_rival_reservation(ctx, dispute)? {
+        return Ok(Resolution::DropReservations);
+    }
+    Ok(Resolution::AskUser)
+}
+
+/// Returns whether a dispute about an unlisted owner is no longer found on a second reading. A
+/// command may have changed the attachment between reading its record and reading the address.
+fn is_dispute_outdated(ctx: &Context, dispute: &DisputedAddress) -> Result<bool> {
+    let Some(attachment_id) = &dispute.unlisted_owner else {
+        return Ok(false);
+    };
+    let record = ctx.registry()?.attachment(attachment_id)?;
+    let current_disputes = find_disputes_of_attachments(ctx, record.as_slice())?;
+    Ok(!current_disputes.contains(dispute))
+}
+
+/// Returns this host's attachments that lose the disputed address. There are none outside a fabric.
+fn find_evictions<'d>(ctx: &Context, dispute: &'d DisputedAddress) -> Result<Vec<Eviction<'d>>> {
+    let mut evictions = Vec::new();
+    for attachment_id in attachments_among(rivals_of(dispute)).chain(&dispute.unlisted_owner) {
+        if let Some(reason) = evict::explain_lost_address_or_network(ctx, attachment_id)? {
+            evictions.push(Eviction {
+                attachment_id,
+                reason,
+            });
+        }
+    }
+    Ok(evictions)
+}
+
+/// Adds the attachment to the owners of its addresses, if it still has a record.
+fn register_unlisted_owner(
+    ctx: &Context,
+    registry: &Registry<'_>,
+    attachment_id: &AttachmentId,
+) -> Result<()> {
+    let _lock = ctx.lock_target(&attachment_id.target)?;
+    if let Some(record) = registry.attachment(attachment_id)? {
+        registry.add_as_address_owner(&record)?;
+    }
+    Ok(())
+}
+
+/// Returns whether a rival is a local engine's reservation, and the address is not in use. An
+/// engine finds its reservation only if that is the first owner, so it never frees a rival.
+fn has_unused_rival_reservation(ctx: &Context, dispute: &DisputedAddress) -> Result<bool> {
+    let has_reservation = rivals_of(dispute)
+        .iter()
+        .any(|rival| is_local_engine_reservation(ctx, rival));
+    Ok(has_reservation && !stray_links::is_address_in_use(ctx, &dispute.network, dispute.ip)?)
+}
+
+/// Removes the local engines' reservations from `owners`. The first owner always stays.
+fn drop_rival_reservations(ctx: &Context, owners: &mut Vec<AddressRecord>) {
+    if owners.is_empty() {
+        return;
+    }
+    let mut rivals = owners.split_off(1);
+    rivals.retain(|rival| !is_local_engine_reservation(ctx, rival));
+    owners.append(&mut rivals);
+}
+
+/// Returns whether `address_record` is a container engine's address reservation on this host.
+fn is_local_engine_reservation(ctx: &Context, address_record: &AddressRecord) -> bool {
+    let belongs_to_attachment = address_record.owner.is_some();
+    !belongs_to_attachment && address_record.owner_host() == Some(&ctx.host)
+}
+
+/// Returns the recorded owners after the first.
+fn rivals_of(dispute: &DisputedAddress) -> &[AddressRecord] {
+    match dispute.owners.as_slice() {
+        [_first_owner, rivals @ ..] => rivals,
+        [] => &[],
+    }
+}
+
+/// Returns the IDs of those `owners` that are attachments, not reservations or links of a host.
+fn attachments_among(owners: &[AddressRecord]) -> impl Iterator<Item = &AttachmentId> {
+    owners
+        .iter()
+        .filter_map(|address_record| address_record.owner.as_ref())
+}
+
+/// Returns the recorded owners, followed by the unlisted owner if there is one.
+fn recorded_and_unlisted_owners(dispute: &DisputedAddress) -> Vec<AddressRecord> {
+    let mut owners = dispute.owners.clone();
+    if let Some(attachment_id) = &dispute.unlisted_owner {
+        owners.push(AddressRecord::new_owned_by(attachment_id));
+    }
+    owners
+}
+
+fn fail_if_several_owners(dispute: &DisputedAddress) -> Result<()> {
+    match describe_address_conflict(dispute) {
+        Some(message) => Err(Error::conflict(message)),
+        None => Ok(()),
+    }
+}
+
+/// Describes the conflict for an address with several owners. Returns `None` if it has only one
+/// owner.
+fn describe_address_conflict(dispute: &DisputedAddress) -> Option<String> {
+    let owners: Vec<_> = recorded_and_unlisted_owners(dispute)
+        .iter()
+        .map(AddressRecord::describe_owner)
+        .collect();
+    (owners.len() > 1).then(|| format!("conflict: it belongs to {}", owners.join(" and to ")))
+}
+
+fn describe_unlisted_owner(attachment_id: &AttachmentId) -> String {
+    let AttachmentId { ifname, target, .. } = attachment_id;
+    format!("`{ifname}` on `{target}` has it, but it is not registered")
 }
