@@ -821,7 +821,9 @@ fn decide_without_replacement(
 ) -> Result<Decision> {
     let drift = netpipe_reconcile::compare_object_with_host(
         checker,
-        &netpipe_reconcile::AttachmentObject(record.clone()),
+        &netpipe_reconcile::AttachmentObject {
+            record: record.clone(),
+        },
     )?;
     let mut reasons = describe_addresses_to_add(&differences.settings);
 
