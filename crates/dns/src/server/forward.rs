@@ -1,4 +1,13 @@
-//! Forwards DNS queries to upstream servers.
+//! Forwards DNS queries to upstream servers. Start at `DnsForwarder::forward`.
+//!
+//! There are two groups of upstream servers, which are tried in this order:
+//!
+//! - The *netns servers* are queried from inside the client's network namespace. They are the DNS
+//!   server of its container engine, usually Docker's, or its `--dns` servers.
+//! - The *host's servers* are those in the host's resolv.conf.
+//!
+//! A *tenant* is an isolated group of networks, with a network namespace as its router. A tenant's
+//! *exit* is a link or source address, such as a VPN, that its outbound traffic must use.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -56,26 +65,370 @@ pub struct ClientUpstreamRoute {
     pub router: Option<ServersQueriedInsideNetns>,
 }
 
-/// Which upstream servers get a query. `docker` means the servers that are queried inside the
-/// client's namespace: its engine's, or its `--dns` servers. They are queried before the host's.
+pub struct DnsForwarder {
+    /// Limits the sockets that each client's queries have open to upstream servers.
+    sockets: PerClientQuota<ClientQuotaKey>,
+    in_flight: InFlightQueryMap,
+    unresponsive: UnresponsiveServers,
+}
+
+impl DnsForwarder {
+    pub fn new() -> Self {
+        Self {
+            sockets: limits::new_upstream_socket_quota(),
+            in_flight: Mutex::default(),
+            unresponsive: UnresponsiveServers::default(),
+        }
+    }
+
+    /// Returns the best response of the netns servers and, if the client may use them, of the
+    /// host's servers.
+    pub async fn forward(
+        &self,
+        query: &DnsMessage<'_>,
+        route: &ClientUpstreamRoute,
+    ) -> Option<Vec<u8>> {
+        let selection = ServerSelection::all_allowed(route);
+        let (_quality, answer) = self.forward_deduplicated(query, route, selection).await?;
+        Some(answer)
+    }
+
+    /// Returns the response of the DNS server in the client's namespace, usually Docker's, if that
+    /// server knows the name. The host's servers are not queried.
+    pub async fn query_docker_dns(
+        &self,
+        query: &DnsMessage<'_>,
+        route: &ClientUpstreamRoute,
+    ) -> Option<Vec<u8>> {
+        let lookup = async {
+            let (quality, answer) = self.query_netns_servers(query, route).await?;
+            if quality == UpstreamResponseQuality::Found {
+                return Some(answer);
+            }
+
+            // An empty answer does not show whether Docker knows the name, because Docker has no
+            // IPv6 address for most of its names. So send an A query to find out.
+            let a_query_bytes = crate::copy_as_type_a_query(query)?;
+            let a_query = DnsMessage::parse(&a_query_bytes)?;
+            let (a_quality, _answer) = self.query_netns_servers(&a_query, route).await?;
+            (a_quality == UpstreamResponseQuality::Found).then_some(answer)
+        };
+        timeout(DOCKER_LOOKUP_TIMEOUT, lookup).await.ok()?
+    }
+
+    /// Returns the response of Docker's DNS server if it resolves the name to an IPv4 address in
+    /// one of `subnets`.
+    pub async fn query_docker_dns_within_subnets(
+        &self,
+        subnets: &[IpNetwork],
+        query: &DnsMessage<'_>,
+        route: &ClientUpstreamRoute,
+    ) -> Option<Vec<u8>> {
+        let lookup = async {
+            // There is no copy if the client's query has type A already.
+            let type_a_copy = crate::copy_as_type_a_query(query);
+            let a_query = DnsMessage::parse(type_a_copy.as_deref().unwrap_or(query.bytes()))?;
+            let (_quality, a_answer) = self.query_netns_servers(&a_query, route).await?;
+            if !has_address_in_subnets(&a_answer, subnets) {
+                return None;
+            }
+            if type_a_copy.is_none() {
+                return Some(a_answer);
+            }
+
+            // The A query was only a check, so now send the client's own query.
+            let (_quality, answer) = self.query_netns_servers(query, route).await?;
+            Some(answer)
+        };
+        timeout(SHORT_DOCKER_LOOKUP_TIMEOUT, lookup).await.ok()?
+    }
+
+    /// Returns whether a received query is one that netpipe itself has forwarded for a tenant.
+    pub fn is_looped_back_tenant_query(&self, question: &[u8]) -> bool {
+        self.matches_in_flight_query(question, |pending| pending.is_from_tenant)
+    }
+
+    /// Returns whether a received query is one that netpipe itself has forwarded.
+    pub fn is_looped_back_query(&self, question: &[u8]) -> bool {
+        self.matches_in_flight_query(question, |_| true)
+    }
+
+    /// Returns whether an in-flight query that satisfies `predicate` has the same question and
+    /// message ID as the received query.
+    fn matches_in_flight_query(
+        &self,
+        question: &[u8],
+        predicate: impl Fn(&InFlightQuery) -> bool,
+    ) -> bool {
+        let Some(query) = DnsMessage::parse(question) else {
+            return false;
+        };
+        let in_flight = lock_ignoring_poison(&self.in_flight);
+        let Some(same_question) = in_flight.get(&query.deduplication_key()) else {
+            return false;
+        };
+        same_question
+            .iter()
+            .any(|pending| predicate(pending) && pending.id == query.id())
+    }
+
+    /// Forwards `query` to the netns servers only.
+    async fn query_netns_servers(
+        &self,
+        query: &DnsMessage<'_>,
+        route: &ClientUpstreamRoute,
+    ) -> Option<UpstreamResponse> {
+        let selection = ServerSelection::netns_only(route);
+        self.forward_deduplicated(query, route, selection).await
+    }
+
+    /// Forwards `query`, or waits for the response to the client's identical query that is already
+    /// in flight.
+    async fn forward_deduplicated(
+        &self,
+        query: &DnsMessage<'_>,
+        route: &ClientUpstreamRoute,
+        selection: ServerSelection,
+    ) -> Option<UpstreamResponse> {
+        let waiter = self.join_or_add_in_flight_query(query, route, selection)?;
+        let pending = &waiter.query;
+        let send_query = || self.query_upstreams(query, route, pending);
+        pending.response.get_or_init(send_query).await.clone()
+    }
+
+    /// Joins the in-flight query with the same question, client and servers, or adds a new one.
+    /// Returns `None` if no upstream server is left to try.
+    fn join_or_add_in_flight_query(
+        &self,
+        query: &DnsMessage<'_>,
+        route: &ClientUpstreamRoute,
+        mut selection: ServerSelection,
+    ) -> Option<InFlightWaiter<'_>> {
+        let key = query.deduplication_key();
+        let mut in_flight = lock_ignoring_poison(&self.in_flight);
+        let same_question = in_flight.get(&key).map(Vec::as_slice).unwrap_or_default();
+
+        // A query with the ID of an in-flight query is netpipe's own, looped back.
+        if let Some(original) = same_question.iter().find(|other| other.id == query.id()) {
+            selection = selection.without_looping_servers(original.selection);
+        }
+        if selection.is_empty() {
+            return None;
+        }
+
+        let client = ClientIdentity::from_route(route);
+        let identical = same_question
+            .iter()
+            .find(|other| other.client == client && other.selection == selection);
+        let pending = if let Some(identical) = identical {
+            Arc::clone(identical)
+        } else {
+            let added = Arc::new(InFlightQuery::new(route, selection));
+            in_flight
+                .entry(key.clone())
+                .or_default()
+                .push(Arc::clone(&added));
+            added
+        };
+        Some(InFlightWaiter {
+            in_flight: &self.in_flight,
+            key,
+            query: pending,
+        })
+    }
+
+    /// Sends `query` to the upstream servers that `pending` selects, and returns the best response.
+    async fn query_upstreams(
+        &self,
+        query: &DnsMessage<'_>,
+        route: &ClientUpstreamRoute,
+        pending: &InFlightQuery,
+    ) -> Option<UpstreamResponse> {
+        let selection = pending.selection;
+        let outgoing_bytes = query.copy_with_id(pending.id);
+        let has_exit = route.router.is_some();
+        let options = if has_exit {
+            UpstreamDnsConfig::read_non_local_servers()
+        } else {
+            UpstreamDnsConfig::read()
+        };
+        let servers = selection.list_servers(route, &options);
+
+        let attempt = ForwardingAttempt {
+            forwarder: self,
+            quota_key: route.quota_key,
+            query: DnsMessage::parse(&outgoing_bytes)?,
+            deadline: deadline_before_client_timeout(&options),
+            is_docker_cut_off: pending.is_docker_cut_off(&options),
+            uses_exit: has_exit && selection.has_host_servers,
+            options,
+        };
+        let response = attempt.query_servers_staggered(&servers).await;
+
+        let may_fall_back = selection.has_host_servers && route.quota_key != ClientQuotaKey::Host;
+        if may_fall_back && let Some(bridge_address) = route.server {
+            return attempt
+                .fall_back_to_colocated_server(response, bridge_address)
+                .await;
+        }
+        response
+    }
+}
+
+fn has_address_in_subnets(answer: &[u8], subnets: &[IpNetwork]) -> bool {
+    let is_inside = |ip: &IpAddr| subnets.iter().any(|subnet| subnet.contains(*ip));
+    crate::extract_answer_addresses(answer)
+        .iter()
+        .any(is_inside)
+}
+
+/// Returns the time at which 90% of the host's resolver timeout will have passed. A client that
+/// uses the host's resolver options is then still waiting.
+fn deadline_before_client_timeout(options: &UpstreamDnsConfig) -> Instant {
+    Instant::now() + options.timeout * 9 / 10
+}
+
+/// Which groups of upstream servers get a query.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct UpstreamSelection {
-    docker: bool,
-    host: bool,
+struct ServerSelection {
+    has_netns_servers: bool,
+    has_host_servers: bool,
+}
+
+impl ServerSelection {
+    fn all_allowed(route: &ClientUpstreamRoute) -> Self {
+        Self {
+            has_netns_servers: route.netns_upstreams.is_some(),
+            has_host_servers: route.uses_host_servers,
+        }
+    }
+
+    fn netns_only(route: &ClientUpstreamRoute) -> Self {
+        Self {
+            has_netns_servers: route.netns_upstreams.is_some(),
+            has_host_servers: false,
+        }
+    }
+
+    fn is_empty(self) -> bool {
+        !self.has_netns_servers && !self.has_host_servers
+    }
+
+    /// Narrows the selection for a query that netpipe has sent to the `original` servers, and that
+    /// has come back to netpipe.
+    fn without_looping_servers(self, original: Self) -> Self {
+        if original.has_netns_servers {
+            // Docker may have passed the query back because netpipe is its upstream. The host's
+            // servers can still answer.
+            Self {
+                has_netns_servers: false,
+                ..self
+            }
+        } else {
+            // The host lists netpipe as a DNS server, so the query would loop again.
+            Self {
+                has_netns_servers: false,
+                has_host_servers: false,
+            }
+        }
+    }
+
+    /// Lists the selected servers in the order in which they are tried.
+    fn list_servers<'r>(
+        self,
+        route: &'r ClientUpstreamRoute,
+        options: &UpstreamDnsConfig,
+    ) -> Vec<UpstreamServer<'r>> {
+        let mut servers = Vec::new();
+        if self.has_netns_servers
+            && let Some(upstreams) = &route.netns_upstreams
+        {
+            for ip in &upstreams.servers {
+                servers.push(UpstreamServer {
+                    address: SocketAddr::new(*ip, DNS_PORT),
+                    netns: Some(upstreams),
+                });
+            }
+        }
+        if self.has_host_servers {
+            for &address in &options.servers {
+                servers.push(UpstreamServer {
+                    address,
+                    netns: route.router.as_ref(),
+                });
+            }
+        }
+        servers
+    }
+}
+
+/// Identifies a client. The address alone is not enough, because tenants' addresses may overlap.
+#[derive(PartialEq, Eq)]
+struct ClientIdentity {
+    quota_key: ClientQuotaKey,
+    address: IpAddr,
+}
+
+impl ClientIdentity {
+    fn from_route(route: &ClientUpstreamRoute) -> Self {
+        Self {
+            quota_key: route.quota_key,
+            address: route.address,
+        }
+    }
 }
 
 /// A query that is waiting for upstream servers. If the client repeats the query, the repeat waits
 /// for the same response. An attacker therefore has only one ID to guess (RFC 5452 section 5), and
 /// a forwarding loop through other servers ends here.
 struct InFlightQuery {
-    /// The client's quota key and address. The key is needed because tenants' addresses may
-    /// overlap.
-    client: (ClientQuotaKey, IpAddr),
+    client: ClientIdentity,
     is_from_tenant: bool,
-    route: UpstreamSelection,
+    selection: ServerSelection,
     /// The random message ID with which the query was sent upstream.
     id: u16,
+    /// Set when forwarding has ended: to `None` if no server has responded.
     response: OnceCell<Option<UpstreamResponse>>,
+}
+
+impl InFlightQuery {
+    fn new(route: &ClientUpstreamRoute, selection: ServerSelection) -> Self {
+        Self {
+            client: ClientIdentity::from_route(route),
+            is_from_tenant: route.is_in_tenant,
+            selection,
+            // `RandomState` is seeded with the kernel's random bytes, so the ID is unpredictable.
+            id: RandomState::new().hash_one(()) as u16,
+            response: OnceCell::new(),
+        }
+    }
+
+    /// Returns whether Docker's DNS server cannot reach the host's first server, while netpipe can
+    /// query that server for the client.
+    fn is_docker_cut_off(&self, options: &UpstreamDnsConfig) -> bool {
+        let has_both_groups = self.selection.has_netns_servers && self.selection.has_host_servers;
+        if !self.is_from_tenant || !has_both_groups {
+            return false;
+        }
+        options
+            .servers
+            .first()
+            .is_some_and(is_unreachable_from_tenants)
+    }
+}
+
+/// Returns whether tenants cannot reach a DNS server, because it is link-local, as in some clouds,
+/// or on the host itself. Docker queries any non-loopback server from the container's namespace,
+/// where the router or the host drops those packets.
+fn is_unreachable_from_tenants(server: &SocketAddr) -> bool {
+    let ip = server.ip();
+    let is_link_local = match ip {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    };
+    // Binding an address succeeds only if the host has that address.
+    let is_on_host = || !ip.is_loopback() && UdpSocket::bind((ip, 0)).is_ok();
+    is_link_local || is_on_host()
 }
 
 /// The in-flight queries, by [`DnsMessage::deduplication_key`].
@@ -103,276 +456,33 @@ impl Drop for InFlightWaiter<'_> {
     }
 }
 
-pub struct DnsForwarder {
-    /// Limits the sockets that each client's queries have open to upstream servers.
-    sockets: PerClientQuota<ClientQuotaKey>,
-    in_flight: InFlightQueryMap,
-    /// The host's DNS servers that have timed out, and when they did.
-    unresponsive: Mutex<HashMap<SocketAddr, Instant>>,
+/// The host's DNS servers that have recently timed out. Servers queried inside a namespace are not
+/// tracked, because each container has a separate Docker server.
+#[derive(Default)]
+struct UnresponsiveServers {
+    marked_at: Mutex<HashMap<SocketAddr, Instant>>,
 }
 
-impl DnsForwarder {
-    pub fn new() -> Self {
-        Self {
-            sockets: limits::new_upstream_socket_quota(),
-            in_flight: Mutex::default(),
-            unresponsive: Mutex::default(),
+impl UnresponsiveServers {
+    /// Removes all expired marks, and returns whether `server` is still marked.
+    fn expire_and_check(&self, server: UpstreamServer<'_>) -> bool {
+        let mut marked_at = lock_ignoring_poison(&self.marked_at);
+        marked_at.retain(|_, since| since.elapsed() < UNRESPONSIVE_MARK_TTL);
+        server.netns.is_none() && marked_at.contains_key(&server.address)
+    }
+
+    /// Marks `server` as unresponsive. An existing mark is not renewed.
+    fn mark(&self, server: UpstreamServer<'_>) {
+        let mut marked_at = lock_ignoring_poison(&self.marked_at);
+        if server.netns.is_none() {
+            marked_at.entry(server.address).or_insert_with(Instant::now);
         }
     }
 
-    /// Returns the best response of the servers in the client's namespace and, if the client may
-    /// use them, of the host's servers.
-    pub async fn forward(
-        &self,
-        query: &DnsMessage<'_>,
-        client: &ClientUpstreamRoute,
-    ) -> Option<Vec<u8>> {
-        let response = self
-            .forward_deduplicated(query, client, client.uses_host_servers)
-            .await;
-        response.map(|(_, answer)| answer)
-    }
-
-    /// Returns the response of the DNS server in the client's namespace, usually Docker's, if that
-    /// server knows the name. The host's servers are not queried.
-    pub async fn query_docker_dns(
-        &self,
-        query: &DnsMessage<'_>,
-        client: &ClientUpstreamRoute,
-    ) -> Option<Vec<u8>> {
-        let lookup = async {
-            let (quality, answer) = self.forward_deduplicated(query, client, false).await?;
-            if quality == UpstreamResponseQuality::Found {
-                return Some(answer);
-            }
-
-            // An empty answer does not show whether Docker knows the name, because Docker has no
-            // IPv6 address for most of its names. So send an A query to find out.
-            let a_query = crate::copy_as_type_a_query(query)?;
-            let (quality, _) = self
-                .forward_deduplicated(&DnsMessage::parse(&a_query)?, client, false)
-                .await?;
-            (quality == UpstreamResponseQuality::Found).then_some(answer)
-        };
-        timeout(DOCKER_LOOKUP_TIMEOUT, lookup).await.ok()?
-    }
-
-    /// Returns the response of Docker's DNS server if it resolves the name to an IPv4 address in
-    /// one of `subnets`.
-    pub async fn query_docker_dns_within_subnets(
-        &self,
-        subnets: &[IpNetwork],
-        query: &DnsMessage<'_>,
-        client: &ClientUpstreamRoute,
-    ) -> Option<Vec<u8>> {
-        let lookup = async {
-            let a_query = crate::copy_as_type_a_query(query);
-            let first = DnsMessage::parse(a_query.as_deref().unwrap_or(query.bytes()))?;
-            let (_, answer) = self.forward_deduplicated(&first, client, false).await?;
-            let is_inside = |ip: &IpAddr| subnets.iter().any(|subnet| subnet.contains(*ip));
-            if !crate::extract_answer_addresses(&answer)
-                .iter()
-                .any(is_inside)
-            {
-                return None;
-            }
-            if a_query.is_none() {
-                return Some(answer);
-            }
-
-            // The A query was only a check, so now send the client's own query.
-            let (_, answer) = self.forward_deduplicated(query, client, false).await?;
-            Some(answer)
-        };
-        timeout(SHORT_DOCKER_LOOKUP_TIMEOUT, lookup).await.ok()?
-    }
-
-    /// Forwards `query`, or waits for the response to the client's identical query that is already
-    /// in flight.
-    async fn forward_deduplicated(
-        &self,
-        query: &DnsMessage<'_>,
-        client: &ClientUpstreamRoute,
-        use_host_servers: bool,
-    ) -> Option<UpstreamResponse> {
-        let use_docker = client.netns_upstreams.is_some();
-        let waiter = self.join_or_add_in_flight_query(
-            query,
-            client,
-            UpstreamSelection {
-                docker: use_docker,
-                host: use_host_servers,
-            },
-        )?;
-        let pending = &waiter.query;
-        let send_query = || self.query_upstreams(query, client, pending);
-        pending.response.get_or_init(send_query).await.clone()
-    }
-
-    /// Sends `query` to the upstream servers that `pending` selects, and returns the best response.
-    async fn query_upstreams(
-        &self,
-        query: &DnsMessage<'_>,
-        client: &ClientUpstreamRoute,
-        pending: &InFlightQuery,
-    ) -> Option<UpstreamResponse> {
-        let sent = query.copy_with_id(pending.id);
-        let router = client.router.as_ref();
-        let options = match router {
-            Some(_) => UpstreamDnsConfig::read_non_local_servers(),
-            None => UpstreamDnsConfig::read(),
-        };
-        let netns_upstreams = if pending.route.docker {
-            client.netns_upstreams.as_ref()
-        } else {
-            None
-        };
-
-        // List the servers in the order in which they are tried.
-        let mut servers = Vec::new();
-        if let Some(upstreams) = netns_upstreams {
-            for ip in &upstreams.servers {
-                servers.push(UpstreamServer {
-                    address: SocketAddr::new(*ip, DNS_PORT),
-                    netns: Some(upstreams),
-                });
-            }
-        }
-        if pending.route.host {
-            for &address in &options.servers {
-                servers.push(UpstreamServer {
-                    address,
-                    netns: router,
-                });
-            }
-        }
-
-        let attempt = ForwardingAttempt {
-            forwarder: self,
-            quota_key: client.quota_key,
-            query: DnsMessage::parse(&sent)?,
-            deadline: Instant::now() + options.timeout * 9 / 10,
-            is_docker_cut_off: pending.is_from_tenant
-                && pending.route.host
-                && netns_upstreams.is_some()
-                && options
-                    .servers
-                    .first()
-                    .is_some_and(is_unreachable_from_tenants),
-            uses_exit: router.is_some() && pending.route.host,
-            options,
-        };
-        let response = attempt.query_servers_staggered(&servers).await;
-
-        let may_fall_back = pending.route.host && client.quota_key != ClientQuotaKey::Host;
-        match client.server {
-            Some(server) if may_fall_back => {
-                attempt
-                    .fall_back_to_colocated_server(response, server)
-                    .await
-            }
-            _ => response,
-        }
-    }
-
-    /// Returns whether a received query is one that netpipe itself has forwarded for a tenant.
-    pub fn is_looped_back_tenant_query(&self, question: &[u8]) -> bool {
-        self.matches_in_flight_query(question, |pending| pending.is_from_tenant)
-    }
-
-    /// Returns whether a received query is one that netpipe itself has forwarded.
-    pub fn is_looped_back_query(&self, question: &[u8]) -> bool {
-        self.matches_in_flight_query(question, |_| true)
-    }
-
-    fn matches_in_flight_query(
-        &self,
-        question: &[u8],
-        predicate: impl Fn(&InFlightQuery) -> bool,
-    ) -> bool {
-        DnsMessage::parse(question).is_some_and(|query| {
-            let in_flight = lock_ignoring_poison(&self.in_flight);
-            let mut same_question = in_flight
-                .get(&query.deduplication_key())
-                .into_iter()
-                .flatten();
-            same_question.any(|pending| predicate(pending) && pending.id == query.id())
-        })
-    }
-
-    /// Joins the in-flight query with the same question and client, or adds a new one. Returns
-    /// `None` if no upstream server is left to try.
-    fn join_or_add_in_flight_query(
-        &self,
-        query: &DnsMessage<'_>,
-        client: &ClientUpstreamRoute,
-        mut route: UpstreamSelection,
-    ) -> Option<InFlightWaiter<'_>> {
-        let is_from_tenant = client.is_in_tenant;
-        let client = (client.quota_key, client.address);
-        let key = query.deduplication_key();
-        let mut in_flight = lock_ignoring_poison(&self.in_flight);
-        let same_question = in_flight.get(&key).map_or(&[][..], Vec::as_slice);
-
-        // A query with the ID of an in-flight query is netpipe's own, looped back. Either Docker
-        // has passed it back because netpipe is its upstream, or the host lists netpipe as a DNS
-        // server. Skip the servers that would loop again.
-        if let Some(original) = same_question
-            .iter()
-            .find(|pending| pending.id == query.id())
-        {
-            route.docker = false;
-            route.host = route.host && original.route.docker;
-        }
-        if !route.docker && !route.host {
-            return None;
-        }
-
-        let is_same = |other: &&Arc<InFlightQuery>| other.client == client && other.route == route;
-        let pending = if let Some(existing) = same_question.iter().find(is_same) {
-            Arc::clone(existing)
-        } else {
-            let pending = Arc::new(InFlightQuery {
-                client,
-                is_from_tenant,
-                route,
-                // `RandomState` is seeded with the kernel's random bytes, so the ID is unpredictable.
-                id: RandomState::new().hash_one(()) as u16,
-                response: OnceCell::new(),
-            });
-            in_flight
-                .entry(key.clone())
-                .or_default()
-                .push(Arc::clone(&pending));
-            pending
-        };
-        Some(InFlightWaiter {
-            in_flight: &self.in_flight,
-            key,
-            query: pending,
-        })
-    }
-
-    fn is_server_unresponsive(&self, server: UpstreamServer<'_>) -> bool {
-        let mut unresponsive = lock_ignoring_poison(&self.unresponsive);
-        unresponsive.retain(|_, since| since.elapsed() < UNRESPONSIVE_MARK_TTL);
-        server.netns.is_none() && unresponsive.contains_key(&server.address)
-    }
-
-    /// Marks one of the host's servers as unresponsive, or clears the mark. Servers queried inside
-    /// a namespace are not tracked, because each container has a separate Docker server.
-    fn set_server_unresponsive(&self, server: UpstreamServer<'_>, is_unresponsive: bool) {
-        let mut unresponsive = lock_ignoring_poison(&self.unresponsive);
-        match (server.netns, is_unresponsive) {
-            (Some(_), _) => {}
-            (None, true) => {
-                unresponsive
-                    .entry(server.address)
-                    .or_insert_with(Instant::now);
-            }
-            (None, false) => {
-                unresponsive.remove(&server.address);
-            }
+    fn unmark(&self, server: UpstreamServer<'_>) {
+        let mut marked_at = lock_ignoring_poison(&self.marked_at);
+        if server.netns.is_none() {
+            marked_at.remove(&server.address);
         }
     }
 }
@@ -388,36 +498,165 @@ struct ForwardingAttempt<'r> {
     /// Whether Docker's DNS server cannot reach its upstream, and so times out for all names but
     /// its own.
     is_docker_cut_off: bool,
-    /// Whether the query must leave through a tenant's exit (its own outbound link or address),
-    /// from which the host's first DNS server may be unreachable.
+    /// Whether the query must leave through a tenant's exit, from which the host's first DNS server
+    /// may be unreachable.
     uses_exit: bool,
 }
 
-/// Returns whether tenants cannot reach a DNS server, because it is link-local, as in some clouds,
-/// or on the host itself. Docker queries any non-loopback server from the container's namespace,
-/// where the router or the host drops those packets.
-fn is_unreachable_from_tenants(server: &SocketAddr) -> bool {
-    let ip = server.ip();
-    let is_link_local = match ip {
-        IpAddr::V4(ip) => ip.is_link_local(),
-        IpAddr::V6(ip) => ip.is_unicast_link_local(),
-    };
-    // Binding an address succeeds only if the host has that address.
-    let is_on_host = || !ip.is_loopback() && UdpSocket::bind((ip, 0)).is_ok();
-    is_link_local || is_on_host()
+/// How long to wait for one upstream server.
+struct ServerWaits {
+    /// The time after which the next server is queried too.
+    head_start: Duration,
+    /// When to give up on this server, if a later server has responded without finding the name.
+    deadline: Instant,
+}
+
+/// Which of two overlapping lookups has ended first, with its result.
+enum RaceWinner {
+    FirstServer(Option<UpstreamResponse>),
+    LaterServers(Option<UpstreamResponse>),
 }
 
 type ResponseFuture<'a> = Pin<Box<dyn Future<Output = Option<UpstreamResponse>> + Send + 'a>>;
 
-fn upstream_response_quality(
-    response: Option<&UpstreamResponse>,
-) -> Option<UpstreamResponseQuality> {
-    response.map(|(quality, _)| *quality)
+impl ForwardingAttempt<'_> {
+    /// Queries the first server, and the later servers once the first has failed or used up its
+    /// head start. The waits must overlap, because a client waits no longer for netpipe than the
+    /// host waits for one server. The future is boxed because the function is recursive.
+    fn query_servers_staggered<'a>(
+        &'a self,
+        servers: &'a [UpstreamServer<'a>],
+    ) -> ResponseFuture<'a> {
+        Box::pin(async move {
+            let (&first, later_servers) = servers.split_first()?;
+            let waits = self.choose_waits(first);
+            let mut first_query = pin!(self.query_server(first));
+            // This future sends nothing until it is polled.
+            let mut later_query = self.query_servers_staggered(later_servers);
+
+            let winner = match timeout(waits.head_start, &mut first_query).await {
+                Ok(response) => RaceWinner::FirstServer(response),
+                Err(_elapsed) => tokio::select! {
+                    biased;
+                    response = &mut first_query => RaceWinner::FirstServer(response),
+                    response = &mut later_query => RaceWinner::LaterServers(response),
+                },
+            };
+
+            match winner {
+                RaceWinner::FirstServer(response) if is_definitive_response(response.as_ref()) => {
+                    response
+                }
+                RaceWinner::FirstServer(response) => {
+                    choose_better_response(response, later_query.await)
+                }
+                RaceWinner::LaterServers(response) => {
+                    self.wait_for_overtaken_server(first, first_query, waits.deadline, response)
+                        .await
+                }
+            }
+        })
+    }
+
+    /// Chooses how long to wait for `server`. A server that probably will not answer gets only a
+    /// short head start, and is not waited for once a later server has responded.
+    fn choose_waits(&self, server: UpstreamServer<'_>) -> ServerWaits {
+        let is_cut_off = self.uses_exit || (self.is_docker_cut_off && server.netns.is_some());
+        if is_cut_off || self.forwarder.unresponsive.expire_and_check(server) {
+            let already_expired = Instant::now();
+            return ServerWaits {
+                head_start: UNRESPONSIVE_SERVER_WAIT,
+                deadline: already_expired,
+            };
+        }
+
+        let fifth_of_client_timeout = self.options.timeout / 5;
+        ServerWaits {
+            head_start: MAX_DELAY_BEFORE_NEXT_SERVER.min(fifth_of_client_timeout),
+            deadline: self.deadline,
+        }
+    }
+
+    /// Returns the best response when the later servers have finished before `server`, whose query
+    /// is still running.
+    async fn wait_for_overtaken_server(
+        &self,
+        server: UpstreamServer<'_>,
+        running_query: impl Future<Output = Option<UpstreamResponse>>,
+        deadline: Instant,
+        later_response: Option<UpstreamResponse>,
+    ) -> Option<UpstreamResponse> {
+        if has_found_name(later_response.as_ref()) {
+            return later_response;
+        }
+        if later_response.is_none() {
+            return running_query.await;
+        }
+
+        // Keep waiting: the server may be slow, but the only one that knows the name.
+        let Ok(response) = timeout_at(deadline, running_query).await else {
+            self.forwarder.unresponsive.mark(server);
+            return later_response;
+        };
+        choose_better_response(response, later_response)
+    }
+
+    /// Queries one server within the client's socket quota. Returns `None` if the server does not
+    /// respond, or if the quota evicts the query.
+    async fn query_server(&self, server: UpstreamServer<'_>) -> Option<UpstreamResponse> {
+        let permit = self.forwarder.sockets.acquire(self.quota_key).await;
+        let response = permit
+            .run_until_evicted(server.query(&self.query, &self.options))
+            .await??;
+        self.forwarder.unresponsive.unmark(server);
+        Some(response)
+    }
+
+    /// Falls back to another DNS server on port 53 of `bridge_address`, if the `response` of the
+    /// host's servers did not find the name. Without netpipe, the client would have queried that
+    /// server. The wait is short, because that server answers for its own names at once.
+    async fn fall_back_to_colocated_server(
+        &self,
+        response: Option<UpstreamResponse>,
+        bridge_address: IpAddr,
+    ) -> Option<UpstreamResponse> {
+        if has_found_name(response.as_ref()) || !crate::is_port_53_bound_on_host(bridge_address) {
+            return response;
+        }
+
+        let server = UpstreamServer {
+            address: SocketAddr::new(bridge_address, DNS_PORT),
+            netns: None,
+        };
+        let wait = if is_definitive_response(response.as_ref()) {
+            UNRESPONSIVE_SERVER_WAIT
+        } else {
+            MAX_DELAY_BEFORE_NEXT_SERVER
+        };
+        let colocated_response = timeout(wait, self.query_server(server))
+            .await
+            .ok()
+            .flatten();
+
+        if has_found_name(colocated_response.as_ref()) {
+            return colocated_response;
+        }
+        choose_better_response(response, colocated_response)
+    }
+}
+
+/// Returns the quality of a response. `None`, for no response, is less than any quality.
+fn quality_of(response: Option<&UpstreamResponse>) -> Option<UpstreamResponseQuality> {
+    response.map(|(quality, _answer)| *quality)
+}
+
+fn has_found_name(response: Option<&UpstreamResponse>) -> bool {
+    quality_of(response) == Some(UpstreamResponseQuality::Found)
 }
 
 /// Returns whether libc would accept this response without trying another server.
 fn is_definitive_response(response: Option<&UpstreamResponse>) -> bool {
-    upstream_response_quality(response) >= Some(UpstreamResponseQuality::Absent)
+    quality_of(response) >= Some(UpstreamResponseQuality::Absent)
 }
 
 /// Returns the earlier server's response, unless it is inconclusive and the later server's response
@@ -426,113 +665,10 @@ fn choose_better_response(
     earlier: Option<UpstreamResponse>,
     later: Option<UpstreamResponse>,
 ) -> Option<UpstreamResponse> {
-    if is_definitive_response(earlier.as_ref())
-        || upstream_response_quality(earlier.as_ref()) >= upstream_response_quality(later.as_ref())
-    {
-        earlier
-    } else {
+    let is_later_better = quality_of(later.as_ref()) > quality_of(earlier.as_ref());
+    if is_later_better && !is_definitive_response(earlier.as_ref()) {
         later
-    }
-}
-
-impl ForwardingAttempt<'_> {
-    async fn query_server(&self, server: UpstreamServer<'_>) -> Option<UpstreamResponse> {
-        let permit = self.forwarder.sockets.acquire(self.quota_key).await;
-        let response = permit
-            .run_until_evicted(server.query(&self.query, &self.options))
-            .await??;
-        self.forwarder.set_server_unresponsive(server, false);
-        Some(response)
-    }
-
-    /// Falls back to another DNS server at netpipe's listen address `server`, if the `response` of
-    /// the host's servers did not find the name. Without netpipe, the client would have queried
-    /// that server. The wait is short, because that server answers for its own names at once.
-    async fn fall_back_to_colocated_server(
-        &self,
-        response: Option<UpstreamResponse>,
-        server: IpAddr,
-    ) -> Option<UpstreamResponse> {
-        if upstream_response_quality(response.as_ref()) == Some(UpstreamResponseQuality::Found)
-            || !crate::is_port_53_bound_on_host(server)
-        {
-            return response;
-        }
-
-        let address = SocketAddr::new(server, DNS_PORT);
-        let wait = if is_definitive_response(response.as_ref()) {
-            UNRESPONSIVE_SERVER_WAIT
-        } else {
-            MAX_DELAY_BEFORE_NEXT_SERVER
-        };
-        let colocated_response = timeout(
-            wait,
-            self.query_server(UpstreamServer {
-                address,
-                netns: None,
-            }),
-        )
-        .await;
-        let colocated_response = colocated_response.ok().flatten();
-
-        match upstream_response_quality(colocated_response.as_ref()) {
-            Some(UpstreamResponseQuality::Found) => colocated_response,
-            _ => choose_better_response(response, colocated_response),
-        }
-    }
-
-    /// Queries the first server, and the remaining servers once the first has failed or used up its
-    /// head start. The waits must overlap, because a client waits no longer for netpipe than the
-    /// host waits for one server.
-    fn query_servers_staggered<'a>(
-        &'a self,
-        servers: &'a [UpstreamServer<'a>],
-    ) -> ResponseFuture<'a> {
-        Box::pin(async move {
-            let (&first, others) = servers.split_first()?;
-            // A server that probably will not answer gets only a short head start, and is not
-            // waited for once a later server has responded.
-            let is_cut_off = self.uses_exit || (self.is_docker_cut_off && first.netns.is_some());
-            let (head_start, deadline) =
-                if is_cut_off || self.forwarder.is_server_unresponsive(first) {
-                    (UNRESPONSIVE_SERVER_WAIT, Instant::now())
-                } else {
-                    (
-                        MAX_DELAY_BEFORE_NEXT_SERVER.min(self.options.timeout / 5),
-                        self.deadline,
-                    )
-                };
-
-            let mut first_query = pin!(self.query_server(first));
-            let mut later = self.query_servers_staggered(others);
-            // The future `later` sends nothing until it is polled, which happens after the head
-            // start.
-            let response = match timeout(head_start, &mut first_query).await {
-                Ok(response) => response,
-                Err(_) => tokio::select! {
-                    biased;
-                    response = &mut first_query => response,
-                    later = &mut later => return match upstream_response_quality(later.as_ref()) {
-                        Some(UpstreamResponseQuality::Found) => later,
-                        None => first_query.await,
-                        // Keep waiting for the first server: it may be slow, but the only server
-                        // that knows the name.
-                        Some(_) => match timeout_at(deadline, first_query).await {
-                            Ok(response) => choose_better_response(response, later),
-                            Err(_) => {
-                                self.forwarder.set_server_unresponsive(first, true);
-                                later
-                            }
-                        },
-                    },
-                },
-            };
-
-            if is_definitive_response(response.as_ref()) {
-                response
-            } else {
-                choose_better_response(response, later.await)
-            }
-        })
+    } else {
+        earlier
     }
 }

@@ -1,6 +1,9 @@
 //! The DNS server's sockets on the host. The server listens on a port of its own, to which nftables
 //! redirects the queries for port 53. If that redirect is not available, it listens on port 53
-//! itself.
+//! itself. Start at `HostListeners::set_listen_addresses`.
+//!
+//! The sockets are also kept in systemd's file descriptor store, from which a restarted server
+//! inherits them.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -27,8 +30,10 @@ struct BridgeListener {
     handle: ListenerHandle,
 }
 
+/// The server's listeners on the host's bridges, and the table that redirects queries to them.
 #[derive(Default)]
 pub(super) struct HostListeners {
+    /// The running listeners, by the host's address on the bridge.
     active: HashMap<IpNetwork, BridgeListener>,
     /// A warning for each address on which the last attempt to listen has failed.
     failures: Vec<UnrepairedProblemReport>,
@@ -52,21 +57,53 @@ impl HostListeners {
         server: &Arc<DnsServer>,
         addresses: &[IpNetwork],
     ) {
-        let obsolete = self
+        self.stop_listeners_except(addresses).await;
+
+        // Try to create the table only before the first listener starts, and not at each retry of
+        // a listener that has failed.
+        let is_first_attempt = self.active.is_empty() && self.failures.is_empty();
+        if addresses.is_empty() {
+            self.redirect = None;
+        } else if is_first_attempt && self.redirect.is_none() {
+            self.redirect = create_redirect_table();
+        }
+
+        let started = self.start_missing_listeners(server, addresses);
+        if let Some(text) = replace_active_warnings("bridges", self.failures.clone()) {
+            tracing::warn!("{text}");
+        }
+
+        // Close the previous server's host sockets that were not taken over. `bind_sockets` gives
+        // them names that start with `h`.
+        close_unused_inherited_sockets("h");
+        self.update_redirect_table(server);
+        for address in started {
+            tracing::info!(at = %port_53_address(address), "DNS is answered");
+        }
+    }
+
+    /// Stops the listeners whose address is not in `addresses`.
+    async fn stop_listeners_except(&mut self, addresses: &[IpNetwork]) {
+        let obsolete: Vec<_> = self
             .active
-            .extract_if(|address, _| !addresses.contains(address));
-        for (_, BridgeListener { mut handle, .. }) in obsolete.collect::<Vec<_>>() {
+            .extract_if(|address, _| !addresses.contains(address))
+            .collect();
+        for (_, BridgeListener { mut handle, .. }) in obsolete {
             // Wait until the sockets are closed, here and in systemd: the address may come back at
             // once with another prefix length.
             handle.tasks.shutdown().await;
             drop(handle);
             tokio::time::sleep(SYSTEMD_FD_CLOSE_DELAY).await;
         }
+    }
 
-        if self.active.is_empty() && (addresses.is_empty() || self.failures.is_empty()) {
-            self.create_or_drop_redirect_table(!addresses.is_empty());
-        }
-
+    /// Starts a listener on each of `addresses` that has none, and replaces `self.failures`.
+    /// Returns the addresses of the new listeners.
+    fn start_missing_listeners(
+        &mut self,
+        server: &Arc<DnsServer>,
+        addresses: &[IpNetwork],
+    ) -> Vec<IpNetwork> {
         self.failures.clear();
         let mut started = Vec::new();
         for &address in addresses {
@@ -78,35 +115,17 @@ impl HostListeners {
                     self.active.insert(address, listener);
                     started.push(address);
                 }
-                Err(error) => self
-                    .failures
-                    .push(listen_failure_warning(port_53_address(address), error)),
+                Err(error) => {
+                    let warning = listen_failure_warning(port_53_address(address), error);
+                    self.failures.push(warning);
+                }
             }
         }
-
-        replace_active_warnings("bridges", self.failures.clone())
-            .inspect(|text| tracing::warn!("{text}"));
-        // Close the previous server's host sockets that were not taken over. Their names in
-        // systemd's file descriptor store start with `h`.
-        close_unused_inherited_sockets("h");
-        self.update_redirect_table(server);
-        for address in started {
-            tracing::info!(at = %port_53_address(address), "DNS is answered");
-        }
+        started
     }
 
-    fn create_or_drop_redirect_table(&mut self, is_needed: bool) {
-        if !is_needed {
-            self.redirect = None;
-        } else if self.redirect.is_none() {
-            let result = DnsRedirectTable::create_or_inherit(&crate::build_probe_query());
-            if let Err(error) = &result {
-                tracing::warn!(%error, "cannot redirect queries, so the DNS server needs port 53 for itself");
-            }
-            self.redirect = result.ok();
-        }
-    }
-
+    /// Listens on netpipe's own port if queries can be redirected and that port can be bound, and
+    /// otherwise on port 53.
     fn start_listener(
         &self,
         server: &Arc<DnsServer>,
@@ -139,22 +158,35 @@ impl HostListeners {
                 continue;
             }
 
+            let server_ip = address.ip();
+            desired.servers.insert(server_ip);
             let names = server.names.read_lock();
-            let clients = names
-                .without_tenant
-                .local_client_addresses()
-                .filter(|client| address.contains(*client));
-            desired
-                .clients
-                .extend(clients.map(|client| (client, address.ip())));
-            desired.servers.insert(address.ip());
+            for client_ip in names.without_tenant.local_client_addresses() {
+                if address.contains(client_ip) {
+                    desired.clients.insert((client_ip, server_ip));
+                }
+            }
         }
 
         let description = "cannot redirect DNS queries";
         let result = redirect.write_addresses(desired);
         self.is_redirect_outdated = result.is_err();
-        raise_or_clear_failure_warning(description, result.err(), RESTART_HINT)
-            .inspect(|text| tracing::warn!("{text}"));
+        if let Some(text) = raise_or_clear_failure_warning(description, result.err(), RESTART_HINT)
+        {
+            tracing::warn!("{text}");
+        }
+    }
+}
+
+/// Creates the redirect table, or inherits it from the previous server. After a failure, logs a
+/// warning and returns `None`.
+fn create_redirect_table() -> Option<DnsRedirectTable> {
+    match DnsRedirectTable::create_or_inherit(&crate::build_probe_query()) {
+        Ok(table) => Some(table),
+        Err(error) => {
+            tracing::warn!(%error, "cannot redirect queries, so the DNS server needs port 53 for itself");
+            None
+        }
     }
 }
 
@@ -170,6 +202,8 @@ fn port_53_address(address: IpNetwork) -> SocketAddr {
     SocketAddr::new(address.ip(), DNS_PORT)
 }
 
+/// Inherits or binds the sockets for one address. Their name in systemd's file descriptor store
+/// starts with `h`, for host.
 fn bind_sockets(address: IpAddr, port: u16) -> io::Result<UdpAndTcpSockets> {
     UdpAndTcpSockets::inherit_or_bind(
         &format!("h{address}/{port}"),

@@ -1,7 +1,11 @@
 //! Keeps the DNS server's process alive for the watchdog, and decides when the process should exit.
+//!
+//! The *agent* is netpipe's daemon on each host. The agent and the DNS server each hold a lock file
+//! with their PID in the host's state directory. In older releases, the agent serves DNS itself.
 
 use std::future::pending;
 use std::os::fd::{AsFd as _, OwnedFd};
+use std::path::Path;
 use std::sync::Arc;
 
 use nix::sys::inotify::AddWatchFlags;
@@ -11,16 +15,18 @@ use super::DnsServer;
 use netpipe_context::agent;
 use netpipe_sys::{watch, watchdog};
 
-/// Runs `serve` on a new thread, so that the main thread stays in the host's namespace: /proc shows
-/// a process in the namespace of its main thread. The agent watches the main thread for signs of
-/// life, so the runtime wakes that thread regularly. Returns `None` if `serve` panics.
+/// Runs `serve` on a new thread, and returns its result, or `None` if it panics.
+///
+/// The new thread lets the main thread stay in the host's network namespace. That matters because
+/// /proc shows a process in the namespace of its main thread.
 pub(super) fn run_on_thread_with_heartbeats<T: Send>(
     runtime: Runtime,
     serve: impl Future<Output = T> + Send,
 ) -> Option<T> {
     let (heartbeat_sender, heartbeats) = std::sync::mpsc::channel();
     runtime.spawn(async move {
-        tokio::spawn(watchdog::start_hang_killer_if_supervised(true));
+        let is_supervised = true;
+        tokio::spawn(watchdog::start_hang_killer_if_supervised(is_supervised));
         while heartbeat_sender.send(()).is_ok() {
             tokio::time::sleep(watchdog::HEARTBEAT_INTERVAL).await;
         }
@@ -34,6 +40,9 @@ pub(super) fn run_on_thread_with_heartbeats<T: Send>(
             runtime.shutdown_background();
             result
         });
+
+        // The agent watches the main thread for signs of life, so each heartbeat from the runtime
+        // only has to wake this thread. The loop ends when the runtime is shut down.
         while heartbeats.recv().is_ok() {}
         server_thread.join().ok()
     })
@@ -47,47 +56,55 @@ pub(super) async fn wait_until_readable(fd: Option<OwnedFd>) {
     }
 }
 
-/// Returns once the server is no longer needed: when an older agent takes over DNS, when the state
-/// directory is removed, or when the server is not a systemd service and there is neither an agent
-/// nor a container.
+/// Returns once the server should exit, as `is_server_unneeded` decides.
 pub(super) async fn wait_until_server_unneeded(server: &DnsServer) {
     let state_dir = &server.settings.state_dir;
-    let is_service = std::env::var_os("NOTIFY_SOCKET").is_some();
+    let is_systemd_service = std::env::var_os("NOTIFY_SOCKET").is_some();
     let attachments_changed = Arc::clone(&server.names.read_lock().local_attachments_changed);
 
     loop {
-        // Watch the lock directory to notice a starting agent, which writes its PID into its lock
-        // file.
-        let locks = state_dir.join("locks");
-        let changes = watch::open_directory_watch(&locks)
-            .ok()
-            .and_then(|inotify| {
-                inotify
-                    .add_watch(&locks, AddWatchFlags::IN_MODIFY | AddWatchFlags::IN_DELETE)
-                    .ok()?;
-                inotify.as_fd().try_clone_to_owned().ok()
-            });
-
-        let agent = agent::running_pid(state_dir);
-        let is_needed = is_service
-            || agent.is_some()
-            || server.names.read_lock().containers.has_any_container();
-        if !is_needed
-            || agent::dns_server_pid(state_dir).is_none()
-            || agent::is_old_agent_serving_dns(state_dir)
-        {
+        // Start watching before the checks, so that no later change is missed.
+        let lock_changes = watch_lock_directory(state_dir);
+        let agent_pid = agent::running_pid(state_dir);
+        let is_supervised = is_systemd_service || agent_pid.is_some();
+        if is_server_unneeded(server, is_supervised) {
             return;
         }
 
-        match agent.and_then(|pid| watch::open_pidfd(pid).ok()) {
-            Some(pidfd) => {
-                drop(changes);
-                wait_until_readable(Some(pidfd)).await;
-            }
-            None => tokio::select! {
-                () = wait_until_readable(changes) => {}
+        // While an agent runs, check again only when it has exited.
+        if let Some(agent_pidfd) = agent_pid.and_then(|pid| watch::open_pidfd(pid).ok()) {
+            drop(lock_changes);
+            wait_until_readable(Some(agent_pidfd)).await;
+        } else {
+            tokio::select! {
+                () = wait_until_readable(lock_changes) => {}
                 () = attachments_changed.notified() => {}
-            },
+            }
         }
     }
+}
+
+/// Returns whether the server should exit. It `is_supervised` if it is a systemd service or an
+/// agent is running, and then stays even without containers.
+fn is_server_unneeded(server: &DnsServer, is_supervised: bool) -> bool {
+    let is_idle = !is_supervised && !server.names.read_lock().containers.has_any_container();
+    if is_idle {
+        return true;
+    }
+
+    // This process holds the DNS server's lock, so the PID is missing if the lock file has been
+    // removed with the state directory.
+    let state_dir = &server.settings.state_dir;
+    let is_state_dir_removed = agent::dns_server_pid(state_dir).is_none();
+    is_state_dir_removed || agent::is_old_agent_serving_dns(state_dir)
+}
+
+/// Returns a descriptor that becomes readable when a lock file is modified or deleted, or `None` if
+/// the directory cannot be watched. A starting agent writes its PID into its lock file.
+fn watch_lock_directory(state_dir: &Path) -> Option<OwnedFd> {
+    let lock_dir = state_dir.join("locks");
+    let inotify = watch::open_directory_watch(&lock_dir).ok()?;
+    let events = AddWatchFlags::IN_MODIFY | AddWatchFlags::IN_DELETE;
+    inotify.add_watch(&lock_dir, events).ok()?;
+    inotify.as_fd().try_clone_to_owned().ok()
 }

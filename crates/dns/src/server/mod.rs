@@ -1,5 +1,17 @@
-//! The DNS server. It listens on the addresses of the bridges that containers are attached to, in
-//! tenants' routers, and inside Docker's containers.
+//! The DNS server. Start at `run_dns_server`.
+//!
+//! The server listens in three places: on the host's bridges (`host_listeners`), in tenants'
+//! routers (`router_listeners`), and inside Docker's containers (`container_listeners`). A *tenant*
+//! is an isolated group of networks, with a network namespace as its router.
+//!
+//! - `sockets`, `serve` and `limits` receive queries, and `answer` decides how to answer each.
+//! - `name_cache` has netpipe's own names, from the *store*, netpipe's key-value database.
+//! - `forward` and `upstream_query` resolve all other names.
+//! - `restricted_query`, `resolved_ips_writer` and `query_histories` handle the containers whose
+//!   outbound traffic is limited by an access list.
+//! - `resolv_conf_sync` updates containers' resolv.conf files when a listen address changes.
+//! - `control_socket` takes requests from commands and from the *agent*, netpipe's daemon on each
+//!   host. `lifecycle` decides when the server is no longer needed.
 
 mod answer;
 mod container_listeners;
@@ -19,9 +31,12 @@ mod sockets;
 mod upstream_query;
 
 use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnetwork::IpNetwork;
 use tokio::net::UnixListener;
 use tokio::sync::{Mutex, mpsc, watch};
 
@@ -36,10 +51,10 @@ use host_listeners::HostListeners;
 use name_cache::{CachedNamesAndAttachments, NameCache};
 use netpipe_base::{Error, Result, ResultExt as _, lock_ignoring_poison};
 use netpipe_context::agent::{self, DnsControlRequest};
-use netpipe_context::{ResolvedHostOptions, StoreAccessMode};
+use netpipe_context::{Context, ResolvedHostOptions, StoreAccessMode};
 use netpipe_exec::dns::docker;
 use netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir;
-use netpipe_spec::TenantName;
+use netpipe_spec::{IfName, TenantName};
 use netpipe_sys::link_monitor::LinkMonitor;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{fd_store, lock};
@@ -58,6 +73,9 @@ const LISTEN_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// queries wait in the kernel's socket buffers.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
+const MAX_BLOCKING_THREADS: usize = 4;
+
+/// The state that all of the server's tasks share.
 struct DnsServer {
     settings: ResolvedHostOptions,
     names: NameCache,
@@ -68,6 +86,8 @@ struct DnsServer {
     forwarder: DnsForwarder,
     /// The namespace of each tenant's router in which the server listens.
     routers: std::sync::Mutex<BTreeMap<TenantName, ServersQueriedInsideNetns>>,
+    /// Blocks and unblocks the DNS servers that a container would fall back to: Docker's embedded
+    /// server, and the other servers in its resolv.conf.
     fallbacks: FallbackDnsBlockSymlinkDir,
     /// The names that must not be forwarded to public servers.
     reserved: std::sync::Mutex<NeverForwardedNames>,
@@ -76,11 +96,32 @@ struct DnsServer {
     identity: Vec<u8>,
     /// The channel for the control requests that end the process: stop, restart and retire.
     shutdown_requests: mpsc::Sender<DnsControlRequest>,
-    /// Set to true at shutdown. Each unanswered query or connection holds a receiver, so the server
-    /// can wait for them.
+    /// Set to true at shutdown. The channel also serves as a wait group: each unanswered query or
+    /// connection holds a receiver, and the shutdown waits until all receivers are dropped.
     is_shutting_down: watch::Sender<bool>,
     resolved_ips_writer: ResolvedIpsNftWriter,
     histories: DnsQueryHistories,
+}
+
+/// Why the server shuts down.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ShutdownReason {
+    /// The server exits, and leaves the containers to another netpipe DNS server.
+    Stop,
+    /// The server executes the current program again, and keeps its sockets.
+    Restart,
+    /// The server exits, and returns the containers to their engines' DNS servers.
+    Retire,
+    /// The process has received a termination signal.
+    Signal,
+}
+
+/// The result of an update of the listeners on the bridges.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ListenOutcome {
+    Complete,
+    /// Something has failed that may work later.
+    NeedsRetry,
 }
 
 /// Runs the DNS server until a control request or a signal stops it. `identity` is the response to
@@ -90,122 +131,184 @@ pub fn run_dns_server(
     identity: Vec<u8>,
     interrupt: &Interrupt,
 ) -> Result<()> {
-    let error_context = || "cannot serve DNS".to_owned();
     let state_dir = settings.state_dir.clone();
-    let pid_lock =
-        lock::try_acquire_pid_lock(&state_dir, agent::DNS_LOCK, "")?.ok_or_else(|| {
-            Error::conflict("another netpipe DNS server is already running on this host")
-        })?;
+    let pid_lock = acquire_server_lock(&state_dir)?;
     let fallbacks = FallbackDnsBlockSymlinkDir::new(&state_dir);
     fallbacks.create_state_dir()?;
 
     // Open the sockets. Tokio's sockets must be created inside the runtime.
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .max_blocking_threads(4)
-        .build()
-        .or_fail_with(error_context)?;
-    let events = LinkMonitor::subscribe_with_addresses().or_fail_with(error_context)?;
-    let entered = runtime.enter();
-    let bind = || control_socket::bind(&agent::dns_socket_path(&state_dir));
-    let (requests, _kept) =
-        fd_store::claim_or_create_fd("socket", bind).or_fail_with(error_context)?;
-    let requests = UnixListener::from_std(requests.into()).or_fail_with(error_context)?;
-
-    let joined = JoinedDockerEndpoints::default();
-    let endpoint_files = DockerEndpointFiles::new(&state_dir);
-    for id in endpoint_files.list_endpoint_ids() {
-        joined.update_endpoint(&id, endpoint_files.read(&id));
-    }
+    let runtime = build_runtime()?;
+    let link_monitor = LinkMonitor::subscribe_with_addresses().or_fail_with(failure_message)?;
+    let runtime_guard = runtime.enter();
+    let (control_listener, _stored_fd_guard) = open_control_socket(&state_dir)?;
 
     // Load the names, and keep them up to date with the store and the host's links.
-    let (shutdown_sender, mut shutdown_receiver) = mpsc::channel(1);
-    let (change_sender, changes) = mpsc::channel(1);
+    let endpoints = load_docker_endpoints(&state_dir);
+    let (shutdown_sender, mut shutdown_requests) = mpsc::channel(1);
+    let (bridges_changed, bridge_changes) = mpsc::channel(1);
     let ctx = settings.build_context(StoreAccessMode::Claim, Interrupt::default())?;
-    let notices = joined.subscribe();
-    let boot = ctx.boot_id()?.to_owned();
-    let excluded_hosts = crate::ExcludedBackendHosts::new(&ctx);
-    let mut state = CachedNamesAndAttachments::new(ctx.host, boot, joined, excluded_hosts);
-    state.owners = NameOwnerHistory::load(state_dir.join("dns-owners"));
-    let cache = settings.start_cache()?;
-    let names =
-        NameCache::subscribe_to_records(cache, settings.clone(), state, change_sender.clone());
-
-    spawn_link_change_forwarder(events, change_sender);
+    let container_changes = endpoints.subscribe();
+    let names = start_name_cache(&mut settings, &ctx, endpoints, bridges_changed.clone())?;
+    spawn_link_change_forwarder(link_monitor, bridges_changed);
 
     // Build the server, and run it until it is asked to stop or is no longer needed.
-    let server = Arc::new(DnsServer {
-        resolved_ips_writer: ResolvedIpsNftWriter::new(settings.clone()),
-        histories: DnsQueryHistories::default(),
+    let server = Arc::new(DnsServer::new(
         settings,
         names,
-        query_quota: limits::new_query_quota(),
-        connection_quota: limits::new_tcp_connection_quota(),
-        hosts: std::sync::Mutex::default(),
-        forwarder: DnsForwarder::new(),
-        routers: std::sync::Mutex::default(),
         fallbacks,
-        reserved: NeverForwardedNames::load(state_dir.join("dns-names")).into(),
-        resolv_conf_updater: std::sync::Mutex::default(),
         identity,
-        shutdown_requests: shutdown_sender,
-        is_shutting_down: watch::Sender::new(false),
-    });
-
-    let signal = interrupt
-        .wakeup_socket()
-        .and_then(|socket| socket.try_clone().ok());
-    let shutdown_request = async {
-        tokio::select! {
-            request = shutdown_receiver.recv() => request,
-            () = lifecycle::wait_until_server_unneeded(&server) => Some(DnsControlRequest::Retire),
-            () = lifecycle::wait_until_readable(signal.map(Into::into)) => None,
-        }
-    };
-
-    drop(entered);
-    let result = lifecycle::run_on_thread_with_heartbeats(
-        runtime,
-        server.serve_until_shutdown(shutdown_request, changes, notices, requests),
+        shutdown_sender,
+    ));
+    let shutdown = server.wait_for_shutdown(&mut shutdown_requests, clone_signal_fd(interrupt));
+    drop(runtime_guard);
+    let serve = server.serve_until_shutdown(
+        shutdown,
+        bridge_changes,
+        container_changes,
+        control_listener,
     );
+    let result = lifecycle::run_on_thread_with_heartbeats(runtime, serve);
     drop(pid_lock);
 
-    // If a signal was received, die from SIGTERM: systemd restarts a server that died from a
-    // signal, unless systemd sent it.
-    if interrupt.restore_default_handlers().is_err() {
+    die_if_signal_received(interrupt);
+    result.unwrap_or_else(|| Err(Error::failed(failure_message())))
+}
+
+fn failure_message() -> String {
+    "cannot serve DNS".to_owned()
+}
+
+/// Takes the lock that allows only one DNS server on this host.
+fn acquire_server_lock(state_dir: &Path) -> Result<lock::PidFileLock> {
+    let pid_lock = lock::try_acquire_pid_lock(state_dir, agent::DNS_LOCK, "")?;
+    pid_lock.ok_or_else(|| {
+        Error::conflict("another netpipe DNS server is already running on this host")
+    })
+}
+
+fn build_runtime() -> Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .max_blocking_threads(MAX_BLOCKING_THREADS)
+        .build()
+        .or_fail_with(failure_message)
+}
+
+/// Inherits the control socket from the previous server, or binds it. The returned guard keeps the
+/// socket in systemd's file descriptor store.
+fn open_control_socket(state_dir: &Path) -> Result<(UnixListener, fd_store::StoredFdGuard)> {
+    let bind = || control_socket::bind(&agent::dns_socket_path(state_dir));
+    let (socket, stored_fd_guard) =
+        fd_store::claim_or_create_fd("socket", bind).or_fail_with(failure_message)?;
+    let listener = UnixListener::from_std(socket.into()).or_fail_with(failure_message)?;
+    Ok((listener, stored_fd_guard))
+}
+
+/// Loads the endpoints that Docker has connected so far, from their state files.
+fn load_docker_endpoints(state_dir: &Path) -> JoinedDockerEndpoints {
+    let endpoints = JoinedDockerEndpoints::default();
+    let files = DockerEndpointFiles::new(state_dir);
+    for id in files.list_endpoint_ids() {
+        endpoints.update_endpoint(&id, files.read(&id));
+    }
+    endpoints
+}
+
+/// Starts following the store's records. `bridges_changed` is notified when the bridges in use may
+/// have changed.
+fn start_name_cache(
+    settings: &mut ResolvedHostOptions,
+    ctx: &Context,
+    endpoints: JoinedDockerEndpoints,
+    bridges_changed: mpsc::Sender<()>,
+) -> Result<NameCache> {
+    let boot_id = ctx.boot_id()?.to_owned();
+    let excluded_hosts = crate::ExcludedBackendHosts::new(ctx);
+    let mut state =
+        CachedNamesAndAttachments::new(ctx.host.clone(), boot_id, endpoints, excluded_hosts);
+    state.owners = NameOwnerHistory::load(settings.state_dir.join("dns-owners"));
+
+    let cache = settings.start_cache()?;
+    Ok(NameCache::subscribe_to_records(
+        cache,
+        settings.clone(),
+        state,
+        bridges_changed,
+    ))
+}
+
+/// Returns a descriptor that becomes readable when a termination signal arrives.
+fn clone_signal_fd(interrupt: &Interrupt) -> Option<OwnedFd> {
+    let socket = interrupt.wakeup_socket()?.try_clone().ok()?;
+    Some(socket.into())
+}
+
+/// Dies from SIGTERM if a signal was received: systemd restarts a server that died from a signal,
+/// unless systemd sent it.
+fn die_if_signal_received(interrupt: &Interrupt) {
+    // Restoring the handlers reports an error if a signal has arrived.
+    let has_received_signal = interrupt.restore_default_handlers().is_err();
+    if has_received_signal {
         let _ = nix::sys::signal::raise(nix::sys::signal::SIGTERM);
     }
-    result.unwrap_or_else(|| Err(Error::failed(error_context())))
 }
 
 /// Starts a thread that sends a notification whenever the host's links or addresses change.
-fn spawn_link_change_forwarder(events: LinkMonitor, change_sender: mpsc::Sender<()>) {
+fn spawn_link_change_forwarder(link_monitor: LinkMonitor, bridges_changed: mpsc::Sender<()>) {
     std::thread::spawn(move || {
         let no_interrupt = Interrupt::default();
-        while events.wait_for_change(&no_interrupt, None).is_ok() {
-            if change_sender.is_closed() {
+        while link_monitor.wait_for_change(&no_interrupt, None).is_ok() {
+            if bridges_changed.is_closed() {
                 break;
             }
             // If the channel is full, the pending notification covers this change too.
-            let _ = change_sender.try_send(());
+            let _ = bridges_changed.try_send(());
         }
     });
 }
 
 impl DnsServer {
+    fn new(
+        settings: ResolvedHostOptions,
+        names: NameCache,
+        fallbacks: FallbackDnsBlockSymlinkDir,
+        identity: Vec<u8>,
+        shutdown_requests: mpsc::Sender<DnsControlRequest>,
+    ) -> Self {
+        let reserved_names_path = settings.state_dir.join("dns-names");
+        Self {
+            resolved_ips_writer: ResolvedIpsNftWriter::new(settings.clone()),
+            histories: DnsQueryHistories::default(),
+            settings,
+            names,
+            query_quota: limits::new_query_quota(),
+            connection_quota: limits::new_tcp_connection_quota(),
+            hosts: std::sync::Mutex::default(),
+            forwarder: DnsForwarder::new(),
+            routers: std::sync::Mutex::default(),
+            fallbacks,
+            reserved: NeverForwardedNames::load(reserved_names_path).into(),
+            resolv_conf_updater: std::sync::Mutex::default(),
+            identity,
+            shutdown_requests,
+            is_shutting_down: watch::Sender::new(false),
+        }
+    }
+
+    /// Runs the listeners and the control socket until `shutdown` completes, and then shuts down.
     async fn serve_until_shutdown(
         self: &Arc<Self>,
-        shutdown_request: impl Future<Output = Option<DnsControlRequest>>,
-        changes: mpsc::Receiver<()>,
-        notices: mpsc::UnboundedReceiver<crate::ContainerChangeNotice>,
-        requests: UnixListener,
+        shutdown: impl Future<Output = ShutdownReason>,
+        bridge_changes: mpsc::Receiver<()>,
+        container_changes: mpsc::UnboundedReceiver<crate::ContainerChangeNotice>,
+        control_listener: UnixListener,
     ) -> Result<()> {
         let listeners = Mutex::new(HostListeners::default());
-        let mut container_listeners = ContainerListeners::default();
+        let mut in_containers = ContainerListeners::default();
 
         // Start listening only once the names are loaded. Until then, queries wait.
         self.names.wait_for_initial_load().await;
-        let needs_retry = self.listen_on_bridges(&listeners).await;
+        let outcome = self.listen_on_bridges(&listeners).await;
 
         let local_attachments_changed =
             Arc::clone(&self.names.read_lock().local_attachments_changed);
@@ -218,117 +321,91 @@ impl DnsServer {
         };
 
         tokio::select! {
-            ended = async { self.shut_down(shutdown_request.await, &listeners).await } => return ended,
-            () = self.relisten_on_bridge_changes(&listeners, changes, needs_retry) => {}
+            result = async { self.shut_down(shutdown.await, &listeners).await } => return result,
+            () = self.relisten_on_bridge_changes(&listeners, bridge_changes, outcome) => {}
             () = update_redirects => {}
-            () = container_listeners::maintain_listeners(self, &mut container_listeners, notices) => {}
+            () = container_listeners::maintain_listeners(
+                self,
+                &mut in_containers,
+                container_changes,
+            ) => {}
             () = router_listeners::maintain_listeners(self) => {}
-            () = control_socket::serve(self, requests) => {}
+            () = control_socket::serve(self, control_listener) => {}
         }
         Err(Error::failed("the DNS server no longer receives changes"))
     }
 
-    /// Shuts the server down as `request` says. `None` means that a signal was received.
+    /// Waits for a control request that ends the process, for a signal, or until the server is no
+    /// longer needed.
+    async fn wait_for_shutdown(
+        &self,
+        requests: &mut mpsc::Receiver<DnsControlRequest>,
+        signal_fd: Option<OwnedFd>,
+    ) -> ShutdownReason {
+        tokio::select! {
+            request = requests.recv() => match request {
+                Some(DnsControlRequest::Restart) => ShutdownReason::Restart,
+                Some(DnsControlRequest::Retire) => ShutdownReason::Retire,
+                // The channel cannot be closed, because `self` holds its sender.
+                _ => ShutdownReason::Stop,
+            },
+            () = lifecycle::wait_until_server_unneeded(self) => ShutdownReason::Retire,
+            () = lifecycle::wait_until_readable(signal_fd) => ShutdownReason::Signal,
+        }
+    }
+
+    /// Shuts the server down. A successful restart does not return.
     async fn shut_down(
         &self,
-        request: Option<DnsControlRequest>,
+        reason: ShutdownReason,
         listeners: &Mutex<HostListeners>,
     ) -> Result<()> {
-        match request {
-            Some(DnsControlRequest::Retire) => {
-                // Release the host's nftables table and ports first: an older agent tries only once
-                // to take them over.
-                let mut listeners = listeners.lock().await;
-                *listeners = HostListeners::default();
-                tokio::task::yield_now().await;
-                self.fallbacks.unblock_all();
-                let _ = std::fs::remove_dir_all(agent::per_boot_state_dir_path(
-                    &self.settings.state_dir,
-                    "endpoints",
-                ));
-                return Ok(());
+        match reason {
+            ShutdownReason::Stop => self.prepare_handover().await,
+            ShutdownReason::Restart => {
+                self.prepare_handover().await;
+                return Err(fd_store::reexec_with_stored_fds());
             }
-            Some(_) => {}
-            // After a signal, restore Docker's NAT rules in the containers. The next DNS server may
-            // be from an older release that needs them.
-            None => {
-                for cookie in self.fallbacks.tracked_netns_cookies() {
-                    self.fallbacks.run_in_netns(cookie, || {
-                        docker::make_embedded_dns_fail_fast()
-                            .and_then(|()| docker::restore_docker_nat_rules())
-                    });
-                    tokio::task::yield_now().await;
-                }
+            ShutdownReason::Retire => self.retire(listeners).await,
+            ShutdownReason::Signal => {
+                // The next DNS server may be from an older release that needs these rules.
+                self.restore_docker_nat_rules().await;
+                self.prepare_handover().await;
             }
         }
+        Ok(())
+    }
 
+    /// Finishes the queries that have been read, and keeps the sockets open for the next server.
+    async fn prepare_handover(&self) {
         self.is_shutting_down.send_replace(true);
-        let _ = tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, self.is_shutting_down.closed()).await;
+        let all_queries_answered = self.is_shutting_down.closed();
+        let _ = tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, all_queries_answered).await;
         fd_store::disable_fd_removal_on_drop();
-        match request {
-            Some(DnsControlRequest::Restart) => Err(fd_store::reexec_with_stored_fds()),
-            _ => Ok(()),
-        }
     }
 
-    /// Updates the listeners on the bridges' addresses. Returns whether something has failed that
-    /// should be retried.
-    async fn listen_on_bridges(self: &Arc<Self>, listeners: &Mutex<HostListeners>) -> bool {
-        let access_mode = if self.names.cache.has_initial_list() {
-            StoreAccessMode::Read
-        } else {
-            StoreAccessMode::restore_with_timeout(Duration::ZERO)
-        };
-        let settings = self.settings.clone();
-        let list_addresses = move || {
-            crate::list_listen_addresses(
-                &settings.build_context(access_mode, Interrupt::default())?,
-            )
-        };
-
-        let result = tokio::task::spawn_blocking(list_addresses).await;
-        let servers = match result.unwrap_or_else(|error| Err(Error::failed(error.to_string()))) {
-            Ok(servers) => servers,
-            // Do not log this: the agent already reports an unreachable store.
-            Err(error) if error.kind() == netpipe_base::ErrorKind::Unreachable => return true,
-            Err(error) => {
-                tracing::warn!(%error, "cannot list the bridges for DNS");
-                return true;
-            }
-        };
-
-        let addresses: Vec<_> = servers.iter().map(|(_, address)| *address).collect();
-        self.names.set_listen_addresses(servers.clone());
-        self.names.reload_local_copy_if_offline().await;
+    /// Stops listening on the host, and returns the containers to their engines' DNS servers.
+    async fn retire(&self, listeners: &Mutex<HostListeners>) {
+        // Release the host's nftables table and ports first: an older agent tries only once to
+        // take them over. Yielding lets the runtime drop the aborted tasks that own the sockets.
         let mut listeners = listeners.lock().await;
-        listeners.set_listen_addresses(self, &addresses).await;
-        if lock_ignoring_poison(&self.resolv_conf_updater).have_listen_addresses_changed(&servers) {
-            let server = Arc::clone(self);
-            tokio::task::spawn_blocking(move || server.update_resolv_confs());
-        }
-        listeners.needs_retry()
+        *listeners = HostListeners::default();
+        tokio::task::yield_now().await;
+
+        self.fallbacks.unblock_all();
+        let endpoints_dir = agent::per_boot_state_dir_path(&self.settings.state_dir, "endpoints");
+        let _ = std::fs::remove_dir_all(endpoints_dir);
     }
 
-    /// Updates the resolv.conf of this host's containers to the current listen addresses.
-    fn update_resolv_confs(&self) {
-        let mut updater = lock_ignoring_poison(&self.resolv_conf_updater);
-        let (servers, containers, joined) = {
-            let state = self.names.read_lock();
-            let cookies = state.containers.netns_cookies();
-            let containers = Vec::from_iter(
-                cookies.map(|cookie| (cookie, state.containers.get_container(cookie))),
-            );
-            (
-                state.without_tenant.servers.clone(),
-                containers,
-                state.joined.clone(),
-            )
-        };
-
-        for cookie in updater.update_container_files(&servers, &containers) {
-            // The container's resolv.conf was rewritten. Notify the listener task, so that it hides
-            // the file's name servers other than netpipe's again.
-            joined.notify_container_changed(cookie);
+    /// Restores Docker's NAT rules for DNS in the containers. Docker's DNS server stays blocked.
+    async fn restore_docker_nat_rules(&self) {
+        for cookie in self.fallbacks.tracked_netns_cookies() {
+            self.fallbacks.run_in_netns(cookie, || {
+                docker::make_embedded_dns_fail_fast()
+                    .and_then(|()| docker::restore_docker_nat_rules())
+            });
+            // The runtime has one thread, so let it answer queries between containers.
+            tokio::task::yield_now().await;
         }
     }
 
@@ -336,17 +413,98 @@ impl DnsServer {
     async fn relisten_on_bridge_changes(
         self: &Arc<Self>,
         listeners: &Mutex<HostListeners>,
-        mut changes: mpsc::Receiver<()>,
-        mut needs_retry: bool,
+        mut bridge_changes: mpsc::Receiver<()>,
+        mut last_outcome: ListenOutcome,
     ) {
         loop {
+            let needs_retry = last_outcome == ListenOutcome::NeedsRetry;
             tokio::select! {
-                change = changes.recv() => if change.is_none() { return },
+                change = bridge_changes.recv() => if change.is_none() { return },
                 () = tokio::time::sleep(LISTEN_RETRY_INTERVAL), if needs_retry => {}
             }
+
+            // One update covers all the changes that arrive during the delay.
             tokio::time::sleep(LINK_CHANGE_DEBOUNCE).await;
-            while changes.try_recv().is_ok() {}
-            needs_retry = self.listen_on_bridges(listeners).await;
+            while bridge_changes.try_recv().is_ok() {}
+            last_outcome = self.listen_on_bridges(listeners).await;
+        }
+    }
+
+    /// Updates the listeners to the bridges' current addresses.
+    async fn listen_on_bridges(
+        self: &Arc<Self>,
+        listeners: &Mutex<HostListeners>,
+    ) -> ListenOutcome {
+        let bridge_addresses = match self.read_bridge_addresses().await {
+            Ok(bridge_addresses) => bridge_addresses,
+            Err(error) => {
+                // The agent already reports an unreachable store.
+                if error.kind() != netpipe_base::ErrorKind::Unreachable {
+                    tracing::warn!(%error, "cannot list the bridges for DNS");
+                }
+                return ListenOutcome::NeedsRetry;
+            }
+        };
+
+        let addresses: Vec<_> = bridge_addresses
+            .iter()
+            .map(|(_bridge, address)| *address)
+            .collect();
+        self.names.set_listen_addresses(bridge_addresses.clone());
+        self.names.reload_local_copy_if_offline().await;
+        let mut listeners = listeners.lock().await;
+        listeners.set_listen_addresses(self, &addresses).await;
+
+        let has_changed = lock_ignoring_poison(&self.resolv_conf_updater)
+            .have_listen_addresses_changed(&bridge_addresses);
+        if has_changed {
+            let server = Arc::clone(self);
+            tokio::task::spawn_blocking(move || server.update_resolv_confs());
+        }
+
+        if listeners.needs_retry() {
+            ListenOutcome::NeedsRetry
+        } else {
+            ListenOutcome::Complete
+        }
+    }
+
+    /// Returns the addresses on which the server should listen on the host, each with its bridge.
+    async fn read_bridge_addresses(&self) -> Result<Vec<(IfName, IpNetwork)>> {
+        let access_mode = if self.names.cache.has_initial_list() {
+            StoreAccessMode::Read
+        } else {
+            StoreAccessMode::restore_with_timeout(Duration::ZERO)
+        };
+        let settings = self.settings.clone();
+        let list_addresses = move || {
+            let ctx = settings.build_context(access_mode, Interrupt::default())?;
+            crate::list_listen_addresses(&ctx)
+        };
+
+        match tokio::task::spawn_blocking(list_addresses).await {
+            Ok(result) => result,
+            Err(join_error) => Err(Error::failed(join_error.to_string())),
+        }
+    }
+
+    /// Updates the resolv.conf of this host's containers to the current listen addresses.
+    fn update_resolv_confs(&self) {
+        let mut updater = lock_ignoring_poison(&self.resolv_conf_updater);
+
+        let state = self.names.read_lock();
+        let mut containers = Vec::new();
+        for cookie in state.containers.netns_cookies() {
+            containers.push((cookie, state.containers.get_container(cookie)));
+        }
+        let bridge_addresses = state.without_tenant.servers.clone();
+        let endpoints = state.joined.clone();
+        drop(state);
+
+        for cookie in updater.update_container_files(&bridge_addresses, &containers) {
+            // The container's resolv.conf was rewritten. Notify the listener task, so that it hides
+            // the file's name servers other than netpipe's again.
+            endpoints.notify_container_changed(cookie);
         }
     }
 }

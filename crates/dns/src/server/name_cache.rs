@@ -1,6 +1,16 @@
-//! The names that the DNS server resolves, kept up to date from a cache of the store's records.
-//! While a shared store is unreachable, this host's names come from the local copy, in which its
-//! containers are recorded during the outage.
+//! The names that the DNS server resolves. Start at `NameCache::subscribe_to_records`.
+//!
+//! The names come from the records in the *store*, netpipe's key-value database. An *attachment*
+//! is a network interface that netpipe has given to a container, and a *tenant* is an isolated
+//! group of networks. The records are read from one of two sources:
+//!
+//! - The *record cache* follows the store with a watch, and may lag behind it. A *sync* waits until
+//!   the cache has caught up.
+//! - The *local copy* is on this host's disk. While a shared store is unreachable, this host's
+//!   containers are recorded there, so its attachments are *reloaded* from that copy.
+//!
+//! From cheapest to freshest, callers can use `reload_local_copy_if_offline` (for every query),
+//! `refresh` (a brief, rate-limited sync) or `wait_for_latest_records` (a forced sync).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -49,26 +59,41 @@ const LOCAL_COPY_READ_INTERVAL: Duration = Duration::from_millis(200);
 /// for every query.
 const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
+/// A `max_age` that accepts no earlier read, and so forces a new one.
+const FORCE_READ: Duration = Duration::ZERO;
+
+const INITIAL_LOAD_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Keeps the DNS server's names up to date, and shares them between its tasks.
 pub struct NameCache {
     names: Arc<RwLock<CachedNamesAndAttachments>>,
     pub cache: RecordCache,
     settings: ResolvedHostOptions,
     /// When the last sync with the store began. The mutex is held during a sync.
     last_sync: Arc<Mutex<Option<Instant>>>,
-    /// When this host's on-disk copy of the store was last read, during a store outage. `None`
-    /// while all names come from the record cache.
-    last_copy_read: Mutex<Option<Instant>>,
+    /// The mutex is held while this host's attachments are reloaded.
+    local_source: Mutex<LocalAttachmentSource>,
     /// When the state directory was last checked for a known outage.
     outage_checked: Mutex<Instant>,
 }
 
+/// Where this host's attachments currently come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LocalAttachmentSource {
+    RecordCache,
+    LocalCopy { read_at: Instant },
+}
+
 /// The DNS names, and this host's attachment records, which come from the cache or from the local
-/// copy.
+/// copy. Dereferences to the name tables.
 #[derive(Default)]
 pub struct CachedNamesAndAttachments {
     names: NameTablesByTenant,
+    /// Which hosts have a running agent, netpipe's daemon.
     pub liveness: HostLiveness,
+    /// This host's attachments, by the cookie of their container's network namespace.
     pub containers: AttachmentsByNetns,
+    /// The endpoints that Docker has connected, which may not have a record yet.
     pub joined: JoinedDockerEndpoints,
     pub owners: NameOwnerHistory,
     /// The last owner of each freed tenant address on this host. Kept because a short-lived
@@ -135,36 +160,14 @@ impl CachedNamesAndAttachments {
 
     /// Adds a store record that was not known before.
     fn add_store_record(&mut self, key: &[u8], value: &[u8]) {
-        self.apply_record_change(key, &RecordChange::new(&self.host, key, None, Some(value)));
+        let no_previous_value = None;
+        let change = RecordChange::new(&self.host, key, no_previous_value, Some(value));
+        self.apply_record_change(key, &change);
     }
 
     fn apply_record_change(&mut self, key: &[u8], change: &RecordChange<'_>) {
         match change {
-            RecordChange::OwnAttachment(record) => {
-                let before = match record.now.bytes {
-                    Some(current) => self.local_records.insert(key.to_vec(), current.to_vec()),
-                    None => self.local_records.remove(key),
-                };
-                if before.as_deref() == record.now.bytes {
-                    return;
-                }
-
-                self.local_attachments_changed.notify_waiters();
-                self.local_attachments_changed.notify_one();
-
-                // Apply the change relative to the record that was last applied here. After a store
-                // outage, that record came from the on-disk copy, and may differ from the cache's
-                // previous value.
-                let before = before.as_deref();
-                let current = record.now.bytes;
-                if before == record.before.bytes {
-                    self.apply_attachment_change(record);
-                } else {
-                    self.apply_attachment_change(&RecordBeforeAndAfter::for_attachment(
-                        key, before, current,
-                    ));
-                }
-            }
+            RecordChange::OwnAttachment(record) => self.apply_local_attachment_change(key, record),
             RecordChange::OtherAttachment(record) if record.before.bytes != record.now.bytes => {
                 self.apply_attachment_change(record);
             }
@@ -189,37 +192,81 @@ impl CachedNamesAndAttachments {
         }
     }
 
-    fn apply_attachment_change(&mut self, record: &RecordBeforeAndAfter<'_, AttachmentRecord>) {
-        for (edit, record) in remove_old_then_add_new_edits(record) {
+    /// Applies a change to one of this host's attachments, unless it has been applied already.
+    fn apply_local_attachment_change(
+        &mut self,
+        key: &[u8],
+        record: &RecordBeforeAndAfter<'_, AttachmentRecord>,
+    ) {
+        let new_value = record.now.bytes;
+        let replaced = match new_value {
+            Some(value) => self.local_records.insert(key.to_vec(), value.to_vec()),
+            None => self.local_records.remove(key),
+        };
+        let last_applied = replaced.as_deref();
+        if last_applied == new_value {
+            return;
+        }
+
+        // Wake all the tasks that are waiting, and leave a permit for a task that is busy.
+        self.local_attachments_changed.notify_waiters();
+        self.local_attachments_changed.notify_one();
+
+        // Apply the change relative to the value that was last applied here. After a store outage,
+        // that value came from the local copy, and may differ from the cache's previous value.
+        if last_applied == record.before.bytes {
+            self.apply_attachment_change(record);
+        } else {
+            let rebased = RecordBeforeAndAfter::for_attachment(key, last_applied, new_value);
+            self.apply_attachment_change(&rebased);
+        }
+    }
+
+    fn apply_attachment_change(&mut self, change: &RecordBeforeAndAfter<'_, AttachmentRecord>) {
+        for (edit, record) in remove_old_then_add_new_edits(change) {
             self.names
                 .add_or_remove_attachment(edit, record, &self.host);
             self.owners.record_attachment_names(edit, record);
-
-            let is_local = record.owner.host == self.host && record.boot_id == self.boot;
-            // Remember the last owner of each tenant address that is now free on this host.
-            for (tenant, ip) in record.tenant_addresses() {
-                let key = (tenant.clone(), ip);
-                let is_freed = matches!(edit, MapEditKind::Remove)
-                    && is_local
-                    && self.names.is_client_record_missing(Some(tenant), ip);
-                if is_freed {
-                    self.last_owners
-                        .insert(key, record.clone(), MAX_REMEMBERED_STOPPED);
-                } else {
-                    self.last_owners.remove(&key);
-                }
+            self.update_last_owners(edit, record);
+            if self.is_from_this_host_and_boot(record) {
+                self.track_local_container(edit, record);
             }
+        }
+    }
 
-            // Track this host's containers, and count those that Docker has not yet reported.
-            if is_local && !record.awaits_engine_move() {
-                self.containers.add_or_remove_record(edit, record);
-                self.joined.notify_container_changed(record.netns_cookie);
-            } else if is_local {
-                match edit {
-                    MapEditKind::Add => self.starting += 1,
-                    MapEditKind::Remove => self.starting -= 1,
-                }
+    fn is_from_this_host_and_boot(&self, record: &AttachmentRecord) -> bool {
+        record.owner.host == self.host && record.boot_id == self.boot
+    }
+
+    /// Remembers `record` as the last owner of each of its tenant addresses that is now free on
+    /// this host, and forgets the last owners of its other tenant addresses.
+    fn update_last_owners(&mut self, edit: MapEditKind, record: &AttachmentRecord) {
+        let is_local_removal =
+            matches!(edit, MapEditKind::Remove) && self.is_from_this_host_and_boot(record);
+        for (tenant, ip) in record.tenant_addresses() {
+            let key = (tenant.clone(), ip);
+            let is_freed =
+                is_local_removal && self.names.is_client_record_missing(Some(tenant), ip);
+            if is_freed {
+                self.last_owners
+                    .insert(key, record.clone(), MAX_REMEMBERED_STOPPED);
+            } else {
+                self.last_owners.remove(&key);
             }
+        }
+    }
+
+    /// Adds a local attachment to its container, or removes it. The attachment is only counted if
+    /// Docker has not yet reported the container.
+    fn track_local_container(&mut self, edit: MapEditKind, record: &AttachmentRecord) {
+        if record.awaits_engine_move() {
+            match edit {
+                MapEditKind::Add => self.starting += 1,
+                MapEditKind::Remove => self.starting -= 1,
+            }
+        } else {
+            self.containers.add_or_remove_record(edit, record);
+            self.joined.notify_container_changed(record.netns_cookie);
         }
     }
 
@@ -252,7 +299,10 @@ impl CachedNamesAndAttachments {
             .keys()
             .filter(|key| !records.contains_key(*key));
         for key in removed.cloned().collect::<Vec<_>>() {
-            self.apply_record_change(&key, &RecordChange::new(&self.host, &key, None, None));
+            // The previous value is taken from `local_records`, so the change needs none.
+            let no_value = None;
+            let removal = RecordChange::new(&self.host, &key, no_value, no_value);
+            self.apply_record_change(&key, &removal);
         }
         for (key, value) in records {
             self.add_store_record(key, value);
@@ -262,64 +312,78 @@ impl CachedNamesAndAttachments {
     /// Replaces all records with the cache's `contents`. The new state is built before the write
     /// lock is taken, so that queries do not wait.
     fn replace_all_records(shared: &RwLock<Self>, contents: &CacheContents) {
+        let mut new_state = Self::new_with_owner_history(shared);
+        new_state.add_listed_records(contents);
+        let agents_prefix = keys::running_agents_prefix();
+        let agent_hosts = contents
+            .iter_prefix(&agents_prefix)
+            .filter_map(|(key, _)| keys::parse_agent_key_host(key));
+
+        let mut state = write_lock(shared);
+        new_state.carry_over_from(&mut state);
+        new_state
+            .liveness
+            .set_present_agents(&agent_hosts.collect(), Instant::now());
+        new_state.report_everything_changed(&state);
+        *state = new_state;
+    }
+
+    /// Creates a state without records that remembers the former owners of names and addresses.
+    /// They are copied first, so that adding a record removes the last owner of an address that is
+    /// in use again.
+    fn new_with_owner_history(shared: &RwLock<Self>) -> Self {
         let mut new_state = {
             let state = read_lock(shared);
-            let host = state.host.clone();
-            let boot = state.boot.clone();
             Self::new(
-                host,
-                boot,
+                state.host.clone(),
+                state.boot.clone(),
                 JoinedDockerEndpoints::default(),
                 state.excluded_hosts.clone(),
             )
         };
+        new_state.names.excluded_hosts.drained.clear();
 
         new_state.owners = read_lock(shared).owners.clone();
         new_state.owners.clear_attachment_index();
-        // The last owners are copied first, so that adding a record removes the last owner of an
-        // address that is in use again.
         new_state.last_owners = read_lock(shared).last_owners.clone();
-        new_state.names.excluded_hosts.drained.clear();
-        new_state.has_networks = true;
+        new_state
+    }
 
+    /// Adds the networks, services, drained hosts and attachments in `contents`.
+    fn add_listed_records(&mut self, contents: &CacheContents) {
+        self.has_networks = true;
         for prefix in [
             keys::networks_prefix(),
             keys::services_ports_and_drains_prefix(),
             keys::all_attachments_prefix(),
         ] {
             for (key, value) in contents.iter_prefix(&prefix) {
-                new_state.add_store_record(key, &value);
+                self.add_store_record(key, &value);
             }
         }
+    }
 
-        let prefix = keys::running_agents_prefix();
-        let agents = contents
-            .iter_prefix(&prefix)
-            .filter_map(|(key, _)| keys::parse_agent_key_host(key));
+    /// Takes over from `old` what cannot be rebuilt from the records: the hosts' liveness, the
+    /// listen addresses, the pending changes, and the handles that other tasks share.
+    fn carry_over_from(&mut self, old: &mut Self) {
+        self.liveness = old.liveness.clone();
+        self.names.without_tenant.servers = std::mem::take(&mut old.names.without_tenant.servers);
+        self.changed_tenants.append(&mut old.changed_tenants);
+        self.tenants_changed = Arc::clone(&old.tenants_changed);
+        self.local_attachments_changed = Arc::clone(&old.local_attachments_changed);
+        self.joined = old.joined.clone();
+    }
 
-        // Carry over the liveness, the listen addresses and the notification handles, and report
-        // the tenants and containers as changed.
-        let mut state = write_lock(shared);
-        new_state.liveness = state.liveness.clone();
-        new_state
-            .liveness
-            .set_present_agents(&agents.collect(), Instant::now());
-        new_state.names.without_tenant.servers =
-            std::mem::take(&mut state.names.without_tenant.servers);
+    /// Reports the tenants of `old`, and the containers of both states, as changed.
+    fn report_everything_changed(&mut self, old: &Self) {
+        let old_tenants = old.all_name_tables().filter_map(NameTable::tenant);
+        self.changed_tenants.extend(old_tenants.cloned());
+        self.tenants_changed.notify_one();
 
-        new_state.changed_tenants.append(&mut state.changed_tenants);
-        let tenants = state.all_name_tables().filter_map(NameTable::tenant);
-        new_state.changed_tenants.extend(tenants.cloned());
-        new_state.tenants_changed = Arc::clone(&state.tenants_changed);
-        new_state.tenants_changed.notify_one();
-        new_state.local_attachments_changed = Arc::clone(&state.local_attachments_changed);
-        new_state.joined = state.joined.clone();
-
-        for cookie in (state.containers.netns_cookies()).chain(new_state.containers.netns_cookies())
-        {
-            new_state.joined.notify_container_changed(cookie);
+        let old_cookies = old.containers.netns_cookies();
+        for cookie in old_cookies.chain(self.containers.netns_cookies()) {
+            self.joined.notify_container_changed(cookie);
         }
-        *state = new_state;
     }
 }
 
@@ -375,7 +439,7 @@ impl NameCache {
             cache,
             settings,
             last_sync: Arc::default(),
-            last_copy_read: Mutex::default(),
+            local_source: Mutex::new(LocalAttachmentSource::RecordCache),
             outage_checked: Instant::now().into(),
         }
     }
@@ -385,12 +449,12 @@ impl NameCache {
     pub async fn wait_for_initial_load(&self) {
         let began = Instant::now();
         while !self.read_lock().has_networks && !self.cache.is_disconnected() {
-            tokio::time::sleep(Duration::from_millis(2)).await;
+            tokio::time::sleep(INITIAL_LOAD_POLL_INTERVAL).await;
             if began.elapsed() > QUERY_STORE_SYNC_TIMEOUT {
                 self.reload_local_copy_if_offline().await;
             }
         }
-        self.reload_from_copy_or_cache(Duration::ZERO).await;
+        self.reload_local_attachments(FORCE_READ).await;
     }
 
     pub fn read_lock(&self) -> RwLockReadGuard<'_, CachedNamesAndAttachments> {
@@ -409,42 +473,62 @@ impl NameCache {
     /// Reloads this host's names: from the local copy while the store is unreachable, and from the
     /// cache otherwise.
     pub async fn reload_local_copy_if_offline(&self) {
-        self.reload_from_copy_or_cache(LOCAL_COPY_READ_INTERVAL)
+        self.reload_local_attachments(LOCAL_COPY_READ_INTERVAL)
             .await;
     }
 
     /// Waits until the names include the records that have just been written, but for at most
     /// `STORE_CATCH_UP_TIMEOUT`.
     pub async fn wait_for_latest_records(&self) {
-        self.reload_from_copy_or_cache(Duration::ZERO).await;
+        self.reload_local_attachments(FORCE_READ).await;
         if !self.cache.is_store_unresponsive() {
-            self.sync_with_store(Duration::ZERO, STORE_CATCH_UP_TIMEOUT)
+            self.sync_with_store(FORCE_READ, STORE_CATCH_UP_TIMEOUT)
                 .await;
         }
     }
 
     /// While the store is unavailable, reads the local copy unless the last read is younger than
     /// `max_age`. Once the store is back, returns to the cache's records.
-    async fn reload_from_copy_or_cache(&self, max_age: Duration) {
+    async fn reload_local_attachments(&self, max_age: Duration) {
         let requested_at = Instant::now();
-        if let Some(remote) = &self.settings.remote
-            && *self.outage_checked.lock().await + max_age.min(OUTAGE_CHECK_INTERVAL)
-                <= requested_at
-        {
-            *self.outage_checked.lock().await = requested_at;
-            (self.cache).set_store_unresponsive(remote.has_known_outage(&self.settings.state_dir));
-        }
+        self.check_for_known_outage(max_age, requested_at).await;
 
-        let mut last_copy_read = self.last_copy_read.lock().await;
-        if self.cache.is_current() && !self.cache.is_store_unresponsive() {
-            let was_using_copy = last_copy_read.take().is_some();
-            if was_using_copy {
+        let mut source = self.local_source.lock().await;
+        let is_store_usable = self.cache.is_current() && !self.cache.is_store_unresponsive();
+        if is_store_usable {
+            if *source != LocalAttachmentSource::RecordCache {
+                *source = LocalAttachmentSource::RecordCache;
                 self.load_local_attachments_from_cache();
             }
-        } else if last_copy_read.is_none_or(|last| last + max_age < requested_at) {
-            *last_copy_read = Some(Instant::now());
+            return;
+        }
+
+        let needs_read = match *source {
+            LocalAttachmentSource::RecordCache => true,
+            LocalAttachmentSource::LocalCopy { read_at } => read_at + max_age < requested_at,
+        };
+        if needs_read {
+            *source = LocalAttachmentSource::LocalCopy {
+                read_at: Instant::now(),
+            };
             self.load_local_copy().await;
         }
+    }
+
+    /// Tells the record cache whether the state directory notes an outage of a remote store. Does
+    /// nothing if the last check is recent enough.
+    async fn check_for_known_outage(&self, max_age: Duration, requested_at: Instant) {
+        let Some(remote) = &self.settings.remote else {
+            return;
+        };
+        let last_check = *self.outage_checked.lock().await;
+        if requested_at < last_check + max_age.min(OUTAGE_CHECK_INTERVAL) {
+            return;
+        }
+
+        *self.outage_checked.lock().await = requested_at;
+        let has_outage = remote.has_known_outage(&self.settings.state_dir);
+        self.cache.set_store_unresponsive(has_outage);
     }
 
     fn load_local_attachments_from_cache(&self) {
@@ -462,9 +546,9 @@ impl NameCache {
     /// the services and the other hosts' attachments.
     async fn load_local_copy(&self) {
         let settings = self.settings.clone();
-        let has_networks = self.read_lock().has_networks;
+        let with_shared = !self.read_lock().has_networks;
         let read_task =
-            tokio::task::spawn_blocking(move || SavedRecords::read(&settings, !has_networks));
+            tokio::task::spawn_blocking(move || SavedRecords::read(&settings, with_shared));
         let Ok(Some(saved)) = read_task.await else {
             return;
         };
@@ -493,10 +577,11 @@ impl NameCache {
                 .map(|names| names.quota_key_for(client))
         };
 
-        if matches!(
+        let has_no_attachment = matches!(
             quota_key(),
             Some(ClientQuotaKey::Unknown | ClientQuotaKey::Tenant(_))
-        ) {
+        );
+        if has_no_attachment {
             self.refresh().await;
         }
         if tenant.is_some() && self.read_lock().is_client_record_missing(tenant, client) {
@@ -511,10 +596,11 @@ impl NameCache {
             .await;
     }
 
-    /// Waits until the names are no older than `max_age`, but for at most `timeout`.
+    /// Waits until the names are no older than `max_age`, but for at most `timeout`. While the
+    /// store is unavailable, reads the local copy instead.
     async fn sync_with_store(&self, max_age: Duration, timeout: Duration) {
         if self.cache.is_store_unavailable() {
-            return self.reload_from_copy_or_cache(max_age).await;
+            return self.reload_local_attachments(max_age).await;
         }
 
         let requested_at = Instant::now();
@@ -545,6 +631,7 @@ struct SavedRecords {
 }
 
 impl SavedRecords {
+    /// Reads the records from the disk. Returns `None` if the local copy cannot be read.
     fn read(settings: &ResolvedHostOptions, with_shared: bool) -> Option<Self> {
         let ctx = settings
             .build_context(StoreAccessMode::Claim, Interrupt::default())

@@ -1,4 +1,9 @@
-//! Records the DNS lookups of the containers that have an outbound access list.
+//! Records the DNS lookups of the containers that have an outbound access list, which limits the
+//! destinations that they may reach. Start at `DnsQueryHistories::update_client_histories`.
+//!
+//! There is one history for each *attachment*, a network interface that netpipe has given to a
+//! container. A *tenant* is an isolated group of networks, so tenants' addresses may overlap. A
+//! container is identified by its *netns cookie*, the kernel's ID for its network namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -17,61 +22,30 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{OutboundList, TenantName};
 use netpipe_tenants::access::desired::{AllowedDnsAnswer, ResolvedIpOrCnameTarget};
 
-/// Identifies an attachment by its tenant and its addresses.
-type AttachmentKey = (TenantName, Vec<IpAddr>);
-
-/// The query history of each attachment. Each is stored with its container's netns cookie, so that
-/// the next owner of the addresses does not inherit the history.
+/// The query history of each attachment.
 #[derive(Default)]
-pub(super) struct DnsQueryHistories(Mutex<BTreeMap<AttachmentKey, (Option<u64>, DnsQueryHistory)>>);
-
-pub(super) fn read_host_search_domains() -> Vec<String> {
-    let text = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let domains = resolv_conf::parse_search_domains(&text).into_iter();
-    domains
-        .map(|domain| domain.trim_end_matches('.').to_ascii_lowercase())
-        .collect()
+pub(super) struct DnsQueryHistories {
+    by_attachment: Mutex<BTreeMap<AttachmentKey, OwnedHistory>>,
 }
 
-fn find_netns_cookie(
-    state: &CachedNamesAndAttachments,
-    (tenant, clients): &AttachmentKey,
-) -> Option<u64> {
-    let names = state.names_for_tenant(Some(tenant))?;
-    names.netns_cookie_by_address(*clients.first()?, &state.joined)
+/// Identifies an attachment by its tenant and its addresses.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct AttachmentKey {
+    tenant: TenantName,
+    addresses: Vec<IpAddr>,
 }
 
-fn find_last_owner_of_freed_ip<'k>(
-    state: &'k CachedNamesAndAttachments,
-    (tenant, clients): &AttachmentKey,
-) -> Option<&'k AttachmentRecord> {
-    state.last_owners.get(&(tenant.clone(), *clients.first()?))
-}
-
-/// Returns whether the container with `cookie` is still the most recent owner of the attachment's
-/// addresses.
-fn is_latest_address_owner(
-    state: &CachedNamesAndAttachments,
-    key: &AttachmentKey,
-    cookie: Option<u64>,
-) -> bool {
-    let was_last_owner = find_last_owner_of_freed_ip(state, key).is_some_and(|record| {
-        cookie.is_none_or(|cookie| cookie == state.joined.last_known_netns_cookie(record))
-    });
-    if was_last_owner {
-        return true;
-    }
-
-    let (tenant, clients) = key;
-    match cookie {
-        Some(_) => cookie == find_netns_cookie(state, key),
-        None => clients
-            .iter()
-            .any(|client| !state.is_client_record_missing(Some(tenant), *client)),
-    }
+/// A history and the container that it belongs to, so that the next owner of the addresses does not
+/// inherit the history.
+#[derive(Default)]
+struct OwnedHistory {
+    /// The container's netns cookie. `None` if it was not known at the last query.
+    owner_cookie: Option<u64>,
+    history: DnsQueryHistory,
 }
 
 impl DnsQueryHistories {
+    /// Records a query for `name` in the history of each attachment in `policy`.
     pub(super) fn record_query(
         &self,
         state: &CachedNamesAndAttachments,
@@ -91,22 +65,26 @@ impl DnsQueryHistories {
         policy: &OutboundDnsPolicy,
         edit: impl Fn(&mut DnsQueryHistory),
     ) {
-        let mut histories = lock_ignoring_poison(&self.0);
+        let mut histories = lock_ignoring_poison(&self.by_attachment);
         for attachment in &policy.attachments {
-            let key = (attachment.tenant.clone(), attachment.clients.clone());
-            let cookie = find_netns_cookie(state, &key);
+            let key = AttachmentKey {
+                tenant: attachment.tenant.clone(),
+                addresses: attachment.clients.clone(),
+            };
+            let cookie = key.find_current_owner_cookie(state);
+
             // When a new owner appears, drop the histories of all former owners.
-            let has_new_owner = histories
-                .get(&key)
-                .is_none_or(|(owner_cookie, _)| owner_cookie.is_some() && *owner_cookie != cookie);
+            let has_new_owner = match histories.get(&key) {
+                Some(entry) => entry.is_known_to_differ_from(cookie),
+                None => true,
+            };
             if has_new_owner {
-                histories.retain(|key, (owner_cookie, _)| {
-                    is_latest_address_owner(state, key, *owner_cookie)
-                });
+                histories.retain(|key, entry| entry.belongs_to_latest_owner(state, key));
             }
-            let (owner_cookie, history) = histories.entry(key).or_default();
-            *owner_cookie = cookie;
-            edit(history);
+
+            let entry = histories.entry(key).or_default();
+            entry.owner_cookie = cookie;
+            edit(&mut entry.history);
         }
     }
 
@@ -118,72 +96,151 @@ impl DnsQueryHistories {
         subnets: &[IpNetwork],
         list: &OutboundList,
     ) -> Vec<Vec<AllowedDnsAnswer>> {
-        let is_in_subnets = |client: &IpAddr| subnets.iter().any(|subnet| subnet.contains(*client));
-        let histories = lock_ignoring_poison(&self.0);
+        let is_in_subnets = |ip: &IpAddr| subnets.iter().any(|subnet| subnet.contains(*ip));
+        let histories = lock_ignoring_poison(&self.by_attachment);
         let mut entries_by_attachment = Vec::new();
-        for ((owner_tenant, clients), (_, history)) in histories.iter() {
-            if owner_tenant != tenant || !clients.iter().any(is_in_subnets) {
-                continue;
+        for (key, entry) in histories.iter() {
+            if key.tenant == *tenant && key.addresses.iter().any(is_in_subnets) {
+                entries_by_attachment.push(build_allowed_answers(key, &entry.history, list));
             }
-
-            let mut entries = Vec::new();
-            for ((address, name), ()) in history.resolved.iter() {
-                let domains = list
-                    .domains()
-                    .filter(|domain| domain_matches_query(domain, name.as_str()));
-                let answer = ResolvedIpOrCnameTarget::Address(*address);
-                entries.extend(build_allowed_answer_set_elements(
-                    domains,
-                    clients,
-                    &[answer],
-                ));
-            }
-            entries_by_attachment.push(entries);
         }
         entries_by_attachment
     }
 
+    /// Reports the lookups of each attachment that still has an outbound access list. Leaves out
+    /// the histories whose addresses have a new owner.
     pub(super) fn list_resolved_and_refused_names(
         &self,
         state: &CachedNamesAndAttachments,
     ) -> Vec<ClientResolvedAndRefusedNames> {
-        let histories = lock_ignoring_poison(&self.0);
-        let reports = histories.iter().filter_map(|(key, (cookie, history))| {
-            let (tenant, clients) = key;
-            let policy = match find_last_owner_of_freed_ip(state, key) {
-                Some(record) => OutboundDnsPolicy::for_removed_attachment(state, record),
-                None => {
-                    OutboundDnsPolicy::for_client_address(state, Some(tenant), *clients.first()?)
-                }
+        let histories = lock_ignoring_poison(&self.by_attachment);
+        let mut reports = Vec::new();
+        for (key, entry) in histories.iter() {
+            let Some(policy) = key.find_policy(state) else {
+                continue;
             };
-            if policy.attachments.is_empty() || !is_latest_address_owner(state, key, *cookie) {
-                return None;
+            if !policy.attachments.is_empty() && entry.belongs_to_latest_owner(state, key) {
+                reports.push(build_report(key, &entry.history, &policy));
             }
-
-            let refused = history.refused.iter().filter(|(name, _)| {
-                policy.has_watch_mode_list()
-                    || policy.verdict_for_name(name.as_str()) != NamePolicyVerdict::Yes
-            });
-            let mut resolved = BTreeMap::<_, BTreeSet<_>>::new();
-            for ((address, name), ()) in history.resolved.iter() {
-                resolved.entry(*address).or_default().insert(name.clone());
-            }
-
-            Some(ClientResolvedAndRefusedNames {
-                tenant: tenant.clone(),
-                clients: clients.clone(),
-                refused: refused
-                    .map(|(name, count)| (name.clone(), *count))
-                    .collect(),
-                resolved,
-                searched: history
-                    .searched
-                    .iter()
-                    .map(|(name, ())| name.clone())
-                    .collect(),
-                is_watched: policy.has_watch_mode_list(),
-            })
-        });
-        reports.collect()
+        }
+        reports
     }
+}
+
+impl AttachmentKey {
+    /// Returns the netns cookie of the container that has the attachment's first address now.
+    fn find_current_owner_cookie(&self, state: &CachedNamesAndAttachments) -> Option<u64> {
+        let names = state.names_for_tenant(Some(&self.tenant))?;
+        names.netns_cookie_by_address(*self.addresses.first()?, &state.joined)
+    }
+
+    /// If the attachment's first address is free, returns the record of its last owner.
+    fn find_last_owner<'s>(
+        &self,
+        state: &'s CachedNamesAndAttachments,
+    ) -> Option<&'s AttachmentRecord> {
+        let address = *self.addresses.first()?;
+        state.last_owners.get(&(self.tenant.clone(), address))
+    }
+
+    /// Returns the outbound access lists of the addresses' most recent owner, or `None` if the
+    /// attachment has no address.
+    fn find_policy(&self, state: &CachedNamesAndAttachments) -> Option<OutboundDnsPolicy> {
+        if let Some(record) = self.find_last_owner(state) {
+            return Some(OutboundDnsPolicy::for_removed_attachment(state, record));
+        }
+        let address = *self.addresses.first()?;
+        Some(OutboundDnsPolicy::for_client_address(
+            state,
+            Some(&self.tenant),
+            address,
+        ))
+    }
+}
+
+impl OwnedHistory {
+    /// Returns whether the history's owner is known, and is not the container with `cookie`.
+    fn is_known_to_differ_from(&self, cookie: Option<u64>) -> bool {
+        self.owner_cookie.is_some() && self.owner_cookie != cookie
+    }
+
+    /// Returns whether the history's container has the attachment's addresses, or was the last to
+    /// have them.
+    fn belongs_to_latest_owner(
+        &self,
+        state: &CachedNamesAndAttachments,
+        key: &AttachmentKey,
+    ) -> bool {
+        let last_owner = key.find_last_owner(state);
+        let Some(cookie) = self.owner_cookie else {
+            // Without a cookie, owners cannot be told apart, so any last or current owner counts.
+            let is_in_use = |ip: &IpAddr| !state.is_client_record_missing(Some(&key.tenant), *ip);
+            return last_owner.is_some() || key.addresses.iter().any(is_in_use);
+        };
+
+        let was_last_owner =
+            last_owner.is_some_and(|record| state.joined.last_known_netns_cookie(record) == cookie);
+        was_last_owner || key.find_current_owner_cookie(state) == Some(cookie)
+    }
+}
+
+/// Returns the entries with which `list` would allow the addresses that `history` has resolved.
+fn build_allowed_answers(
+    key: &AttachmentKey,
+    history: &DnsQueryHistory,
+    list: &OutboundList,
+) -> Vec<AllowedDnsAnswer> {
+    let mut entries = Vec::new();
+    for ((address, name), ()) in history.resolved.iter() {
+        let domains = list
+            .domains()
+            .filter(|domain| domain_matches_query(domain, name.as_str()));
+        let answers = [ResolvedIpOrCnameTarget::Address(*address)];
+        entries.extend(build_allowed_answer_set_elements(
+            domains,
+            &key.addresses,
+            &answers,
+        ));
+    }
+    entries
+}
+
+/// Builds the report for one attachment. Leaves out the refused names that `policy` allows by now,
+/// unless a list is in watch mode, in which it logs names instead of refusing them.
+fn build_report(
+    key: &AttachmentKey,
+    history: &DnsQueryHistory,
+    policy: &OutboundDnsPolicy,
+) -> ClientResolvedAndRefusedNames {
+    let is_watched = policy.has_watch_mode_list();
+    let mut refused = BTreeMap::new();
+    for (name, count) in history.refused.iter() {
+        if is_watched || policy.verdict_for_name(name.as_str()) != NamePolicyVerdict::Yes {
+            refused.insert(name.clone(), *count);
+        }
+    }
+
+    let mut resolved = BTreeMap::<_, BTreeSet<_>>::new();
+    for ((address, name), ()) in history.resolved.iter() {
+        resolved.entry(*address).or_default().insert(name.clone());
+    }
+
+    let searched = history.searched.iter().map(|(name, ())| name.clone());
+    ClientResolvedAndRefusedNames {
+        tenant: key.tenant.clone(),
+        clients: key.addresses.clone(),
+        refused,
+        resolved,
+        searched: searched.collect(),
+        is_watched,
+    }
+}
+
+/// Returns the search domains in the host's resolv.conf, in lower case and without a trailing dot.
+pub(super) fn read_host_search_domains() -> Vec<String> {
+    let text = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    let domains = resolv_conf::parse_search_domains(&text).into_iter();
+    domains
+        .map(|domain| domain.trim_end_matches('.').to_ascii_lowercase())
+        .collect()
 }

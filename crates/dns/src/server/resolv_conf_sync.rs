@@ -1,8 +1,15 @@
 //! Keeps containers' resolv.conf files up to date with the host's address on a bridge. In a LAN,
-//! DHCP or an administrator may change that address at any time.
+//! DHCP or an administrator may change that address at any time. Start at
+//! `ResolvConfUpdater::update_container_files`.
+//!
+//! A *listen address* is an address of the host on a bridge, at which netpipe's DNS server listens.
+//! *netpipe's entry* is the `nameserver` line that netpipe has added to a container's file. A
+//! container is identified by its *netns cookie*, the kernel's ID for its network namespace. The
+//! containers of a *tenant*, an isolated group of networks, query their router instead of the host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 use ipnetwork::IpNetwork;
 
@@ -12,148 +19,188 @@ use netpipe_containers::starting;
 use netpipe_exec::dns::resolv_conf::{self, NetpipeNameserver, ResolvConf};
 use netpipe_spec::IfName;
 
+/// The listen addresses, each with the name of its bridge.
 type BridgeListenAddresses = [(IfName, IpNetwork)];
 
 #[derive(Default)]
 pub(super) struct ResolvConfUpdater {
     /// The listen addresses at the last update. `None` before the first update.
-    servers: Option<Vec<(IfName, IpNetwork)>>,
+    last_addresses: Option<Vec<(IfName, IpNetwork)>>,
     /// The addresses on which this process used to listen, but no longer does.
-    former: BTreeSet<IpAddr>,
-    /// netpipe's `nameserver` entries that were removed from containers' files because the host has
-    /// no address in the container's subnet. The key is the container's netns cookie.
-    unlisted: BTreeMap<u64, NetpipeNameserver>,
+    abandoned_ips: BTreeSet<IpAddr>,
+    /// netpipe's entries that were removed from containers' files because the host has no address
+    /// in the container's subnet. The key is the container's netns cookie.
+    removed_entries: BTreeMap<u64, NetpipeNameserver>,
 }
 
 impl ResolvConfUpdater {
-    pub(super) fn have_listen_addresses_changed(&self, servers: &BridgeListenAddresses) -> bool {
-        self.servers.as_deref() != Some(servers)
+    pub(super) fn have_listen_addresses_changed(&self, addresses: &BridgeListenAddresses) -> bool {
+        self.last_addresses.as_deref() != Some(addresses)
     }
 
     /// Updates the resolv.conf of each of `containers`, and returns the netns cookies of the
-    /// containers whose file lists netpipe again.
+    /// containers whose file lists netpipe again. Errors are ignored: a container may have been
+    /// removed, or may have taken over its resolv.conf.
     pub(super) fn update_container_files(
         &mut self,
-        servers: &BridgeListenAddresses,
+        addresses: &BridgeListenAddresses,
         containers: &[(u64, ContainerDnsAttachments)],
     ) -> Vec<u64> {
-        let before = self.servers.replace(servers.to_vec()).unwrap_or_default();
-        self.former
-            .extend(before.iter().map(|(_, server)| server.ip()));
-        self.former
-            .retain(|ip| servers.iter().all(|(_, server)| server.ip() != *ip));
-        self.unlisted
-            .retain(|cookie, _| containers.iter().any(|(other, _)| other == cookie));
+        self.remember_listen_addresses(addresses);
+        self.forget_removed_containers(containers);
 
-        let mut relisted = Vec::new();
+        let mut restored_cookies = Vec::new();
         for (cookie, container) in containers {
-            let nameserver = find_nameserver_for_container(servers, container);
-            // Ignore errors: the container may have been removed, or may have taken over its
-            // resolv.conf.
-            if let Some(file) = container
+            let managed_file = container
                 .managed_resolv_conf()
-                .and_then(EngineDnsServerLocator::find_path)
-            {
-                let _ = ResolvConf::edit_file(&file, |conf| {
-                    if self.update_nameserver_entry(conf, *cookie, container, servers) {
-                        relisted.push(*cookie);
-                    }
-                });
-            } else if let Some(nameserver) = nameserver
-                && !self.former.is_empty()
-                && let Some(id) = container
-                    .links
-                    .iter()
-                    .find_map(|link| link.plugin_id.as_ref())
-                && let Some(file) = starting::find_podman_resolv_conf(id)
-            {
-                let _ = ResolvConf::edit_file(&file, |conf| {
-                    conf.engine_lines =
-                        replace_nameservers_in_text(&conf.engine_lines, &self.former, nameserver);
-                });
-            }
+                .and_then(EngineDnsServerLocator::find_path);
+            let Some(file) = managed_file else {
+                self.update_podman_file(container, addresses);
+                continue;
+            };
+
+            let _ = ResolvConf::edit_file(&file, |conf| {
+                if conf.netpipe_server.is_some() {
+                    self.update_outdated_entry(conf, *cookie, container, addresses);
+                } else if let Some(entry) =
+                    self.take_restorable_entry(*cookie, container, addresses)
+                {
+                    conf.netpipe_server = Some(entry);
+                    restored_cookies.push(*cookie);
+                }
+            });
         }
-        relisted
+        restored_cookies
     }
 
-    /// Updates netpipe's entry in one resolv.conf. Returns whether a previously removed entry was
-    /// restored.
-    fn update_nameserver_entry(
+    /// Stores the current listen addresses, and notes which earlier ones are gone.
+    fn remember_listen_addresses(&mut self, addresses: &BridgeListenAddresses) {
+        let previous = self.last_addresses.replace(addresses.to_vec());
+        for (_bridge, address) in previous.unwrap_or_default() {
+            self.abandoned_ips.insert(address.ip());
+        }
+        self.abandoned_ips
+            .retain(|ip| !is_listen_address(addresses, *ip));
+    }
+
+    /// Drops the removed entries of the containers that no longer exist.
+    fn forget_removed_containers(&mut self, containers: &[(u64, ContainerDnsAttachments)]) {
+        let exists = |cookie: u64| containers.iter().any(|(other, _)| *other == cookie);
+        self.removed_entries.retain(|cookie, _| exists(*cookie));
+    }
+
+    /// If netpipe's entry has an address on which the host no longer listens, changes the entry to
+    /// a current address. If there is none, removes the entry.
+    fn update_outdated_entry(
         &mut self,
         conf: &mut ResolvConf,
         cookie: u64,
         container: &ContainerDnsAttachments,
-        servers: &BridgeListenAddresses,
-    ) -> bool {
-        let nameserver = find_nameserver_for_container(servers, container);
-        let Some(listed) = conf.netpipe_server else {
-            // Restore an entry that was removed earlier, once the host has an address again.
-            if let Some(server) = nameserver
-                && let Some(earlier) = self.unlisted.remove(&cookie)
-            {
-                conf.netpipe_server = Some(NetpipeNameserver { server, ..earlier });
-                return true;
-            }
-            return false;
+        addresses: &BridgeListenAddresses,
+    ) {
+        let Some(entry) = conf.netpipe_server else {
+            return;
         };
-
-        let is_still_served = servers
-            .iter()
-            .any(|(_, server)| server.ip() == listed.server);
-        if is_still_served || !is_reached_only_by_bridges(container, listed.server) {
-            return false;
+        if is_listen_address(addresses, entry.server)
+            || !is_on_subnet_outside_tenants(container, entry.server)
+        {
+            return;
         }
 
-        match nameserver {
-            Some(server) => conf.netpipe_server = Some(NetpipeNameserver { server, ..listed }),
+        match find_reachable_listen_ip(addresses, container) {
+            Some(server) => conf.netpipe_server = Some(NetpipeNameserver { server, ..entry }),
             // Keep the entry if it is the only name server: an outbound access list allows no other
             // server.
             None if conf.is_only_server => {}
             None => {
                 conf.netpipe_server = None;
-                self.unlisted.insert(cookie, listed);
+                self.removed_entries.insert(cookie, entry);
             }
         }
-        false
+    }
+
+    /// Takes the entry that was removed from the container's file, once the host has an address in
+    /// the container's subnet again. The returned entry has that address.
+    fn take_restorable_entry(
+        &mut self,
+        cookie: u64,
+        container: &ContainerDnsAttachments,
+        addresses: &BridgeListenAddresses,
+    ) -> Option<NetpipeNameserver> {
+        let server = find_reachable_listen_ip(addresses, container)?;
+        let entry = self.removed_entries.remove(&cookie)?;
+        Some(NetpipeNameserver { server, ..entry })
+    }
+
+    /// Replaces abandoned listen addresses in the lines that Podman has written to a container's
+    /// resolv.conf. Does nothing for other containers.
+    fn update_podman_file(
+        &self,
+        container: &ContainerDnsAttachments,
+        addresses: &BridgeListenAddresses,
+    ) {
+        if self.abandoned_ips.is_empty() {
+            return;
+        }
+        let Some(new_ip) = find_reachable_listen_ip(addresses, container) else {
+            return;
+        };
+        let Some(file) = find_podman_file(container) else {
+            return;
+        };
+
+        let _ = ResolvConf::edit_file(&file, |conf| {
+            conf.engine_lines =
+                replace_nameservers_in_text(&conf.engine_lines, &self.abandoned_ips, new_ip);
+        });
     }
 }
 
-/// Returns whether the container has links in the subnet of `server`, and none of them is in a
-/// tenant.
-fn is_reached_only_by_bridges(container: &ContainerDnsAttachments, server: IpAddr) -> bool {
-    let links_in_subnet: Vec<_> = container
+/// Returns the path of the container's resolv.conf, if it is a running Podman container.
+fn find_podman_file(container: &ContainerDnsAttachments) -> Option<PathBuf> {
+    let container_id = container
         .links
         .iter()
-        .filter(|link| {
-            link.addresses
-                .iter()
-                .any(|address| address.contains(server))
-        })
-        .collect();
-    !links_in_subnet.is_empty() && links_in_subnet.iter().all(|link| link.tenant.is_none())
+        .find_map(|link| link.plugin_id.as_ref())?;
+    starting::find_podman_resolv_conf(container_id)
 }
 
-/// Returns the first address on which netpipe listens that is on one of the container's bridges,
-/// and in the container's subnet there.
-fn find_nameserver_for_container(
-    servers: &BridgeListenAddresses,
+fn is_listen_address(addresses: &BridgeListenAddresses, ip: IpAddr) -> bool {
+    addresses
+        .iter()
+        .any(|(_bridge, address)| address.ip() == ip)
+}
+
+/// Returns whether the container has links in the subnet of `ip`, and none of them is in a tenant.
+fn is_on_subnet_outside_tenants(container: &ContainerDnsAttachments, ip: IpAddr) -> bool {
+    let mut is_on_subnet = false;
+    for link in &container.links {
+        if link.addresses.iter().any(|address| address.contains(ip)) {
+            if link.tenant.is_some() {
+                return false;
+            }
+            is_on_subnet = true;
+        }
+    }
+    is_on_subnet
+}
+
+/// Returns the first listen address that is on one of the container's bridges, and in the
+/// container's subnet there.
+fn find_reachable_listen_ip(
+    addresses: &BridgeListenAddresses,
     container: &ContainerDnsAttachments,
 ) -> Option<IpAddr> {
-    let is_reachable = |(bridge, server): &&(IfName, IpNetwork)| {
-        container
-            .links
-            .iter()
-            .filter(|link| link.tenant.is_none() && link.bridge == *bridge)
-            .any(|link| {
-                link.addresses
-                    .iter()
-                    .any(|address| server.contains(address.ip()))
-            })
-    };
-    servers
-        .iter()
-        .find(is_reachable)
-        .map(|(_, server)| server.ip())
+    for (bridge, listen_address) in addresses {
+        let is_in_subnet = |address: &IpNetwork| listen_address.contains(address.ip());
+        for link in &container.links {
+            let is_on_bridge = link.tenant.is_none() && link.bridge == *bridge;
+            if is_on_bridge && link.addresses.iter().any(is_in_subnet) {
+                return Some(listen_address.ip());
+            }
+        }
+    }
+    None
 }
 
 /// Replaces each `nameserver` line that has one of the `former` addresses with a line for

@@ -1,13 +1,22 @@
-//! Answers a query for an external name from a container that has an outbound access list. A
-//! referral is a name to which an allowed name's answer has pointed, such as a CNAME's target. The
-//! container may resolve that name too.
+//! Answers a query for an external name from a container that has an outbound access list. Start at
+//! `DnsServer::resolve_and_allow_ips`.
+//!
+//! An *outbound access list* names the domains and addresses that one *attachment*, a network
+//! interface of a container, may reach. The router of the attachment's network enforces the list
+//! with nftables sets, so the addresses in an answer must be added there. A list that is in *watch
+//! mode* logs names instead of refusing them.
+//!
+//! A *referral* is a name to which an allowed name's answer has pointed, such as a CNAME's target.
+//! The container may resolve that name too.
 
 use std::net::IpAddr;
 
 use super::DnsServer;
 use super::forward::ClientUpstreamRoute;
 use crate::netns_upstreams::ServersQueriedInsideNetns;
-use crate::outbound_policy::{build_allowed_answer_set_elements, domain_matches_query};
+use crate::outbound_policy::{
+    AttachmentWithOutboundList, build_allowed_answer_set_elements, domain_matches_query,
+};
 use crate::{
     ContainerDnsAttachments, DnsMessage, DnsQueryKind, NamePolicyVerdict, OutboundDnsPolicy,
     QueryAddressesAndTransport, UpstreamResponseQuality,
@@ -32,35 +41,10 @@ impl OutboundFilteredQuery {
     pub(super) fn new(
         policy: OutboundDnsPolicy,
         name: String,
-        client: ClientUpstreamRoute,
+        usual_route: ClientUpstreamRoute,
         container: Option<&ContainerDnsAttachments>,
     ) -> Self {
-        // Docker's DNS server queries the host's servers from the container's address, where the
-        // outbound list would block or log each query. Docker's server is therefore tried first
-        // only for names that may belong to Docker's networks.
-        let uses_docker_dns = client
-            .netns_upstreams
-            .as_ref()
-            .is_some_and(ServersQueriedInsideNetns::uses_docker_dns);
-        let is_external_name = || {
-            name.contains('.')
-                && container.is_some_and(|container| container.cached_foreign_subnets().is_empty())
-        };
-
-        let direct = ClientUpstreamRoute {
-            netns_upstreams: container.and_then(ContainerDnsAttachments::custom_dns_upstreams),
-            ..client.clone()
-        };
-        let routes = if policy.blocks_docker_dns() {
-            vec![direct]
-        } else if uses_docker_dns && policy.may_filter_docker_dns_traffic() && is_external_name() {
-            let mut docker_only = client;
-            docker_only.uses_host_servers = false;
-            vec![direct, docker_only]
-        } else {
-            vec![client]
-        };
-
+        let routes = choose_routes(&policy, &name, usual_route, container);
         Self {
             verdict: policy.verdict_for_name(&name),
             policy,
@@ -70,143 +54,248 @@ impl OutboundFilteredQuery {
     }
 }
 
-/// Returns whether `addresses` is not empty and all of the addresses count as `lan` in an access
-/// list.
-fn are_all_lan_addresses(addresses: &[IpAddr]) -> bool {
-    !addresses.is_empty()
-        && read_host_lan_addresses_by_netlink()
-            .is_ok_and(|lan| addresses.iter().all(|ip| lan.contains(*ip)))
+/// Returns the upstream routes to try, in order. `usual_route` is the route that the client would
+/// have without an outbound list.
+fn choose_routes(
+    policy: &OutboundDnsPolicy,
+    name: &str,
+    usual_route: ClientUpstreamRoute,
+    container: Option<&ContainerDnsAttachments>,
+) -> Vec<ClientUpstreamRoute> {
+    let without_docker = ClientUpstreamRoute {
+        netns_upstreams: container.and_then(ContainerDnsAttachments::custom_dns_upstreams),
+        ..usual_route.clone()
+    };
+    if policy.blocks_docker_dns() {
+        return vec![without_docker];
+    }
+
+    // Docker's DNS server queries the host's servers from the container's address, where the
+    // outbound list would block or log each query. So try Docker's server last for a name that
+    // cannot belong to Docker's networks.
+    let uses_docker_dns = usual_route
+        .netns_upstreams
+        .as_ref()
+        .is_some_and(ServersQueriedInsideNetns::uses_docker_dns);
+    if uses_docker_dns
+        && policy.may_filter_docker_dns_traffic()
+        && is_outside_docker_networks(name, container)
+    {
+        let docker_only = ClientUpstreamRoute {
+            uses_host_servers: false,
+            ..usual_route
+        };
+        return vec![without_docker, docker_only];
+    }
+    vec![usual_route]
 }
 
-fn is_non_failure_response(answer: &[u8]) -> bool {
-    DnsMessage::parse(answer)
-        .is_some_and(|answer| answer.classify_response() > UpstreamResponseQuality::Failed)
+/// Returns whether `name` has a dot, and the container is on no Docker network but netpipe's.
+fn is_outside_docker_networks(name: &str, container: Option<&ContainerDnsAttachments>) -> bool {
+    name.contains('.')
+        && container.is_some_and(|container| container.cached_foreign_subnets().is_empty())
+}
+
+/// How a query is refused.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Refusal {
+    /// The response is NXDOMAIN, and the client's history lists the name as refused.
+    NoSuchName,
+    /// The response has no records. The name is not listed as refused, because it may still have
+    /// an allowed address.
+    EmptyAnswer,
+}
+
+impl Refusal {
+    /// Chooses the refusal for a name that may only resolve to LAN addresses. Only A and PTR
+    /// queries get NXDOMAIN, because musl would apply an NXDOMAIN for another type to the name's
+    /// IPv4 address as well, which may be allowed.
+    fn for_lan_only_name(query_kind: DnsQueryKind) -> Self {
+        match query_kind {
+            DnsQueryKind::Ipv4 | DnsQueryKind::Reverse(_) => Self::NoSuchName,
+            DnsQueryKind::Ipv6 | DnsQueryKind::Other => Self::EmptyAnswer,
+        }
+    }
+}
+
+/// The domains by which one attachment's list allows the queried name.
+struct AllowingDomains<'p> {
+    attachment: &'p AttachmentWithOutboundList,
+    /// The domains that match the name, or whose earlier answers have referred the client to it.
+    domains: Vec<DomainPattern>,
+    has_referral: bool,
+}
+
+/// The parts of an upstream server's answer that the client may use next.
+struct AnswerContents {
+    addresses: Vec<IpAddr>,
+    /// The names to which the answer's CNAME, SRV, MX and similar records point.
+    targets: Vec<String>,
+}
+
+impl AnswerContents {
+    fn extract(answer: &[u8]) -> Self {
+        Self {
+            addresses: crate::extract_answer_addresses(answer),
+            targets: crate::response::extract_cname_srv_mx_targets(answer),
+        }
+    }
+
+    /// Returns whether an address is outside the LAN, or cannot be shown to be inside it. An empty
+    /// answer has no such address: the name may have a LAN address of the other IP family.
+    fn has_non_lan_address(&self) -> bool {
+        !self.addresses.is_empty() && !are_all_lan_addresses(&self.addresses)
+    }
+
+    /// Lists the addresses that the client may now reach, and the names that it may now resolve.
+    fn list_permissions(&self) -> Vec<ResolvedIpOrCnameTarget> {
+        let addresses = self
+            .addresses
+            .iter()
+            .copied()
+            .map(ResolvedIpOrCnameTarget::Address);
+        let names = self
+            .targets
+            .iter()
+            .cloned()
+            .map(ResolvedIpOrCnameTarget::Name);
+        addresses.chain(names).collect()
+    }
 }
 
 impl DnsServer {
     /// Resolves the query if the outbound lists allow it, and adds the answer's addresses to the
-    /// router's allowed set before returning the answer.
+    /// router's allowed set before returning the answer. Returns `None` if no upstream server
+    /// responds, or if a router cannot be updated.
     pub(super) async fn resolve_and_allow_ips(
         &self,
         filtered: &OutboundFilteredQuery,
         query: &DnsMessage<'_>,
         client_info: QueryAddressesAndTransport,
     ) -> Option<Vec<u8>> {
-        let OutboundFilteredQuery { policy, name, .. } = filtered;
-        let refuse = |may_exist: bool| {
-            self.histories
-                .record_query(&self.names.read_lock(), policy, name, !may_exist);
-            Some(crate::build_blocked_name_response(query, may_exist))
-        };
-
-        // Decide whether the name may be resolved at all.
         let query_kind = crate::classify_query_by_record_type(query);
-        let (domains, is_referred) = self.find_allowing_domains(policy, name).await;
-        let verdict = if is_referred {
+        let allowing = self
+            .find_allowing_domains(&filtered.policy, &filtered.name)
+            .await;
+        let has_referral = allowing.iter().any(|list| list.has_referral);
+        let verdict = if has_referral {
             NamePolicyVerdict::Yes
         } else {
             filtered.verdict
         };
-
-        // Use NXDOMAIN only to refuse A and PTR queries, and an empty answer for other types. The
-        // name may still have an allowed LAN address, and musl would apply an NXDOMAIN to the
-        // name's IPv4 address as well.
-        let may_exist = !matches!(query_kind, DnsQueryKind::Ipv4 | DnsQueryKind::Reverse(_));
-        match (verdict, query_kind) {
-            (NamePolicyVerdict::Yes, _)
-            | (NamePolicyVerdict::InLan, DnsQueryKind::Ipv4 | DnsQueryKind::Ipv6) => {}
-            (NamePolicyVerdict::InLan, DnsQueryKind::Reverse(address))
-                if are_all_lan_addresses(&[address]) => {}
-            (NamePolicyVerdict::InLan, _) => return refuse(may_exist),
-            (NamePolicyVerdict::No, _) => return refuse(false),
+        if let Some(refusal) = refusal_before_resolving(verdict, query_kind) {
+            return Some(self.refuse_query(filtered, query, refusal));
         }
 
         let answer = self
             .resolve_by_first_working_route(filtered, query, client_info)
             .await?;
-
-        let addresses = crate::extract_answer_addresses(&answer);
-        // If only LAN addresses are allowed, refuse an answer that has any other address. Let an
-        // empty answer pass, because the name may have a LAN address of the other IP family.
-        if verdict == NamePolicyVerdict::InLan
-            && !addresses.is_empty()
-            && !are_all_lan_addresses(&addresses)
-        {
-            return refuse(may_exist);
+        let contents = AnswerContents::extract(&answer);
+        if verdict == NamePolicyVerdict::InLan && contents.has_non_lan_address() {
+            let refusal = Refusal::for_lan_only_name(query_kind);
+            return Some(self.refuse_query(filtered, query, refusal));
         }
 
-        // In each attachment's router, allow the answer's addresses, and record its CNAME, SRV and
-        // MX targets as names that the client may resolve next.
-        let targets = crate::response::extract_cname_srv_mx_targets(&answer);
-        // If this name is only allowed because an earlier answer pointed to it, renew that
-        // permission too. A client that queries only this name can then keep resolving it.
-        let referred_name = (verdict != filtered.verdict).then_some(name);
-        let names = targets
-            .iter()
-            .chain(referred_name)
-            .cloned()
-            .map(ResolvedIpOrCnameTarget::Name);
-        let answers = Vec::from_iter(
-            addresses
-                .iter()
-                .copied()
-                .map(ResolvedIpOrCnameTarget::Address)
-                .chain(names),
-        );
-
-        for (attachment, domains) in policy.attachments.iter().zip(&domains) {
-            let entries = build_allowed_answer_set_elements(domains, &attachment.clients, &answers);
-            self.resolved_ips_writer
-                .write_entries(&attachment.tenant, entries)
-                .await?;
+        let mut permissions = contents.list_permissions();
+        let is_allowed_only_by_referral =
+            has_referral && filtered.verdict != NamePolicyVerdict::Yes;
+        if is_allowed_only_by_referral {
+            // Renew the referral, so that a client that queries only this name can keep resolving
+            // it.
+            permissions.push(ResolvedIpOrCnameTarget::Name(filtered.name.clone()));
         }
+        self.allow_in_routers(&allowing, &permissions).await?;
 
-        let state = self.names.read_lock();
-        // In watch mode, log every name that exists: a program may need to resolve a name to which
-        // it never connects.
-        let logs_as_refused = policy.has_watch_mode_list()
-            && DnsMessage::parse(&answer).is_some_and(|message| message.is_noerror());
-        self.histories
-            .record_query(&state, policy, name, logs_as_refused);
-        self.histories
-            .update_client_histories(&state, policy, |history| {
-                history.record_response(name, &targets, &addresses);
-            });
+        self.record_answered_query(filtered, &answer, &contents);
         Some(answer)
     }
 
-    /// Returns, for each of the client's lists, the domains that match the name, or whose earlier
-    /// answers have referred the client to the name. Also returns whether there is such a referral.
-    async fn find_allowing_domains(
+    /// Returns, for each of the client's lists, the domains by which it allows `name`.
+    async fn find_allowing_domains<'p>(
         &self,
-        policy: &OutboundDnsPolicy,
+        policy: &'p OutboundDnsPolicy,
         name: &str,
-    ) -> (Vec<Vec<DomainPattern>>, bool) {
-        let mut domains_per_list = Vec::new();
-        let mut is_referred = false;
+    ) -> Vec<AllowingDomains<'p>> {
+        let mut allowing = Vec::new();
         for attachment in &policy.attachments {
             let (matching, others): (Vec<_>, Vec<_>) = attachment
                 .list
                 .domains()
                 .partition(|domain| domain_matches_query(domain, name));
-            let candidates = build_allowed_answer_set_elements(
+            let possible_referrals = build_allowed_answer_set_elements(
                 others,
                 &attachment.clients,
                 &[ResolvedIpOrCnameTarget::Name(name.to_owned())],
             );
             let referrals = self
                 .resolved_ips_writer
-                .find_existing_entries(&attachment.tenant, candidates)
+                .find_existing_entries(&attachment.tenant, possible_referrals)
                 .await;
-            if !referrals.is_empty() {
-                is_referred = true;
-            }
 
+            let has_referral = !referrals.is_empty();
             let mut domains: Vec<_> = matching.into_iter().cloned().collect();
             domains.extend(referrals.into_iter().map(|entry| entry.domain));
-            domains_per_list.push(domains);
+            allowing.push(AllowingDomains {
+                attachment,
+                domains,
+                has_referral,
+            });
         }
-        (domains_per_list, is_referred)
+        allowing
+    }
+
+    /// Records the query in the client's history, and returns the response that refuses it.
+    fn refuse_query(
+        &self,
+        filtered: &OutboundFilteredQuery,
+        query: &DnsMessage<'_>,
+        refusal: Refusal,
+    ) -> Vec<u8> {
+        let OutboundFilteredQuery { policy, name, .. } = filtered;
+        let logs_as_refused = refusal == Refusal::NoSuchName;
+        self.histories
+            .record_query(&self.names.read_lock(), policy, name, logs_as_refused);
+
+        let may_exist = refusal == Refusal::EmptyAnswer;
+        crate::build_blocked_name_response(query, may_exist)
+    }
+
+    /// Writes `permissions` to each attachment's router. Returns `None` after the first failure.
+    async fn allow_in_routers(
+        &self,
+        allowing: &[AllowingDomains<'_>],
+        permissions: &[ResolvedIpOrCnameTarget],
+    ) -> Option<()> {
+        for list in allowing {
+            let attachment = list.attachment;
+            let entries =
+                build_allowed_answer_set_elements(&list.domains, &attachment.clients, permissions);
+            self.resolved_ips_writer
+                .write_entries(&attachment.tenant, entries)
+                .await?;
+        }
+        Some(())
+    }
+
+    /// Records the query and its answer in the client's history.
+    fn record_answered_query(
+        &self,
+        filtered: &OutboundFilteredQuery,
+        answer: &[u8],
+        contents: &AnswerContents,
+    ) {
+        let OutboundFilteredQuery { policy, name, .. } = filtered;
+        let state = self.names.read_lock();
+        // In watch mode, log every name that exists: a program may need to resolve a name to which
+        // it never connects.
+        let logs_as_refused = policy.has_watch_mode_list()
+            && DnsMessage::parse(answer).is_some_and(|message| message.is_noerror());
+        self.histories
+            .record_query(&state, policy, name, logs_as_refused);
+        self.histories
+            .update_client_histories(&state, policy, |history| {
+                history.record_response(name, &contents.targets, &contents.addresses);
+            });
     }
 
     /// Tries the query's routes in order until one gives an answer that is not a failure. If there
@@ -219,8 +308,9 @@ impl DnsServer {
     ) -> Option<Vec<u8>> {
         let mut last_failure = None;
         for route in &filtered.routes {
+            let no_local_answer = None;
             match self
-                .resolve_via_etc_hosts_or_upstream(query, client_info, route, None)
+                .resolve_via_etc_hosts_or_upstream(query, client_info, route, no_local_answer)
                 .await
             {
                 Some(answer) if is_non_failure_response(&answer) => return Some(answer),
@@ -230,4 +320,41 @@ impl DnsServer {
         }
         last_failure
     }
+}
+
+/// Returns how to refuse a query, or `None` if it may be sent upstream.
+fn refusal_before_resolving(
+    verdict: NamePolicyVerdict,
+    query_kind: DnsQueryKind,
+) -> Option<Refusal> {
+    match verdict {
+        NamePolicyVerdict::Yes => None,
+        NamePolicyVerdict::No => Some(Refusal::NoSuchName),
+        NamePolicyVerdict::InLan if may_concern_lan_address(query_kind) => None,
+        NamePolicyVerdict::InLan => Some(Refusal::for_lan_only_name(query_kind)),
+    }
+}
+
+/// Returns whether a query asks for addresses, which may turn out to be in the LAN, or for the name
+/// of a LAN address.
+fn may_concern_lan_address(query_kind: DnsQueryKind) -> bool {
+    match query_kind {
+        DnsQueryKind::Ipv4 | DnsQueryKind::Ipv6 => true,
+        DnsQueryKind::Reverse(address) => are_all_lan_addresses(&[address]),
+        DnsQueryKind::Other => false,
+    }
+}
+
+/// Returns whether all of the addresses count as `lan` in an access list. Returns false if the
+/// host's LAN addresses cannot be read.
+fn are_all_lan_addresses(addresses: &[IpAddr]) -> bool {
+    let Ok(lan) = read_host_lan_addresses_by_netlink() else {
+        return false;
+    };
+    addresses.iter().all(|ip| lan.contains(*ip))
+}
+
+fn is_non_failure_response(answer: &[u8]) -> bool {
+    DnsMessage::parse(answer)
+        .is_some_and(|answer| answer.classify_response() > UpstreamResponseQuality::Failed)
 }
