@@ -150,8 +150,9 @@ fn a_crate_that_is_too_large_or_states_no_limits_is_found() {
         assert_eq!(output.status.success(), output.stderr.is_empty());
         String::from_utf8(output.stderr).unwrap()
     };
-    let with_lines = |count: usize| format!("{header}{}", "\n".repeat(count - 2));
-    assert_eq!(check(&with_lines(35_000)), "");
-    assert!(check(&with_lines(35_001)).contains("crates/new/src has 35001 lines"));
+    let with_lines =
+        |count: usize| format!("{header}{}", "use x;\n\n    // A comment.\n".repeat(count));
+    assert_eq!(check(&with_lines(28_000)), "");
+    assert!(check(&with_lines(28_001)).contains("crates/new/src has 28001 lines"));
     assert!(check("//! A crate.\n\n// It must not.\n").contains("crates/new/src/lib.rs"));
 }
