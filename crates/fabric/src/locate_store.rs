@@ -110,7 +110,7 @@ pub fn request_readmission_after_restore(
     let records =
         mesh::read_saved_mesh(state_dir).and_then(|mut mesh| mesh.hosts.0.remove(&membership.name));
     let records = Box::new(records.ok_or_else(removed_hosts::host_removed_error)?);
-    let request = ControlRequest::Return(membership.name.clone(), records);
+    let request = ControlRequest::Readmit(membership.name.clone(), records);
     protocol::call_managers_as_host(state_dir, managers, &request)
 }
 
@@ -193,7 +193,7 @@ fn sync_ca_and_ask_peer_for_fabric_record(
     }
 
     Ok(PeerAnswer {
-        fabric: channel.send_and_receive(&ControlRequest::Fabric)?,
+        fabric: channel.send_and_receive(&ControlRequest::GetFabricRecord)?,
         is_from_manager: is_manager,
     })
 }

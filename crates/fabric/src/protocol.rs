@@ -1,6 +1,10 @@
-//! The messages between fabric controllers (length-prefixed JSON), and a connection with limits on
-//! size and time. A *controller* is the process that keeps a host in its fabric, and a *manager* is
-//! a host that admits other hosts.
+//! The protocol between fabric controllers: length-prefixed JSON over TLS. A *fabric* is a group of
+//! hosts that share a store and a CA. A *controller* is the process that keeps a host in its
+//! fabric, and a *manager* is a host that admits other hosts.
+//!
+//! The file has three parts: the messages, starting with `ControlRequest`; `ControlChannel`, a
+//! connection with limits on size and time; and the client's functions, such as
+//! `call_first_reachable_manager`.
 
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::io::{self, Read, Write};
@@ -26,6 +30,10 @@ use netpipe_sys::signal::Interrupt;
 
 /// How long to retry a controller that is at its connection limit.
 const BUSY_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+/// The shortest interval between those retries.
+const MIN_BUSY_RETRY_INTERVAL_MS: u64 = 200;
+/// The interval grows by a random number of these steps, from 0 to 255.
+const BUSY_RETRY_JITTER_STEP_MS: u64 = 3;
 
 /// The maximum number of bytes read from an unauthenticated peer, including the TLS handshake.
 const MAX_UNAUTHENTICATED_BYTES: usize = 16 << 10;
@@ -42,6 +50,7 @@ const AUTHENTICATED_TIMEOUT: Duration = Duration::from_mins(3);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The first message on a connection. The serialised names are shared with other releases.
 #[derive(Serialize, Deserialize)]
 pub enum ControlRequest {
     /// Starts a join. [`JoinOffer`], [`JoinRequest`], [`JoinResponse`] and [`JoinCommitOrRollback`]
@@ -57,16 +66,19 @@ pub enum ControlRequest {
     /// Pushes the managers' addresses from a manager to a host that seems unreachable.
     Managers(FabricRecord),
     /// Requests the [`FabricRecord`], which holds no secret. Any controller responds.
-    Fabric,
+    #[serde(rename = "Fabric")]
+    GetFabricRecord,
     /// Requests what this host knows about the other hosts. Sent by a manager that restores the
     /// fabric.
     Knowledge,
     /// Requests readmission for a host that a restored store lacks, with the host's name and
     /// records.
-    Return(String, Box<(NodeRecord, VtepRecord)>),
+    #[serde(rename = "Return")]
+    Readmit(String, Box<(NodeRecord, VtepRecord)>),
     /// Asks whether the sender was removed or the CA was rotated. `ca` is the digest of the CA that
     /// the sender trusts. Any controller responds, with a [`RemovalOrCaChangeReply`].
-    Standing { ca: HexBytes32 },
+    #[serde(rename = "Standing")]
+    CheckRemovalAndCa { ca: HexBytes32 },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -75,7 +87,8 @@ pub enum RemovalOrCaChangeReply {
     Removed(HostRemovalRecord),
     /// The CA was rotated. Holds the new CA, and a host certificate issued by it. The CA includes
     /// its private key if the recipient is a manager.
-    Replaced {
+    #[serde(rename = "Replaced")]
+    CaRotated {
         ca: FabricCa,
         certificate: String,
     },
@@ -113,7 +126,9 @@ pub struct JoinOffer {
 impl JoinOffer {
     /// Fails unless the CA in this offer is the CA in the manager's TLS certificate `chain`.
     pub fn check_ca(&self, chain: &CertificateChain) -> Result<()> {
-        if chain.get(1) == Some(&pki::pem_to_der(&self.ca)?) {
+        // A chain starts with the manager's own certificate, which its CA follows.
+        let issuer = chain.get(1);
+        if issuer == Some(&pki::pem_to_der(&self.ca)?) {
             return Ok(());
         }
         Err(Error::failed(
@@ -151,6 +166,7 @@ pub struct CertRenewalResponse {
     pub fabric: FabricRecord,
 }
 
+/// An error, as it is sent to the peer.
 #[derive(Serialize, Deserialize)]
 struct ErrorResponse {
     status: i32,
@@ -211,11 +227,10 @@ struct LimitedTcpStream {
 }
 
 impl LimitedTcpStream {
-    fn time_left(&self) -> io::Result<Option<Duration>> {
+    /// Returns the time until the deadline. Fails once the deadline has passed.
+    fn time_left(&self) -> io::Result<Duration> {
         let remaining = self.deadline.checked_duration_since(Instant::now());
-        remaining
-            .map(Some)
-            .ok_or_else(|| io::ErrorKind::TimedOut.into())
+        remaining.ok_or_else(|| io::ErrorKind::TimedOut.into())
     }
 }
 
@@ -225,7 +240,7 @@ impl Read for LimitedTcpStream {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
 
-        self.tcp.set_read_timeout(self.time_left()?)?;
+        self.tcp.set_read_timeout(Some(self.time_left()?))?;
         let max_length = buffer.len().min(self.bytes_left);
         let read = self.tcp.read(&mut buffer[..max_length]);
         let length = read.map_err(|error| match error.kind() {
@@ -239,7 +254,7 @@ impl Read for LimitedTcpStream {
 
 impl Write for LimitedTcpStream {
     fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
-        self.tcp.set_write_timeout(self.time_left()?)?;
+        self.tcp.set_write_timeout(Some(self.time_left()?))?;
         self.tcp.write(buffer)
     }
 
@@ -290,8 +305,9 @@ impl ControlChannel {
     pub fn connect_unverified(address: SocketAddr, identity: &HostTlsIdentity) -> Result<Self> {
         // Retry at a random interval of up to about a second, so that concurrent callers spread
         // out.
-        let [jitter] = pki::random_bytes()?;
-        let interval = Duration::from_millis(200 + 3 * u64::from(jitter));
+        let [jitter_steps] = pki::random_bytes()?;
+        let jitter_ms = BUSY_RETRY_JITTER_STEP_MS * u64::from(jitter_steps);
+        let interval = Duration::from_millis(MIN_BUSY_RETRY_INTERVAL_MS + jitter_ms);
         let retry_timer = Interrupt::default().retry_timer(BUSY_RETRY_TIMEOUT, interval);
 
         loop {
@@ -329,6 +345,8 @@ impl ControlChannel {
         self.extend_deadline();
     }
 
+    /// Runs `work` on the decrypted stream. An I/O error becomes an error of the kind
+    /// `Unreachable`.
     fn with_tls_stream<T>(
         &mut self,
         work: impl FnOnce(&mut dyn ReadWrite) -> io::Result<T>,
@@ -342,6 +360,7 @@ impl ControlChannel {
         result.map_err(|error| Error::unreachable(describe_error(error)))
     }
 
+    /// Sends one message: its length as four big-endian bytes, and then its JSON.
     pub fn send(&mut self, message: &impl Serialize) -> Result<()> {
         let body = encode(message)?;
         if body.len() > MAX_MESSAGE_BYTES {
@@ -356,8 +375,13 @@ impl ControlChannel {
         self.with_tls_stream(|stream| stream.write_all(&frame).and_then(|()| stream.flush()))
     }
 
+    /// Reads one message. A message that exceeds the limits is rejected before memory is allocated
+    /// for it.
     pub fn receive<T: DeserializeOwned>(&mut self) -> Result<T> {
-        let max_length = MAX_MESSAGE_BYTES.min(self.socket.bytes_left + MAX_UNAUTHENTICATED_BYTES);
+        // TLS may have buffered part of the message already, and `bytes_left` no longer includes
+        // that part. So allow a margin.
+        let read_ahead_margin = MAX_UNAUTHENTICATED_BYTES;
+        let max_length = MAX_MESSAGE_BYTES.min(self.socket.bytes_left + read_ahead_margin);
         let body = self.with_tls_stream(|stream| {
             let mut length = [0; 4];
             stream.read_exact(&mut length)?;
@@ -366,7 +390,8 @@ impl ControlChannel {
                 return Err(io::ErrorKind::FileTooLarge.into());
             }
             let mut body = vec![0; length];
-            stream.read_exact(&mut body).map(|()| body)
+            stream.read_exact(&mut body)?;
+            Ok(body)
         })?;
 
         let context = || "a message cannot be read: the other host may have another release".into();
@@ -379,9 +404,19 @@ impl ControlChannel {
         outcome
     }
 
+    /// Sends `error` to the peer as the response. Always fails: with `error`, or with the error
+    /// that prevented sending it.
+    pub fn refuse<T>(&mut self, error: Error) -> Result<T> {
+        let response: Result<(), ErrorResponse> = Err(ErrorResponse::from(&error));
+        self.send(&response)?;
+        Err(error)
+    }
+
+    /// Sends `message`, and returns the peer's response. Fails if the peer responds with an error.
     pub fn send_and_receive<T: DeserializeOwned>(&mut self, message: &impl Serialize) -> Result<T> {
         self.send(message)?;
-        Ok(self.receive::<Result<T, ErrorResponse>>()??)
+        let response: Result<T, ErrorResponse> = self.receive()?;
+        response.map_err(Error::from)
     }
 }
 
@@ -402,54 +437,67 @@ pub fn read_tls_identity(state_dir: &Path) -> Result<HostTlsIdentity> {
     })
 }
 
-/// Sends a request to the first manager that responds. The request is not sent before the manager
-/// is authenticated against the CA with the digest `trusted`.
+/// Sends a request to the first manager that responds, and returns the open channel and the
+/// response. The request is not sent before the manager is authenticated against the CA with the
+/// digest `trusted`.
 pub fn call_first_reachable_manager<T: DeserializeOwned>(
     managers: &[SocketAddr],
     identity: &HostTlsIdentity,
     trusted: HexBytes32,
     request: &ControlRequest,
 ) -> Result<(ControlChannel, T)> {
-    let mut failures = Vec::new();
-    let mut auth_error = None;
+    let mut unreachable = Vec::new();
+    let mut first_auth_error = None;
 
     for address in managers {
-        let verified = ControlChannel::connect_unverified(*address, identity).and_then(|channel| {
-            tls::verify_manager_chain(&channel.peer_certificate_chain(), trusted, unix_now_secs())
-                .map(|()| channel)
-        });
-        let mut channel = match verified {
+        let mut channel = match connect_to_manager(*address, identity, trusted) {
             Ok(channel) => channel,
             Err(error) if error.kind() == ErrorKind::Unreachable => {
-                failures.push(format!("{address}: {error}"));
+                unreachable.push(format!("{address}: {error}"));
                 continue;
             }
             // Another host may have taken over this manager's address, so try the others.
             Err(error) => {
-                auth_error.get_or_insert(error.with_prefix(&address.to_string()));
+                first_auth_error.get_or_insert(error.with_prefix(&address.to_string()));
                 continue;
             }
         };
 
-        channel.use_authenticated_limits();
         match channel.send_and_receive(request) {
+            Ok(response) => return Ok((channel, response)),
             Err(error) if error.kind() == ErrorKind::Unreachable => {
-                failures.push(format!("{address}: {error}"));
+                unreachable.push(format!("{address}: {error}"));
             }
-            response => return response.map(|response| (channel, response)),
+            Err(error) => return Err(error),
         }
     }
 
+    Err(first_auth_error.unwrap_or_else(|| no_manager_responds_error(managers, &unreachable)))
+}
+
+/// Connects to `address`, and fails unless the peer is a manager under the CA with the digest
+/// `trusted`.
+fn connect_to_manager(
+    address: SocketAddr,
+    identity: &HostTlsIdentity,
+    trusted: HexBytes32,
+) -> Result<ControlChannel> {
+    let mut channel = ControlChannel::connect_unverified(address, identity)?;
+    tls::verify_manager_chain(&channel.peer_certificate_chain(), trusted, unix_now_secs())?;
+    channel.use_authenticated_limits();
+    Ok(channel)
+}
+
+/// Builds the error for when all `managers` are unreachable. `failures` has the reason for each.
+fn no_manager_responds_error(managers: &[SocketAddr], failures: &[String]) -> Error {
     let port = managers.first().map_or(0, SocketAddr::port);
-    Err(auth_error.unwrap_or_else(|| {
-        Error::unreachable(format!(
-            "no manager of the fabric responds ({})",
-            failures.join("; ")
-        ))
-        .with_hint(format!(
-            "open TCP port {port} on the managers, and check that `netpipe agent` runs there"
-        ))
-    }))
+    Error::unreachable(format!(
+        "no manager of the fabric responds ({})",
+        failures.join("; ")
+    ))
+    .with_hint(format!(
+        "open TCP port {port} on the managers, and check that `netpipe agent` runs there"
+    ))
 }
 
 /// Sends a request to the first of `managers` that responds, using this host's fabric credentials.

@@ -1,4 +1,9 @@
-//! Checks whether a host could enter a fabric, without changing the host.
+//! Checks whether a host could enter a fabric, without changing the host. A *fabric* is a group of
+//! hosts that share a store and are connected by tunnels. A *manager* is a host that admits others.
+//!
+//! The checks are methods of `FabricPreflightConfig`. It describes either an existing fabric
+//! (`from_membership`) or a planned one (`plan_fabric_and_listen`). Once the hosts have passed the
+//! checks, `create_fabric` creates the planned fabric; only that method changes the host.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -33,19 +38,13 @@ pub struct FabricPreflightConfig {
 pub struct MissingFirewallRules {
     /// The commands that add the missing rules.
     pub rules: Vec<String>,
-    /// The hosts whose tunnel packets are certainly blocked. Empty for WireGuard and GRE, whose
-    /// packets may pass a closed firewall as replies.
+    /// The peers whose tunnel packets this host's firewall drops. Only filled for VXLAN: WireGuard
+    /// and GRE packets may pass a closed firewall as replies, so their fate is unknown.
     pub blocked: Vec<IpAddr>,
 }
 
-fn default_fabric_options(transport: Option<FabricTransport>) -> FabricInitOptions {
-    FabricInitOptions {
-        transport,
-        ..FabricInitOptions::default()
-    }
-}
-
 impl FabricPreflightConfig {
+    /// Describes the existing fabric of the host that has this `membership` file.
     pub fn from_membership(membership: &FabricMembership) -> Self {
         let fabric = membership.fabric.clone();
         let etcd = membership.etcd.clone();
@@ -60,22 +59,14 @@ impl FabricPreflightConfig {
         peer: Option<IpAddr>,
         transport: Option<FabricTransport>,
     ) -> Result<(Self, TcpListener)> {
-        let peer = peer.map(|ip| ip.to_canonical());
-        let source = match peer {
-            Some(ip) => underlay::source_address_towards(&[ip], ip.is_ipv6())?,
-            None => None,
-        };
-        let address = source.map_or_else(underlay::choose_default_address, Ok);
-        let option =
-            String::from_iter(transport.map(|transport| format!(" --transport {transport}")));
-        let hint = format!("first run: netpipe fabric init --advertise ADDRESS{option}");
-        let address = address.map_err(|error| error.replace_hints(hint))?;
+        let address = choose_manager_address(peer, transport)?;
 
-        // The fabric's id is a placeholder: the real one is chosen when the fabric is created.
+        // The real id is chosen when the fabric is created.
+        let placeholder_id = HexBytes32([0; 32]);
         let fabric =
-            default_fabric_options(transport).build_fabric_record(HexBytes32([0; 32]), address)?;
+            default_fabric_options(transport).build_fabric_record(placeholder_id, address)?;
         let planned = Self { fabric, etcd: None };
-        planned.check_host_with_address(ctx, address)?;
+        planned.try_out_ports_and_tunnels(ctx, address)?;
         let listener = listener::bind_control_port(address, planned.fabric.control_port)?;
         Ok((planned, listener))
     }
@@ -117,7 +108,7 @@ impl FabricPreflightConfig {
     /// fabric.
     pub fn check_kernel_and_ports(&self, ctx: &Context) -> Result<IpAddr> {
         let local = self.source_address_to_managers()?;
-        self.check_host_with_address(ctx, local)?;
+        self.try_out_ports_and_tunnels(ctx, local)?;
         Ok(local)
     }
 
@@ -127,6 +118,7 @@ impl FabricPreflightConfig {
             .ok_or_else(|| self.manager_unreachable_error())
     }
 
+    /// Builds the membership that this host would have at the address `local`. It is not saved.
     fn build_trial_membership(&self, ctx: &Context, local: IpAddr) -> Result<FabricMembership> {
         let mtu = underlay::link_mtu_or_default(local)?;
         Ok(FabricMembership {
@@ -135,22 +127,22 @@ impl FabricPreflightConfig {
         })
     }
 
-    fn check_host_with_address(&self, ctx: &Context, local: IpAddr) -> Result<()> {
-        enrolment::probe_ports_and_kernel_and_build_vtep(
-            ctx,
-            &self.build_trial_membership(ctx, local)?,
-        )
-        .map(drop)
+    /// Fails unless this host can bind the fabric's ports and create its tunnels at `local`.
+    fn try_out_ports_and_tunnels(&self, ctx: &Context, local: IpAddr) -> Result<()> {
+        let membership = self.build_trial_membership(ctx, local)?;
+        enrolment::probe_ports_and_kernel_and_build_vtep(ctx, &membership)?;
+        Ok(())
     }
 
     /// Returns the firewall rules that this host lacks for traffic from `peers`. A firewall that
     /// cannot be read counts as open. A peer whose address is unknown is passed as
     /// [`sample_external_address`], and appears as `ADDRESS` in the rules.
     pub fn check_firewall(&self, ctx: &Context, peers: &[IpAddr]) -> MissingFirewallRules {
-        self.find_missing_rules(ctx, peers).unwrap_or_default()
+        self.try_check_firewall(ctx, peers).unwrap_or_default()
     }
 
-    fn find_missing_rules(&self, ctx: &Context, peers: &[IpAddr]) -> Result<MissingFirewallRules> {
+    /// Does the work of `check_firewall`, but fails if the firewall or the routes cannot be read.
+    fn try_check_firewall(&self, ctx: &Context, peers: &[IpAddr]) -> Result<MissingFirewallRules> {
         // The firewall check needs a fabric membership, so build a provisional one if this host is
         // in no fabric yet.
         let is_ipv6 = peers.iter().any(IpAddr::is_ipv6);
@@ -163,8 +155,10 @@ impl FabricPreflightConfig {
 
         let mut collector = FirewallBlockerCollector::new(&fabric_ctx)?;
         let mut blocked = Vec::new();
+        // Make the suggested rules allow only the peer's own address.
+        let has_fixed_address = true;
         for &peer in peers {
-            let is_blocked = collector.check_fabric_peer(peer, true)?;
+            let is_blocked = collector.check_fabric_peer(peer, has_fixed_address)?;
             if is_blocked && self.transport() == FabricTransport::Vxlan {
                 blocked.push(peer);
             }
@@ -194,14 +188,44 @@ impl FabricPreflightConfig {
     }
 
     fn manager_unreachable_error(&self) -> Error {
-        let first = self.fabric.control_port;
-        let last = self.fabric.peer_port();
+        // A manager listens on consecutive ports, from the control port to the Raft peer port.
+        let control_port = self.fabric.control_port;
+        let peer_port = self.fabric.peer_port();
         let managers = join_with_commas(&self.fabric.managers);
         Error::unreachable(format!(
-            "it cannot connect to TCP port {first} of the manager at {managers}"
+            "it cannot connect to TCP port {control_port} of the manager at {managers}"
         ))
         .with_hint(format!(
-            "allow TCP ports {first} to {last} between the hosts, also in the provider's firewall"
+            "allow TCP ports {control_port} to {peer_port} between the hosts, also in the \
+             provider's firewall"
         ))
+    }
+}
+
+/// Chooses this host's address as a new fabric's manager: the source address of its route to
+/// `peer`, or else its default address. `transport` only appears in the hint of an error.
+fn choose_manager_address(
+    peer: Option<IpAddr>,
+    transport: Option<FabricTransport>,
+) -> Result<IpAddr> {
+    if let Some(peer) = peer {
+        let peer = peer.to_canonical();
+        if let Some(source) = underlay::source_address_towards(&[peer], peer.is_ipv6())? {
+            return Ok(source);
+        }
+    }
+
+    let option = match transport {
+        Some(transport) => format!(" --transport {transport}"),
+        None => String::new(),
+    };
+    let hint = format!("first run: netpipe fabric init --advertise ADDRESS{option}");
+    underlay::choose_default_address().map_err(|error| error.replace_hints(hint))
+}
+
+fn default_fabric_options(transport: Option<FabricTransport>) -> FabricInitOptions {
+    FabricInitOptions {
+        transport,
+        ..FabricInitOptions::default()
     }
 }

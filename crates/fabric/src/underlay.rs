@@ -1,6 +1,14 @@
-//! This host in the *underlay*, the existing network that carries the fabric's tunnels: chooses its
-//! address and its path MTU, and publishes them in the store. They go into the host's *VTEP*
-//! (tunnel endpoint) record.
+//! This host in the *underlay*, the existing network that carries the tunnels between the hosts of
+//! a fabric. The file has these independent entry points:
+//!
+//! - `choose_default_address` and `choose_wireguard_port` choose a new host's address and port.
+//! - `desired_address_and_mtu` follows later changes of the host's network.
+//! - `choose_pinned_vpn_or_secondary_link` chooses the *pinned* interface: the only one that may
+//!   carry the host's unencrypted fabric packets.
+//! - `VtepPublisher` writes the address and MTU to the host's *VTEP* (tunnel endpoint) record in
+//!   the store.
+//!
+//! The *membership* is this host's local file that describes its place in the fabric.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -16,9 +24,11 @@ use netpipe_plan::router::names;
 use netpipe_registry::fabric::{FabricHosts, FabricRecord, VtepRecord};
 use netpipe_registry::keys;
 use netpipe_spec::{
-    FabricTransport, IfName, PortProtocol, escape_and_truncate, join_with_commas, subnets_overlap,
+    FabricTransport, IfName, PortMapping, PortProtocol, escape_and_truncate, join_with_commas,
+    subnets_overlap,
 };
 use netpipe_store::KvCache;
+use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
@@ -58,10 +68,15 @@ const VPN_LINK_KINDS: [&str; 7] = [
     "vti6",
 ];
 
+/// How many times a host overwrites a different address in its published record. After that, it
+/// assumes that a clone of this machine is writing the same record.
+const MAX_ADDRESS_OVERWRITES: usize = 5;
+
 fn open_netlink() -> Result<NetlinkSocket> {
     NetlinkSocket::open().or_fail_with(|| "cannot open a netlink socket".into())
 }
 
+/// Returns whether this host has the address `ip`, outside of tenants.
 pub fn is_local_address(ip: IpAddr) -> Result<bool> {
     let addresses = links::list_non_tenant_addresses(&mut open_netlink()?)?;
     Ok(addresses.iter().any(|address| address.ip.ip() == ip))
@@ -95,13 +110,15 @@ pub fn source_address_towards(others: &[IpAddr], ipv6: bool) -> Result<Option<Ip
 
 /// Returns whether `ip` is an address at which other hosts could reach this host.
 pub fn is_routable_unicast(ip: IpAddr) -> bool {
-    let is_link_local = match ip {
+    let is_reserved = match ip {
         IpAddr::V4(v4) => v4.is_link_local() || v4.is_broadcast(),
         IpAddr::V6(v6) => {
-            v6.is_unicast_link_local() || names::uplink_supernet(IpFamily::V6).contains(ip)
+            // netpipe uses this subnet between a host and its tenants' routers.
+            let is_router_uplink = names::uplink_supernet(IpFamily::V6).contains(ip);
+            v6.is_unicast_link_local() || is_router_uplink
         }
     };
-    !(is_link_local || ip.is_loopback() || ip.is_unspecified() || ip.is_multicast())
+    !(is_reserved || ip.is_loopback() || ip.is_unspecified() || ip.is_multicast())
 }
 
 /// Returns whether a link's name is that of a container engine's bridge.
@@ -136,8 +153,9 @@ fn list_interface_addresses() -> Result<Vec<IpNetwork>> {
         .collect())
 }
 
+/// Returns the host's addresses for its VTEP record, sorted and limited in number.
 pub fn addresses_to_publish() -> Result<Vec<IpAddr>> {
-    let addresses: std::collections::BTreeSet<_> = list_interface_addresses()?
+    let addresses: BTreeSet<_> = list_interface_addresses()?
         .iter()
         .map(IpNetwork::ip)
         .collect();
@@ -147,6 +165,7 @@ pub fn addresses_to_publish() -> Result<Vec<IpAddr>> {
         .collect())
 }
 
+/// Returns the host's subnets for its VTEP record, sorted and limited in number.
 pub fn subnets_to_publish() -> Result<Vec<IpNetwork>> {
     let subnets: BTreeSet<_> = list_interface_addresses()?
         .into_iter()
@@ -156,7 +175,7 @@ pub fn subnets_to_publish() -> Result<Vec<IpNetwork>> {
 }
 
 /// Chooses the address for `fabric init`: the source address of the default route, or else the
-/// host's only address.
+/// host's only address. IPv6 is considered only if IPv4 offers no address.
 pub fn choose_default_address() -> Result<IpAddr> {
     let addresses: Vec<_> = list_interface_addresses()?
         .iter()
@@ -164,11 +183,17 @@ pub fn choose_default_address() -> Result<IpAddr> {
         .collect();
 
     for ipv6 in [false, true] {
+        if let Some(source) = source_address_towards(&[], ipv6)? {
+            return Ok(source);
+        }
+
         let family_addresses: Vec<_> = addresses.iter().filter(|ip| ip.is_ipv6() == ipv6).collect();
-        match (source_address_towards(&[], ipv6)?, &family_addresses[..]) {
-            (Some(ip), _) | (None, &[&ip]) => return Ok(ip),
-            (None, []) => {}
-            (None, _) => break,
+        if let [only_address] = family_addresses[..] {
+            return Ok(*only_address);
+        }
+        if !family_addresses.is_empty() {
+            // The choice is ambiguous, so the user must make it.
+            break;
         }
     }
 
@@ -212,65 +237,91 @@ pub fn choose_pinned_vpn_or_secondary_link(
     membership: &FabricMembership,
     hosts: &FabricHosts,
 ) -> Result<Option<IfName>> {
-    let pinned = membership.fixed.link.clone();
-    let is_new = |link: &Link| {
-        pinned
-            .as_ref()
-            .is_none_or(|name| name.as_str() != link.name)
-    };
     if membership.fabric.transport == FabricTransport::Wireguard {
         return Ok(None);
     }
-    let Some(link) = find_link_by_address(membership.local)?.filter(is_new) else {
-        return Ok(pinned);
+
+    let earlier_choice = membership.fixed.link.clone();
+    let Some(link) = find_link_by_address(membership.local)? else {
+        return Ok(earlier_choice);
     };
+    if let Some(name) = &earlier_choice
+        && name.as_str() == link.name
+    {
+        return Ok(earlier_choice);
+    }
 
     let mut netlink = open_netlink()?;
     let addresses = links::list_addresses(&mut netlink)?;
-    let local_address = addresses
-        .iter()
-        .find(|address| address.ip.ip() == membership.local);
-    // Do not pin one of two NICs in the same subnet, because the kernel may choose either.
-    let mut other_links_addresses = addresses
-        .iter()
-        .filter(|address| address.link != link.index);
-    let shares_subnet = local_address.is_some_and(|local| {
-        other_links_addresses.any(|address| subnets_overlap(address.ip, local.ip))
-    });
+    let should_pin =
+        is_vpn_link(&link) || is_secondary_link(&mut netlink, &link, membership.local, &addresses);
+    if !should_pin || !leads_to_all_peers(&mut netlink, &link, membership, hosts) {
+        return Ok(None);
+    }
+    Ok(link.name.parse().ok())
+}
 
-    let mut egress_link = |destination| {
-        route_get::lookup_route_to_ip(&mut netlink, destination, None)
-            .ok()
-            .map(|route| route.link)
-    };
-    let is_vpn = link
-        .kind
+fn is_vpn_link(link: &Link) -> bool {
+    link.kind
         .as_deref()
-        .is_some_and(|kind| VPN_LINK_KINDS.contains(&kind));
-    if !is_vpn {
-        let default_destination = default_route_lookup_address(membership.local.is_ipv6());
-        let is_secondary = !shares_subnet
-            && egress_link(default_destination).is_some_and(|index| index != link.index);
-        if !is_secondary {
-            return Ok(None);
-        }
+        .is_some_and(|kind| VPN_LINK_KINDS.contains(&kind))
+}
+
+/// Returns whether `link`, which has the address `local`, is alone in its subnet while another
+/// interface carries the default route. `addresses` are those of all interfaces.
+fn is_secondary_link(
+    netlink: &mut NetlinkSocket,
+    link: &Link,
+    local: IpAddr,
+    addresses: &[InterfaceAddress],
+) -> bool {
+    // Do not pin one of two NICs in the same subnet, because the kernel may choose either.
+    if shares_subnet_with_other_link(link, local, addresses) {
+        return false;
     }
 
-    // Pin the link only if the routes to all other hosts use it.
+    let default_destination = default_route_lookup_address(local.is_ipv6());
+    find_egress_link(netlink, default_destination).is_some_and(|index| index != link.index)
+}
+
+/// Returns whether the subnet of the address `local` overlaps one on an interface other than
+/// `link`.
+fn shares_subnet_with_other_link(
+    link: &Link,
+    local: IpAddr,
+    addresses: &[InterfaceAddress],
+) -> bool {
+    let Some(local_address) = addresses.iter().find(|address| address.ip.ip() == local) else {
+        return false;
+    };
+    addresses
+        .iter()
+        .any(|other| other.link != link.index && subnets_overlap(other.ip, local_address.ip))
+}
+
+/// Returns whether the fabric has other hosts, and the routes to all of them use `link`.
+fn leads_to_all_peers(
+    netlink: &mut NetlinkSocket,
+    link: &Link,
+    membership: &FabricMembership,
+    hosts: &FabricHosts,
+) -> bool {
     let mut peers = membership.overlay_config().peer_hosts(hosts).peekable();
     let has_peers = peers.peek().is_some();
-    let leads_to_all =
-        has_peers && peers.all(|(_, vtep)| egress_link(vtep.address) == Some(link.index));
-    Ok(if leads_to_all {
-        link.name.parse().ok()
-    } else {
-        None
-    })
+    has_peers
+        && peers.all(|(_node, vtep)| find_egress_link(netlink, vtep.address) == Some(link.index))
+}
+
+/// Returns the index of the interface through which `destination` is routed, if there is a route.
+fn find_egress_link(netlink: &mut NetlinkSocket, destination: IpAddr) -> Option<u32> {
+    let any_link = None;
+    let route = route_get::lookup_route_to_ip(netlink, destination, any_link).ok()?;
+    Some(route.link)
 }
 
 /// Chooses a new host's WireGuard port: the `requested` port, or else the first free port starting
-/// at the fabric's port. Returns `None` if the fabric's port is chosen, or if the fabric does not
-/// use WireGuard.
+/// at the fabric's port. Returns `None` if the host needs no port of its own: either the fabric's
+/// port is chosen, or the fabric does not use WireGuard.
 pub fn choose_wireguard_port(
     ctx: &Context,
     fabric: &FabricRecord,
@@ -287,29 +338,37 @@ pub fn choose_wireguard_port(
         return Ok(None);
     };
 
-    // Test both address families, because WireGuard binds its port in both.
-    let wildcards = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
-    // Check the published ports too: they are NAT rules, and may have no socket.
     let records = ctx.registry()?.attachments_publishing_ports()?;
-    let published = records.iter().flat_map(|record| &record.publish);
-    let published = published.filter(|mapping| mapping.protocol == PortProtocol::Udp);
-    let is_free = |port: &u16| {
-        let bind = |ip: IpAddr| UdpSocket::bind((ip, *port)).err().map(|error| error.kind());
-        published
-            .clone()
-            .all(|mapping| !mapping.host_ports().contains(port))
-            && wildcards
-                .iter()
-                .all(|ip| bind(*ip) != Some(ErrorKind::AddrInUse))
-    };
+    let published: Vec<_> = records.iter().flat_map(|record| &record.publish).collect();
 
+    // A requested port is the only candidate.
     let first = requested.unwrap_or(fabric_port);
-    let mut ports = (first..=requested.unwrap_or(u16::MAX)).take(MAX_WIREGUARD_PORT_ATTEMPTS);
-    let port = ports.find(is_free).ok_or_else(|| {
-        Error::failed(format!("cannot use UDP port {first}: it is in use"))
-            .with_hint("pass another --port; `ss -lunp`, `wg` and `netpipe ls` show what uses it")
-    })?;
+    let last = requested.unwrap_or(u16::MAX);
+    let mut candidates = (first..=last).take(MAX_WIREGUARD_PORT_ATTEMPTS);
+    let Some(port) = candidates.find(|&port| !is_udp_port_taken(port, &published)) else {
+        return Err(
+            Error::failed(format!("cannot use UDP port {first}: it is in use")).with_hint(
+                "pass another --port; `ss -lunp`, `wg` and `netpipe ls` show what uses it",
+            ),
+        );
+    };
     Ok((port != fabric_port).then_some(port))
+}
+
+/// Returns whether a socket or one of the containers' `published` ports uses the UDP `port`.
+fn is_udp_port_taken(port: u16, published: &[&PortMapping]) -> bool {
+    // Published ports are NAT rules, and may have no socket.
+    for mapping in published {
+        if mapping.protocol == PortProtocol::Udp && mapping.host_ports().contains(&port) {
+            return true;
+        }
+    }
+
+    // Test both address families, because WireGuard binds its port in both.
+    let is_bound = |ip: IpAddr| {
+        UdpSocket::bind((ip, port)).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+    };
+    is_bound(Ipv4Addr::UNSPECIFIED.into()) || is_bound(Ipv6Addr::UNSPECIFIED.into())
 }
 
 /// Warns if this host has its own WireGuard port and other hosts run a release that knows only the
@@ -319,12 +378,14 @@ pub fn warn_if_old_hosts_ignore_custom_port(ctx: &Context, membership: &FabricMe
         return;
     };
 
-    let hosts = mesh::read_fabric_hosts(ctx).unwrap_or_default();
-    let old_hosts = hosts
-        .0
-        .iter()
-        .filter(|(name, (_, vtep))| **name != membership.name && vtep.port.is_none());
-    let old_hosts = Vec::from_iter(old_hosts.map(|(name, _)| escape_and_truncate(name)));
+    let FabricHosts(records_by_name) = mesh::read_fabric_hosts(ctx).unwrap_or_default();
+    let mut old_hosts = Vec::new();
+    for (name, (_node, vtep)) in &records_by_name {
+        if *name != membership.name && vtep.port.is_none() {
+            old_hosts.push(escape_and_truncate(name));
+        }
+    }
+
     if !old_hosts.is_empty() {
         ctx.warn(format!(
             "an earlier netpipe does not know this host's UDP port {port}, and intermittently \
@@ -334,6 +395,7 @@ pub fn warn_if_old_hosts_ignore_custom_port(ctx: &Context, membership: &FabricMe
     }
 }
 
+/// Returns the host's WireGuard port, or `None` if the fabric does not use WireGuard.
 pub fn wireguard_port(membership: &FabricMembership) -> Option<u16> {
     let port = membership.overlay_config().port;
     port.filter(|_| membership.fabric.transport == FabricTransport::Wireguard)
@@ -345,6 +407,7 @@ pub fn local_address_behind_nat(membership: &FabricMembership) -> Option<IpAddr>
     (membership.behind_nat || membership.local != membership.address).then_some(membership.local)
 }
 
+/// Returns the MTU of the interface that has `local`, capped at `MAX_MTU`, or else `DEFAULT_MTU`.
 pub fn link_mtu_or_default(local: IpAddr) -> Result<u32> {
     Ok(mtu_of_link_with_address(local)?.map_or(DEFAULT_MTU, |mtu| mtu.min(MAX_MTU)))
 }
@@ -375,64 +438,77 @@ pub fn probe_path_mtu(local: IpAddr, peers: &[(IpAddr, u32)]) -> Result<u32> {
     Ok(narrowest.unwrap_or(link_mtu))
 }
 
-/// How many times a host overwrites a different address in its published record. After that, it
-/// assumes that a clone of this machine is writing the same record.
-const MAX_ADDRESS_OVERWRITES: usize = 5;
-
 /// Returns the underlay address and MTU that the host should use. Prefers the originally chosen
 /// address, then the current one, if the host still has it. Otherwise takes both values from the
 /// route to the other hosts. Returns `None` if there is no usable route, or if the host must wait
-/// for its pinned address to return.
+/// for the address that `--advertise` named.
 pub fn desired_address_and_mtu(
     membership: &FabricMembership,
     hosts: &FabricHosts,
 ) -> Result<Option<(IpAddr, u32)>> {
-    for (local, mtu) in [membership.chosen, (membership.local, membership.mtu)] {
+    let original = membership.chosen;
+    let current = (membership.local, membership.mtu);
+    for (local, saved_mtu) in [original, current] {
         if is_local_address(local)? {
-            let limit = mtu_of_link_with_address(local)?;
-            return Ok(Some((local, mtu.min(limit.unwrap_or(mtu)))));
+            let mtu = match mtu_of_link_with_address(local)? {
+                Some(link_mtu) => saved_mtu.min(link_mtu),
+                None => saved_mtu,
+            };
+            return Ok(Some((local, mtu)));
         }
     }
-    if membership.fixed.is_given {
+
+    let must_keep_address = membership.fixed.is_given;
+    if must_keep_address {
         return Ok(None);
     }
+    choose_new_address_and_mtu(membership, hosts)
+}
 
-    let peers = membership
+/// Returns the source address and the path MTU of the route to the other hosts. Returns `None` if
+/// there is no route, or if its address is another host's or is not on the pinned interface.
+fn choose_new_address_and_mtu(
+    membership: &FabricMembership,
+    hosts: &FabricHosts,
+) -> Result<Option<(IpAddr, u32)>> {
+    let peers: Vec<_> = membership
         .overlay_config()
         .peer_hosts(hosts)
-        .filter(|(_, vtep)| !vtep.behind_nat);
-    let peers: Vec<_> = peers.map(|(_, vtep)| (vtep.address, vtep.mtu)).collect();
-    let is_free = |ip: &IpAddr| peers.iter().all(|(peer_ip, _)| peer_ip != ip);
-    let sample = &peers[..peers.len().min(MAX_SAMPLED_PEERS)];
-    let others = sample
-        .iter()
-        .map(|(ip, _)| ip)
-        .chain(&membership.fabric.managers);
-    let others: Vec<_> = others
-        .copied()
-        .filter(|ip| *ip != membership.address)
+        .filter(|(_node, vtep)| !vtep.behind_nat)
+        .map(|(_node, vtep)| (vtep.address, vtep.mtu))
         .collect();
+    let sampled_peers = &peers[..peers.len().min(MAX_SAMPLED_PEERS)];
 
-    // The new address must be free, and on the pinned link if there is one.
-    let source = source_address_towards(&others, membership.local.is_ipv6())?;
-    let Some(local) = source.filter(is_free) else {
+    let mut destinations: Vec<IpAddr> = sampled_peers.iter().map(|(ip, _mtu)| *ip).collect();
+    destinations.extend(&membership.fabric.managers);
+    destinations.retain(|ip| *ip != membership.address);
+    let Some(local) = source_address_towards(&destinations, membership.local.is_ipv6())? else {
         return Ok(None);
     };
+
+    let belongs_to_peer = peers.iter().any(|(ip, _mtu)| *ip == local);
+    if belongs_to_peer {
+        return Ok(None);
+    }
     if let Some(pinned) = &membership.fixed.link
         && find_link_by_address(local)?.is_none_or(|link| link.name != pinned.as_str())
     {
         return Ok(None);
     }
 
-    let (_, chosen_mtu) = membership.chosen;
-    let mtu = probe_path_mtu(local, sample)?.min(chosen_mtu);
+    let (_, original_mtu) = membership.chosen;
+    let mtu = probe_path_mtu(local, sampled_peers)?.min(original_mtu);
     Ok(Some((local, mtu)))
 }
 
-/// Publishes the host's tunnel endpoint (VTEP) record. Holds the address that was published last,
-/// and how often publishing it overwrote a different address.
+/// Publishes the host's tunnel endpoint (VTEP) record.
 #[derive(Default)]
-pub struct VtepPublisher(Option<(IpAddr, usize)>);
+pub struct VtepPublisher {
+    /// The address that was published last.
+    last_address: Option<IpAddr>,
+    /// How often publishing `last_address` overwrote a different address.
+    overwrites: usize,
+}
 
 impl VtepPublisher {
     /// Updates the host's VTEP record if it is out of date.
@@ -464,13 +540,16 @@ impl VtepPublisher {
             return Ok(());
         }
 
-        // Stop competing with another machine that keeps writing its own address into this record.
-        let previous = self.0.filter(|(ip, _)| *ip == membership.address);
-        let overwrites = previous.map_or(0, |(_, overwrites)| overwrites);
+        let is_same_address = self.last_address == Some(membership.address);
+        let earlier_overwrites = if is_same_address { self.overwrites } else { 0 };
         let is_overwrite = stored.address != membership.address;
-        let (chosen_address, _) = membership.chosen;
-        let has_changed_address = membership.local != chosen_address;
-        if overwrites >= MAX_ADDRESS_OVERWRITES && is_overwrite && has_changed_address {
+
+        // Stop competing with another machine that keeps writing its own address into this record.
+        // Only a machine that has left its original address gives way, because it may be the clone.
+        let is_competing = is_overwrite && earlier_overwrites >= MAX_ADDRESS_OVERWRITES;
+        let (original_address, _) = membership.chosen;
+        let may_be_clone = membership.local != original_address;
+        if is_competing && may_be_clone {
             return Err(Error::conflict(format!(
                 "the machine at {} has this host's key: if this one is its clone, run `netpipe \
                  fabric leave --force` here",
@@ -479,8 +558,8 @@ impl VtepPublisher {
         }
 
         update_record_with_cas(cache, &keys::vtep_key(&membership.name), change)?;
-        let overwrites = overwrites + usize::from(is_overwrite);
-        self.0 = Some((membership.address, overwrites));
+        self.last_address = Some(membership.address);
+        self.overwrites = earlier_overwrites + usize::from(is_overwrite);
         Ok(())
     }
 }

@@ -9,6 +9,11 @@
 //! *store member*, a Raft server. One manager, the *acting manager*, assigns these roles. The
 //! *membership* is this host's local file that describes its place in the fabric. In the store, a
 //! host has a *node* record with its role, and a *VTEP* record with its tunnel address.
+//!
+//! Recovering or restoring the store creates a *newer store*, with a higher *epoch*. A member of
+//! the old store is then *superseded*, and must stop.
+//!
+//! Start reading at `run`, and then at `Controller::reconcile_once`.
 
 mod acting_manager;
 mod address;
@@ -20,6 +25,7 @@ mod member_supervisor;
 mod nat_reachability;
 mod request_handler;
 mod role_planner;
+mod wakeups;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -34,17 +40,15 @@ use crate::member_process::{self, MemberProcess};
 use crate::membership_check::RemovalAndCaPoller;
 use crate::underlay::VtepPublisher;
 use crate::{controller_process, listener};
-use netpipe_base::{Error, Result, ResultExt as _};
+use netpipe_base::{Error, Result};
 use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_context::records::removed_hosts;
 use netpipe_context::{HostGlobalOptions, SharedStoreConfig};
-use netpipe_registry::fabric::{FabricHosts, FabricRecord, NodeRecord};
+use netpipe_registry::fabric::{FabricHosts, FabricRecord, NodeRecord, VtepRecord};
 use netpipe_registry::keys;
 use netpipe_registry::record::decode;
 use netpipe_store::{KeyRange, KvCache};
-use netpipe_sys::events::RtnetlinkSubscription;
 use netpipe_sys::signal::Interrupt;
-use netpipe_sys::{watch, watchdog};
 use netpipe_tenants::mesh;
 use request_handler::ControlRequestHandler;
 
@@ -56,6 +60,33 @@ const FAILURE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MANAGER_ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between reconcile rounds on a host that is not a manager.
 const IDLE_ROUND_INTERVAL: Duration = Duration::from_mins(10);
+
+/// The shortest pause after a round, so that a burst of events is handled at once.
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+/// The shortest pause after a failed round. It is longer, because a failure may itself cause
+/// events.
+const MIN_PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(100);
+
+/// How long a starting controller waits for other hosts to report a newer store.
+const STARTUP_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long new watches may try to reach the store before this host looks for a newer store.
+const WAIT_BEFORE_DISCOVERY: Duration = Duration::from_secs(1);
+/// How long new watches may try to reach the store before a manager asks whether it was removed.
+const WAIT_BEFORE_REMOVAL_QUERY: Duration = Duration::from_secs(5);
+
+/// The result of a reconcile round.
+struct RoundOutcome {
+    /// The time until the next round, unless an event starts it earlier.
+    pause: Duration,
+    errors: Vec<Error>,
+}
+
+/// The records in the store that tell this host what to do.
+struct OwnRecords {
+    fabric: FabricRecord,
+    node: NodeRecord,
+    vtep: VtepRecord,
+}
 
 /// Caches of the fabric's records and, on a manager, of the running agents. They are separate,
 /// because a single watch would also receive all keys between the two prefixes.
@@ -121,7 +152,7 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
         wake: Box::new(move || _ = waker.try_send(())),
     };
     listener::spawn_rate_limited_accept_loop(listener, move |tcp| handler.serve_connection(tcp));
-    spawn_route_file_and_clock_watchers(&state_dir, &membership, interrupt.clone(), wake.clone())?;
+    wakeups::spawn_watchers(&state_dir, &membership, interrupt.clone(), wake.clone())?;
 
     let hosts = mesh::read_saved_mesh(&state_dir)
         .map(|mesh| mesh.hosts)
@@ -145,118 +176,44 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
     };
     // Before starting a store member, check whether the fabric has moved on to a newer store.
     if member_process::has_raft_member_data(&controller.state_dir) {
-        controller.discover_newer_store(&membership, &BTreeSet::new(), FAILURE_RETRY_INTERVAL);
+        controller.ask_all_hosts_for_newer_store(&membership, STARTUP_DISCOVERY_TIMEOUT);
     }
-
-    // Run the rounds. An error that repeats in consecutive rounds is logged only once.
-    let mut logged = Vec::new();
-    while interrupt.fail_if_interrupted().is_ok()
-        && let Some(membership) = FabricMembership::read(&controller.state_dir)?
-    {
-        let (pause, errors) = controller.reconcile_once(membership);
-        let errors: Vec<_> = errors.iter().map(ToString::to_string).collect();
-        for error in errors.iter().filter(|error| !logged.contains(*error)) {
-            tracing::warn!("{error}");
-        }
-        logged = errors;
-
-        // Sleep briefly so that a burst of events is handled at once. Sleep longer after a failure,
-        // which may itself cause events.
-        std::thread::sleep(if logged.is_empty() {
-            BUSY_ROUND_INTERVAL / 5
-        } else {
-            BUSY_ROUND_INTERVAL
-        });
-        wait_for_next_round(&wake_rx, pause);
-    }
-    Ok(())
-}
-
-/// Waits until the controller is woken, or `pause` has passed.
-fn wait_for_next_round(wake_rx: &mpsc::Receiver<()>, pause: Duration) {
-    let next_round = Instant::now() + pause;
-    loop {
-        let is_woken = wake_rx
-            .recv_timeout(pause.min(watchdog::HEARTBEAT_INTERVAL))
-            .is_ok();
-        if is_woken || Instant::now() >= next_round {
-            return;
-        }
-    }
-}
-
-/// Spawns threads that wake the controller on a signal, and when the host's addresses, routes or
-/// clock, the fabric's files, or etcd's certificates change.
-fn spawn_route_file_and_clock_watchers(
-    state_dir: &std::path::Path,
-    membership: &FabricMembership,
-    interrupt: Interrupt,
-    wake: SyncSender<()>,
-) -> Result<()> {
-    use std::os::fd::AsFd as _;
-    let context = || "cannot subscribe to the kernel's events".to_owned();
-    let mut routes = RtnetlinkSubscription::subscribe().or_fail_with(context)?;
-    let files = watch::open_directory_watch(
-        &netpipe_context::records::membership::fabric_dir_path(state_dir),
-    )
-    .or_fail_with(context)?;
-    for sources in membership.etcd.iter().map(|etcd| &etcd.sources) {
-        let paths = [&sources.ca, &sources.certificate, &sources.key];
-        for directory in paths.into_iter().flatten().filter_map(|path| path.parent()) {
-            // Ignore a missing directory: a later round finds its files anyway.
-            let _ = files.add_watch(directory, watch::DIRECTORY_CHANGE_MASK);
-        }
-    }
-
-    // Watch the clock, because a machine that resumes after months has expired certificates.
-    let clock = watch::open_clock_change_watch().or_fail_with(context)?;
-    let waker = wake.clone();
-    std::thread::spawn(move || {
-        while clock.wait().is_ok() {
-            let _ = waker.try_send(());
-        }
-    });
-
-    std::thread::spawn(move || {
-        while interrupt.fail_if_interrupted().is_ok()
-            && interrupt
-                .wait_any_readable(&[routes.as_fd(), files.as_fd()], None)
-                .is_ok()
-        {
-            let events = files.read_events().unwrap_or_default();
-            let mut names = events.into_iter().filter_map(|event| event.name);
-            // Ignore changes to the `mesh` files, which are the saved copy of the other hosts'
-            // records, and to hidden temporary files.
-            let is_irrelevant = |name: &[u8]| name.starts_with(b"mesh") || name.starts_with(b".");
-            let has_relevant_file_change =
-                names.any(|name| !is_irrelevant(name.as_encoded_bytes()));
-            let has_route_change = routes
-                .read_pending_events()
-                .is_ok_and(|route_events| !route_events.is_empty());
-            if has_route_change || has_relevant_file_change {
-                let _ = wake.try_send(());
-            }
-        }
-        let _ = wake.try_send(());
-    });
-    Ok(())
+    controller.run_rounds(interrupt, &wake_rx)
 }
 
 impl Controller {
-    /// Runs one reconcile round. A failure in one part does not stop the others. Returns the time
-    /// until the next round, and the errors.
-    fn reconcile_once(&mut self, mut membership: FabricMembership) -> (Duration, Vec<Error>) {
-        if removed_hosts::is_this_host_removed(&self.state_dir) {
-            self.removal_poller.pause_polling();
-            self.caches = None;
-            self.admin = None;
-            return match self.tear_down_after_removal(&mut membership) {
-                Ok(()) => (
-                    IDLE_ROUND_INTERVAL,
-                    vec![removed_hosts::host_removed_error()],
-                ),
-                Err(error) => (FAILURE_RETRY_INTERVAL, vec![error]),
+    /// Runs reconcile rounds until a signal arrives, or the host is no longer in a fabric.
+    fn run_rounds(&mut self, interrupt: &Interrupt, wake_rx: &mpsc::Receiver<()>) -> Result<()> {
+        let mut previous_errors = Vec::new();
+        while interrupt.fail_if_interrupted().is_ok()
+            && let Some(membership) = FabricMembership::read(&self.state_dir)?
+        {
+            let outcome = self.reconcile_once(membership);
+
+            // Log an error only once if it repeats in consecutive rounds.
+            let errors: Vec<_> = outcome.errors.iter().map(ToString::to_string).collect();
+            for error in &errors {
+                if !previous_errors.contains(error) {
+                    tracing::warn!("{error}");
+                }
+            }
+            previous_errors = errors;
+
+            let min_pause = if outcome.errors.is_empty() {
+                MIN_PAUSE
+            } else {
+                MIN_PAUSE_AFTER_FAILURE
             };
+            std::thread::sleep(min_pause);
+            wakeups::wait_for_next_round(wake_rx, outcome.pause);
+        }
+        Ok(())
+    }
+
+    /// Runs one reconcile round. A failure in one part does not stop the others.
+    fn reconcile_once(&mut self, mut membership: FabricMembership) -> RoundOutcome {
+        if removed_hosts::is_this_host_removed(&self.state_dir) {
+            return self.reconcile_removed_host(&mut membership);
         }
 
         let results = [
@@ -274,24 +231,118 @@ impl Controller {
             .filter_map(|result| result.err())
             .collect();
 
-        let pause = self
-            .reconcile_with_store(&mut membership)
-            .unwrap_or_else(|error| {
+        let mut pause = match self.reconcile_with_store(&mut membership) {
+            Ok(pause) => pause,
+            Err(error) => {
                 // Reconnect in the next round, because the store's members may have changed.
                 self.admin = None;
                 errors.push(error);
                 FAILURE_RETRY_INTERVAL
-            });
+            }
+        };
 
         let is_member_down =
             self.member.is_none() && member_process::has_raft_member_data(&self.state_dir);
-        if errors.is_empty() && !is_member_down {
-            (pause, errors)
-        } else {
-            (pause.min(FAILURE_RETRY_INTERVAL), errors)
+        if is_member_down || !errors.is_empty() {
+            pause = pause.min(FAILURE_RETRY_INTERVAL);
+        }
+        RoundOutcome { pause, errors }
+    }
+
+    /// Runs the round of a host that was removed from the fabric. It always reports an error.
+    fn reconcile_removed_host(&mut self, membership: &mut FabricMembership) -> RoundOutcome {
+        self.removal_poller.pause_polling();
+        self.caches = None;
+        self.admin = None;
+
+        match self.tear_down_after_removal(membership) {
+            Ok(()) => RoundOutcome {
+                pause: IDLE_ROUND_INTERVAL,
+                errors: vec![removed_hosts::host_removed_error()],
+            },
+            Err(error) => RoundOutcome {
+                pause: FAILURE_RETRY_INTERVAL,
+                errors: vec![error],
+            },
         }
     }
 
+    /// Reconciles the host with its records and, on the acting manager, the whole fabric. Returns
+    /// the time until the next round.
+    fn reconcile_with_store(&mut self, membership: &mut FabricMembership) -> Result<Duration> {
+        let cache = self.watch_fabric_records(membership)?;
+
+        self.sync_removals_and_ca(membership, &cache)?;
+        if removed_hosts::is_this_host_removed(&self.state_dir) {
+            // The next round handles the removal.
+            return Ok(BUSY_ROUND_INTERVAL);
+        }
+        if !cache.is_current() {
+            self.handle_unreachable_store(membership)?;
+            return Ok(MANAGER_ROUND_INTERVAL);
+        }
+
+        let OwnRecords { fabric, node, vtep } = self.load_records(membership, &cache)?;
+        self.adopt_fabric_record(membership, fabric, &node, vtep.address)?;
+        if membership.is_member_superseded {
+            return Ok(BUSY_ROUND_INTERVAL);
+        }
+
+        // Publish this host's state, and take on its role.
+        let member_fails = self.health.needs_replacement();
+        let reachable_peers = self.nat_prober.refresh_reachable_hosts(
+            &self.state_dir,
+            membership,
+            &self.hosts,
+            &vtep,
+        )?;
+        self.publisher
+            .publish(&cache, membership, member_fails, &reachable_peers, &vtep)?;
+        let pause = self.reconcile_manager_role(membership, &node, &cache)?;
+
+        if member_fails {
+            // Run the next round soon, because the published failure report expires after a while.
+            return Ok(pause.min(MANAGER_ROUND_INTERVAL));
+        }
+        Ok(pause)
+    }
+
+    /// Looks for the reason why the store cannot be reached: a newer store, or this host's removal.
+    fn handle_unreachable_store(&mut self, membership: &mut FabricMembership) -> Result<()> {
+        if self.has_watched_for(WAIT_BEFORE_DISCOVERY) {
+            self.ask_all_hosts_for_newer_store(membership, Duration::ZERO);
+        }
+        self.resign_if_removed(membership)
+    }
+
+    /// Refreshes `self.hosts` from `cache`, and returns this host's records. If the store lacks
+    /// them, looks for a newer store and fails.
+    fn load_records(
+        &mut self,
+        membership: &FabricMembership,
+        cache: &KvCache,
+    ) -> Result<OwnRecords> {
+        let key = keys::fabric_settings_key();
+        let fabric =
+            cache.read_contents(|contents| decode::<FabricRecord>(&key, &contents.get(&key)?).ok());
+        self.hosts = cache.read_contents(|contents| {
+            FabricHosts::from_key_values(contents.iter_prefix(&keys::fabric_prefix()))
+        });
+
+        let FabricHosts(records_by_name) = &self.hosts;
+        if let Some(fabric) = fabric
+            && let Some((node, vtep)) = records_by_name.get(&membership.name).cloned()
+        {
+            return Ok(OwnRecords { fabric, node, vtep });
+        }
+
+        self.ask_all_hosts_for_newer_store(membership, Duration::ZERO);
+        Err(Error::failed(
+            "the fabric does not know this host: see `netpipe fabric status`",
+        ))
+    }
+
+    /// Applies `change` to the membership file, and reloads `membership` from the result.
     fn update_membership(
         &self,
         membership: &mut FabricMembership,
@@ -302,37 +353,64 @@ impl Controller {
         Ok(())
     }
 
-    /// Queries the hosts that are not in `live`, and so may be using another store, to find out
-    /// whether the fabric has a newer store. With an empty `live`, the known managers are queried
-    /// too. `wait` is how long to wait for the answers.
-    fn discover_newer_store(
-        &mut self,
-        membership: &FabricMembership,
-        live: &BTreeSet<String>,
-        wait: Duration,
-    ) {
-        let hosts = self
-            .hosts
-            .0
-            .iter()
-            .filter(|(name, (_, vtep))| !live.contains(*name) && !vtep.behind_nat);
-        let mut addresses = Vec::new();
-        if live.is_empty() {
-            addresses.extend(membership.other_manager_addresses());
-        }
-        for (name, (_, vtep)) in hosts {
-            if *name != membership.name && !addresses.contains(&vtep.address) {
-                addresses.push(vtep.address);
-            }
-        }
+    /// Asks the managers and the other hosts whether the fabric has a newer store, because this
+    /// host cannot rely on the store that it knows. `wait` is how long to wait for the answers.
+    fn ask_all_hosts_for_newer_store(&mut self, membership: &FabricMembership, wait: Duration) {
+        let mut addresses: Vec<_> = membership.other_manager_addresses().collect();
+        let skipped_hosts = BTreeSet::new();
+        self.append_peer_addresses(&mut addresses, &membership.name, &skipped_hosts);
 
+        let is_refused = true;
         self.store_locator.poll_hosts_and_update_managers(
             &self.state_dir,
             membership,
             &addresses,
-            live.is_empty(),
+            is_refused,
             wait,
         );
+    }
+
+    /// Asks the hosts that are not in `live`, and so may be using another store, whether the fabric
+    /// has a newer store. Does not wait for the answers.
+    fn ask_absent_hosts_for_newer_store(
+        &mut self,
+        membership: &FabricMembership,
+        live: &BTreeSet<String>,
+    ) {
+        if live.is_empty() {
+            // No agent uses this store, not even this host's.
+            self.ask_all_hosts_for_newer_store(membership, Duration::ZERO);
+            return;
+        }
+
+        let mut addresses = Vec::new();
+        self.append_peer_addresses(&mut addresses, &membership.name, live);
+
+        let is_refused = false;
+        self.store_locator.poll_hosts_and_update_managers(
+            &self.state_dir,
+            membership,
+            &addresses,
+            is_refused,
+            Duration::ZERO,
+        );
+    }
+
+    /// Appends the addresses that `addresses` lacks of the other hosts, except those of
+    /// `skipped_hosts` and of hosts behind NAT.
+    fn append_peer_addresses(
+        &self,
+        addresses: &mut Vec<IpAddr>,
+        local_host: &str,
+        skipped_hosts: &BTreeSet<String>,
+    ) {
+        let FabricHosts(records_by_name) = &self.hosts;
+        for (name, (_node, vtep)) in records_by_name {
+            let is_skipped = name == local_host || skipped_hosts.contains(name) || vtep.behind_nat;
+            if !is_skipped && !addresses.contains(&vtep.address) {
+                addresses.push(vtep.address);
+            }
+        }
     }
 
     /// Starts a cache of the keys below `prefix`, which wakes the controller on each change. `name`
@@ -350,6 +428,7 @@ impl Controller {
         Ok(cache)
     }
 
+    /// Returns whether the current watches on the store were started at least `time` ago.
     fn has_watched_for(&self, time: Duration) -> bool {
         let caches = self.caches.as_ref();
         caches.is_some_and(|caches| caches.started.elapsed() >= time)
@@ -396,17 +475,11 @@ impl Controller {
         let is_listed_voter = membership.etcd.is_none()
             && node.member.is_some()
             && fabric.managers.contains(&address);
-        // Detect that this host's store member belongs to a store that a newer one has replaced. In
-        // that case, an earlier netpipe release records the newer store's epoch, but keeps the old
-        // member running.
-        let is_stale = fabric.epoch() < membership.fabric.epoch()
-            && membership.etcd.is_none()
-            && !membership.fabric.managers.contains(&membership.address)
-            && member_process::has_raft_member_data(&self.state_dir);
+        let is_superseded = self.is_member_left_on_old_store(membership, &fabric);
 
         self.update_membership(membership, |stored| {
             stored.adopt_newer_fabric_record(fabric);
-            if is_stale {
+            if is_superseded {
                 stored.is_member_superseded = true;
             }
             // A voter whose address has changed still votes until the list of managers is updated.
@@ -415,64 +488,23 @@ impl Controller {
         })
     }
 
-    /// Reconciles the host with its records and, on the acting manager, the whole fabric. Returns
-    /// the time until the next round.
-    fn reconcile_with_store(&mut self, membership: &mut FabricMembership) -> Result<Duration> {
-        let cache = self.watch_fabric_records(membership)?;
-
-        // Handle removals, and a store that cannot be reached.
-        self.sync_removals_and_ca(membership, &cache)?;
-        if removed_hosts::is_this_host_removed(&self.state_dir) {
-            // The next round handles the removal.
-            return Ok(BUSY_ROUND_INTERVAL);
-        }
-        if !cache.is_current() {
-            if self.has_watched_for(FAILURE_RETRY_INTERVAL) {
-                self.discover_newer_store(membership, &BTreeSet::new(), Duration::ZERO);
-            }
-            self.resign_if_removed(membership)?;
-            return Ok(MANAGER_ROUND_INTERVAL);
-        }
-
-        // Read the fabric's records, and find this host among them.
-        let key = keys::fabric_settings_key();
-        let fabric =
-            cache.read_contents(|contents| decode::<FabricRecord>(&key, &contents.get(&key)?).ok());
-        self.hosts = cache.read_contents(|contents| {
-            FabricHosts::from_key_values(contents.iter_prefix(&keys::fabric_prefix()))
-        });
-        let Some((fabric, (node, vtep))) = fabric.zip(self.hosts.0.get(&membership.name).cloned())
-        else {
-            self.discover_newer_store(membership, &BTreeSet::new(), Duration::ZERO);
-            return Err(Error::failed(
-                "the fabric does not know this host: see `netpipe fabric status`",
-            ));
-        };
-
-        self.adopt_fabric_record(membership, fabric, &node, vtep.address)?;
-        if membership.is_member_superseded {
-            return Ok(BUSY_ROUND_INTERVAL);
-        }
-
-        // Publish this host's state, and take on its role.
-        let member_fails = self.health.needs_replacement();
-        let reachable_peers = self.nat_prober.refresh_reachable_hosts(
-            &self.state_dir,
-            membership,
-            &self.hosts,
-            &vtep,
-        )?;
-        self.publisher
-            .publish(&cache, membership, member_fails, &reachable_peers, &vtep)?;
-
-        let pause = self.reconcile_manager_role(membership, &node, &cache)?;
-        // If the store member is failing, run the next round soon, because the published failure
-        // report expires after a while.
-        Ok(if member_fails {
-            pause.min(MANAGER_ROUND_INTERVAL)
-        } else {
-            pause
-        })
+    /// Returns whether this host's store member still belongs to a store that a newer one has
+    /// replaced. `fabric` is the record that this host has just read from the store.
+    ///
+    /// An earlier netpipe release leaves this state behind: it saves the newer store's epoch in the
+    /// membership, but keeps the old member running.
+    fn is_member_left_on_old_store(
+        &self,
+        membership: &FabricMembership,
+        fabric: &FabricRecord,
+    ) -> bool {
+        let runs_own_store = membership.etcd.is_none();
+        let knows_newer_store = fabric.epoch() < membership.fabric.epoch();
+        let manages_newer_store = membership.fabric.managers.contains(&membership.address);
+        runs_own_store
+            && knows_newer_store
+            && !manages_newer_store
+            && member_process::has_raft_member_data(&self.state_dir)
     }
 
     /// Gives up the manager role if this host was removed by a manager of an older release, which
@@ -489,14 +521,15 @@ impl Controller {
             .managers
             .iter()
             .any(|ip| *ip != membership.address);
-        if !is_manager || !has_others || !self.has_watched_for(MANAGER_ROUND_INTERVAL) {
+        if !is_manager || !has_others || !self.has_watched_for(WAIT_BEFORE_REMOVAL_QUERY) {
             return Ok(());
         }
 
         let Some(removal) = crate::query_removal_via_cert_renewal(&state_dir, membership) else {
             return Ok(());
         };
-        self.tear_down_after_removal(membership).and(Err(removal))
+        self.tear_down_after_removal(membership)?;
+        Err(removal)
     }
 
     /// Stops the store member of a removed host, and deletes its backups and manager credentials.
@@ -513,17 +546,17 @@ impl Controller {
         FabricFileName::CaKey.remove(&self.state_dir)
     }
 
-    /// Takes the cached connection to the store, or opens a new one as a manager.
+    /// Takes the cached connection to the store, or opens a new one as a manager. To keep it for
+    /// the next round, the caller puts it back into `self.admin`.
     fn open_admin(&mut self, membership: &FabricMembership) -> Result<FabricAdminClient> {
-        let open = || {
-            let remote = admin::store_client_config_as_manager(
-                &self.state_dir,
-                membership,
-                self.etcd.as_ref(),
-            )?;
-            FabricAdminClient::open(&remote, membership.etcd.is_none())
-        };
-        self.admin.take().map_or_else(open, Ok)
+        if let Some(cached) = self.admin.take() {
+            return Ok(cached);
+        }
+
+        let remote =
+            admin::store_client_config_as_manager(&self.state_dir, membership, self.etcd.as_ref())?;
+        let runs_own_store = membership.etcd.is_none();
+        FabricAdminClient::open(&remote, runs_own_store)
     }
 
     /// Stops this host's store member and archives its data, because the member is no longer part
@@ -558,58 +591,54 @@ impl Controller {
         node: &NodeRecord,
         cache: &KvCache,
     ) -> Result<Duration> {
-        let state_dir = self.state_dir.clone();
-        let has_ca_key = FabricFileName::CaKey.path(&state_dir).exists();
-        // Check whether this host still has a store member or the CA's key although its node record
-        // no longer assigns it one.
-        let is_obsolete = match node.member {
-            None => {
-                FabricFileName::Member.path(&state_dir).exists() || (has_ca_key && !node.manager)
-            }
-            Some(id) => member_process::read_member_id(&state_dir).is_some_and(|old| old != id),
-        };
+        let has_ca_key = FabricFileName::CaKey.path(&self.state_dir).exists();
+        let is_obsolete = self.has_obsolete_member_or_key(node, has_ca_key);
 
+        // A member that looks obsolete may instead be the only member of a recovered store.
         if (is_obsolete || self.is_recovering()) && self.begin_epoch_if_sole_member(membership)? {
             return Ok(BUSY_ROUND_INTERVAL);
         }
 
         if is_obsolete {
             // The cache may be stale, so confirm the node record before giving anything up.
-            cache.wait_until_current()?;
-            let key = keys::node_enrolment_key(&membership.name);
-            let stored: Option<NodeRecord> =
-                cache.read_contents(|contents| decode(&key, &contents.get(&key)?).ok());
-            if stored.as_ref() != Some(node) {
+            if !is_node_record_current(cache, &membership.name, node)? {
                 return Ok(BUSY_ROUND_INTERVAL);
             }
-
             self.give_up_obsolete_member(membership, node)?;
-        }
-
-        // Appoint this host if no manager is left. Two managers of an earlier release can dismiss
-        // each other, and then none appoints a new one.
-        if has_ca_key && !is_obsolete && self.hosts.managers().next().is_none() {
-            let appoint = |node: &mut NodeRecord| node.manager = true;
-            self.open_admin(membership)?
-                .update_record(&keys::node_enrolment_key(&membership.name), appoint)?;
+        } else if has_ca_key && self.hosts.managers().next().is_none() {
+            self.appoint_this_host(membership)?;
             return Ok(BUSY_ROUND_INTERVAL);
         }
 
         if !node.manager {
-            if let Some(caches) = &mut self.caches {
-                caches.agents = None;
-            }
-            return Ok(if membership.behind_nat {
-                nat_reachability::PING_INTERVAL
-            } else {
-                IDLE_ROUND_INTERVAL
-            });
+            self.stop_watching_agents();
+            return Ok(non_manager_round_interval(membership));
         }
-
         if !has_ca_key {
             self.fetch_and_install_ca_key(membership)?;
         }
         self.run_manager_duties(membership, node)
+    }
+
+    /// Returns whether this host has a store member or the CA's key that its `node` record no
+    /// longer assigns to it.
+    fn has_obsolete_member_or_key(&self, node: &NodeRecord, has_ca_key: bool) -> bool {
+        if let Some(assigned_id) = node.member {
+            let local_id = member_process::read_member_id(&self.state_dir);
+            return local_id.is_some_and(|id| id != assigned_id);
+        }
+
+        let has_member = FabricFileName::Member.path(&self.state_dir).exists();
+        has_member || (has_ca_key && !node.manager)
+    }
+
+    /// Makes this host a manager of a fabric that has none left. Two managers of an earlier release
+    /// can dismiss each other, and then none appoints a new one.
+    fn appoint_this_host(&mut self, membership: &FabricMembership) -> Result<()> {
+        let admin = self.open_admin(membership)?;
+        let appoint = |node: &mut NodeRecord| node.manager = true;
+        admin.update_record(&keys::node_enrolment_key(&membership.name), appoint)?;
+        Ok(())
     }
 
     /// Runs a manager's work for one round: its store member, the acting manager's next step, and
@@ -619,44 +648,33 @@ impl Controller {
         membership: &FabricMembership,
         node: &NodeRecord,
     ) -> Result<Duration> {
-        let state_dir = self.state_dir.clone();
         let admin = self.open_admin(membership)?;
         if let Some(id) = node.member
             && self.member.is_none()
-            && !member_process::has_raft_member_data(&state_dir)
+            && !member_process::has_raft_member_data(&self.state_dir)
         {
             self.join_or_remove_empty_member(&admin, membership, id)?;
         }
 
-        // Only the acting manager changes the roles.
-        let live = self.hosts_with_live_agents(&membership.name)?;
-        if let Some(live) = &live {
-            self.discover_newer_store(membership, live, Duration::ZERO);
-        }
-        let live = live
-            .filter(|live| acting_manager::is_acting_manager(&membership.name, &self.hosts, live));
-        let is_busy = match live {
-            Some(live) => self
-                .timers
-                .run_next_step(&admin, &state_dir, &membership.name, &live)?,
-            None => {
-                self.timers.reset_unreachable_timers();
-                false
-            }
-        };
+        let is_busy = self.change_roles_if_acting(&admin, membership)?;
 
         // Postpone the daily backup until the voters have settled.
         let remote =
-            admin::store_client_config_as_manager(&state_dir, membership, self.etcd.as_ref())?;
-        let etcd = Some(&remote);
-        let daily = &mut self.daily_backups;
-        if !is_busy
-            && let Err(error) =
-                daily.back_up_and_prune(&admin, etcd, &state_dir, membership, &self.hosts)
-        {
-            tracing::warn!("cannot create the daily backup: {error}");
+            admin::store_client_config_as_manager(&self.state_dir, membership, self.etcd.as_ref())?;
+        if !is_busy {
+            let backup = self.daily_backups.back_up_and_prune(
+                &admin,
+                Some(&remote),
+                &self.state_dir,
+                membership,
+                &self.hosts,
+            );
+            if let Err(error) = backup {
+                tracing::warn!("cannot create the daily backup: {error}");
+            }
         }
 
+        // Keep the connection for the next round. After a failure above, that round reconnects.
         self.admin = Some(admin);
         Ok(if is_busy {
             BUSY_ROUND_INTERVAL
@@ -665,30 +683,83 @@ impl Controller {
         })
     }
 
-    /// Returns the hosts whose agents are running, or `None` while that is unknown. `name` is this
-    /// host's name.
-    fn hosts_with_live_agents(&mut self, name: &str) -> Result<Option<BTreeSet<String>>> {
+    /// Asks the hosts without a running agent for a newer store. Then, on the acting manager only,
+    /// makes at most one change of the managers, the voters or the CA. Returns whether more changes
+    /// may follow soon.
+    fn change_roles_if_acting(
+        &mut self,
+        admin: &FabricAdminClient,
+        membership: &FabricMembership,
+    ) -> Result<bool> {
+        let local_host = &membership.name;
+        if let Some(live) = self.hosts_with_live_agents(local_host)? {
+            self.ask_absent_hosts_for_newer_store(membership, &live);
+            if acting_manager::is_acting_manager(local_host, &self.hosts, &live) {
+                return self
+                    .timers
+                    .run_next_step(admin, &self.state_dir, local_host, &live);
+            }
+        }
+
+        self.timers.reset_unreachable_timers();
+        Ok(false)
+    }
+
+    /// Returns the hosts whose agents are running, or `None` while that is unknown. Starts watching
+    /// the agents if necessary.
+    fn hosts_with_live_agents(&mut self, local_host: &str) -> Result<Option<BTreeSet<String>>> {
+        // The caches are put back only on success, so a failure restarts all watches in the next
+        // round.
         let Some(mut caches) = self.caches.take() else {
             return Ok(None);
         };
-        let agents = match caches.agents.take() {
-            Some(agents) => agents,
-            None => self.start_prefix_watch(&caches.remote, name, keys::running_agents_prefix())?,
-        };
+        if caches.agents.is_none() {
+            let prefix = keys::running_agents_prefix();
+            caches.agents = Some(self.start_prefix_watch(&caches.remote, local_host, prefix)?);
+        }
 
-        let prefix = keys::running_agents_prefix();
-        let names = || {
-            agents.read_contents(|contents| {
-                contents
-                    .iter_prefix(&prefix)
-                    .filter_map(|(key, _)| keys::parse_agent_key_host(key))
-                    .collect()
-            })
-        };
-        let live = agents.is_current().then(names);
-
-        caches.agents = Some(agents);
+        let live = caches.agents.as_ref().and_then(read_live_hosts);
         self.caches = Some(caches);
         Ok(live)
+    }
+
+    fn stop_watching_agents(&mut self) {
+        if let Some(caches) = &mut self.caches {
+            caches.agents = None;
+        }
+    }
+}
+
+/// Returns the hosts that the cache of running agents lists, or `None` if it is not current.
+fn read_live_hosts(agents: &KvCache) -> Option<BTreeSet<String>> {
+    if !agents.is_current() {
+        return None;
+    }
+
+    let prefix = keys::running_agents_prefix();
+    let hosts: BTreeSet<String> = agents.read_contents(|contents| {
+        contents
+            .iter_prefix(&prefix)
+            .filter_map(|(key, _)| keys::parse_agent_key_host(key))
+            .collect()
+    });
+    Some(hosts)
+}
+
+/// Waits until `cache` is current, and returns whether `node` is still the record of `host`.
+fn is_node_record_current(cache: &KvCache, host: &str, node: &NodeRecord) -> Result<bool> {
+    cache.wait_until_current()?;
+    let key = keys::node_enrolment_key(host);
+    let stored: Option<NodeRecord> =
+        cache.read_contents(|contents| decode(&key, &contents.get(&key)?).ok());
+    Ok(stored.as_ref() == Some(node))
+}
+
+/// Returns the time between rounds on a host that is not a manager.
+fn non_manager_round_interval(membership: &FabricMembership) -> Duration {
+    if membership.behind_nat {
+        nat_reachability::PING_INTERVAL
+    } else {
+        IDLE_ROUND_INTERVAL
     }
 }

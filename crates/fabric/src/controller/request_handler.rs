@@ -1,31 +1,39 @@
-//! The controller's handlers for requests from other hosts. The *controller* is the process that
-//! keeps a host in its fabric. A *manager* is a host that has the CA's key and admits other hosts.
+//! The controller's handlers for requests from other hosts. Start reading at
+//! `ControlRequestHandler::handle_request`.
+//!
+//! The *controller* is the process that keeps a host in its *fabric*, a group of hosts that share a
+//! store and a certificate authority (CA). A *manager* is a host that has the CA's key and admits
+//! other hosts. The *membership* is this host's local file that describes its place in the fabric.
 
 use std::net::{IpAddr, TcpStream};
 use std::path::PathBuf;
 
+use serde::Serialize;
+
 use crate::admin::{self, FabricAdminClient};
-use crate::admission::JoiningHost;
+use crate::admission::{AdmissionUndoLog, JoiningHost};
 use crate::backup::host_survey::HostListSnapshot;
 use crate::ca::{self, CaRotationHistory, FabricCa};
 use crate::etcd_credentials::EtcdCredentials;
 use crate::pki::{CaSigner, PublicKey};
 use crate::protocol::{
     self, CertRenewalResponse, ControlChannel, ControlRequest, JoinCommitOrRollback, JoinHello,
-    JoinOffer, JoinResponse, RemovalOrCaChangeReply,
+    JoinOffer, JoinRequest, JoinResponse, RemovalOrCaChangeReply,
 };
 use crate::tls;
 use netpipe_base::{Error, Result, ResultExt as _, unix_now_secs};
 use netpipe_context::SharedStoreConfig;
 use netpipe_context::records::membership::FabricMembership;
 use netpipe_context::records::removed_hosts;
-use netpipe_registry::fabric::{FabricRecord, NodeRecord};
+use netpipe_registry::fabric::{FabricHosts, FabricRecord, NodeRecord};
+use netpipe_registry::trust::{HostRemovalRecord, RemovedHosts};
 use netpipe_registry::{Registry, keys};
 use netpipe_spec::HexBytes32;
 
 /// The maximum number of hosts to which a joining host measures the path MTU.
 const MAX_PROBED_PEERS: usize = 32;
 
+/// Answers the connections to this host's control port.
 pub struct ControlRequestHandler {
     pub state_dir: PathBuf,
     /// The external etcd from the host's settings, if the fabric uses one.
@@ -45,6 +53,12 @@ struct ManagerSession {
     caller: PublicKey,
 }
 
+/// A joining host's admission: the response for the host, and what is needed to undo it.
+struct Admission {
+    response: JoinResponse,
+    undo_log: AdmissionUndoLog,
+}
+
 impl ControlRequestHandler {
     pub fn serve_connection(&self, tcp: TcpStream) {
         // Log only at debug level, so that unauthenticated clients cannot fill the log.
@@ -57,95 +71,132 @@ impl ControlRequestHandler {
     fn handle_request(&self, tcp: TcpStream) -> Result<()> {
         let membership =
             FabricMembership::read(&self.state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
-        let channel = ControlChannel::handshake(
-            tcp,
-            protocol::read_tls_identity(&self.state_dir)?.new_server_connection()?,
-        );
-        let mut channel = channel.or_fail_with(|| "no handshake".into())?;
+        let connection = protocol::read_tls_identity(&self.state_dir)?.new_server_connection()?;
+        let mut channel =
+            ControlChannel::handshake(tcp, connection).or_fail_with(|| "no handshake".into())?;
+
         let request: ControlRequest = channel.receive()?;
+        self.answer_request(&mut channel, &membership, request)
+    }
 
-        // Answer the `Fabric` request before checking for removal, so that a removed voter also
-        // learns of a newer store and stops its member.
-        if let ControlRequest::Fabric = request {
-            return channel.reply(Ok(&membership.fabric)).map(drop);
-        }
-
-        let caller = channel
-            .peer_certificate_chain()
-            .first()
-            .and_then(PublicKey::from_certificate);
-        let Some(caller) = caller else {
-            return channel.reply(Err(Error::usage("a host's key must be a P-256 key")));
-        };
-
-        // Treat a damaged file of removed hosts as empty: the controller rewrites it in its next
-        // round, and the store has the removals too.
-        let removals = removed_hosts::read_removed_hosts_file(&self.state_dir).unwrap_or_default();
-        match (removals.0.get(&caller.digest()), &request) {
-            (Some(record), ControlRequest::Standing { .. }) => {
-                return channel
-                    .reply(Ok(RemovalOrCaChangeReply::Removed(record.clone())))
-                    .map(drop);
-            }
-            (None, _) => {}
-            (Some(_), _) => return channel.reply(Err(removed_hosts::host_removed_error())),
-        }
-
-        // Serve the requests that only a manager may send: a new list of managers, or a query for
-        // the hosts that this host knows.
-        let verify_caller_is_manager = |channel: &ControlChannel| -> Result<_> {
-            Ok(tls::verify_manager_chain(
-                &channel.peer_certificate_chain(),
-                ca::read_trusted_digest(&self.state_dir)?,
-                unix_now_secs(),
-            ))
-        };
-        if let ControlRequest::Managers(fabric) = request {
-            let verified = verify_caller_is_manager(&channel)?;
-            return channel.reply(verified.and_then(|()| self.save_manager_list(fabric)));
-        }
-        if let ControlRequest::Knowledge = request {
-            let verified = verify_caller_is_manager(&channel)?;
-            let host_list = verified.map(|()| HostListSnapshot::read(&self.state_dir, &membership));
-            return channel.reply(host_list).map(drop);
-        }
-
-        // Extend the deadline, so that waiting for the store does not count against the client.
-        channel.extend_deadline();
-        if let ControlRequest::Standing { ca } = request {
-            return channel
-                .reply(self.reissue_certificate_if_ca_rotated(&membership, caller, ca))
-                .map(drop);
-        }
-
-        // The remaining requests need this host to be a manager.
-        let manager = match self.open_manager_session(&membership, caller) {
-            Ok(manager) => manager,
-            Err(error) => return channel.reply(Err(error)),
-        };
+    /// Checks that the caller may send `request`, and answers it.
+    fn answer_request(
+        &self,
+        channel: &mut ControlChannel,
+        membership: &FabricMembership,
+        request: ControlRequest,
+    ) -> Result<()> {
         match request {
-            ControlRequest::Join(hello) => manager.handle_join(&mut channel, &hello),
-            ControlRequest::Renew => channel.reply(manager.renew_caller_certificate()).map(drop),
-            ControlRequest::AuthorityKey => channel.reply(manager.ca_key_for_manager()).map(drop),
-            ControlRequest::Leave { keeps_records } => {
-                channel.reply(manager.handle_leave(keeps_records))
+            // Even a removed host may send these two. A removed voter must learn of a newer store,
+            // so that it stops its store member.
+            ControlRequest::GetFabricRecord => respond(channel, Ok(&membership.fabric)),
+            ControlRequest::CheckRemovalAndCa { ca } => {
+                self.report_removal_or_new_ca(channel, membership, ca)
             }
-            ControlRequest::Return(name, records) => {
+
+            // Only a manager may push the list of managers, or ask which hosts this host knows.
+            ControlRequest::Managers(fabric) => {
+                self.require_caller_is_manager(channel)?;
+                respond(channel, self.save_manager_list(fabric))
+            }
+            ControlRequest::Knowledge => {
+                self.require_caller_is_manager(channel)?;
+                let known_hosts = HostListSnapshot::read(&self.state_dir, membership);
+                respond(channel, Ok(known_hosts))
+            }
+
+            // Only a manager can answer these.
+            ControlRequest::Join(hello) => {
+                let manager = self.serve_as_manager(channel, membership)?;
+                manager.handle_join(channel, &hello)
+            }
+            ControlRequest::Renew => {
+                let manager = self.serve_as_manager(channel, membership)?;
+                respond(channel, manager.renew_caller_certificate())
+            }
+            ControlRequest::AuthorityKey => {
+                let manager = self.serve_as_manager(channel, membership)?;
+                respond(channel, manager.ca_key_for_manager())
+            }
+            ControlRequest::Leave { keeps_records } => {
+                let manager = self.serve_as_manager(channel, membership)?;
+                respond(channel, manager.handle_leave(keeps_records))
+            }
+            ControlRequest::Readmit(name, records) => {
+                let manager = self.serve_as_manager(channel, membership)?;
                 let chain = channel.peer_certificate_chain();
                 let ca = &manager.authority.certificate;
-                channel.reply(
-                    manager
-                        .admin
-                        .readmit_host_after_restore(&chain, ca, &name, &records),
-                )
+                let outcome = manager
+                    .admin
+                    .readmit_host_after_restore(&chain, ca, &name, &records);
+                respond(channel, outcome)
             }
-            ControlRequest::Knowledge
-            | ControlRequest::Managers(_)
-            | ControlRequest::Fabric
-            | ControlRequest::Standing { .. } => Ok(()),
         }
     }
 
+    /// Returns the caller's public key. Refuses a caller that was removed from the fabric.
+    fn require_caller_not_removed(&self, channel: &mut ControlChannel) -> Result<PublicKey> {
+        let caller = require_caller_key(channel)?;
+        if self.find_removal(&caller).is_some() {
+            return channel.refuse(removed_hosts::host_removed_error());
+        }
+        Ok(caller)
+    }
+
+    /// Refuses a caller that was removed, or has no valid manager certificate.
+    fn require_caller_is_manager(&self, channel: &mut ControlChannel) -> Result<()> {
+        self.require_caller_not_removed(channel)?;
+
+        let chain = channel.peer_certificate_chain();
+        let trusted = ca::read_trusted_digest(&self.state_dir)?;
+        tls::verify_manager_chain(&chain, trusted, unix_now_secs())
+            .or_else(|error| channel.refuse(error))
+    }
+
+    /// Opens a manager's session for the caller. Refuses the caller if it was removed, or if this
+    /// host cannot work as a manager.
+    fn serve_as_manager(
+        &self,
+        channel: &mut ControlChannel,
+        membership: &FabricMembership,
+    ) -> Result<ManagerSession> {
+        let caller = self.require_caller_not_removed(channel)?;
+
+        // Extend the deadline, so that waiting for the store does not count against the caller.
+        channel.extend_deadline();
+        self.open_manager_session(membership, caller)
+            .or_else(|error| channel.refuse(error))
+    }
+
+    /// Returns the record of the caller's removal from the fabric, if it was removed.
+    fn find_removal(&self, caller: &PublicKey) -> Option<HostRemovalRecord> {
+        // Treat a damaged file of removed hosts as empty: the controller rewrites it in its next
+        // round, and the store has the removals too.
+        let RemovedHosts(removals) =
+            removed_hosts::read_removed_hosts_file(&self.state_dir).unwrap_or_default();
+        removals.get(&caller.digest()).cloned()
+    }
+
+    /// Tells the caller whether it was removed, or whether its CA `caller_ca` was replaced.
+    fn report_removal_or_new_ca(
+        &self,
+        channel: &mut ControlChannel,
+        membership: &FabricMembership,
+        caller_ca: HexBytes32,
+    ) -> Result<()> {
+        let caller = require_caller_key(channel)?;
+        if let Some(removal) = self.find_removal(&caller) {
+            return respond(channel, Ok(RemovalOrCaChangeReply::Removed(removal)));
+        }
+
+        // Extend the deadline, so that waiting for the store does not count against the caller.
+        channel.extend_deadline();
+        let reply = self.reissue_certificate_if_ca_rotated(membership, caller, caller_ca);
+        respond(channel, reply)
+    }
+
+    /// Saves `fabric`, which lists the managers, in the membership if it is newer than the saved
+    /// one.
     fn save_manager_list(&self, fabric: FabricRecord) -> Result<()> {
         FabricMembership::update_file(&self.state_dir, |stored| {
             stored.adopt_newer_fabric_record(fabric);
@@ -163,21 +214,33 @@ impl ControlRequestHandler {
         caller_ca: HexBytes32,
     ) -> Result<RemovalOrCaChangeReply> {
         let mut ca = FabricCa::recover_and_read(&self.state_dir)?;
-        let Some(authority) = ca.signer()?.filter(|_| ca.is_successor_of(caller_ca)) else {
+        let Some(authority) = ca.signer()? else {
             return Ok(RemovalOrCaChangeReply::Unchanged);
         };
+        if !ca.is_successor_of(caller_ca) {
+            return Ok(RemovalOrCaChangeReply::Unchanged);
+        }
 
         let certificate = authority.issue_host_certificate(&caller)?;
-        // Send the CA's private key only to a host that was a manager at the rotation, or is now.
-        if !ca.was_manager_at_rotation(caller.digest()) {
-            let (_, node) = self
-                .open_manager_session(membership, caller)?
-                .find_calling_host()?;
-            if !node.manager {
-                ca.key = None;
-            }
+
+        // `ca` was read with its private key, which only a manager may receive.
+        let may_receive_key = ca.was_manager_at_rotation(caller.digest())
+            || self.is_manager_in_store(membership, caller)?;
+        if !may_receive_key {
+            ca.key = None;
         }
-        Ok(RemovalOrCaChangeReply::Replaced { ca, certificate })
+        Ok(RemovalOrCaChangeReply::CaRotated { ca, certificate })
+    }
+
+    /// Returns whether the store lists `caller` as a manager.
+    fn is_manager_in_store(
+        &self,
+        membership: &FabricMembership,
+        caller: PublicKey,
+    ) -> Result<bool> {
+        let session = self.open_manager_session(membership, caller)?;
+        let (_name, node) = session.find_calling_host()?;
+        Ok(node.manager)
     }
 
     /// Connects to the store as a manager. Fails if this host lacks the CA's key or has been
@@ -188,15 +251,15 @@ impl ControlRequestHandler {
         caller: PublicKey,
     ) -> Result<ManagerSession> {
         let ca = FabricCa::recover_and_read(&self.state_dir)?;
-        let authority = ca
-            .signer()?
-            .filter(|_| !removed_hosts::is_this_host_removed(&self.state_dir));
-        let authority =
-            authority.ok_or_else(|| Error::unreachable("it is not a manager of the fabric"))?;
+        let authority = match ca.signer()? {
+            Some(signer) if !removed_hosts::is_this_host_removed(&self.state_dir) => signer,
+            _ => return Err(Error::unreachable("it is not a manager of the fabric")),
+        };
 
         let remote =
             admin::store_client_config_as_manager(&self.state_dir, membership, self.etcd.as_ref())?;
-        let admin = FabricAdminClient::open(&remote, membership.etcd.is_none())?;
+        let runs_own_store = membership.etcd.is_none();
+        let admin = FabricAdminClient::open(&remote, runs_own_store)?;
         Ok(ManagerSession {
             authority,
             history: ca.history,
@@ -207,8 +270,24 @@ impl ControlRequestHandler {
     }
 }
 
+/// Returns the public key in the caller's certificate. Refuses a caller without a usable key.
+fn require_caller_key(channel: &mut ControlChannel) -> Result<PublicKey> {
+    let chain = channel.peer_certificate_chain();
+    match chain.first().and_then(PublicKey::from_certificate) {
+        Some(key) => Ok(key),
+        None => channel.refuse(Error::usage("a host's key must be a P-256 key")),
+    }
+}
+
+/// Sends `outcome` as the response. Fails if `outcome` is an error, or cannot be sent.
+fn respond<T: Serialize>(channel: &mut ControlChannel, outcome: Result<T>) -> Result<()> {
+    channel.reply(outcome)?;
+    Ok(())
+}
+
 impl ManagerSession {
-    /// Finds the calling host by its key alone, because its certificate may have expired.
+    /// Returns the calling host's name and record. The host is found by its key alone, because its
+    /// certificate may have expired.
     fn find_calling_host(&self) -> Result<(String, NodeRecord)> {
         let hosts = self.admin.read_hosts()?;
         let host = hosts.find_by_key_digest(self.caller.digest());
@@ -224,6 +303,7 @@ impl ManagerSession {
         })
     }
 
+    /// Returns the CA's private key in PEM. Fails unless the caller is a manager.
     fn ca_key_for_manager(&self) -> Result<String> {
         let (_, node) = self.find_calling_host()?;
         if node.manager {
@@ -250,23 +330,24 @@ impl ManagerSession {
     /// Validates a joining host's first message, and tells it what it needs to prepare the join.
     fn build_join_offer(&self, hello: &JoinHello, observed_address: IpAddr) -> Result<JoinOffer> {
         let key = self.caller.digest();
-        let hosts = self
-            .admin
-            .validate_join_hello(hello, key, unix_now_secs())?;
-        let peers = hosts
-            .0
+        let FabricHosts(records_by_name) =
+            self.admin
+                .validate_join_hello(hello, key, unix_now_secs())?;
+        let peers = records_by_name
             .into_values()
-            .filter(|(node, vtep)| node.key != key && !vtep.behind_nat);
+            .filter(|(node, vtep)| node.key != key && !vtep.behind_nat)
+            .map(|(_node, vtep)| (vtep.address, vtep.mtu))
+            .take(MAX_PROBED_PEERS)
+            .collect();
+
         Ok(JoinOffer {
             fabric: self.admin.read_fabric_record()?,
             ca: self.authority.certificate.clone(),
             ca_history: self.history.clone(),
             observed_address,
+            // This release can import networks that have access lists.
             knows_lists: true,
-            peers: peers
-                .map(|(_, vtep)| (vtep.address, vtep.mtu))
-                .take(MAX_PROBED_PEERS)
-                .collect(),
+            peers,
         })
     }
 
@@ -277,37 +358,47 @@ impl ManagerSession {
         channel.reply(offer)?;
 
         channel.use_authenticated_limits();
-        let join_request = channel.receive()?;
+        let join_request: JoinRequest = channel.receive()?;
         let joining_host = JoiningHost {
             name: &hello.name,
             key: self.caller.digest(),
             token: Some(keys::join_token_key(HexBytes32::sha256(&hello.secret))),
         };
 
-        let mut undo_log = None;
-        let mut admit = || {
-            let etcd = (!self.admin.runs_own_store)
-                .then(|| EtcdCredentials::from_store_config(&self.remote));
-            let etcd = etcd.transpose()?;
-            let certificate = self.authority.issue_host_certificate(&self.caller)?;
-            let number = undo_log
-                .insert(self.admin.add_joining_host(&joining_host, &join_request)?)
-                .number;
-            Ok(JoinResponse {
-                number,
-                certificate,
-                etcd,
-            })
-        };
-        channel.reply(admit())?;
+        let admission = self
+            .admit_host(&joining_host, &join_request)
+            .or_else(|error| channel.refuse(error))?;
+        respond(channel, Ok(&admission.response))?;
 
         // If neither a commit nor a rollback arrives, keep the host enrolled, because it may have
         // joined. A host that has not joined can repeat the join with the same key.
-        match (channel.receive()?, undo_log) {
-            (JoinCommitOrRollback::Undo, Some(undo_log)) => {
-                channel.reply(self.admin.roll_back_admission(&joining_host, &undo_log))
+        let decision: JoinCommitOrRollback = channel.receive()?;
+        match decision {
+            JoinCommitOrRollback::Done => Ok(()),
+            JoinCommitOrRollback::Undo => {
+                let outcome = self
+                    .admin
+                    .roll_back_admission(&joining_host, &admission.undo_log);
+                respond(channel, outcome)
             }
-            _ => Ok(()),
         }
+    }
+
+    /// Issues a joining host's certificate, and adds the host and its records to the store.
+    fn admit_host(&self, host: &JoiningHost<'_>, request: &JoinRequest) -> Result<Admission> {
+        let etcd = if self.admin.runs_own_store {
+            None
+        } else {
+            Some(EtcdCredentials::from_store_config(&self.remote)?)
+        };
+        let certificate = self.authority.issue_host_certificate(&self.caller)?;
+        let undo_log = self.admin.add_joining_host(host, request)?;
+
+        let response = JoinResponse {
+            number: undo_log.number,
+            certificate,
+            etcd,
+        };
+        Ok(Admission { response, undo_log })
     }
 }

@@ -2,27 +2,36 @@
 //!
 //! A *manager* is a host that admits other hosts and, unless the store is an external etcd, runs a
 //! Raft *member* of it. A new member starts as a *learner*, without a vote, and is then promoted to
-//! a *voter*.
+//! a *voter*. A host's *agent* is its netpipe daemon.
+//!
+//! `plan_next_manager_or_voter_change` lists the rules in their order of priority.
 
 /// The number of managers in a fabric with at least that many eligible hosts. A smaller fabric has
 /// one manager, because two voters would both be needed for every write.
 const DESIRED_MANAGER_COUNT: usize = 3;
 
+/// What the planner knows about one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostRoleState {
     pub name: String,
+    /// The host's number in the fabric. Among equally good managers, the lowest numbers stay.
     pub number: u16,
     pub is_manager: bool,
     /// Whether the host may be a manager: it is not behind NAT, not leaving, and not skipped as
     /// unreachable.
     pub is_eligible: bool,
-    /// Whether the host's agent runs, and its store member is not broken.
+    /// Whether the host's agent runs, and its store member is not broken. Only a live host is
+    /// appointed, or counts towards a majority.
     pub is_live: bool,
-    /// Whether the host's agent has been down for a long time, or its store member is broken.
+    /// Whether the host's agent has been down for a long time, or its store member is broken. A
+    /// lost manager is replaced if possible. During a short outage, a host is neither live nor
+    /// lost.
     pub is_lost: bool,
-    /// Whether the host reports that its store member keeps exiting or lags.
+    /// Whether the host reports that its store member keeps exiting or lags. A voter that does so
+    /// gets a new member.
     pub member_fails: bool,
-    /// Whether the host's agent runs, but its new store member has exceeded its time to start.
+    /// Whether the host's agent runs, but its new store member has exceeded its time to start. Such
+    /// a learner gets a new member.
     pub is_overdue: bool,
     /// The Raft ID of the host's store member, according to the host's record.
     pub member: Option<u64>,
@@ -30,6 +39,7 @@ pub struct HostRoleState {
     pub url: String,
 }
 
+/// A member, as the store's own list of members describes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftMemberStatus {
     pub id: u64,
@@ -38,6 +48,7 @@ pub struct RaftMemberStatus {
     pub has_started: bool,
 }
 
+/// One change to the managers or to the store's members. A `u64` is a member's Raft ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RoleStep {
     /// Makes the named hosts managers.
@@ -50,8 +61,31 @@ pub enum RoleStep {
     AddMember(String, String),
     /// Changes a member's peer URL.
     MoveMember(u64, String),
+    /// Turns a learner into a voter.
     Promote(u64),
     RemoveMember(u64),
+}
+
+/// The kind of store that the fabric uses.
+#[derive(Clone, Copy)]
+enum Store<'a> {
+    /// An etcd whose members netpipe does not manage.
+    ExternalEtcd,
+    /// The fabric's own store, with its members.
+    Raft(&'a [RaftMemberStatus]),
+}
+
+/// The fabric's managers, and the choice of which of them stay.
+struct ManagerSelection<'a> {
+    store: Store<'a>,
+    /// The number of managers that the fabric should have.
+    desired_count: usize,
+    /// All current managers.
+    managers: Vec<&'a HostRoleState>,
+    /// The managers that stay: at most `desired_count`.
+    kept: Vec<&'a HostRoleState>,
+    /// The live, eligible hosts that are not managers.
+    candidates: Vec<&'a HostRoleState>,
 }
 
 /// Returns the next step, or `None` if there is nothing to do for now. `members` is `None` for an
@@ -60,167 +94,216 @@ pub fn plan_next_manager_or_voter_change(
     hosts: &[HostRoleState],
     members: Option<&[RaftMemberStatus]>,
 ) -> Option<RoleStep> {
-    let raft_members = members.unwrap_or_default();
-    let is_voter = |host: &HostRoleState| is_voter(host, members);
-    let managers: Vec<_> = hosts.iter().filter(|host| host.is_manager).collect();
+    let store = members.map_or(Store::ExternalEtcd, Store::Raft);
+    let selection = ManagerSelection::new(hosts, store);
 
-    if let Some(step) = plan_raft_member_correction(hosts, raft_members) {
-        return Some(step);
+    let step = plan_member_correction(hosts, store.members())
+        .or_else(|| plan_forgetting_missing_member(hosts, store.members()))
+        .or_else(|| selection.plan_appointment())
+        .or_else(|| selection.plan_dismissal());
+    match store {
+        Store::ExternalEtcd => step,
+        Store::Raft(_) => step
+            .or_else(|| selection.plan_failing_member_removal())
+            .or_else(|| selection.plan_new_member())
+            .or_else(|| selection.plan_promotion()),
     }
+}
 
-    // Decide how many managers the fabric needs, which stay, and which hosts could be added.
-    let eligible = hosts.iter().filter(|host| host.is_eligible);
-    let desired_count = if eligible.clone().count() >= DESIRED_MANAGER_COUNT {
-        DESIRED_MANAGER_COUNT
-    } else {
-        1
-    };
-    let spare: Vec<_> = eligible
-        .filter(|host| !host.is_manager && host.is_live)
-        .collect();
+/// Removes a member that belongs to no manager, or corrects a member's peer URL.
+fn plan_member_correction(
+    hosts: &[HostRoleState],
+    members: &[RaftMemberStatus],
+) -> Option<RoleStep> {
+    // A store cannot exist without members, so the last member stays even if no manager owns it.
+    let may_remove = members.len() > 1;
 
-    let kept = choose_managers_to_keep(&managers, members, desired_count, spare.len());
-
-    // Appoint managers if that reaches the desired count, or if no manager would be left.
-    let missing = desired_count - kept.len();
-    let can_reach_desired_count = missing > 0 && spare.len() >= missing;
-    if can_reach_desired_count || (kept.is_empty() && !spare.is_empty()) {
-        let chosen = spare.iter().take(missing);
-        return Some(RoleStep::Appoint(
-            chosen.map(|host| host.name.clone()).collect(),
-        ));
+    for member in members {
+        let owner = hosts
+            .iter()
+            .find(|host| host.is_manager && host.member == Some(member.id));
+        if owner.is_none() && may_remove {
+            return Some(RoleStep::RemoveMember(member.id));
+        }
+        if let Some(owner) = owner
+            && owner.url != member.url
+        {
+            return Some(RoleStep::MoveMember(member.id, owner.url.clone()));
+        }
     }
+    None
+}
 
-    // Dismiss a surplus manager, preferably a dead one, if the store can do without it.
-    let mut surplus: Vec<_> = managers
+/// Clears the member's ID from the record of a host whose member is not in the store.
+fn plan_forgetting_missing_member(
+    hosts: &[HostRoleState],
+    members: &[RaftMemberStatus],
+) -> Option<RoleStep> {
+    let host = hosts
         .iter()
-        .filter(|host| !kept.contains(host))
-        .collect();
-    surplus.sort_by_key(|host| (host.is_live, host.is_eligible));
-    let can_dismiss = |host: &HostRoleState| can_spare_manager(host, &managers, members);
-    if let Some(host) = surplus.into_iter().find(|host| can_dismiss(host)) {
-        return Some(RoleStep::Dismiss(host.name.clone()));
+        .find(|host| host.member.is_some() && find_member(host, members).is_none())?;
+    Some(RoleStep::Forget(host.name.clone()))
+}
+
+impl<'a> ManagerSelection<'a> {
+    /// Decides how many managers the fabric needs, which stay, and which hosts could be added.
+    fn new(hosts: &'a [HostRoleState], store: Store<'a>) -> Self {
+        let eligible_count = hosts.iter().filter(|host| host.is_eligible).count();
+        let desired_count = if eligible_count >= DESIRED_MANAGER_COUNT {
+            DESIRED_MANAGER_COUNT
+        } else {
+            1
+        };
+
+        let managers: Vec<_> = hosts.iter().filter(|host| host.is_manager).collect();
+        let candidates: Vec<_> = hosts
+            .iter()
+            .filter(|host| host.is_eligible && host.is_live && !host.is_manager)
+            .collect();
+        let kept = choose_managers_to_keep(&managers, store, desired_count, candidates.len());
+        Self {
+            store,
+            desired_count,
+            managers,
+            kept,
+            candidates,
+        }
     }
 
-    // An external etcd has no members to manage.
-    members?;
+    /// Appoints managers if that reaches the desired count, or if no manager would be left.
+    fn plan_appointment(&self) -> Option<RoleStep> {
+        let vacancies = self.desired_count - self.kept.len();
+        let can_fill_vacancies = vacancies > 0 && self.candidates.len() >= vacancies;
+        let needs_any_candidate = self.kept.is_empty() && !self.candidates.is_empty();
+        if !can_fill_vacancies && !needs_any_candidate {
+            return None;
+        }
 
-    // No other host can replace a failing manager, so remove its store member. A later step adds a
-    // new member on the same host.
-    let failing = kept.iter().find(|host| {
-        if is_voter(host) {
-            host.member_fails && can_dismiss(host)
+        let chosen = self.candidates.iter().take(vacancies);
+        let names = chosen.map(|host| host.name.clone()).collect();
+        Some(RoleStep::Appoint(names))
+    }
+
+    /// Dismisses a manager that is not kept, if the store can do without it.
+    fn plan_dismissal(&self) -> Option<RoleStep> {
+        let mut surplus = self.managers.clone();
+        surplus.retain(|host| !self.kept.contains(host));
+        // `false` sorts first, so a dead manager goes first, and then an ineligible one.
+        surplus.sort_by_key(|host| (host.is_live, host.is_eligible));
+
+        let host = surplus.iter().find(|host| self.can_do_without(host))?;
+        Some(RoleStep::Dismiss(host.name.clone()))
+    }
+
+    /// Removes the store member of a failing manager that no other host can replace. A later step
+    /// adds a new member on the same host.
+    fn plan_failing_member_removal(&self) -> Option<RoleStep> {
+        let host = self.kept.iter().find(|host| self.needs_new_member(host))?;
+        host.member.map(RoleStep::RemoveMember)
+    }
+
+    /// Adds a store member for a live manager that has none.
+    fn plan_new_member(&self) -> Option<RoleStep> {
+        let host = self
+            .kept
+            .iter()
+            .find(|host| host.member.is_none() && host.is_live)?;
+        Some(RoleStep::AddMember(host.name.clone(), host.url.clone()))
+    }
+
+    /// Promotes a learner. Both learners must have started before either is promoted, so that there
+    /// are two voters only briefly.
+    fn plan_promotion(&self) -> Option<RoleStep> {
+        let are_all_ready = self.kept.iter().all(|host| self.is_ready_to_vote(host));
+        if self.kept.len() != self.desired_count || !are_all_ready {
+            return None;
+        }
+
+        let learner = self.kept.iter().find(|host| !self.store.is_voter(host))?;
+        learner.member.map(RoleStep::Promote)
+    }
+
+    /// Returns whether `host` has an overdue learner, or a failing voter that can be removed.
+    fn needs_new_member(&self, host: &HostRoleState) -> bool {
+        if self.store.is_voter(host) {
+            host.member_fails && self.can_do_without(host)
         } else {
             host.is_overdue
         }
-    });
-    if let Some(id) = failing.and_then(|host| host.member) {
-        return Some(RoleStep::RemoveMember(id));
     }
 
-    // Give each live manager a store member.
-    if let Some(host) = kept
-        .iter()
-        .find(|host| host.member.is_none() && host.is_live)
-    {
-        return Some(RoleStep::AddMember(host.name.clone(), host.url.clone()));
+    /// Returns whether `host` votes already, or is live and has a learner that has started.
+    fn is_ready_to_vote(&self, host: &HostRoleState) -> bool {
+        let member = find_member(host, self.store.members());
+        let has_started = member.is_some_and(|member| member.has_started);
+        self.store.is_voter(host) || (host.is_live && has_started)
     }
 
-    // Start both learners before promoting either, so that there are two voters only briefly.
-    let is_ready = |host: &&HostRoleState| {
-        let has_started = find_member(host, raft_members).is_some_and(|member| member.has_started);
-        is_voter(host) || (host.is_live && has_started)
-    };
-    let is_complete = kept.len() == desired_count && kept.iter().all(is_ready);
-    if !is_complete {
-        return None;
+    /// Returns whether the fabric can do without the manager `host`: either it does not vote, or a
+    /// majority of the other voters are live. With an external etcd, one other live manager is
+    /// enough.
+    fn can_do_without(&self, host: &HostRoleState) -> bool {
+        if !self.store.is_voter(host) {
+            return true;
+        }
+
+        let mut other_voters = self.managers.clone();
+        other_voters.retain(|other| other.name != host.name && self.store.is_voter(other));
+        let live_count = other_voters.iter().filter(|other| other.is_live).count();
+        match self.store {
+            Store::ExternalEtcd => live_count > 0,
+            Store::Raft(_) => live_count > other_voters.len() / 2,
+        }
     }
-    let learner = kept.iter().find(|host| !is_voter(host))?;
-    learner.member.map(RoleStep::Promote)
 }
 
+/// Chooses at most `desired_count` managers that stay. `candidate_count` is the number of live
+/// hosts that could become managers.
+fn choose_managers_to_keep<'a>(
+    managers: &[&'a HostRoleState],
+    store: Store<'_>,
+    desired_count: usize,
+    candidate_count: usize,
+) -> Vec<&'a HostRoleState> {
+    let mut kept = managers.to_vec();
+    kept.retain(|host| host.is_eligible);
+    // `false` sorts first: prefer managers that are not lost, then voters, then low numbers.
+    kept.sort_by_key(|host| (host.is_lost, !store.is_voter(host), host.number));
+    kept.truncate(desired_count);
+
+    // Candidates first fill the vacancies. Each further candidate replaces one lost manager, and
+    // those are at the end of `kept`.
+    let vacancies = desired_count - kept.len();
+    let replacement_count = candidate_count.saturating_sub(vacancies);
+    let lost_count = kept.iter().filter(|host| host.is_lost).count();
+    kept.truncate(kept.len() - lost_count.min(replacement_count));
+    kept
+}
+
+impl<'a> Store<'a> {
+    /// Returns the members that netpipe manages, which are none for an external etcd.
+    fn members(self) -> &'a [RaftMemberStatus] {
+        match self {
+            Self::ExternalEtcd => &[],
+            Self::Raft(members) => members,
+        }
+    }
+
+    /// Returns whether a manager votes. With an external etcd, every manager counts as a voter.
+    fn is_voter(self, host: &HostRoleState) -> bool {
+        match self {
+            Self::ExternalEtcd => true,
+            Self::Raft(members) => find_member(host, members).is_some_and(|member| member.votes),
+        }
+    }
+}
+
+/// Returns the member that the record of `host` names, if the store has it.
 fn find_member<'a>(
     host: &HostRoleState,
     members: &'a [RaftMemberStatus],
 ) -> Option<&'a RaftMemberStatus> {
     members.iter().find(|member| Some(member.id) == host.member)
-}
-
-/// Returns whether a manager votes. With an external etcd (no `members`), every manager counts.
-fn is_voter(host: &HostRoleState, members: Option<&[RaftMemberStatus]>) -> bool {
-    members.is_none_or(|members| find_member(host, members).is_some_and(|member| member.votes))
-}
-
-/// Chooses at most `desired_count` managers that stay. `spare_count` is the number of live hosts
-/// that could become managers.
-fn choose_managers_to_keep<'a>(
-    managers: &[&'a HostRoleState],
-    members: Option<&[RaftMemberStatus]>,
-    desired_count: usize,
-    spare_count: usize,
-) -> Vec<&'a HostRoleState> {
-    let mut kept: Vec<_> = managers
-        .iter()
-        .copied()
-        .filter(|host| host.is_eligible)
-        .collect();
-    kept.sort_by_key(|host| (host.is_lost, !is_voter(host, members), host.number));
-    kept.truncate(desired_count);
-
-    // Drop a lost manager only if a spare host can replace it. The spare hosts that are needed to
-    // reach `desired_count` do not count.
-    let replacements = spare_count.saturating_sub(desired_count - kept.len());
-    for _ in 0..replacements {
-        kept.pop_if(|host| host.is_lost);
-    }
-    kept
-}
-
-/// Returns whether the fabric can do without the manager `host`: either it does not vote, or a
-/// majority of the other voters are live. With an external etcd, one other live manager is enough.
-fn can_spare_manager(
-    host: &HostRoleState,
-    managers: &[&HostRoleState],
-    members: Option<&[RaftMemberStatus]>,
-) -> bool {
-    let other_voters = managers
-        .iter()
-        .filter(|other| other.name != host.name && is_voter(other, members));
-    let live_count = other_voters.clone().filter(|other| other.is_live).count();
-    let required_live = if members.is_some() {
-        other_voters.count() / 2 + 1
-    } else {
-        1
-    };
-    !is_voter(host, members) || live_count >= required_live
-}
-
-/// Returns the next step that makes the Raft members match the managers' records.
-fn plan_raft_member_correction(
-    hosts: &[HostRoleState],
-    members: &[RaftMemberStatus],
-) -> Option<RoleStep> {
-    let host_of = |member: &RaftMemberStatus| {
-        hosts
-            .iter()
-            .find(|host| host.is_manager && host.member == Some(member.id))
-    };
-
-    for member in members {
-        match host_of(member) {
-            None if members.len() > 1 => return Some(RoleStep::RemoveMember(member.id)),
-            Some(host) if host.url != member.url => {
-                return Some(RoleStep::MoveMember(member.id, host.url.clone()));
-            }
-            _ => {}
-        }
-    }
-
-    let is_unknown = |id| members.iter().all(|member| member.id != id);
-    let stale = hosts
-        .iter()
-        .find(|host| host.member.is_some_and(is_unknown));
-    stale.map(|host| RoleStep::Forget(host.name.clone()))
 }
 
 #[cfg(test)]
@@ -237,24 +320,21 @@ mod tests {
 
     impl SimulatedFabric {
         fn new(count: u16) -> Self {
-            let id = 1;
-            let url = "1".into();
-            let votes = true;
-            let has_started = true;
             let mut fabric = Self {
                 hosts: Vec::new(),
                 members: vec![RaftMemberStatus {
-                    id,
-                    url,
-                    votes,
-                    has_started,
+                    id: 1,
+                    url: "1".into(),
+                    votes: true,
+                    has_started: true,
                 }],
                 last_id: 1,
             };
             for number in 1..=count {
                 fabric.add_host(number);
             }
-            (fabric.hosts[0].is_manager, fabric.hosts[0].member) = (true, Some(1));
+            fabric.hosts[0].is_manager = true;
+            fabric.hosts[0].member = Some(1);
             fabric.run_until_stable();
             fabric
         }
@@ -282,7 +362,15 @@ mod tests {
         }
 
         fn mark_host_lost(&mut self, name: &str) {
-            (self.host_mut(name).is_live, self.host_mut(name).is_lost) = (false, true);
+            let host = self.host_mut(name);
+            host.is_live = false;
+            host.is_lost = true;
+        }
+
+        fn mark_host_live(&mut self, name: &str) {
+            let host = self.host_mut(name);
+            host.is_live = true;
+            host.is_lost = false;
         }
 
         /// Applies steps until none is left, and returns the voters' URLs.
@@ -327,14 +415,12 @@ mod tests {
                 RoleStep::AddMember(name, url) => {
                     self.last_id += 1;
                     let id = self.last_id;
-                    let votes = false;
-                    let has_started = true;
                     self.host_mut(&name).member = Some(id);
                     self.members.push(RaftMemberStatus {
                         id,
                         url,
-                        votes,
-                        has_started,
+                        votes: false,
+                        has_started: true,
                     });
                 }
                 RoleStep::MoveMember(id, url) => {
@@ -357,20 +443,18 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_is_off_or_behind_nat_is_no_third() {
+    fn one_voter_remains_while_the_third_host_is_down_or_ineligible() {
         let mut fabric = SimulatedFabric::new(2);
         fabric.add_host(3);
         fabric.host_mut("3").is_live = false;
         assert_eq!(fabric.run_until_stable(), "1");
-        (
-            fabric.host_mut("3").is_live,
-            fabric.host_mut("3").is_eligible,
-        ) = (true, false);
+        fabric.host_mut("3").is_live = true;
+        fabric.host_mut("3").is_eligible = false;
         assert_eq!(fabric.run_until_stable(), "1");
     }
 
     #[test]
-    fn a_lost_voter_is_replaced_only_by_a_host_that_is_there() {
+    fn a_lost_voter_is_replaced_only_by_a_live_host() {
         let mut fabric = SimulatedFabric::new(3);
         fabric.host_mut("2").is_live = false;
         fabric.add_host(4);
@@ -380,7 +464,7 @@ mod tests {
         assert_eq!(fabric.run_until_stable(), "1 3 4");
         fabric.mark_host_lost("1");
         assert_eq!(fabric.run_until_stable(), "1 3 4");
-        (fabric.host_mut("2").is_live, fabric.host_mut("2").is_lost) = (true, false);
+        fabric.mark_host_live("2");
         assert_eq!(fabric.run_until_stable(), "2 3 4");
     }
 
@@ -392,8 +476,8 @@ mod tests {
         fabric.host_mut("2").member_fails = true;
         assert_eq!(fabric.run_until_stable(), "1 3");
 
-        let host = fabric.host_mut("2");
-        (host.is_live, host.is_lost, host.member_fails) = (true, false, false);
+        fabric.mark_host_live("2");
+        fabric.host_mut("2").member_fails = false;
         assert_eq!(fabric.run_until_stable(), "1 2 3");
         assert_ne!(fabric.host_mut("2").member, before);
     }
@@ -414,8 +498,8 @@ mod tests {
         assert_eq!(fabric.run_until_stable(), "1");
         assert_eq!(fabric.host_mut("2").member, None);
 
-        let host = fabric.host_mut("2");
-        (host.is_live, host.is_lost, host.is_overdue) = (true, false, false);
+        fabric.mark_host_live("2");
+        fabric.host_mut("2").is_overdue = false;
         assert_eq!(fabric.run_until_stable(), "1 2 3");
     }
 
@@ -430,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_leaves_a_majority_that_needs_it() {
+    fn the_only_voter_stays_if_no_live_host_can_take_over() {
         let mut fabric = SimulatedFabric::new(2);
         fabric.mark_host_lost("2");
         fabric.host_mut("1").is_eligible = false;
@@ -438,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_host_and_a_new_address_are_followed() {
+    fn members_are_updated_when_a_host_changes_address_or_is_removed() {
         let mut fabric = SimulatedFabric::new(3);
         fabric.host_mut("2").url = "5".into();
         assert_eq!(fabric.run_until_stable(), "1 3 5");
