@@ -1,7 +1,12 @@
-//! `netpipe kv serve`, which also runs when the program is invoked as `etcd`.
+//! `netpipe kv serve`, which runs a *member*: one server of netpipe's etcd-compatible store. It
+//! also runs when the program is invoked as `etcd`.
+//!
+//! Start reading at `KvServeArgs::run`. Before clap parses the command line, `normalize_etcd_args`
+//! translates etcd's syntax. The *state directory* has netpipe's files on this host. A *fabric* is
+//! a group of hosts that share a store, whose members netpipe starts itself.
 
 use std::ffi::{OsStr, OsString};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches};
@@ -47,8 +52,20 @@ impl KvServeArgs {
             return Ok(());
         }
 
-        // Command-line flags override the environment. Both override the settings file, which is
-        // not used when running as `etcd`.
+        let config = self.resolve_config(global, out)?;
+        if let Some(level) = config.log_level {
+            logging::init_server_log(level, ConsolePrinter::print_json_log_line);
+        }
+        for warning in &config.warnings {
+            out.print_warning(warning);
+        }
+
+        serve_until_stopped(config)
+    }
+
+    /// Builds the member's configuration. Command-line flags override the environment. Both
+    /// override the settings file, which is not used when running as `etcd`.
+    fn resolve_config(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<MemberConfig> {
         let mut flags = read_flags_from_env(out);
         flags.extend(self.flags);
         let defaults = if self.as_etcd {
@@ -64,50 +81,73 @@ impl KvServeArgs {
         };
 
         let config = MemberConfig::load_and_discover(&flags, &defaults)?;
-        // Reject an empty `--data-dir`: an unset variable in a script must not make this member
-        // take over the host's own store.
-        if config.local_state_dir.is_some() && flags.contains_key("data-dir") {
-            let error = Error::usage("--data-dir is empty, or has no effect beside --config-file");
-            return Err(error
-                .with_hint("specify a directory, or omit the option to share this host's store"));
-        }
-
-        if let Some(level) = config.log_level {
-            logging::init_server_log(level, ConsolePrinter::print_json_log_line);
-        }
-        for warning in &config.warnings {
-            out.print_warning(warning);
-        }
-
-        // Run the member.
-        let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
-        runtime.spawn(netpipe_sys::watchdog::start_systemd_pings_and_hang_killer());
-        let is_fabric_member =
-            |dir: &_| FabricFileName::Member.path(Path::new(dir)) == config.data_dir;
-        let fabric_state_dir = config.state_dir.clone().filter(is_fabric_member);
-        let result = runtime.block_on(serve::run_member(config));
-
-        // A fabric's member also saves its error in a file in the state directory.
-        if let (Err(error), Some(dir)) = (&result, fabric_state_dir) {
-            let _ = FabricFileName::MemberError.write(&dir, error.to_string());
-        }
-        result
+        reject_ignored_data_dir(&flags, &config)?;
+        Ok(config)
     }
+}
+
+/// Fails if `--data-dir` was given but has no effect, for example because it is empty. An unset
+/// variable in a script must not make this member take over the host's own store.
+fn reject_ignored_data_dir(flags: &RawFlags, config: &MemberConfig) -> Result<()> {
+    // A member takes over the host's store only if it has no data directory of its own.
+    let takes_over_host_store = config.local_state_dir.is_some();
+    if takes_over_host_store && flags.contains_key("data-dir") {
+        let error = Error::usage("--data-dir is empty, or has no effect beside --config-file");
+        return Err(
+            error.with_hint("specify a directory, or omit the option to share this host's store")
+        );
+    }
+    Ok(())
+}
+
+/// Runs the member. If a fabric's member fails, its error is also saved in the state directory.
+fn serve_until_stopped(config: MemberConfig) -> Result<()> {
+    let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
+    runtime.spawn(netpipe_sys::watchdog::start_systemd_pings_and_hang_killer());
+    let fabric_state_dir = state_dir_if_fabric_member(&config);
+    let result = runtime.block_on(serve::run_member(config));
+
+    if let Err(error) = &result
+        && let Some(state_dir) = fabric_state_dir
+    {
+        let _ = FabricFileName::MemberError.write(&state_dir, error.to_string());
+    }
+    result
+}
+
+/// Returns the state directory if the member's data is where a fabric keeps its member's data.
+fn state_dir_if_fabric_member(config: &MemberConfig) -> Option<PathBuf> {
+    let state_dir = config.state_dir.clone()?;
+    let is_fabric_member = FabricFileName::Member.path(&state_dir) == config.data_dir;
+    is_fabric_member.then_some(state_dir)
 }
 
 /// Merges `flags` over the member settings in the host's settings file. If `flags` name a different
 /// data directory, they start a different member, so the settings are ignored.
-fn merge_flags_over_settings(flags: RawFlags, member: KvServeSettings) -> RawFlags {
-    let directory = flags.get("data-dir").map(std::path::absolute);
-    let settings_directory = member.get("data-dir").map(Path::new);
-    if directory.is_some_and(|directory| directory.ok().as_deref() != settings_directory) {
+fn merge_flags_over_settings(flags: RawFlags, settings: KvServeSettings) -> RawFlags {
+    if names_other_data_dir(&flags, &settings) {
         return flags;
     }
-    member
-        .into_iter()
-        .filter_map(|(name, value)| Some((find_flag_definition(name)?.name, value)))
-        .chain(flags)
-        .collect()
+
+    let mut merged = RawFlags::new();
+    for (name, value) in settings {
+        if let Some(definition) = find_flag_definition(name) {
+            merged.insert(definition.name, value);
+        }
+    }
+    merged.extend(flags);
+    merged
+}
+
+/// Returns whether `flags` name a data directory that differs from the one in `settings`. A path
+/// that cannot be made absolute, such as an empty one, counts as no directory.
+fn names_other_data_dir(flags: &RawFlags, settings: &KvServeSettings) -> bool {
+    let Some(given) = flags.get("data-dir") else {
+        return false;
+    };
+    let flag_directory = std::path::absolute(given).ok();
+    let settings_directory = settings.get("data-dir").map(PathBuf::from);
+    flag_directory != settings_directory
 }
 
 /// Reads the flags set by `ETCD_*` environment variables, and warns about unknown variables, like
@@ -247,8 +287,10 @@ pub fn parse_args_to_raw_flags(options: &[String]) -> Result<RawFlags> {
     let line = line.chain(options.iter().map(String::as_str));
     let args = normalize_etcd_args(line.map(Into::into).collect());
 
+    // clap skips its first argument as the program's name, so start at `serve`.
+    let serve_args = &args[2..];
     let matches =
-        KvServeArgs::augment_args(clap::Command::new("serve")).try_get_matches_from(&args[2..]);
+        KvServeArgs::augment_args(clap::Command::new("serve")).try_get_matches_from(serve_args);
     let serve = matches.and_then(|matches| KvServeArgs::from_arg_matches(&matches));
     serve.map(|serve| serve.flags).map_err(|error| {
         Error::usage(netpipe_spec::options::format_clap_error(&error))
@@ -258,47 +300,79 @@ pub fn parse_args_to_raw_flags(options: &[String]) -> Result<RawFlags> {
 
 /// Rewrites an etcd-style server command line for clap, and leaves other command lines unchanged.
 ///
-/// When invoked as `etcd`, the program runs `kv serve`, or `kv proxy` for `grpc-proxy start`. The
-/// flags of `kv serve` may have a single hyphen, as in Go. Their prefix `experimental-`, which etcd
-/// 3.6 dropped from many flags, is removed.
-pub fn normalize_etcd_args(mut args: Vec<OsString>) -> Vec<OsString> {
+/// When invoked as `etcd`, the program runs `kv serve`, or `kv proxy` for `grpc-proxy start`. Only
+/// under that name may the flags of `kv serve` have a single hyphen, as in Go. Under any name,
+/// their prefix `experimental-`, which etcd 3.6 dropped from many flags, is removed.
+pub fn normalize_etcd_args(args: Vec<OsString>) -> Vec<OsString> {
     let program = args.first().map(Path::new).and_then(Path::file_name);
     let as_etcd = program == Some(ETCD_PROGRAM_NAME.as_ref());
-    let arg_at = |index: usize| args.get(index).and_then(|arg| arg.to_str());
 
-    if as_etcd && (arg_at(1), arg_at(2)) == (Some("grpc-proxy"), Some("start")) {
-        args.splice(1..3, ["kv", "proxy"].map(OsString::from));
-        return args
-            .into_iter()
-            .filter_map(super::proxy::normalize_go_bool_flag)
-            .collect();
+    if as_etcd && has_subcommand(&args, ["grpc-proxy", "start"]) {
+        translate_etcd_proxy_args(args)
+    } else if as_etcd {
+        translate_etcd_server_args(args)
+    } else if has_subcommand(&args, ["kv", "serve"]) {
+        normalize_flags(args, Hyphens::Two)
+    } else {
+        args
     }
-    if !as_etcd && (arg_at(1), arg_at(2)) != (Some("kv"), Some("serve")) {
-        return args;
-    }
+}
 
-    let mut out: Vec<OsString> = Vec::with_capacity(args.len() + 3);
-    for (index, arg) in args.into_iter().enumerate() {
-        out.push(normalize_flag_spelling(&arg, as_etcd).unwrap_or(arg));
-        if index == 0 && as_etcd {
-            out.extend(["kv", "serve", "--as-etcd"].map(OsString::from));
-        }
-    }
-    out
+/// How many hyphens a flag may start with.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Hyphens {
+    Two,
+    OneOrTwo,
+}
+
+/// Returns whether `words` directly follow the program's name.
+fn has_subcommand(args: &[OsString], words: [&str; 2]) -> bool {
+    args.get(1..3).is_some_and(|given| given == words)
+}
+
+/// Turns `etcd grpc-proxy start FLAGS` into `etcd kv proxy FLAGS`.
+fn translate_etcd_proxy_args(mut args: Vec<OsString>) -> Vec<OsString> {
+    args.splice(1..3, ["kv", "proxy"].map(OsString::from));
+    args.into_iter()
+        .filter_map(super::proxy::normalize_go_bool_flag)
+        .collect()
+}
+
+/// Turns `etcd FLAGS` into `etcd kv serve --as-etcd FLAGS`.
+fn translate_etcd_server_args(args: Vec<OsString>) -> Vec<OsString> {
+    let mut args = normalize_flags(args, Hyphens::OneOrTwo);
+    args.splice(1..1, ["kv", "serve", "--as-etcd"].map(OsString::from));
+    args
+}
+
+/// Gives each known flag the spelling that clap expects, and leaves other arguments unchanged.
+fn normalize_flags(args: Vec<OsString>, hyphens: Hyphens) -> Vec<OsString> {
+    args.into_iter()
+        .map(|arg| respell_known_flag(&arg, hyphens).unwrap_or(arg))
+        .collect()
 }
 
 /// Returns a known flag in the spelling that clap expects, or `None` if `arg` is not a known flag.
-fn normalize_flag_spelling(arg: &OsStr, as_etcd: bool) -> Option<OsString> {
-    let text = arg.to_str()?.strip_prefix('-')?;
-    let after_two_hyphens = text.strip_prefix('-');
-    let flag = after_two_hyphens.or_else(|| as_etcd.then_some(text))?;
-    let name = flag.split('=').next().unwrap_or_default();
-    let definition = find_flag_definition(name)?;
-    let rest = flag.strip_prefix(name)?;
+fn respell_known_flag(arg: &OsStr, hyphens: Hyphens) -> Option<OsString> {
+    let flag = strip_hyphens(arg.to_str()?, hyphens)?;
+    let given_name = flag.split('=').next().unwrap_or_default();
+    let equals_and_value = flag.strip_prefix(given_name)?;
 
-    let name = match name.strip_prefix("experimental-") {
-        Some(_) => definition.name,
-        None => name,
+    let definition = find_flag_definition(given_name)?;
+    let name = if given_name.starts_with("experimental-") {
+        definition.name
+    } else {
+        given_name
     };
-    Some(format!("--{name}{rest}").into())
+    Some(format!("--{name}{equals_and_value}").into())
+}
+
+/// Returns `arg` without its leading hyphens, or `None` if it has too few to be a flag.
+fn strip_hyphens(arg: &str, hyphens: Hyphens) -> Option<&str> {
+    let after_first = arg.strip_prefix('-')?;
+    match after_first.strip_prefix('-') {
+        Some(after_second) => Some(after_second),
+        None if hyphens == Hyphens::OneOrTwo => Some(after_first),
+        None => None,
+    }
 }
