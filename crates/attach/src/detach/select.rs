@@ -1,14 +1,19 @@
 //! Finds the interface that the arguments of `netpipe detach` refer to.
 //!
-//! `resolve_search_term_to_ifname` handles a container followed by a search term, as in
-//! `detach web br0`. `select_by_address_or_host_ifname` handles a first argument that is not a
-//! container, as in `detach 10.0.0.5`.
+//! Users often do not know that an interface is called `np0`, but do know its bridge or address. So
+//! `netpipe detach web br0` and `netpipe detach 10.0.0.5` work too. `resolve_search_term_to_ifname`
+//! handles the first form, a container followed by a search term.
+//! `select_by_address_or_host_ifname` handles the second, whose first argument is not a container.
+//!
+//! A wrong guess would cut a container off, so the term must identify a single interface.
+//! `netpipe detach br0`, for example, does not detach everything on `br0`: it fails, and lists the
+//! containers there.
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::aliases::matches_name_or_alias;
 use netpipe_context::targets::listed_names::{
-    filter_by_ifname_else_other_fields, matches_ip_mac_or_host_ifname,
+    filter_by_ifname_else_other_fields, identifies_one_interface,
 };
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{AttachmentSearchTerm, IfName, Target, escape_and_truncate, join_with_commas};
@@ -17,8 +22,9 @@ use netpipe_spec::{AttachmentSearchTerm, IfName, Target, escape_and_truncate, jo
 const MAX_ATTACHMENTS_IN_ERROR: usize = 5;
 
 /// Returns the target's interface that matches `name` as an interface name, link, network or
-/// address. If nothing matches, returns `name` itself, or `None` if it is not a valid interface
-/// name. Fails if several interfaces match.
+/// address. Fails if several interfaces match.
+///
+/// If nothing matches, returns `name` itself, or `None` if it is not a valid interface name.
 pub fn resolve_search_term_to_ifname(
     ctx: &Context,
     target: &Target,
@@ -57,7 +63,9 @@ fn is_eth_or_np_numbered_name(name: &AttachmentSearchTerm) -> bool {
     stem != name.as_str() && ["eth", "np"].contains(&stem)
 }
 
-/// Returns the attachment whose IP address, MAC or host-side interface is `name`, if any.
+/// Returns the attachment whose IP address, MAC or host-side interface is `name`.
+///
+/// `None` means that `name` identifies no attachment, and may be the name of a removed container.
 /// `narrowing` is the command's second argument, such as `eth1`, which the attachment must match
 /// too.
 ///
@@ -92,7 +100,7 @@ pub fn select_by_address_or_host_ifname(
         filter_by_ifname_else_other_fields(&mut matches, narrowing);
     }
     if let [only] = &matches[..]
-        && matches_ip_mac_or_host_ifname(only, name)
+        && identifies_one_interface(only, name)
     {
         return Ok(Some(only.owner.clone()));
     }
