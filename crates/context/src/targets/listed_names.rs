@@ -1,4 +1,9 @@
-//! Finds attachments by the names that `netpipe ls` and `netpipe show` print for them.
+//! Finds attachments by a *search term*: any name that `netpipe ls` or `netpipe show` lists for
+//! them, such as an address, a network or an alias. Start at `Context::find_local_attachments`.
+//!
+//! An *attachment* is an interface that netpipe has given to a *target*: a container, process or
+//! namespace. A veth pair between two targets has only one record. Its *peer view* is a copy of
+//! that record which describes the interface in the second target. The searches cover both.
 
 use super::aliases::matches_name_or_alias;
 use crate::Context;
@@ -6,138 +11,24 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AttachmentSearchTerm, Target};
 
-/// Returns whether `name` is the attachment's IP address, MAC, host end or router port. Each of
-/// these identifies one interface, whereas a link or a network matches everything connected to it.
-pub fn matches_ip_mac_or_host_ifname(
-    record: &AttachmentRecord,
-    name: &AttachmentSearchTerm,
-) -> bool {
-    let mut ends = record.host_ifname.iter().chain(&record.router_port);
-    attachment_has_ip(record, name)
-        || ends.any(|end| end.as_str() == name.as_str())
-        || name.as_str().parse().ok() == Some(record.mac)
-}
-
-fn attachment_has_ip(record: &AttachmentRecord, name: &AttachmentSearchTerm) -> bool {
-    let has_ip = |ip| {
-        record
-            .static_and_leased_addresses()
-            .iter()
-            .any(|address| address.ip() == ip)
-    };
-    name.to_ip().is_some_and(has_ip)
-}
-
-/// Returns whether `name` is the attachment's IP address, network or tenant, which mean the same on
-/// all hosts.
-fn matches_ip_network_or_tenant(record: &AttachmentRecord, name: &AttachmentSearchTerm) -> bool {
-    let text = name.as_str();
-    let network = text.strip_prefix("net:").unwrap_or(text);
-    attachment_has_ip(record, name)
-        || record
-            .network
-            .iter()
-            .any(|own_network| own_network.as_str() == network)
-        || record.tenant.iter().any(|tenant| tenant.as_str() == text)
-}
-
-/// Returns whether `name` is the attachment's interface name, link, address, network, tenant,
-/// published port or alias. The target's own name does not count as an alias.
-fn matches_link_address_network_or_alias(
-    record: &AttachmentRecord,
-    name: &AttachmentSearchTerm,
-) -> bool {
-    let text = name.as_str();
-    let link = match &record.peer {
-        Some(peer) => format!("{}:{}", record.kind, peer.target),
-        None => format!("{}:{}", record.kind, record.link),
-    };
-    let container = Target::Container(text.to_owned());
-
-    [record.owner.ifname.as_str(), &record.link_label(), &link].contains(&text)
-        || matches_ip_mac_or_host_ifname(record, name)
-        || matches_ip_network_or_tenant(record, name)
-        || record.publish.iter().any(|port| port.to_string() == text)
-        || (record.owner.target != container && matches_name_or_alias(record, &container))
-}
-
-/// Returns an attachment as seen from each of its ends. Only a veth pair between two targets has
-/// two ends.
-fn record_to_both_end_views(record: AttachmentRecord) -> impl Iterator<Item = AttachmentRecord> {
-    let peer = record.peer_view();
-    std::iter::once(record).chain(peer)
-}
-
 impl Context {
-    /// Reinterprets a target as a search term, such as a network or an alias, if it is a bare name
-    /// without attachments, and no container with that name is found.
-    pub fn unknown_target_as_listed_name(
-        &self,
-        target: &Target,
-    ) -> Result<Option<AttachmentSearchTerm>> {
-        let Some(name) = AttachmentSearchTerm::from_target(target) else {
-            return Ok(None);
-        };
-        if self
-            .registry()?
-            .target_has_attachments(&self.recorded_target_name(target)?)?
-        {
-            return Ok(None);
-        }
-
-        let failure = self
-            .resolve_target(target, None)
-            .err()
-            .map(|error| error.kind());
-        Ok(matches!(failure, Some(ErrorKind::NotFound | ErrorKind::Unreachable)).then_some(name))
-    }
-
-    /// Adds a hint to a "target not found" error if the name is a container's address, alias or
-    /// service.
-    pub fn add_owning_target_hint(&self, target: &Target, error: Error) -> Error {
-        let is_unknown = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable);
-        if !is_unknown || !self.records.store_exists() {
-            return error;
-        }
-        let Some(name) = AttachmentSearchTerm::from_target(target) else {
-            return error;
-        };
-
-        let mut attachments = self
-            .find_local_attachments(&name)
-            .unwrap_or_default()
-            .into_iter();
-        let matching = attachments.find(|end| {
-            matches_ip_mac_or_host_ifname(end, &name) || matches_name_or_alias(end, target)
-        });
-        match matching
-            .map(|end| end.owner.target)
-            .filter(|owner| owner != target)
-        {
-            Some(owner) => error.with_hint(format!(
-                "`{target}` belongs to `{owner}`: specify that as the target"
-            )),
-            None => error,
-        }
-    }
-
-    /// Returns the ends of this host's attachments that match `name`.
+    /// Returns this host's attachments and peer views that match `term` in any field.
     pub fn find_local_attachments(
         &self,
-        name: &AttachmentSearchTerm,
+        term: &AttachmentSearchTerm,
     ) -> Result<Vec<AttachmentRecord>> {
         let records = self.registry()?.attachments()?.records;
-        let ends = records.into_iter().flat_map(record_to_both_end_views);
-        Ok(ends
-            .filter(|end| matches_link_address_network_or_alias(end, name))
-            .collect())
+
+        let mut interfaces = add_peer_views(records);
+        interfaces.retain(|interface| matches_any_field(interface, term));
+        Ok(interfaces)
     }
 
-    /// Returns the ends of other hosts' attachments that have this address, network or tenant.
-    /// Reads all records.
+    /// Returns the other hosts' attachments and peer views whose address, network or tenant is
+    /// `term`. Reads the records of all hosts.
     pub fn find_remote_attachments(
         &self,
-        name: &AttachmentSearchTerm,
+        term: &AttachmentSearchTerm,
     ) -> Result<Vec<AttachmentRecord>> {
         let mut records = self
             .registry()?
@@ -145,14 +36,67 @@ impl Context {
             .attachments
             .records;
         records.retain(|record| record.owner.host != self.host);
-        let ends = records.into_iter().flat_map(record_to_both_end_views);
-        Ok(ends
-            .filter(|end| matches_ip_network_or_tenant(end, name))
-            .collect())
+
+        let mut interfaces = add_peer_views(records);
+        interfaces.retain(|interface| matches_across_hosts(interface, term));
+        Ok(interfaces)
     }
 
-    /// Returns the interfaces of a target: its attachments, and the peer ends of other targets'
-    /// veth pairs.
+    /// Reinterprets a target as a search term, such as a network or an alias. Returns `None`
+    /// unless the target is a bare name without attachments, and no container of that name is
+    /// found.
+    pub fn unknown_target_as_listed_name(
+        &self,
+        target: &Target,
+    ) -> Result<Option<AttachmentSearchTerm>> {
+        let Some(term) = AttachmentSearchTerm::from_target(target) else {
+            return Ok(None);
+        };
+        let has_attachments = self
+            .registry()?
+            .target_has_attachments(&self.recorded_target_name(target)?)?;
+        if has_attachments {
+            return Ok(None);
+        }
+
+        let start_timeout = None;
+        match self.resolve_target(target, start_timeout) {
+            Err(error) if is_unknown_target_error(&error) => Ok(Some(term)),
+            _ => Ok(None),
+        }
+    }
+
+    /// Adds a hint to a "target not found" error if the name is another target's address, alias or
+    /// service. Returns any other error unchanged.
+    pub fn add_owning_target_hint(&self, target: &Target, error: Error) -> Error {
+        if !is_unknown_target_error(&error) || !self.records.store_exists() {
+            return error;
+        }
+
+        match self.find_owner_of_name(target) {
+            Some(owner) if owner != *target => error.with_hint(format!(
+                "`{target}` belongs to `{owner}`: specify that as the target"
+            )),
+            _ => error,
+        }
+    }
+
+    /// Returns the target of the first local interface that `name` identifies, or is a name or
+    /// alias of. Returns `None` also if the records cannot be read.
+    fn find_owner_of_name(&self, name: &Target) -> Option<Target> {
+        let term = AttachmentSearchTerm::from_target(name)?;
+        for interface in self.find_local_attachments(&term).ok()? {
+            if identifies_one_interface(&interface, &term)
+                || matches_name_or_alias(&interface, name)
+            {
+                return Some(interface.owner.target);
+            }
+        }
+        None
+    }
+
+    /// Returns the interfaces of a target: its attachments, and the peer views of other targets'
+    /// veth pairs that lead to it.
     pub fn list_target_interfaces(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
         let registry = self.registry()?;
         let target = self.recorded_target_name(target)?;
@@ -163,16 +107,97 @@ impl Context {
     }
 }
 
-/// Keeps the records whose interface is called `name`. If there are none, keeps the records that
-/// match `name` in another field.
+/// Keeps the records whose interface is called `term`. If there are none, keeps the records that
+/// match `term` in another field.
 pub fn filter_by_ifname_else_other_fields(
     records: &mut Vec<AttachmentRecord>,
-    name: &AttachmentSearchTerm,
+    term: &AttachmentSearchTerm,
 ) {
-    let is_interface = |record: &AttachmentRecord| record.owner.ifname.as_str() == name.as_str();
-    if records.iter().any(is_interface) {
-        records.retain(is_interface);
+    let has_ifname = |record: &AttachmentRecord| record.owner.ifname.as_str() == term.as_str();
+    if records.iter().any(has_ifname) {
+        records.retain(has_ifname);
     } else {
-        records.retain(|record| matches_link_address_network_or_alias(record, name));
+        records.retain(|record| matches_any_field(record, term));
     }
+}
+
+/// Returns whether `term` is any of the names that are listed for the attachment.
+fn matches_any_field(record: &AttachmentRecord, term: &AttachmentSearchTerm) -> bool {
+    let text = term.as_str();
+    let is_ifname = record.owner.ifname.as_str() == text;
+    let is_published_port = || record.publish.iter().any(|port| port.to_string() == text);
+
+    is_ifname
+        || matches_link(record, text)
+        || identifies_one_interface(record, term)
+        || matches_across_hosts(record, term)
+        || is_published_port()
+        || matches_alias(record, text)
+}
+
+/// Returns whether `term` is the attachment's IP address, its MAC, or the name of its veth peer on
+/// the host or in a tenant's router. Each of these identifies one interface, whereas a link or a
+/// network matches everything connected to it.
+pub fn identifies_one_interface(record: &AttachmentRecord, term: &AttachmentSearchTerm) -> bool {
+    let text = term.as_str();
+    let mut veth_peer_names = record.host_ifname.iter().chain(&record.router_port);
+    let is_veth_peer = veth_peer_names.any(|ifname| ifname.as_str() == text);
+    let is_mac = text.parse().ok() == Some(record.mac);
+
+    matches_ip(record, term) || is_veth_peer || is_mac
+}
+
+/// Returns whether `term` is the attachment's IP address, network or tenant, which mean the same on
+/// all hosts.
+fn matches_across_hosts(record: &AttachmentRecord, term: &AttachmentSearchTerm) -> bool {
+    let text = term.as_str();
+    let network_name = text.strip_prefix("net:").unwrap_or(text);
+    let is_network = record
+        .network
+        .iter()
+        .any(|network| network.as_str() == network_name);
+    let is_tenant = record.tenant.iter().any(|tenant| tenant.as_str() == text);
+
+    matches_ip(record, term) || is_network || is_tenant
+}
+
+/// Returns whether `term` is one of the attachment's static or leased IP addresses.
+fn matches_ip(record: &AttachmentRecord, term: &AttachmentSearchTerm) -> bool {
+    let Some(ip) = term.to_ip() else {
+        return false;
+    };
+    let addresses = record.static_and_leased_addresses();
+    addresses.iter().any(|address| address.ip() == ip)
+}
+
+/// Returns whether `text` names what the attachment is connected to, either as `netpipe ls` prints
+/// it, or with its kind as a prefix: `KIND:LINK`, or `veth:TARGET` for a pair between two targets.
+fn matches_link(record: &AttachmentRecord, text: &str) -> bool {
+    let link_with_kind = match &record.peer {
+        Some(peer) => format!("{}:{}", record.kind, peer.target),
+        None => format!("{}:{}", record.kind, record.link),
+    };
+    record.link_label() == text || link_with_kind == text
+}
+
+/// Returns whether `text` is an alias of the attachment. The target's own name does not count.
+fn matches_alias(record: &AttachmentRecord, text: &str) -> bool {
+    let name = Target::Container(text.to_owned());
+    record.owner.target != name && matches_name_or_alias(record, &name)
+}
+
+/// Returns `records` with each peer view inserted after its record.
+fn add_peer_views(records: Vec<AttachmentRecord>) -> Vec<AttachmentRecord> {
+    let mut interfaces = Vec::new();
+    for record in records {
+        let peer_view = record.peer_view();
+        interfaces.push(record);
+        interfaces.extend(peer_view);
+    }
+    interfaces
+}
+
+/// Returns whether `error` means that the target was not found, or that its engine is unreachable.
+fn is_unknown_target_error(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable)
 }

@@ -1,6 +1,9 @@
-//! Finds a *target*, the container, process or namespace that netpipe attaches to: its engine, its
-//! namespace, and the name under which it is recorded. A *sandbox* is the namespace path or PID
-//! that an engine passed for a container.
+//! Finds a *target*, the container, process or namespace that netpipe attaches to: its namespace,
+//! its engine (Docker or Podman), and the name under which it is recorded. Start at
+//! `Context::resolve_target`.
+//!
+//! A *sandbox* is the namespace path or PID that an engine passed for a container. A *hook* is an
+//! OCI hook: the engine runs netpipe while it starts a container, and waits for it.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,40 +21,95 @@ use netpipe_spec::{HOST_KEYWORD, HOST_NETNS_PATH, IfName, Target, TargetArg};
 const MIN_ID_PREFIX_LEN: usize = 4;
 
 impl Context {
+    /// Finds a target's namespace. Waits at most `timeout` for a container to start. If no engine
+    /// knows the container, falls back on the sandbox in its records.
+    pub fn resolve_target(
+        &self,
+        target: &Target,
+        timeout: Option<Duration>,
+    ) -> Result<ResolvedTarget> {
+        let wait = ContainerWaitOptions {
+            timeout,
+            interrupt: self.interrupt.clone(),
+        };
+
+        // In a network driver call, use the namespace that the engine passed. If it passed none,
+        // use the host's namespace: the link stays there for the engine to move.
+        if let Some(call) = self.origin.driver_call()
+            && call.target == *target
+        {
+            return match &call.sandbox {
+                Some(sandbox) => ResolvedTarget::from_sandbox(target, sandbox, &wait),
+                None => ResolvedTarget::in_host_netns(target),
+            };
+        }
+
+        let connect_engine = || self.connect_engine();
+        // Open the store while the engine's reply is pending, so that the two delays overlap.
+        let while_waiting = || self.records.preopen_embedded_store();
+        match ResolvedTarget::resolve(target, &connect_engine, &wait, &while_waiting) {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable) => {
+                let sandbox = self.find_recorded_sandbox(target).ok_or(error)?;
+                ResolvedTarget::from_sandbox(target, &sandbox, &wait)
+            }
+            result => result,
+        }
+    }
+
+    /// Returns the sandbox from a container's records. Returns `None` also if the records cannot
+    /// be read.
+    fn find_recorded_sandbox(&self, target: &Target) -> Option<Target> {
+        if !self.records.store_exists() || !matches!(target, Target::Container(_)) {
+            return None;
+        }
+
+        let registry = self.registry().ok()?;
+        let records = registry.attachments_of_target(target).ok()?;
+        records.into_iter().find_map(|record| record.sandbox)
+    }
+
     /// Connects to the engine named in the record if that engine is listening, and otherwise to
     /// this command's engine.
     pub fn connect_engine_for_record(&self, record: &AttachmentRecord) -> Result<EngineClient> {
         let default_engine = self.connect_engine();
-        let is_default_engine = |socket: &str| {
-            default_engine
-                .as_ref()
-                .is_ok_and(|engine| engine.is_at_socket(socket))
+        let Some(socket) = record.engine.as_deref() else {
+            return default_engine;
         };
 
-        // Switch to the record's engine if it is listening, but never in an OCI hook. A hook can
-        // read only the files of the engine that runs it.
-        if let Some(socket) = record.engine.as_deref()
-            && !self.origin.blocks_engine_api()
-            && !is_default_engine(socket)
-            && let Ok(recorded_engine) = EngineClient::from_url(Some(socket))
-            && recorded_engine.is_listening(&self.interrupt)
-        {
-            return Ok(recorded_engine);
+        // A hook never switches engines: it can read only the files of the engine that runs it.
+        let is_in_hook = self.origin.blocks_engine_api();
+        if is_in_hook {
+            return default_engine;
         }
-        default_engine
+
+        let is_default_engine = default_engine
+            .as_ref()
+            .is_ok_and(|engine| engine.is_at_socket(socket));
+        if is_default_engine {
+            return default_engine;
+        }
+
+        match EngineClient::from_url(Some(socket)) {
+            Ok(engine) if engine.is_listening(&self.interrupt) => Ok(engine),
+            _ => default_engine,
+        }
     }
 
     /// Returns the socket path at which this process reaches a recorded engine.
+    ///
+    /// A record has the socket's path on the host. If netpipe runs in a container, that path may
+    /// not exist, and this command's engine may be the same socket, mounted at another path.
     pub fn resolve_engine_socket(&self, recorded: &str) -> String {
-        if !Path::new(recorded).exists()
-            && let Ok(engine) = self.connect_engine()
-            && engine.is_at_socket(recorded)
-        {
-            return engine.canonical_socket_path();
+        if Path::new(recorded).exists() {
+            return recorded.into();
         }
-        recorded.into()
+        match self.connect_engine() {
+            Ok(engine) if engine.is_at_socket(recorded) => engine.canonical_socket_path(),
+            _ => recorded.into(),
+        }
     }
 
+    /// Returns a client for this command's engine.
     pub fn connect_engine(&self) -> Result<EngineClient> {
         let url = self.engine.as_deref();
         match self.origin.starting_container() {
@@ -63,20 +121,21 @@ impl Context {
     /// Resolves a `TARGET` argument. The word `host` means this host, unless a container has that
     /// name. In that case, warns if the host itself has attachments too.
     pub fn resolve_target_arg(&self, arg: &TargetArg) -> Result<Target> {
-        if *arg == TargetArg::HostWord {
-            if !self.has_container_named_host()? {
-                return Ok(Target::Host);
-            }
-            if self.registry()?.target_has_attachments(&Target::Host)? {
-                self.warn_container_named_host();
-            }
+        let is_host_word = *arg == TargetArg::HostWord;
+        if is_host_word && !self.has_container_named_host()? {
+            return Ok(Target::Host);
+        }
+        if is_host_word && self.registry()?.target_has_attachments(&Target::Host)? {
+            self.warn_container_named_host();
         }
 
         let target = self.resolve_compose_service(&arg.clone().into_target_as_container())?;
+        // `host@NAME` is another way to write this host, if NAME is this host's name.
         let is_this_host = target.to_stored_text().strip_prefix("host@") == Some(&self.host);
         Ok(if is_this_host { Target::Host } else { target })
     }
 
+    /// Warns, at most once, that the word `host` was read as a container's name.
     pub fn warn_container_named_host(&self) {
         self.warn_once(format!(
             "`host` means the container of that name; for this host itself, write \
@@ -91,12 +150,12 @@ impl Context {
             return Ok(true);
         }
 
-        let engine = self.connect_engine().ok();
-        let Some(mut engine) =
-            engine.filter(|engine| Path::new(&engine.canonical_socket_path()).exists())
-        else {
+        let Ok(mut engine) = self.connect_engine() else {
             return Ok(false);
         };
+        if !Path::new(&engine.canonical_socket_path()).exists() {
+            return Ok(false);
+        }
 
         match engine.find_container(HOST_KEYWORD, &self.interrupt) {
             Ok(_) => Ok(true),
@@ -113,53 +172,6 @@ impl Context {
                 .with_prefix("cannot determine whether a container is named `host`")
                 .with_hint(format!("for this host itself, write `{HOST_NETNS_PATH}`"))),
         }
-    }
-
-    /// Finds a target's namespace. Waits at most `timeout` for a container to start. If no engine
-    /// knows the container, falls back on the namespace in its records.
-    pub fn resolve_target(
-        &self,
-        target: &Target,
-        timeout: Option<Duration>,
-    ) -> Result<ResolvedTarget> {
-        let wait = ContainerWaitOptions {
-            timeout,
-            interrupt: self.interrupt.clone(),
-        };
-        // In a network driver call, use the namespace that the engine passed. If it passed none,
-        // use the host's namespace: the link stays there for the engine to move.
-        if let Some(call) = self
-            .origin
-            .driver_call()
-            .filter(|call| call.target == *target)
-        {
-            return match &call.sandbox {
-                Some(sandbox) => ResolvedTarget::from_sandbox(target, sandbox, &wait),
-                None => ResolvedTarget::in_host_netns(target),
-            };
-        }
-
-        let result = ResolvedTarget::resolve(target, &|| self.connect_engine(), &wait, &|| {
-            self.records.preopen_embedded_store();
-        });
-        match result {
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable) => {
-                let sandbox = self.find_recorded_sandbox(target).ok_or(error)?;
-                ResolvedTarget::from_sandbox(target, &sandbox, &wait)
-            }
-            result => result,
-        }
-    }
-
-    /// Returns the recorded namespace of a container that no local engine knows.
-    fn find_recorded_sandbox(&self, target: &Target) -> Option<Target> {
-        if !self.records.store_exists() || !matches!(target, Target::Container(_)) {
-            return None;
-        }
-        let records = self
-            .registry()
-            .and_then(|registry| registry.attachments_of_target(target));
-        records.ok()?.into_iter().find_map(|record| record.sandbox)
     }
 
     /// Returns the name under which a target is recorded: its own name, or the recorded name of the
@@ -207,18 +219,21 @@ impl Context {
     /// the prefix matches several containers.
     fn find_target_by_container_id(&self, prefix: &str) -> Result<Option<Target>> {
         let filters = [AttachmentFilter::ContainerId(prefix)];
-        let mut matching: Option<AttachmentRecord> = None;
-        for record in self.registry()?.find_attachments(&filters)? {
-            let previous = matching.as_ref();
-            if previous.is_some_and(|previous| previous.container != record.container) {
-                return Err(Error::usage(format!(
-                    "`{prefix}` matches the ids of several containers"
-                ))
-                .with_hint("specify a longer prefix, or a name"));
-            }
-            matching = Some(record);
+        let mut records = self.registry()?.find_attachments(&filters)?;
+        let Some(last) = records.pop() else {
+            return Ok(None);
+        };
+
+        let is_one_container = records
+            .iter()
+            .all(|record| record.container == last.container);
+        if !is_one_container {
+            return Err(
+                Error::usage(format!("`{prefix}` matches the ids of several containers"))
+                    .with_hint("specify a longer prefix, or a name"),
+            );
         }
-        Ok(matching.map(|record| record.owner.target))
+        Ok(Some(last.owner.target))
     }
 
     /// Returns the ID of the attachment that a target's interface has on this host.

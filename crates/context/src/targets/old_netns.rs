@@ -1,6 +1,11 @@
-//! A target's previous network namespace. The namespace survives the target's restart while
-//! something else uses it, such as a container that shared the target's network. A link without a
-//! host end then stays in the old namespace, and still answers for its addresses.
+//! Finds and deletes a *stale link*: an attachment's interface that has stayed behind in its
+//! target's previous network namespace, where it still answers for its addresses. That namespace
+//! survives the target's restart while something else uses it, such as a container that shared the
+//! target's network. Start at `find_netns_with_stale_link`.
+//!
+//! An *attachment* is an interface that netpipe has given to a *target*: a container, process or
+//! namespace. If the interface is a veth, its *host end* is its peer on the host. A *cookie* is the
+//! kernel's ID for a namespace within one boot.
 
 use crate::Context;
 use crate::undo::first_failed_step_error;
@@ -13,6 +18,10 @@ use netpipe_sys::link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
 
+/// The cookie in a record whose namespace cookie is unknown.
+const UNKNOWN_COOKIE: u64 = 0;
+
+/// A target's previous namespace, with a netlink socket that was opened inside it.
 #[derive(Debug)]
 pub struct OldNetns {
     pub netns: Netns,
@@ -20,42 +29,25 @@ pub struct OldNetns {
 }
 
 /// Returns the namespace in which an attachment was created, if the attachment's link is still
-/// there. Links with a host end, veth pairs and moved NICs are ignored: a pair is deleted through
-/// its other end, and a NIC returns to the host by itself.
+/// there. Returns `None` for the kinds of link that are removed in another way.
 pub fn find_netns_with_stale_link(
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<Option<OldNetns>> {
-    let is_removed_elsewhere = matches!(record.kind, LinkKind::Phys | LinkKind::Veth);
-    // Passing the record's own cookie only checks that the record is from this boot and has a
-    // cookie.
-    let cookie = record.netns_cookie;
-    if is_removed_elsewhere
-        || record.host_end().is_ok()
-        || !record.is_in_netns(ctx.boot_id()?, cookie)
-    {
+    if is_removed_in_another_way(record) || !has_cookie_from_this_boot(ctx, record)? {
         return Ok(None);
     }
-
-    let opened = ctx.find_netns_path(cookie).map(|path| Netns::open(&path));
-    // Check the cookie again, because the path may refer to another namespace by now.
-    let has_recorded_cookie = |netns: &Netns| netns.cookie().is_ok_and(|current| current == cookie);
-    let Some(netns) = opened.and_then(Result::ok).filter(has_recorded_cookie) else {
+    let Some(netns) = open_netns_by_cookie(ctx, record.netns_cookie) else {
         return Ok(None);
     };
 
-    let error_message = || "cannot inspect the target's previous network namespace".to_owned();
     let mut netlink = netns
         .run_inside(NetlinkSocket::open)?
-        .or_fail_with(error_message)?;
-
-    let (_, _, mac) = record.primary_link();
-    let mark = record.owner_mark();
-    let links = link::list(&mut netlink).or_fail_with(error_message)?;
-    let has_link = links
-        .iter()
-        .any(|link| link.matches_mac_or_owner_mark(mac, Some(&mark)));
-    Ok(has_link.then_some(OldNetns { netns, netlink }))
+        .or_fail_with(inspection_error_message)?;
+    if !has_recorded_link(&mut netlink, record)? {
+        return Ok(None);
+    }
+    Ok(Some(OldNetns { netns, netlink }))
 }
 
 /// Deletes the link from the old namespace, so that a new link can take its addresses.
@@ -63,10 +55,50 @@ pub fn delete_stale_link(ctx: &Context, record: &AttachmentRecord) -> Result<()>
     let Some(mut old_netns) = find_netns_with_stale_link(ctx, record)? else {
         return Ok(());
     };
+
     let mut host_netlink = ctx.open_host_netlink()?;
-    let target = Some((&old_netns.netns, &mut old_netns.netlink));
+    let target_side = Some((&old_netns.netns, &mut old_netns.netlink));
     first_failed_step_error(
-        Executor::new(&mut host_netlink, target, &ctx.interrupt)
+        Executor::new(&mut host_netlink, target_side, &ctx.interrupt)
             .run_steps_best_effort(&teardown::detach_link_steps(record)?),
     )
+}
+
+/// Returns whether the link needs no cleanup inside the old namespace: a veth pair is deleted
+/// through its other end, and a moved NIC returns to the host by itself.
+fn is_removed_in_another_way(record: &AttachmentRecord) -> bool {
+    let has_host_end = record.host_end().is_ok();
+    has_host_end || matches!(record.kind, LinkKind::Phys | LinkKind::Veth)
+}
+
+/// Returns whether the record's cookie can identify a namespace. Cookies repeat after a reboot.
+fn has_cookie_from_this_boot(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    let is_from_this_boot = record.boot_id == ctx.boot_id()?;
+    Ok(is_from_this_boot && record.netns_cookie != UNKNOWN_COOKIE)
+}
+
+/// Opens the namespace that has this cookie. Returns `None` if it cannot be found or opened.
+fn open_netns_by_cookie(ctx: &Context, cookie: u64) -> Option<Netns> {
+    let path = ctx.find_netns_path(cookie)?;
+    let netns = Netns::open(&path).ok()?;
+
+    // Check the cookie again, because the path may refer to another namespace by now.
+    let current_cookie = netns.cookie().ok()?;
+    (current_cookie == cookie).then_some(netns)
+}
+
+/// Returns whether the namespace of `netlink` has the attachment's link. The link is recognised by
+/// its MAC, or by its owner mark: the text that netpipe has written into the link's alias.
+fn has_recorded_link(netlink: &mut NetlinkSocket, record: &AttachmentRecord) -> Result<bool> {
+    let (_side, _ifname, mac) = record.primary_link();
+    let mark = record.owner_mark();
+
+    let links = link::list(netlink).or_fail_with(inspection_error_message)?;
+    Ok(links
+        .iter()
+        .any(|link| link.matches_mac_or_owner_mark(mac, Some(&mark))))
+}
+
+fn inspection_error_message() -> String {
+    "cannot inspect the target's previous network namespace".to_owned()
 }

@@ -1,5 +1,15 @@
-//! Determines whether a record's target still exists. A container is identified by its ID, because
-//! it may have been renamed and its name reused.
+//! Determines whether the *target* of an attachment record, which is a container, process or
+//! namespace, still exists. Start at `query_for_record`. Two uses of its result follow at the end:
+//! `query_and_lock_attachment` and `may_reclaim_addresses_and_ports`.
+//!
+//! A container is identified by its ID, because it may have been renamed and its name reused. A
+//! namespace is identified by its *cookie*, the kernel's ID for it within one boot.
+//!
+//! - A *sandbox* is the namespace path or PID that an engine passed for a container.
+//! - The *host end* is the host's side of a veth pair. It disappears with the target's namespace.
+//! - A *hook* is an OCI hook: an engine runs netpipe during a container's start, and waits for it.
+
+use std::path::Path;
 
 use crate::locks::TargetLock;
 use crate::{Context, links};
@@ -10,16 +20,22 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{LinkKind, Target};
 use netpipe_sys::netns::Netns;
 
+/// The length of a container ID as `docker ps` prints it.
+const SHORT_CONTAINER_ID_CHARS: usize = 12;
+
+/// The cookie in a record whose namespace cookie is unknown.
+const UNKNOWN_COOKIE: u64 = 0;
+
 /// The current state of a record's target.
 #[derive(Debug)]
 pub enum TargetState {
     /// The target exists, and is the same container or namespace that was recorded. A container may
     /// have a new namespace after a restart.
     Here(Box<ResolvedTarget>),
-    /// The target's name or path now refers to another namespace.
+    /// The target is not a container, and its name or path now refers to another namespace.
     Renewed(Box<ResolvedTarget>),
-    /// The container was removed, and a new container runs under its name, perhaps from another
-    /// image. A repair attaches the new container.
+    /// The target is a container that was removed, and a new container runs under its name, perhaps
+    /// from another image. A repair attaches the new container.
     Recreated(Box<ResolvedTarget>),
     /// The container is not running, or its engine has not moved the link into it yet. Its
     /// attachments are restored when it starts.
@@ -29,6 +45,7 @@ pub enum TargetState {
 }
 
 impl TargetState {
+    /// Returns the resolved target, or `None` if the target is stopped or gone.
     pub fn into_resolved(self) -> Option<Box<ResolvedTarget>> {
         match self {
             Self::Here(resolved_target)
@@ -65,12 +82,13 @@ impl TargetState {
     }
 }
 
-/// Whether a target exists, as far as is known.
+/// Whether a target's namespace is available, as far as the caller knows. This is coarser than
+/// `TargetState`, and also covers a query that has failed.
 #[derive(Debug, Clone, Copy)]
 pub enum TargetPresence<'a> {
     /// The target exists, with this namespace.
     Here(&'a ResolvedTarget),
-    /// The target no longer exists, or is not running.
+    /// The target no longer exists or, unlike in `TargetState::Gone`, is merely not running.
     Gone,
     /// The target's engine is unreachable.
     Unknown,
@@ -83,13 +101,13 @@ pub enum TargetPresence<'a> {
 pub fn query_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
     reject_other_host_netns(ctx, record)?;
     if record.awaits_engine_move() {
-        return Ok(if record.boot_id == ctx.boot_id()? {
+        let is_from_this_boot = record.boot_id == ctx.boot_id()?;
+        return Ok(if is_from_this_boot {
             TargetState::Stopped
         } else {
             TargetState::Gone("its engine has not connected it".into())
         });
     }
-
     if let Some(sandbox) = &record.sandbox {
         return query_by_sandbox_netns(ctx, record, sandbox);
     }
@@ -97,14 +115,426 @@ pub fn query_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<Targ
     match &record.owner.target {
         Target::Container(name) => query_container_state(ctx, record, name),
         // The host always exists, even after a reboot.
-        Target::Host => Ok(TargetState::Here(Box::new(
-            ctx.resolve_target(&Target::Host, None)?,
-        ))),
+        Target::Host => {
+            let start_timeout = None;
+            let host = ctx.resolve_target(&Target::Host, start_timeout)?;
+            Ok(TargetState::Here(Box::new(host)))
+        }
         _ => query_netns_target_state(ctx, record),
     }
 }
 
-/// A record and its target's state, with the locks of both of the record's ends held.
+/// Rejects a record that was created from another host network namespace. The record's target may
+/// wrongly appear to be missing when seen from the current namespace.
+pub fn reject_other_host_netns(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    if !ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? {
+        return Ok(());
+    }
+    let AttachmentId { target, ifname, .. } = &record.owner;
+    Err(Error::failed(format!(
+        "`{ifname}` of `{target}` was attached from another host network namespace"
+    ))
+    .with_hint("run netpipe there, or pass another --state-dir here"))
+}
+
+/// Queries the state of a container whose namespace the engine supplied. After a restart, the
+/// container has a different namespace.
+fn query_by_sandbox_netns(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    sandbox: &Target,
+) -> Result<TargetState> {
+    let wait = ContainerWaitOptions::default();
+    let resolved_target = match ResolvedTarget::from_sandbox(&record.owner.target, sandbox, &wait) {
+        Ok(resolved_target) => resolved_target,
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage) => {
+            reject_if_netns_exists_elsewhere(ctx, record, sandbox)?;
+            return Ok(TargetState::Gone(error.to_string()));
+        }
+        Err(error) => return Err(error),
+    };
+
+    if record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?) {
+        Ok(TargetState::Here(Box::new(resolved_target)))
+    } else {
+        Ok(TargetState::Gone(format!(
+            "`{sandbox}` is now a different namespace"
+        )))
+    }
+}
+
+/// Fails if the record's namespace still exists although it was not found at `sandbox`. A netpipe
+/// that runs in a container may not see namespace mounts created after its start.
+fn reject_if_netns_exists_elsewhere(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    sandbox: &Target,
+) -> Result<()> {
+    let is_from_this_boot = record.boot_id == ctx.boot_id()?;
+    if is_from_this_boot && ctx.find_netns_path(record.netns_cookie).is_some() {
+        return Err(Error::failed(format!(
+            "its network namespace exists, but not at `{sandbox}`"
+        )));
+    }
+    Ok(())
+}
+
+/// Queries the state of the container that is recorded as `name`, through its engine.
+fn query_container_state(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    name: &str,
+) -> Result<TargetState> {
+    let mut engine = ctx.connect_engine_for_record(record)?;
+    // `described_in` is the directory in which the recorded engine keeps its containers' metadata.
+    // Ignore it if it is not visible, as when netpipe runs in a container.
+    let metadata_dir = record.described_in.as_deref().filter(|path| path.is_dir());
+
+    let recorded = find_recorded_container(ctx, record, &mut engine, metadata_dir, name)?;
+    if let Some(container) = recorded {
+        return classify_running_or_stopped(ctx, record, &mut engine, container);
+    }
+
+    let replacement = find_replacement_by_name(ctx, record, &mut engine, metadata_dir, name)?;
+    if let Some(container) = replacement {
+        return classify_replacement(ctx, record, &mut engine, container);
+    }
+
+    reject_if_engine_lost_data(ctx, record, &mut engine)?;
+    Ok(TargetState::Gone(format!("no such container: {name}")))
+}
+
+/// Finds the record's container by its ID, or by `name` if the record has no ID. Asks the engine
+/// first, and then searches its metadata on disk.
+fn find_recorded_container(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    engine: &mut EngineClient,
+    metadata_dir: Option<&Path>,
+    name: &str,
+) -> Result<Option<Container>> {
+    let name_or_id = record.container.as_deref().unwrap_or(name);
+    let container = inspect_container_cached(ctx, &record.owner.target, engine, name_or_id)?;
+    if container.is_none()
+        && let Some(directory) = metadata_dir
+    {
+        return starting::find_container_on_disk(directory, name_or_id);
+    }
+    Ok(container)
+}
+
+/// Finds the new container that has taken the `name` of the record's removed container.
+fn find_replacement_by_name(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    engine: &mut EngineClient,
+    metadata_dir: Option<&Path>,
+    name: &str,
+) -> Result<Option<Container>> {
+    // Prefer the recorded engine's directory, because another engine may have a container of the
+    // same name.
+    if let Some(directory) = metadata_dir {
+        return starting::find_container_on_disk(directory, name);
+    }
+
+    reject_not_found_from_wrong_engine(ctx, record, engine)?;
+    inspect_container_cached(ctx, &record.owner.target, engine, name)
+}
+
+/// Queries an engine for a target's container, and returns `None` if the engine has no such
+/// container. While the target's lock is held, a cached response is used: see
+/// `query_both_ends_before_locking`.
+fn inspect_container_cached(
+    ctx: &Context,
+    target: &Target,
+    engine: &mut EngineClient,
+    name_or_id: &str,
+) -> Result<Option<Container>> {
+    let cache_key = (engine.canonical_socket_path(), name_or_id.to_owned());
+    if ctx.holds_target_lock(target)
+        && let Some(cached) = ctx.engine_answers.borrow().get(&cache_key)
+    {
+        return Ok(cached.clone());
+    }
+
+    let container = match engine.find_container(name_or_id, &ctx.interrupt) {
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        result => Some(result?),
+    };
+    ctx.engine_answers
+        .borrow_mut()
+        .insert(cache_key, container.clone());
+    Ok(container)
+}
+
+/// Returns `Here` or `Stopped` for the record's own container. Fails if `container` has another ID
+/// than the recorded container.
+fn classify_running_or_stopped(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    engine: &mut EngineClient,
+    container: Container,
+) -> Result<TargetState> {
+    if let Some(id) = &record.container
+        && *id != container.id
+    {
+        return Err(Error::unreachable(format!(
+            "the engine at {} returned a different container than `{id}`",
+            engine.canonical_socket_path()
+        )));
+    }
+    if container.pid.is_none() {
+        return Ok(TargetState::Stopped);
+    }
+
+    match ResolvedTarget::from_container(engine, container, &ctx.interrupt) {
+        Ok(mut resolved_target) => {
+            // Keep the recorded name for records and locks, even if the container was renamed.
+            resolved_target.target.clone_from(&record.owner.target);
+            Ok(TargetState::Here(Box::new(resolved_target)))
+        }
+        // The container has just stopped.
+        Err(error) if matches!(error.kind(), ErrorKind::Failed | ErrorKind::NotFound) => {
+            Ok(TargetState::Stopped)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Determines the state of a record whose container was removed, given the `replacement` that was
+/// found under its name.
+fn classify_replacement(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    engine: &mut EngineClient,
+    replacement: Container,
+) -> Result<TargetState> {
+    // `at_start` is set if the removed container requested the link itself, through its start hook.
+    let was_requested_at_start = record.at_start.is_some();
+    let is_compose_update = has_recorded_name(record, &replacement)
+        && !was_requested_at_start
+        && replacement.compose_identity().is_some();
+
+    let mut resolved_target = match resolve_replacement(ctx, record, engine, replacement) {
+        Ok(resolved_target) => resolved_target,
+        Err(error) if leaves_state_unknown(&error) => return Err(error),
+        // Keep the record: a Compose service may crash after an update, and no hook runs for the
+        // next update.
+        Err(_) if is_compose_update => return Ok(TargetState::Stopped),
+        Err(_) => {
+            let reason = "another container has its name now, and is not running: start it";
+            return Ok(TargetState::Gone(reason.into()));
+        }
+    };
+
+    // Had the new container requested this link too, its start hook would have taken over the
+    // record. So outside a hook, treat the recorded target as removed.
+    let is_in_hook = ctx.origin.starting_container().is_some();
+    if was_requested_at_start && !is_in_hook {
+        let reason = "another container has its name now, and has not requested this link";
+        return Ok(TargetState::Gone(reason.into()));
+    }
+
+    resolved_target
+        .described_in
+        .clone_from(&record.described_in);
+    Ok(TargetState::Recreated(Box::new(resolved_target)))
+}
+
+/// Finds the replacement's namespace. Fails unless it runs under the record's name.
+fn resolve_replacement(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    engine: &mut EngineClient,
+    replacement: Container,
+) -> Result<ResolvedTarget> {
+    if !has_recorded_name(record, &replacement) {
+        return Err(Error::not_found("it is not running"));
+    }
+    ResolvedTarget::from_container(engine, replacement, &ctx.interrupt)
+}
+
+/// Returns whether `container` has the name of the record's target. A lookup by name does not
+/// guarantee that, because it also matches IDs and ID prefixes.
+fn has_recorded_name(record: &AttachmentRecord, container: &Container) -> bool {
+    matches!(&record.owner.target, Target::Container(name) if *name == container.name)
+}
+
+/// Returns whether `error` says nothing about the container, because the query did not complete.
+fn leaves_state_unknown(error: &Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::Interrupted(_) | ErrorKind::Unreachable
+    )
+}
+
+/// Fails if an engine's "no such container" answer cannot be trusted, because it is not the
+/// container's recorded engine. If the record names no engine, fails while the link's host end
+/// still exists. That end disappears with the container's namespace, and at a reboot.
+fn reject_not_found_from_wrong_engine(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    engine: &EngineClient,
+) -> Result<()> {
+    let queried_socket = engine.canonical_socket_path();
+    match &record.engine {
+        Some(recorded_socket) if !engine.is_at_socket(recorded_socket) => {
+            Err(Error::failed(format!(
+                "its container belongs to the engine at {recorded_socket}, but only the engine at \
+             {queried_socket} responds"
+            ))
+            .with_hint("start it, or pass --engine if it has another socket now"))
+        }
+        None if host_end_exists(ctx, record)? => Err(Error::failed(format!(
+            "the engine at {queried_socket} has no such container, but its link for `{}` still \
+             exists, and the record does not name the engine",
+            record.owner.ifname
+        ))
+        .with_hint(format!(
+            "pass the --engine on which it runs; if the container no longer exists: netpipe detach \
+             {} --all",
+            record.owner.target
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Rejects an engine's claim that a container no longer exists if the engine may have lost its
+/// data, as when the engine started before its disk was mounted.
+fn reject_if_engine_lost_data(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    engine: &mut EngineClient,
+) -> Result<()> {
+    let reason = if is_container_evidently_running(ctx, record)? {
+        "its processes still run"
+    } else if !ctx.origin.blocks_engine_api()
+        && engine
+            .query_info(&ctx.interrupt)
+            .is_ok_and(|info| info.has_no_images_or_containers())
+    {
+        "it has no images and no containers at all, as with an empty data directory"
+    } else {
+        return Ok(());
+    };
+
+    let address = engine.canonical_socket_path();
+    let target = &record.owner.target;
+    Err(Error::failed(format!(
+        "the engine at {address} has no container `{target}`, but {reason}"
+    ))
+    .with_hint(format!(
+        "start it with its data; if the container no longer exists: netpipe detach {target} --all"
+    )))
+}
+
+/// Returns whether the kernel shows that the record's container still runs: the attachment's host
+/// end has not disappeared, and its namespace has a process of the container.
+fn is_container_evidently_running(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    let Some(container_id) = record.container.as_deref() else {
+        return Ok(false);
+    };
+    let should_have_host_end = record.host_end().is_ok();
+    if should_have_host_end && !host_end_exists(ctx, record)? {
+        return Ok(false);
+    }
+    if record.boot_id != ctx.boot_id()? {
+        return Ok(false);
+    }
+
+    // The cgroup of a container's process is named after the container's ID.
+    let cgroups = read_cgroups_of_process_in_netns(ctx, record.netns_cookie);
+    Ok(cgroups.is_some_and(|cgroups| cgroups.contains(container_id)))
+}
+
+/// Reads /proc/PID/cgroup of the first process that is found in the namespace with this cookie.
+/// Returns `None` if the namespace is not found, or is found by its name and not through a process.
+fn read_cgroups_of_process_in_netns(ctx: &Context, cookie: u64) -> Option<String> {
+    let netns_path = ctx.find_netns_path(cookie)?;
+    // For a path of the form /proc/PID/ns/net, the grandparent is the process's directory.
+    let process_dir = netns_path.parent()?.parent()?;
+    std::fs::read_to_string(process_dir.join("cgroup")).ok()
+}
+
+/// Returns whether the attachment's host end still exists, which proves that the namespace of the
+/// veth's other end exists too.
+fn host_end_exists(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    if record.boot_id != ctx.boot_id()? {
+        return Ok(false);
+    }
+    let Ok((name, mac)) = record.host_end() else {
+        return Ok(false);
+    };
+
+    let link = links::find(&mut ctx.open_host_netlink()?, name)?;
+    Ok(link
+        .is_some_and(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&record.owner_mark()))))
+}
+
+/// Queries the state of a target that is a namespace name, a path, a PID or a cgroup.
+fn query_netns_target_state(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
+    let target = &record.owner.target;
+    let start_timeout = None;
+    let resolved_target = match ctx.resolve_target(target, start_timeout) {
+        Ok(resolved_target) => resolved_target,
+        Err(error) if proves_target_gone(record, &error)? => {
+            return Ok(TargetState::Gone(error.to_string()));
+        }
+        Err(error) => return Err(error),
+    };
+
+    let cookie = resolved_target.netns.cookie()?;
+    Ok(if record.is_in_netns(ctx.boot_id()?, cookie) {
+        TargetState::Here(Box::new(resolved_target))
+    } else if target.is_pid_based() {
+        TargetState::Gone("another process has its id now, or it left its namespace".into())
+    } else {
+        TargetState::Renewed(Box::new(resolved_target))
+    })
+}
+
+/// Returns whether `error`, from resolving the record's target, proves that the target is gone.
+fn proves_target_gone(record: &AttachmentRecord, error: &Error) -> Result<bool> {
+    if error.kind() == ErrorKind::Usage && is_target_in_host_netns(record)? {
+        // The target is in the host's own namespace. For a PID, this means that a host process has
+        // reused the PID. For any other target, it means that netpipe is not running where the
+        // record was created.
+        return Ok(record.owner.target.is_pid_based() && record.host_cookie != UNKNOWN_COOKIE);
+    }
+    Ok(matches!(
+        error.kind(),
+        ErrorKind::NotFound | ErrorKind::Usage
+    ))
+}
+
+/// Returns whether the record's target refers to netpipe's own namespace.
+fn is_target_in_host_netns(record: &AttachmentRecord) -> Result<bool> {
+    let Some(path) = record.owner.target.netns_path() else {
+        return Ok(false);
+    };
+    let Ok(netns) = Netns::open(&path) else {
+        return Ok(false);
+    };
+    netns.is_current()
+}
+
+/// Fails if the record's container still exists, so that its record is not dropped.
+pub fn reject_if_container_exists(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    if let TargetState::Gone(_) | TargetState::Recreated(_) = query_for_record(ctx, record)? {
+        return Ok(());
+    }
+
+    let target = &record.owner.target;
+    let full_id = record.container.as_deref().unwrap_or_default();
+    let id: String = full_id.chars().take(SHORT_CONTAINER_ID_CHARS).collect();
+    Err(Error::conflict(format!(
+        "`{target}` is recorded for container {id}, which still exists under another name"
+    ))
+    .with_hint(format!("detach that one first: netpipe detach {id} --all")))
+}
+
+/// A record and its target's state, with the locks of the record's *ends* held: its target and, for
+/// a veth pair between two targets, its peer.
 pub struct LockedAttachment {
     pub record: AttachmentRecord,
     pub target_state: TargetState,
@@ -169,300 +599,6 @@ fn has_same_ends(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
         && a_peer == b_peer
 }
 
-/// Rejects a record that was created from another host network namespace. The record's target may
-/// wrongly appear to be missing when seen from the current namespace.
-pub fn reject_other_host_netns(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    if !ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? {
-        return Ok(());
-    }
-    let AttachmentId { target, ifname, .. } = &record.owner;
-    Err(Error::failed(format!(
-        "`{ifname}` of `{target}` was attached from another host network namespace"
-    ))
-    .with_hint("run netpipe there, or pass another --state-dir here"))
-}
-
-/// Queries the state of a container whose namespace the engine supplied. After a restart, the
-/// container has a different namespace.
-fn query_by_sandbox_netns(
-    ctx: &Context,
-    record: &AttachmentRecord,
-    sandbox: &Target,
-) -> Result<TargetState> {
-    let wait = ContainerWaitOptions::default();
-    match ResolvedTarget::from_sandbox(&record.owner.target, sandbox, &wait) {
-        Ok(resolved_target)
-            if record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?) =>
-        {
-            Ok(TargetState::Here(Box::new(resolved_target)))
-        }
-        Ok(_) => Ok(TargetState::Gone(format!(
-            "`{sandbox}` is now a different namespace"
-        ))),
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage) => {
-            let netns_exists = record.boot_id == ctx.boot_id()?
-                && ctx.find_netns_path(record.netns_cookie).is_some();
-            if netns_exists {
-                // Fail instead of reporting the target as removed: a netpipe that runs in a
-                // container may not see namespace mounts created after its start.
-                Err(Error::failed(format!(
-                    "its network namespace exists, but not at `{sandbox}`"
-                )))
-            } else {
-                Ok(TargetState::Gone(error.to_string()))
-            }
-        }
-        Err(error) => Err(error),
-    }
-}
-
-/// Queries an engine for a target's container. While the target's lock is held, a cached response
-/// is used.
-fn inspect_container_cached(
-    ctx: &Context,
-    target: &Target,
-    engine: &mut EngineClient,
-    name_or_id: &str,
-) -> Result<Option<Container>> {
-    let cache_key = (engine.canonical_socket_path(), name_or_id.to_owned());
-    if ctx.holds_target_lock(target)
-        && let Some(cached) = ctx.engine_answers.borrow().get(&cache_key)
-    {
-        return Ok(cached.clone());
-    }
-
-    let container = match engine.find_container(name_or_id, &ctx.interrupt) {
-        Err(error) if error.kind() == ErrorKind::NotFound => None,
-        result => Some(result?),
-    };
-    ctx.engine_answers
-        .borrow_mut()
-        .insert(cache_key, container.clone());
-    Ok(container)
-}
-
-/// Queries the state of a container through its engine, by its recorded ID if there is one.
-fn query_container_state(
-    ctx: &Context,
-    record: &AttachmentRecord,
-    name: &str,
-) -> Result<TargetState> {
-    let target = &record.owner.target;
-    let name_or_id = record.container.as_deref().unwrap_or(name);
-    let mut engine = ctx.connect_engine_for_record(record)?;
-
-    // Ignore the engine's container directory if it is not visible, as when netpipe runs in a
-    // container.
-    let directory = record.described_in.as_ref().filter(|path| path.is_dir());
-    let mut container = inspect_container_cached(ctx, target, &mut engine, name_or_id)?;
-    if container.is_none()
-        && let Some(directory) = directory
-    {
-        container = starting::find_container_on_disk(directory, name_or_id)?;
-    }
-    if let Some(container) = container {
-        return classify_running_or_stopped(ctx, record, &mut engine, container);
-    }
-
-    // The recorded container is gone. Look for a new container with its name.
-    let replacement = match directory {
-        // Look in the recorded engine's directory, because another engine may have a container of
-        // the same name.
-        Some(directory) => starting::find_container_on_disk(directory, name),
-        None => {
-            reject_not_found_from_wrong_engine(ctx, record, &engine)?;
-            inspect_container_cached(ctx, target, &mut engine, name)
-        }
-    };
-    match replacement? {
-        Some(replacement) => {
-            state_given_same_name_replacement(ctx, record, &mut engine, replacement)
-        }
-        None => {
-            reject_if_engine_lost_data(ctx, record, &mut engine)?;
-            Ok(TargetState::Gone(format!("no such container: {name}")))
-        }
-    }
-}
-
-/// Rejects an engine's claim that a container no longer exists if the engine may have lost its
-/// data, as when the engine started before its disk was mounted.
-fn reject_if_engine_lost_data(
-    ctx: &Context,
-    record: &AttachmentRecord,
-    engine: &mut EngineClient,
-) -> Result<()> {
-    let reason = if has_link_and_container_process(ctx, record)? {
-        "its processes still run"
-    } else if !ctx.origin.blocks_engine_api()
-        && engine
-            .query_info(&ctx.interrupt)
-            .is_ok_and(|info| info.has_no_images_or_containers())
-    {
-        "it has no images and no containers at all, as with an empty data directory"
-    } else {
-        return Ok(());
-    };
-
-    let address = engine.canonical_socket_path();
-    let target = &record.owner.target;
-    Err(Error::failed(format!(
-        "the engine at {address} has no container `{target}`, but {reason}"
-    ))
-    .with_hint(format!(
-        "start it with its data; if the container no longer exists: netpipe detach {target} --all"
-    )))
-}
-
-/// Returns whether the attachment's namespace still has a process in a cgroup named after the
-/// container, and its host end, if it has one, still exists. Only the first process found in the
-/// namespace is examined, so the result is `false` for a namespace that is found by its name.
-fn has_link_and_container_process(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
-    let Some(id) = record.container.as_deref() else {
-        return Ok(false);
-    };
-    let has_no_link = record.host_end().is_ok() && !host_end_exists(ctx, record)?;
-    if has_no_link || record.boot_id != ctx.boot_id()? {
-        return Ok(false);
-    }
-
-    let netns_path = ctx.find_netns_path(record.netns_cookie);
-    // For a path of the form /proc/PID/ns/net, the grandparent is the process's directory.
-    let process = netns_path
-        .as_ref()
-        .and_then(|netns_path| netns_path.ancestors().nth(2));
-    let cgroups = process.and_then(|process| std::fs::read_to_string(process.join("cgroup")).ok());
-    Ok(cgroups.is_some_and(|cgroups| cgroups.contains(id)))
-}
-
-fn classify_running_or_stopped(
-    ctx: &Context,
-    record: &AttachmentRecord,
-    engine: &mut EngineClient,
-    container: Container,
-) -> Result<TargetState> {
-    let recorded = record.container.as_ref();
-    if let Some(id) = recorded.filter(|id| **id != container.id) {
-        return Err(Error::unreachable(format!(
-            "the engine at {} returned a different container than `{id}`",
-            engine.canonical_socket_path()
-        )));
-    }
-    if container.pid.is_none() {
-        return Ok(TargetState::Stopped);
-    }
-
-    match ResolvedTarget::from_container(engine, container, &ctx.interrupt) {
-        Ok(mut resolved_target) => {
-            // Keep the recorded name for records and locks, even if the container was renamed.
-            resolved_target.target.clone_from(&record.owner.target);
-            Ok(TargetState::Here(Box::new(resolved_target)))
-        }
-        // The container has just stopped.
-        Err(error) if matches!(error.kind(), ErrorKind::Failed | ErrorKind::NotFound) => {
-            Ok(TargetState::Stopped)
-        }
-        Err(error) => Err(error),
-    }
-}
-
-/// Determines the state of a record whose container was removed, given the container that now has
-/// its name.
-fn state_given_same_name_replacement(
-    ctx: &Context,
-    record: &AttachmentRecord,
-    engine: &mut EngineClient,
-    replacement: Container,
-) -> Result<TargetState> {
-    // Check that the container really has the recorded name, because the lookup also matches IDs
-    // and ID prefixes.
-    let same_name =
-        matches!(&record.owner.target, Target::Container(name) if *name == replacement.name);
-    let is_compose_update =
-        same_name && record.at_start.is_none() && replacement.compose_identity().is_some();
-    let resolved = if same_name {
-        ResolvedTarget::from_container(engine, replacement, &ctx.interrupt)
-    } else {
-        Err(Error::not_found("it is not running"))
-    };
-
-    match resolved {
-        // The new container has not requested this link, or its start hook would have taken over
-        // the record. So treat the recorded target as removed.
-        Ok(_) if record.at_start.is_some() && ctx.origin.starting_container().is_none() => {
-            Ok(TargetState::Gone(
-                "another container has its name now, and has not requested this link".into(),
-            ))
-        }
-        Ok(mut resolved_target) => {
-            resolved_target
-                .described_in
-                .clone_from(&record.described_in);
-            Ok(TargetState::Recreated(Box::new(resolved_target)))
-        }
-        Err(error)
-            if matches!(
-                error.kind(),
-                ErrorKind::Interrupted(_) | ErrorKind::Unreachable
-            ) =>
-        {
-            Err(error)
-        }
-        // Keep the record: a Compose service may crash after an update, and no hook runs for the
-        // next update.
-        Err(_) if is_compose_update => Ok(TargetState::Stopped),
-        Err(_) => Ok(TargetState::Gone(
-            "another container has its name now, and is not running: start it".into(),
-        )),
-    }
-}
-
-/// Fails if an engine's "no such container" answer cannot be trusted, because it is not the
-/// container's recorded engine. If the record names no engine, fails while the link's host end
-/// still exists. That end disappears with the container's namespace, and at a reboot.
-fn reject_not_found_from_wrong_engine(
-    ctx: &Context,
-    record: &AttachmentRecord,
-    engine: &EngineClient,
-) -> Result<()> {
-    let queried_socket = engine.canonical_socket_path();
-    match &record.engine {
-        Some(recorded_socket) if !engine.is_at_socket(recorded_socket) => {
-            Err(Error::failed(format!(
-                "its container belongs to the engine at {recorded_socket}, but only the engine at \
-             {queried_socket} responds"
-            ))
-            .with_hint("start it, or pass --engine if it has another socket now"))
-        }
-        None if host_end_exists(ctx, record)? => Err(Error::failed(format!(
-            "the engine at {queried_socket} has no such container, but its link for `{}` still \
-             exists, and the record does not name the engine",
-            record.owner.ifname
-        ))
-        .with_hint(format!(
-            "pass the --engine on which it runs; if the container no longer exists: netpipe detach \
-             {} --all",
-            record.owner.target
-        ))),
-        _ => Ok(()),
-    }
-}
-
-/// Returns whether the attachment's host end still exists, which proves that the namespace of the
-/// veth's other end exists too.
-fn host_end_exists(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
-    if record.boot_id != ctx.boot_id()? {
-        return Ok(false);
-    }
-    let Ok((name, mac)) = record.host_end() else {
-        return Ok(false);
-    };
-
-    let link = links::find(&mut ctx.open_host_netlink()?, name)?;
-    Ok(link
-        .is_some_and(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&record.owner_mark()))))
-}
-
 /// Returns whether other attachments may take a record's addresses and ports.
 ///
 /// A namespace that cannot be found by name may still exist: a process may hold it, or an engine
@@ -479,6 +615,13 @@ pub fn may_reclaim_addresses_and_ports(
         ReclaimRequester::Other
     };
     is_target_provably_gone(ctx, record, state, requester)
+}
+
+/// Returns whether a plugin call from an engine could reuse a record's addresses now. The caller
+/// itself need not be such a call.
+pub fn may_plugin_reuse_gone_targets_ips(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    let state = query_for_record(ctx, record)?;
+    is_target_provably_gone(ctx, record, &state, ReclaimRequester::Engine)
 }
 
 /// The kind of caller that wants to reuse the addresses and ports of a target that seems to no
@@ -505,86 +648,25 @@ fn is_target_provably_gone(
         return Ok(true);
     }
 
-    Ok(match &record.owner.target {
-        // A hook may not see the namespace path of another engine's container, so require that the
-        // host end has disappeared.
-        Target::Container(_) if record.sandbox.is_some() && ctx.origin.blocks_engine_api() => {
-            !host_end_exists(ctx, record)?
-        }
-        Target::Container(_) => true,
+    match &record.owner.target {
+        Target::Container(_) => is_removed_containers_netns_gone(ctx, record),
         target if requester == ReclaimRequester::Engine && !target.is_pid_based() => {
-            matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs)
-                && !host_end_exists(ctx, record)?
+            // An engine's call may not see the namespace's path, so the only proof is that the host
+            // end has disappeared. That proof is accepted only for a port of a bridge.
+            let is_bridge_port = matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs);
+            Ok(is_bridge_port && !host_end_exists(ctx, record)?)
         }
-        _ => ctx.find_netns_path(record.netns_cookie).is_none(),
-    })
-}
-
-/// Returns whether a plugin call from an engine could reuse a record's addresses now.
-pub fn may_plugin_reuse_gone_targets_ips(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
-    is_target_provably_gone(
-        ctx,
-        record,
-        &query_for_record(ctx, record)?,
-        ReclaimRequester::Engine,
-    )
-}
-
-/// Queries the state of a target that is a namespace name, a path, a PID or a cgroup.
-fn query_netns_target_state(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
-    match ctx.resolve_target(&record.owner.target, None) {
-        Ok(resolved_target) => {
-            let cookie = resolved_target.netns.cookie()?;
-            Ok(if record.is_in_netns(ctx.boot_id()?, cookie) {
-                TargetState::Here(Box::new(resolved_target))
-            } else if record.owner.target.is_pid_based() {
-                TargetState::Gone("another process has its id now, or it left its namespace".into())
-            } else {
-                TargetState::Renewed(Box::new(resolved_target))
-            })
-        }
-        Err(error) if error.kind() == ErrorKind::Usage && is_target_in_host_netns(record)? => {
-            // The target is in the host's own namespace. For a PID, this means that a host process
-            // has reused the PID. For any other target, it means that netpipe is not running where
-            // the record was created.
-            let is_certain = record.owner.target.is_pid_based() && record.host_cookie != 0;
-            if is_certain {
-                Ok(TargetState::Gone(error.to_string()))
-            } else {
-                Err(error)
-            }
-        }
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage) => {
-            Ok(TargetState::Gone(error.to_string()))
-        }
-        Err(error) => Err(error),
+        _ => Ok(ctx.find_netns_path(record.netns_cookie).is_none()),
     }
 }
 
-/// Returns whether the record's target refers to netpipe's own namespace.
-fn is_target_in_host_netns(record: &AttachmentRecord) -> Result<bool> {
-    let path = record.owner.target.netns_path();
-    match path.map(|path| Netns::open(&path)) {
-        Some(Ok(netns)) => netns.is_current(),
-        _ => Ok(false),
+/// Returns whether a container that seems to be removed has certainly lost its namespace.
+fn is_removed_containers_netns_gone(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    // A hook may not see the sandbox of another engine's container, so require that the host end
+    // has disappeared.
+    let is_in_hook = ctx.origin.blocks_engine_api();
+    if record.sandbox.is_some() && is_in_hook {
+        return Ok(!host_end_exists(ctx, record)?);
     }
-}
-
-/// Fails if the record's container still exists, so that its record is not dropped.
-pub fn reject_if_container_exists(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    if let TargetState::Gone(_) | TargetState::Recreated(_) = query_for_record(ctx, record)? {
-        return Ok(());
-    }
-
-    let target = &record.owner.target;
-    let id: String = record
-        .container
-        .iter()
-        .flat_map(|id| id.chars())
-        .take(12)
-        .collect();
-    Err(Error::conflict(format!(
-        "`{target}` is recorded for container {id}, which still exists under another name"
-    ))
-    .with_hint(format!("detach that one first: netpipe detach {id} --all")))
+    Ok(true)
 }
