@@ -1,15 +1,21 @@
-//! Distinguishes layer 2 segments that use the same subnet. Docker requests an address pool before
-//! it names the link, so two such segments may even belong to one network.
+//! Distinguishes layer 2 segments that use the same subnet, so that a DNS client is not given an
+//! address that it cannot reach.
+//!
+//! The name of the netpipe network is not enough for that. Docker requests a network's subnet
+//! before it tells netpipe the link, so two VLANs with the same subnet may share one netpipe
+//! network.
 
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::segment::Segment;
 use netpipe_spec::NetworkName;
 
-/// The segment and network of an attachment.
+/// The segment (link and VLAN) and network of an *attachment*, an interface that netpipe has given
+/// to a container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SegmentId {
     pub segment: Segment,
     network: NetworkName,
+    /// Whether Docker created the attachment, through netpipe's network driver.
     is_docker_endpoint: bool,
 }
 
@@ -32,18 +38,28 @@ impl SegmentId {
         })
     }
 
-    /// Returns whether two attachments are certainly on different layer 2 segments. Different link
-    /// names alone prove nothing: hosts may use different names for one segment, and only some
-    /// hosts may tag it. They are proof for two Docker endpoints if `has_both` is set, meaning that
-    /// this host has attachments on both segments.
-    pub fn is_different_segment(&self, other: &Self, has_both: bool) -> bool {
-        let a = &self.segment;
-        let b = &other.segment;
-        let has_other_vlan = a.vlan.zip(b.vlan).is_some_and(|(a, b)| a != b);
-        let is_other_network_on_same_link = a.link == b.link && self.network != other.network;
-        let are_separate_docker_networks =
-            has_both && self.is_docker_endpoint && other.is_docker_endpoint;
-        a != b && (has_other_vlan || is_other_network_on_same_link || are_separate_docker_networks)
+    /// Returns whether two attachments are certainly on different layer 2 segments.
+    /// `are_both_local` says whether this host has attachments on both segments.
+    ///
+    /// Different link names alone prove nothing: hosts may use different names for one segment,
+    /// and only some hosts may tag it. Any of these is proof:
+    ///
+    /// - Both attachments are tagged, with different VLAN IDs.
+    /// - They have the same link, but different networks.
+    /// - Both are Docker endpoints, and both segments are in use on this host.
+    pub fn is_different_segment(&self, other: &Self, are_both_local: bool) -> bool {
+        if self.segment == other.segment {
+            return false;
+        }
+
+        let are_both_tagged = self.segment.vlan.is_some() && other.segment.vlan.is_some();
+        let have_different_vlans = are_both_tagged && self.segment.vlan != other.segment.vlan;
+        let is_other_network_on_same_link =
+            self.segment.link == other.segment.link && self.network != other.network;
+        let are_local_docker_endpoints =
+            are_both_local && self.is_docker_endpoint && other.is_docker_endpoint;
+
+        have_different_vlans || is_other_network_on_same_link || are_local_docker_endpoints
     }
 }
 
@@ -52,26 +68,39 @@ mod tests {
     use super::*;
     use netpipe_spec::VlanId;
 
+    const UNTAGGED: u16 = 0;
+
+    const BOTH_LOCAL: bool = true;
+    const OTHER_REMOTE: bool = false;
+
+    const DIFFERENT: bool = true;
+    const MAYBE_SAME: bool = false;
+
     #[test]
-    fn another_spelling_is_not_always_another_segment() {
-        let segment_id = |(link, vlan, network): (&str, u16, &str)| SegmentId {
+    fn segments_differ_only_with_proof() {
+        let docker_endpoint = |(link, vlan, network): (&str, u16, &str)| SegmentId {
             segment: Segment::new(&link.parse().unwrap(), VlanId::new(vlan)),
             network: network.parse().unwrap(),
             is_docker_endpoint: true,
         };
-        for (other, has_both, expected) in [
-            (("br0", 10, "second"), true, false),
-            (("br0", 20, "pool"), false, true),
-            (("ovs0", 20, "pool"), false, true),
-            (("ovs0", 10, "pool"), false, false),
-            (("ovs0", 10, "pool"), true, true),
-            (("br0", 0, "pool"), false, false),
-            (("br0", 0, "pool"), true, true),
-            (("br0", 0, "br0"), false, true),
+        let client = docker_endpoint(("br0", 10, "pool"));
+
+        for (other, are_both_local, expected) in [
+            // The client's link and VLAN, in another network.
+            (("br0", 10, "second"), BOTH_LOCAL, MAYBE_SAME),
+            // Another VLAN ID, on any link.
+            (("br0", 20, "pool"), OTHER_REMOTE, DIFFERENT),
+            (("ovs0", 20, "pool"), OTHER_REMOTE, DIFFERENT),
+            // Another link name is proof only within one host.
+            (("ovs0", 10, "pool"), OTHER_REMOTE, MAYBE_SAME),
+            (("ovs0", 10, "pool"), BOTH_LOCAL, DIFFERENT),
+            // A missing tag is proof only within one host, or in another network.
+            (("br0", UNTAGGED, "pool"), OTHER_REMOTE, MAYBE_SAME),
+            (("br0", UNTAGGED, "pool"), BOTH_LOCAL, DIFFERENT),
+            (("br0", UNTAGGED, "br0"), OTHER_REMOTE, DIFFERENT),
         ] {
-            let actual =
-                segment_id(("br0", 10, "pool")).is_different_segment(&segment_id(other), has_both);
-            assert_eq!(actual, expected, "{other:?}, {has_both}");
+            let actual = client.is_different_segment(&docker_endpoint(other), are_both_local);
+            assert_eq!(actual, expected, "{other:?}, {are_both_local}");
         }
     }
 }

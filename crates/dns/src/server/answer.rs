@@ -1,4 +1,13 @@
-//! Answers one query from netpipe's own names, the host's /etc/hosts, or upstream servers.
+//! Answers one query from netpipe's own names, the host's /etc/hosts, or upstream servers. Start at
+//! `DnsServer::answer_query`. It chooses a `QueryAction` under the lock of the names, and then
+//! carries the action out without that lock.
+//!
+//! - A *tenant* is an isolated group of networks with its own names. Its *exit*, if it has one, is
+//!   its own address or link for outbound traffic.
+//! - An *outbound list* limits the names and addresses that a container may reach.
+//! - A *reserved* name, such as that of a stopped container, must not reach public servers.
+//! - A *looped-back* query is one that netpipe has forwarded and then received again, because the
+//!   upstream server is netpipe itself or passes queries to it.
 
 use std::net::IpAddr;
 
@@ -10,6 +19,7 @@ use super::name_cache::CachedNamesAndAttachments;
 use super::query_histories::read_host_search_domains;
 use super::restricted_query::OutboundFilteredQuery;
 use super::serve::{ListenerNetns, ListenerNetnsAndAddress};
+use crate::reserved_names::NeverForwardedNames;
 use crate::{
     AnswerOrForwardDecision, ClientQuotaKey, ContainerDnsAttachments, DnsMessage,
     NamePolicyVerdict, NameTable, NamesVisibleToClient, OutboundDnsPolicy,
@@ -18,289 +28,315 @@ use crate::{
 use netpipe_base::lock_ignoring_poison;
 use netpipe_spec::TenantName;
 
-/// What to do with a query after looking it up in netpipe's own names.
+/// What remains to be done for a query. Unlike the `AnswerOrForwardDecision` from which it is
+/// derived, an action takes the client's outbound lists into account, and has the route to the
+/// client's upstream servers.
 enum QueryAction {
     Send(Vec<u8>),
-    /// Forward the query. Holds the local answer to send if the engine's DNS server does not know
-    /// the name.
-    Forward(ClientUpstreamRoute, Option<Vec<u8>>),
-    /// Send this local answer, unless Docker's DNS server has an address in one of these subnets.
-    CompareWithDocker(ClientUpstreamRoute, Vec<u8>, Vec<IpNetwork>),
-    /// Forward the query if the client's outbound access lists allow the name.
+    /// Forward the query.
+    Forward {
+        route: ClientUpstreamRoute,
+        /// The answer to send if the engine's DNS server does not know the name.
+        local_answer: Option<Vec<u8>>,
+    },
+    /// Send `local_answer`, unless Docker's DNS server has an address in one of `subnets`.
+    CompareWithDocker {
+        route: ClientUpstreamRoute,
+        local_answer: Vec<u8>,
+        subnets: Vec<IpNetwork>,
+    },
+    /// Forward the query if the client's outbound lists allow the name.
     CheckOutboundLists(OutboundFilteredQuery),
 }
 
+/// A query, and what the server knows about its client while it holds the lock of the names.
+struct LocalLookup<'a> {
+    query_bytes: &'a [u8],
+    client_info: QueryAddressesAndTransport,
+    client: &'a IdentifiedClient,
+    state: &'a CachedNamesAndAttachments,
+    /// The tenant in which the query was received, if any.
+    tenant: Option<&'a TenantName>,
+    /// All names of `tenant`, or of the networks without a tenant.
+    names: &'a NameTable,
+    /// The names that the client may see.
+    view: NamesVisibleToClient<'a>,
+}
+
 impl DnsServer {
-    /// Answers a query from a container or from this host. Queries from other machines on the
-    /// segment are ignored, because they have their own DNS servers, unless the segment is a
-    /// tenant's.
+    /// Answers a query from a container or from this host. Returns `None` if the query gets no
+    /// response.
     pub(super) async fn answer_query(
         &self,
-        question: &[u8],
+        query_bytes: &[u8],
         client_info: QueryAddressesAndTransport,
         listener: &ListenerNetnsAndAddress,
     ) -> Option<Vec<u8>> {
         self.names.reload_local_copy_if_offline().await;
-        // Always answer the detection probe: a container's start waits for it, and the container
-        // may not be among the names yet.
-        let is_always_allowed = matches!(listener.netns, ListenerNetns::Container(_))
-            || crate::is_netpipe_detection_query(question);
-        if !is_always_allowed
-            && !self
-                .names
-                .refresh_and_check_client_known(listener.tenant(), client_info.address)
-                .await
+        if !self
+            .is_client_served(query_bytes, client_info.address, listener)
+            .await
         {
             return None;
         }
 
-        // Decide what to do with the query, and then do it.
-        let mut action = self.choose_query_action(question, client_info, listener)?;
-        let is_refused = match &action {
-            QueryAction::CheckOutboundLists(filtered) => filtered.verdict == NamePolicyVerdict::No,
-            _ => false,
-        };
-        if is_refused {
+        let mut action = self.choose_query_action(query_bytes, client_info, listener)?;
+        if action.is_refusal() {
             // Refresh before refusing: the name may belong to a new container, or be in a new
-            // access list.
+            // outbound list.
             self.names.refresh().await;
-            action = self.choose_query_action(question, client_info, listener)?;
+            action = self.choose_query_action(query_bytes, client_info, listener)?;
         }
 
-        let query = || DnsMessage::parse(question);
-        let answer = match action {
-            QueryAction::Send(answer) => Some(answer),
-            QueryAction::Forward(route, local_answer) => {
-                self.resolve_via_etc_hosts_or_upstream(&query()?, client_info, &route, local_answer)
-                    .await
-            }
-            QueryAction::CheckOutboundLists(filtered) => {
-                self.resolve_and_allow_ips(&filtered, &query()?, client_info)
-                    .await
-            }
-            QueryAction::CompareWithDocker(route, local_answer, subnets) => {
-                let query = query()?;
-                let upstream_answer = self
-                    .forwarder
-                    .query_docker_dns_within_subnets(&subnets, &query, &route)
-                    .await;
-                upstream_answer
-                    .and_then(|answer| query.adapt_response_to_query(&answer, client_info.by_tcp))
-                    .or(Some(local_answer))
-            }
-        };
-        answer.or_else(|| crate::build_servfail_response(question))
+        let answer = self
+            .run_query_action(action, query_bytes, client_info)
+            .await;
+        answer.or_else(|| crate::build_servfail_response(query_bytes))
     }
 
-    /// Resolves a query through the host's /etc/hosts or upstream servers. If there is a
-    /// `local_answer`, only an answer from Docker's DNS server overrides it.
-    pub(super) async fn resolve_via_etc_hosts_or_upstream(
+    /// Returns whether to respond to the client at `address`. Other machines on the segment are
+    /// ignored, because they have their own DNS servers, unless the segment is a tenant's.
+    async fn is_client_served(
         &self,
-        query: &DnsMessage<'_>,
-        client_info: QueryAddressesAndTransport,
-        route: &ClientUpstreamRoute,
-        local_answer: Option<Vec<u8>>,
-    ) -> Option<Vec<u8>> {
-        let local_answer = match local_answer {
-            None if route.uses_host_servers => self.answer_from_hosts_file(query, client_info),
-            local_answer => local_answer,
-        };
+        query_bytes: &[u8],
+        address: IpAddr,
+        listener: &ListenerNetnsAndAddress,
+    ) -> bool {
+        // Always answer the detection probe: a container's start waits for it, and the container
+        // may not be among the names yet.
+        let is_inside_container = matches!(listener.netns, ListenerNetns::Container(_));
+        if is_inside_container || crate::is_netpipe_detection_query(query_bytes) {
+            return true;
+        }
 
-        let upstream_answer = match local_answer {
-            Some(_) => self.forwarder.query_docker_dns(query, route).await,
-            None => self.forwarder.forward(query, route).await,
-        };
-        let upstream_answer = upstream_answer.and_then(|upstream_answer| {
-            query.adapt_response_to_query(&upstream_answer, client_info.by_tcp)
-        });
-        upstream_answer.or(local_answer)
+        self.names
+            .refresh_and_check_client_known(listener.tenant(), address)
+            .await
     }
 
     /// Looks the query up in netpipe's own names, and decides what remains to be done. Returns
     /// `None` if the query gets no response.
     fn choose_query_action(
         &self,
-        question: &[u8],
+        query_bytes: &[u8],
         client_info: QueryAddressesAndTransport,
         listener: &ListenerNetnsAndAddress,
     ) -> Option<QueryAction> {
-        // Identify the client, its outbound policy, and the names that it may see.
         let state = self.names.read_lock();
-        let address = client_info.address;
-        let names = state.names_for_tenant(listener.tenant())?;
-        let (quota_key, container) =
-            find_client_quota_key_and_container(&state, names, address, listener);
-
-        let policy = match &container {
-            Some(container) => OutboundDnsPolicy::for_container(&state, container),
-            None => OutboundDnsPolicy::for_client_address(&state, listener.tenant(), address),
+        let tenant = listener.tenant();
+        let names = state.names_for_tenant(tenant)?;
+        let client = IdentifiedClient::find(&state, names, client_info.address, listener);
+        let policy = client.outbound_policy(&state, tenant, client_info.address);
+        let view = client.visible_names(&state, names, client_info);
+        let lookup = LocalLookup {
+            query_bytes,
+            client_info,
+            client: &client,
+            state: &state,
+            tenant,
+            names,
+            view,
         };
-        let view = match &container {
-            Some(container) => NamesVisibleToClient::for_container(&state, container),
-            None => NamesVisibleToClient::for_address(names, address, client_info.server),
-        };
-        let view = view
-            .with_host_liveness(&state.liveness, &state.excluded_hosts)
-            .with_name_owners(&state.owners);
 
-        // If the host uses netpipe as its DNS server, a tenant's forwarded query comes back from
-        // the host. Forward it again, so that the tenant does not see names outside the tenant.
-        let reply = if quota_key == ClientQuotaKey::Host
-            && self.forwarder.is_looped_back_tenant_query(question)
+        let decision = self.decide_from_local_names(&lookup);
+        if decision != AnswerOrForwardDecision::Forward {
+            self.record_answer_in_history(&lookup, &policy);
+        }
+        self.decision_to_action(decision, &lookup, policy)
+    }
+
+    /// Answers from netpipe's own names, and remembers each answered name as reserved, so that it
+    /// is never forwarded later.
+    fn decide_from_local_names(&self, lookup: &LocalLookup<'_>) -> AnswerOrForwardDecision {
+        // A tenant's looped-back query seems to come from the host. Answering it from the host's
+        // view would show the tenant names from outside the tenant, so forward it again.
+        let is_from_host = lookup.client.quota_key == ClientQuotaKey::Host;
+        if is_from_host
+            && self
+                .forwarder
+                .is_looped_back_tenant_query(lookup.query_bytes)
         {
-            AnswerOrForwardDecision::Forward
-        } else {
-            self.answer_locally_and_record_name(
-                &state,
-                &view,
-                container.as_ref(),
-                question,
-                client_info,
-            )
-        };
-
-        // Only a client with an outbound list needs the name, for its history and for the check.
-        let name = (!policy.attachments.is_empty()).then(|| crate::lowercase_qname(question));
-        if let Some(name) = &name
-            && reply != AnswerOrForwardDecision::Forward
-        {
-            self.histories.record_query(&state, &policy, name, false);
+            return AnswerOrForwardDecision::Forward;
         }
 
-        // Return early for the cases that need no upstream server.
-        let reply = match reply {
-            AnswerOrForwardDecision::Nothing => return None,
-            AnswerOrForwardDecision::Answer(answer) => return Some(QueryAction::Send(answer)),
+        let decision =
+            crate::answer_from_local_names(&lookup.view, lookup.query_bytes, lookup.client_info);
+        let name = crate::lowercase_qname(lookup.query_bytes);
+        let mut reserved = lock_ignoring_poison(&self.reserved);
+        if decision == AnswerOrForwardDecision::Forward {
+            return self.forward_unless_reserved(lookup, &reserved, &name);
+        }
+
+        reserved.record_answered_name(&lookup.view, &name);
+        limit_docker_to_client_subnets(decision, lookup)
+    }
+
+    /// Decides how to handle a `name` that netpipe's own names do not answer.
+    fn forward_unless_reserved(
+        &self,
+        lookup: &LocalLookup<'_>,
+        reserved: &NeverForwardedNames,
+        name: &str,
+    ) -> AnswerOrForwardDecision {
+        // Until the networks have been loaded, the client's tenant is unknown. So fail for a name
+        // that is reserved in any tenant.
+        let are_networks_loaded = lookup.state.has_networks;
+        if !are_networks_loaded && reserved.may_be_reserved(name) {
+            return match crate::build_servfail_response(lookup.query_bytes) {
+                Some(failure) => AnswerOrForwardDecision::Answer(failure),
+                None => AnswerOrForwardDecision::Nothing,
+            };
+        }
+
+        if let Some(query) = DnsMessage::parse(lookup.query_bytes)
+            && reserved.is_reserved_for_client(&lookup.view, name, read_host_search_domains)
+        {
+            return self.answer_reserved_name(lookup, &query, name);
+        }
+        AnswerOrForwardDecision::Forward
+    }
+
+    /// Answers a reserved name that has no record. Only the host's /etc/hosts and the client's
+    /// engine may still resolve it.
+    fn answer_reserved_name(
+        &self,
+        lookup: &LocalLookup<'_>,
+        query: &DnsMessage<'_>,
+        name: &str,
+    ) -> AnswerOrForwardDecision {
+        let hosts_file_answer = if lookup.view.may_use_host_resolvers() {
+            self.answer_from_hosts_file(query, lookup.client_info)
+        } else {
+            None
+        };
+        let local_answer = hosts_file_answer
+            .unwrap_or_else(|| response::build_short_lived_nxdomain_response(query));
+        let Some(container) = &lookup.client.container else {
+            return AnswerOrForwardDecision::Answer(local_answer);
+        };
+
+        // Docker knows a starting container's names before netpipe's record has them. While a
+        // container is starting, therefore, accept Docker's answers in netpipe's subnets too.
+        let is_any_container_starting = lookup.state.starting > 0;
+        let include_netpipe_subnets = is_any_container_starting && !name.starts_with("tasks.");
+        let subnets = container.read_connected_subnets(include_netpipe_subnets);
+        if subnets.is_empty() {
+            AnswerOrForwardDecision::Answer(local_answer)
+        } else {
+            AnswerOrForwardDecision::UnlessDocker(local_answer, subnets)
+        }
+    }
+
+    /// Adds a locally handled query to the client's history, which is kept only for a client with
+    /// an outbound list.
+    fn record_answer_in_history(&self, lookup: &LocalLookup<'_>, policy: &OutboundDnsPolicy) {
+        if has_outbound_list(policy) {
+            let name = crate::lowercase_qname(lookup.query_bytes);
+            let is_refused = false;
+            self.histories
+                .record_query(lookup.state, policy, &name, is_refused);
+        }
+    }
+
+    /// Applies the client's `policy` to a decision. Returns `None` if the query gets no response.
+    fn decision_to_action(
+        &self,
+        decision: AnswerOrForwardDecision,
+        lookup: &LocalLookup<'_>,
+        policy: OutboundDnsPolicy,
+    ) -> Option<QueryAction> {
+        match decision {
+            AnswerOrForwardDecision::Nothing => None,
+            AnswerOrForwardDecision::Answer(answer) => Some(QueryAction::Send(answer)),
             AnswerOrForwardDecision::AfterDocker(answer)
             | AnswerOrForwardDecision::UnlessDocker(answer, _)
                 if policy.blocks_docker_dns() =>
             {
-                return Some(QueryAction::Send(answer));
+                Some(QueryAction::Send(answer))
             }
-            // Fail instead of forwarding: the client's record has not arrived yet, and may have an
-            // outbound list.
-            AnswerOrForwardDecision::Forward
-                if state.is_client_record_missing(listener.tenant(), address) =>
-            {
-                return crate::build_servfail_response(question).map(QueryAction::Send);
+            AnswerOrForwardDecision::AfterDocker(answer) => Some(QueryAction::Forward {
+                route: self.build_upstream_route(lookup, &policy),
+                local_answer: Some(answer),
+            }),
+            AnswerOrForwardDecision::UnlessDocker(local_answer, subnets) => {
+                Some(QueryAction::CompareWithDocker {
+                    route: self.build_upstream_route(lookup, &policy),
+                    local_answer,
+                    subnets,
+                })
             }
-            reply => reply,
-        };
+            AnswerOrForwardDecision::Forward => self.choose_forwarding_action(lookup, policy),
+        }
+    }
 
-        // Ignore the container's `--dns` servers for a query that netpipe itself has forwarded. In
-        // that case the `--dns` server is netpipe, so the query must go to the host's servers.
-        let container = container.as_ref();
+    /// Chooses how to forward a query that has no local answer. Returns `None` if the query gets no
+    /// response.
+    fn choose_forwarding_action(
+        &self,
+        lookup: &LocalLookup<'_>,
+        policy: OutboundDnsPolicy,
+    ) -> Option<QueryAction> {
+        // Fail instead of forwarding: the client's record has not arrived yet, and may have an
+        // outbound list.
+        let address = lookup.client_info.address;
+        if lookup
+            .state
+            .is_client_record_missing(lookup.tenant, address)
+        {
+            return crate::build_servfail_response(lookup.query_bytes).map(QueryAction::Send);
+        }
+
+        let route = self.build_upstream_route(lookup, &policy);
+        if !has_outbound_list(&policy) {
+            return Some(QueryAction::Forward {
+                route,
+                local_answer: None,
+            });
+        }
+
+        let name = crate::lowercase_qname(lookup.query_bytes);
+        let container = lookup.client.container.as_ref();
+        let filtered = OutboundFilteredQuery::new(policy, name, route, container);
+        Some(QueryAction::CheckOutboundLists(filtered))
+    }
+
+    /// Determines the upstream servers that may be asked on behalf of the client.
+    fn build_upstream_route(
+        &self,
+        lookup: &LocalLookup<'_>,
+        policy: &OutboundDnsPolicy,
+    ) -> ClientUpstreamRoute {
+        let address = lookup.client_info.address;
+        let container = lookup.client.container.as_ref();
+        let view = &lookup.view;
+
+        // A looped-back query shows that the container's `--dns` server is netpipe itself. Such a
+        // query must go to the host's servers, as if the container had no `--dns` servers.
         let has_custom_servers = container
             .is_some_and(ContainerDnsAttachments::has_custom_dns_servers)
-            && !self.forwarder.is_looped_back_query(question);
-        let is_internal = container.is_none() && names.is_client_on_internal_network(address);
+            && !self.forwarder.is_looped_back_query(lookup.query_bytes);
+        let is_internal =
+            container.is_none() && lookup.names.is_client_on_internal_network(address);
+
         let route = ClientUpstreamRoute {
             address,
-            quota_key,
+            quota_key: lookup.client.quota_key,
             netns_upstreams: container.and_then(ContainerDnsAttachments::netns_upstreams),
             server: view.bridge_listen_address(),
             is_in_tenant: view.has_tenant_network(),
             uses_host_servers: view.may_use_host_resolvers() && !is_internal && !has_custom_servers,
             router: None,
         };
-        let route = match &policy.exit_tenant {
-            Some(tenant) => self.forwarding_context_via_exit(tenant, &route, container),
+        match &policy.exit_tenant {
+            Some(tenant) => self.restrict_route_to_exit(tenant, &route, container),
             None => route,
-        };
-
-        Some(match (reply, name) {
-            (AnswerOrForwardDecision::UnlessDocker(answer, subnets), _) => {
-                QueryAction::CompareWithDocker(route, answer, subnets)
-            }
-            (AnswerOrForwardDecision::AfterDocker(answer), _) => {
-                QueryAction::Forward(route, Some(answer))
-            }
-            (_, Some(name)) => {
-                let filtered = OutboundFilteredQuery::new(policy, name, route, container);
-                QueryAction::CheckOutboundLists(filtered)
-            }
-            (_, None) => QueryAction::Forward(route, None),
-        })
-    }
-
-    /// Answers from netpipe's own names, and remembers each answered name as reserved, so that it
-    /// is never forwarded later. A reserved name without a record is looked up only in the host's
-    /// /etc/hosts and by the client's engine.
-    fn answer_locally_and_record_name(
-        &self,
-        state: &CachedNamesAndAttachments,
-        view: &NamesVisibleToClient<'_>,
-        container: Option<&ContainerDnsAttachments>,
-        question: &[u8],
-        client_info: QueryAddressesAndTransport,
-    ) -> AnswerOrForwardDecision {
-        let reply = crate::answer_from_local_names(view, question, client_info);
-        let name = crate::lowercase_qname(question);
-        let mut reserved = lock_ignoring_poison(&self.reserved);
-
-        if reply != AnswerOrForwardDecision::Forward {
-            reserved.record_answered_name(view, &name);
-            return match (reply, container) {
-                // Accept Docker's answer only within the client's networks: any other address would
-                // come from a public server.
-                (AnswerOrForwardDecision::AfterDocker(local_answer), Some(container))
-                    if view.has_tenant_network() =>
-                {
-                    AnswerOrForwardDecision::UnlessDocker(
-                        local_answer,
-                        container.read_connected_subnets(true),
-                    )
-                }
-                (reply, _) => reply,
-            };
-        }
-
-        if !state.has_networks && reserved.may_be_reserved(&name) {
-            return crate::build_servfail_response(question).map_or(
-                AnswerOrForwardDecision::Nothing,
-                AnswerOrForwardDecision::Answer,
-            );
-        }
-
-        let Some(query) = DnsMessage::parse(question) else {
-            return reply;
-        };
-        if !reserved.is_reserved_for_client(view, &name, read_host_search_domains) {
-            return reply;
-        }
-
-        let hosts_file_answer = if view.may_use_host_resolvers() {
-            self.answer_from_hosts_file(&query, client_info)
-        } else {
-            None
-        };
-        let local_answer =
-            hosts_file_answer.unwrap_or_else(|| response::build_nxdomain_response(&query));
-
-        // Docker knows a starting container's names before netpipe's record has them. While a
-        // container is starting, therefore, accept Docker's answers in netpipe's subnets too.
-        let is_starting = state.starting > 0 && !name.starts_with("tasks.");
-        let subnets = container.map(|container| container.read_connected_subnets(is_starting));
-        match subnets.filter(|subnets| !subnets.is_empty()) {
-            Some(subnets) => AnswerOrForwardDecision::UnlessDocker(local_answer, subnets),
-            None => AnswerOrForwardDecision::Answer(local_answer),
         }
     }
 
-    fn answer_from_hosts_file(
-        &self,
-        query: &DnsMessage<'_>,
-        client_info: QueryAddressesAndTransport,
-    ) -> Option<Vec<u8>> {
-        let mut hosts = lock_ignoring_poison(&self.hosts);
-        hosts.reload_if_changed();
-        crate::build_hosts_file_response(&hosts, query, client_info)
-    }
-
-    /// Restricts `route` to the servers that can be queried from inside the tenant, which has an
-    /// exit (its own address or link for outbound traffic). An engine's DNS server, or a server on
-    /// the host, would pass the query on through the host's own route and bypass the exit.
-    fn forwarding_context_via_exit(
+    /// Restricts `route` to the servers that can be queried from inside a tenant that has an exit.
+    /// An engine's DNS server, or a server on the host, would pass the query on through the host's
+    /// own route and bypass the exit.
+    fn restrict_route_to_exit(
         &self,
         tenant: &TenantName,
         route: &ClientUpstreamRoute,
@@ -315,38 +351,204 @@ impl DnsServer {
             ..route.clone()
         }
     }
+
+    /// Carries out `action`. Returns `None` if that yields no answer.
+    async fn run_query_action(
+        &self,
+        action: QueryAction,
+        query_bytes: &[u8],
+        client_info: QueryAddressesAndTransport,
+    ) -> Option<Vec<u8>> {
+        match action {
+            QueryAction::Send(answer) => Some(answer),
+            QueryAction::Forward {
+                route,
+                local_answer,
+            } => {
+                let query = DnsMessage::parse(query_bytes)?;
+                self.resolve_via_etc_hosts_or_upstream(&query, client_info, &route, local_answer)
+                    .await
+            }
+            QueryAction::CheckOutboundLists(filtered) => {
+                let query = DnsMessage::parse(query_bytes)?;
+                self.resolve_and_allow_ips(&filtered, &query, client_info)
+                    .await
+            }
+            QueryAction::CompareWithDocker {
+                route,
+                local_answer,
+                subnets,
+            } => {
+                let query = DnsMessage::parse(query_bytes)?;
+                let docker_answer = self
+                    .forwarder
+                    .query_docker_dns_within_subnets(&subnets, &query, &route)
+                    .await;
+                adapt_to_client(docker_answer, &query, client_info).or(Some(local_answer))
+            }
+        }
+    }
+
+    /// Resolves a query through the host's /etc/hosts or upstream servers. If there is a
+    /// `local_answer`, only an answer from Docker's DNS server overrides it.
+    pub(super) async fn resolve_via_etc_hosts_or_upstream(
+        &self,
+        query: &DnsMessage<'_>,
+        client_info: QueryAddressesAndTransport,
+        route: &ClientUpstreamRoute,
+        local_answer: Option<Vec<u8>>,
+    ) -> Option<Vec<u8>> {
+        let fallback_answer = if local_answer.is_none() && route.uses_host_servers {
+            self.answer_from_hosts_file(query, client_info)
+        } else {
+            local_answer
+        };
+
+        let upstream_answer = if fallback_answer.is_some() {
+            self.forwarder.query_docker_dns(query, route).await
+        } else {
+            self.forwarder.forward(query, route).await
+        };
+        adapt_to_client(upstream_answer, query, client_info).or(fallback_answer)
+    }
+
+    /// Returns the answer from the host's /etc/hosts, or `None` if that file has none.
+    fn answer_from_hosts_file(
+        &self,
+        query: &DnsMessage<'_>,
+        client_info: QueryAddressesAndTransport,
+    ) -> Option<Vec<u8>> {
+        let mut hosts = lock_ignoring_poison(&self.hosts);
+        hosts.reload_if_changed();
+        crate::build_hosts_file_response(&hosts, query, client_info)
+    }
 }
 
-/// Returns the client's quota key, and its container if the client is a container on this host.
-fn find_client_quota_key_and_container(
+impl QueryAction {
+    /// Returns whether the client's outbound lists refuse the name.
+    fn is_refusal(&self) -> bool {
+        match self {
+            Self::CheckOutboundLists(filtered) => filtered.verdict == NamePolicyVerdict::No,
+            _ => false,
+        }
+    }
+}
+
+/// The sender of a query.
+struct IdentifiedClient {
+    /// The quota towards which the client's queries count.
+    quota_key: ClientQuotaKey,
+    /// The client's attachments, if it is a container on this host.
+    container: Option<ContainerDnsAttachments>,
+}
+
+impl IdentifiedClient {
+    /// Identifies the client by the container in which `listener` is, or else by its `address`.
+    fn find(
+        state: &CachedNamesAndAttachments,
+        names: &NameTable,
+        address: IpAddr,
+        listener: &ListenerNetnsAndAddress,
+    ) -> Self {
+        if let ListenerNetns::Container(cookie) = listener.netns {
+            return Self {
+                quota_key: ClientQuotaKey::Container(cookie),
+                container: Some(state.container_by_netns_cookie(cookie)),
+            };
+        }
+
+        let container = find_container_by_address(state, names, address, listener.tenant());
+        Self {
+            quota_key: names.quota_key_for(address),
+            container,
+        }
+    }
+
+    /// Returns the outbound lists and the exit that apply to the client.
+    fn outbound_policy(
+        &self,
+        state: &CachedNamesAndAttachments,
+        tenant: Option<&TenantName>,
+        address: IpAddr,
+    ) -> OutboundDnsPolicy {
+        match &self.container {
+            Some(container) => OutboundDnsPolicy::for_container(state, container),
+            None => OutboundDnsPolicy::for_client_address(state, tenant, address),
+        }
+    }
+
+    /// Returns the names that the client may see.
+    fn visible_names<'a>(
+        &'a self,
+        state: &'a CachedNamesAndAttachments,
+        names: &'a NameTable,
+        client_info: QueryAddressesAndTransport,
+    ) -> NamesVisibleToClient<'a> {
+        let view = match &self.container {
+            Some(container) => NamesVisibleToClient::for_container(state, container),
+            None => {
+                NamesVisibleToClient::for_address(names, client_info.address, client_info.server)
+            }
+        };
+        view.with_host_liveness(&state.liveness, &state.excluded_hosts)
+            .with_name_owners(&state.owners)
+    }
+}
+
+/// Returns the attachments of the container on this host that has `address` in `tenant`.
+fn find_container_by_address(
     state: &CachedNamesAndAttachments,
     names: &NameTable,
     address: IpAddr,
-    listener: &ListenerNetnsAndAddress,
-) -> (ClientQuotaKey, Option<ContainerDnsAttachments>) {
-    if let ListenerNetns::Container(cookie) = listener.netns {
-        return (
-            ClientQuotaKey::Container(cookie),
-            Some(state.container_by_netns_cookie(cookie)),
-        );
+    tenant: Option<&TenantName>,
+) -> Option<ContainerDnsAttachments> {
+    let cookie = names.netns_cookie_by_address(address, &state.joined)?;
+    let container = state.container_by_netns_cookie(cookie);
+    if !container.has_address(tenant, address) {
+        return None;
     }
-
-    let cookie = names.netns_cookie_by_address(address, &state.joined);
-    let container = cookie
-        .map(|cookie| state.container_by_netns_cookie(cookie))
-        .filter(|container| container.has_address(listener.tenant(), address));
 
     // Outside routed networks, a neighbour can spoof the address of a container that is in other
     // tenants too, so show only this tenant's names.
     let is_address_verified = names
         .network_containing(address)
         .is_some_and(|network| network.vlan.is_none() && !network.layer2);
-    let container = container.map(|container| {
-        if is_address_verified {
-            container
-        } else {
-            container.restricted_to_tenant(listener.tenant())
+    if is_address_verified {
+        Some(container)
+    } else {
+        Some(container.restricted_to_tenant(tenant))
+    }
+}
+
+/// For a container in a tenant, lets Docker override a local answer only with an address in the
+/// container's own subnets: any other address would come from a public server.
+fn limit_docker_to_client_subnets(
+    decision: AnswerOrForwardDecision,
+    lookup: &LocalLookup<'_>,
+) -> AnswerOrForwardDecision {
+    let Some(container) = &lookup.client.container else {
+        return decision;
+    };
+    match decision {
+        AnswerOrForwardDecision::AfterDocker(local_answer) if lookup.view.has_tenant_network() => {
+            let include_netpipe_subnets = true;
+            let subnets = container.read_connected_subnets(include_netpipe_subnets);
+            AnswerOrForwardDecision::UnlessDocker(local_answer, subnets)
         }
-    });
-    (names.quota_key_for(address), container)
+        unchanged => unchanged,
+    }
+}
+
+fn has_outbound_list(policy: &OutboundDnsPolicy) -> bool {
+    !policy.attachments.is_empty()
+}
+
+/// Gives an upstream server's answer the ID and size that the client expects. Returns `None` if
+/// there is no answer, or if it is for another question.
+fn adapt_to_client(
+    upstream_answer: Option<Vec<u8>>,
+    query: &DnsMessage<'_>,
+    client_info: QueryAddressesAndTransport,
+) -> Option<Vec<u8>> {
+    query.adapt_response_to_query(&upstream_answer?, client_info.by_tcp)
 }

@@ -1,16 +1,23 @@
 //! The DNS server's sockets inside containers, where it replaces Docker's embedded server at
-//! 127.0.0.11.
+//! 127.0.0.11. Start at `maintain_listeners`.
 //!
 //! Each socket identifies its container. It also keeps the container's namespace alive, so it is
-//! closed as soon as the container's process exits or its last link is removed.
+//! closed as soon as the container's process exits or its last link is removed. A container is
+//! known here by its *cookie*, the kernel's ID for its network namespace.
+//!
+//! A container's *fallbacks* are the servers that it would use while netpipe's is down: Docker's
+//! embedded server, and the other servers in its resolv.conf. netpipe *blocks* the former with a
+//! firewall rule and *hides* the latter, and `server.fallbacks` tracks both across restarts.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::{JoinSet, spawn_blocking};
 
@@ -26,6 +33,7 @@ use netpipe_context::agent::{UnrepairedProblemReport, replace_active_warnings};
 use netpipe_exec::dns::divert::{self, DOCKER_DNS_IP};
 use netpipe_exec::dns::docker;
 use netpipe_exec::dns::port_redirect::NETPIPE_DNS_PORT;
+use netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir;
 use netpipe_sys::capability::{self, Capability};
 use netpipe_sys::fd_store::{self, StoredFdGuard};
 use netpipe_sys::watch;
@@ -34,13 +42,29 @@ use netpipe_sys::watch;
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(4);
 const MAX_RETRIES: u32 = 11;
 
+/// The address at which netpipe listens inside a container.
+const LISTEN_ADDRESS: SocketAddr = SocketAddr::new(DOCKER_DNS_IP, NETPIPE_DNS_PORT);
+
 struct ContainerListener {
-    /// The descriptor that owns the nftables table which diverts Docker's DNS address, and its
-    /// entry in systemd's file descriptor store.
-    table: (OwnedFd, StoredFdGuard),
+    divert_table: DivertTable,
     handle: ListenerHandle,
     /// The PID of the container's process whose exit is being watched, if any.
     watched_pid: Option<u32>,
+}
+
+/// The nftables table that diverts a container's queries from Docker's DNS server to netpipe.
+struct DivertTable {
+    /// The kernel deletes the table when this socket is closed.
+    socket: OwnedFd,
+    /// The socket's entry in systemd's file descriptor store, which outlasts a restart.
+    store_guard: StoredFdGuard,
+}
+
+impl DivertTable {
+    /// Closes the table's socket on a background thread, after `delay`.
+    fn close_after(self, delay: Duration) {
+        close_in_background(Some((self.socket, self.store_guard)), delay);
+    }
 }
 
 /// The listeners inside containers, by netns cookie.
@@ -55,9 +79,31 @@ pub(super) struct ContainerListeners {
 impl Drop for ContainerListeners {
     fn drop(&mut self) {
         for listener in std::mem::take(&mut self.active).into_values() {
-            close_in_background(Some(listener.table), Duration::ZERO);
+            listener.divert_table.close_after(Duration::ZERO);
         }
     }
+}
+
+/// One attempt to act on a change notice.
+struct Attempt {
+    notice: ContainerChangeNotice,
+    /// Zero for the first attempt.
+    retry_count: u32,
+}
+
+/// What remains to be done for a container after an attempt.
+enum FollowUp {
+    Nothing,
+    /// Check the container again once the networks have been loaded.
+    Postpone,
+    /// Try again after a delay.
+    Retry,
+}
+
+/// Whether netpipe's DNS server listens inside a container.
+enum ListenerState {
+    Listening,
+    NotListening,
 }
 
 /// Starts and stops the listeners inside containers as change notices arrive.
@@ -66,81 +112,40 @@ pub(super) async fn maintain_listeners(
     listeners: &mut ContainerListeners,
     mut notices: UnboundedReceiver<ContainerChangeNotice>,
 ) {
+    // The containers that the previous DNS server process handled may have stopped or lost their
+    // links, so they need a check too.
     let mut postponed = server.fallbacks.tracked_netns_cookies();
-    let mut retries = JoinSet::new();
+    let mut retries: JoinSet<Attempt> = JoinSet::new();
     loop {
-        // Once the networks have been loaded, recheck the containers that were postponed until
-        // then. They include the containers that the previous DNS server process handled, which may
-        // have stopped or lost their links.
-        if server.names.read_lock().has_networks {
-            for cookie in postponed.drain(..) {
-                server
-                    .names
-                    .read_lock()
-                    .joined
-                    .notify_container_changed(cookie);
-            }
-        }
-
+        requeue_postponed_if_networks_loaded(server, &mut postponed);
         remove_pending_nat_rules(server, listeners, &notices).await;
 
-        let (ContainerChangeNotice { cookie, reply }, attempt) = tokio::select! {
-            Some(notice) = notices.recv() => (notice, 0),
+        let attempt = tokio::select! {
+            Some(notice) = notices.recv() => Attempt { notice, retry_count: 0 },
             Some(Ok(retry)) = retries.join_next() => retry,
             else => return,
         };
 
-        let find_upstream = || server.names.read_lock().docker_upstream_to_replace(cookie);
-        // The Docker driver may have written the container's record just now, so wait for the
-        // latest records.
-        if reply.is_some() && find_upstream().is_none() {
-            server.names.wait_for_latest_records().await;
+        let cookie = attempt.notice.cookie;
+        let retry_count = attempt.retry_count;
+        match handle_notice(server, listeners, attempt).await {
+            FollowUp::Nothing => {}
+            FollowUp::Postpone => postponed.push(cookie),
+            FollowUp::Retry => {
+                retries.spawn(wait_for_next_attempt(cookie, retry_count));
+            }
         }
-        if !server.names.read_lock().has_networks && find_upstream().is_none() {
-            postponed.push(cookie);
-            continue;
-        }
+    }
+}
 
-        // Start or stop the listener.
-        let container = server.names.read_lock().container_by_netns_cookie(cookie);
-        let outcome = start_or_stop_listener(server, listeners, cookie, find_upstream()).await;
-        let is_listening = matches!(outcome, Ok(true));
-
-        // If netpipe does not listen inside the container, hide the name servers other than
-        // netpipe's in the container's resolv.conf. Keep them if the container may not use the
-        // host's resolvers through netpipe.
-        let hides_other_servers = || {
-            !is_listening
-                && NamesVisibleToClient::for_container(&server.names.read_lock(), &container)
-                    .may_use_host_resolvers()
-        };
-        let file = match container.managed_resolv_conf() {
-            Some(locator) if hides_other_servers() => locator.find_path(),
-            _ => None,
-        };
-        server
-            .fallbacks
-            .set_other_nameservers_hidden(cookie, file.as_deref());
-        if let Some(reply) = reply {
-            let _ = reply.send(is_listening);
-        }
-
-        // Retry after an error, or while the container's resolv.conf may still be written.
-        let is_settled =
-            is_listening || (outcome.is_ok() && container.managed_resolv_conf().is_none());
-        if !is_settled && attempt < MAX_RETRIES {
-            retries.spawn(async move {
-                tokio::time::sleep(INITIAL_RETRY_DELAY * (1 << attempt)).await;
-                let notice = ContainerChangeNotice {
-                    cookie,
-                    reply: None,
-                };
-                (notice, attempt + 1)
-            });
-            continue;
-        }
-
-        report_final_outcome(server, cookie, &container, outcome.err());
+/// Sends a new change notice for each postponed container, once the networks have been loaded.
+fn requeue_postponed_if_networks_loaded(server: &DnsServer, postponed: &mut Vec<u64>) {
+    if !server.names.read_lock().has_networks {
+        return;
+    }
+    for cookie in postponed.drain(..) {
+        let state = server.names.read_lock();
+        state.joined.notify_container_changed(cookie);
     }
 }
 
@@ -151,11 +156,90 @@ async fn remove_pending_nat_rules(
     notices: &UnboundedReceiver<ContainerChangeNotice>,
 ) {
     while notices.is_empty() && !*server.is_shutting_down.borrow() {
-        let Some((_, upstream)) = listeners.pending_nat_removal.pop_first() else {
+        let Some((_cookie, upstream)) = listeners.pending_nat_removal.pop_first() else {
             return;
         };
         let _ =
             spawn_blocking(move || upstream.run_in_netns(docker::remove_docker_nat_rules)).await;
+    }
+}
+
+/// Sleeps for the delay that follows `retry_count` retries, and returns the next attempt.
+async fn wait_for_next_attempt(cookie: u64, retry_count: u32) -> Attempt {
+    tokio::time::sleep(INITIAL_RETRY_DELAY * (1 << retry_count)).await;
+    Attempt {
+        notice: ContainerChangeNotice {
+            cookie,
+            reply: None,
+        },
+        retry_count: retry_count + 1,
+    }
+}
+
+/// Brings a container's listener and resolv.conf up to date, and replies to the notice.
+async fn handle_notice(
+    server: &Arc<DnsServer>,
+    listeners: &mut ContainerListeners,
+    attempt: Attempt,
+) -> FollowUp {
+    let ContainerChangeNotice { cookie, reply } = attempt.notice;
+    let find_upstream = || server.names.read_lock().docker_upstream_to_replace(cookie);
+    // The Docker driver may have written the container's record just now, so wait for the latest
+    // records.
+    if reply.is_some() && find_upstream().is_none() {
+        server.names.wait_for_latest_records().await;
+    }
+    if !server.names.read_lock().has_networks && find_upstream().is_none() {
+        return FollowUp::Postpone;
+    }
+
+    let container = server.names.read_lock().container_by_netns_cookie(cookie);
+    let result = start_or_stop_listener(server, listeners, cookie, find_upstream()).await;
+    let is_listening = matches!(result, Ok(ListenerState::Listening));
+
+    // Hide the other name servers only if netpipe does not listen inside the container.
+    let file = if is_listening {
+        None
+    } else {
+        find_resolv_conf_to_restrict(server, &container)
+    };
+    server
+        .fallbacks
+        .set_other_nameservers_hidden(cookie, file.as_deref());
+    if let Some(reply) = reply {
+        let _ = reply.send(is_listening);
+    }
+
+    if needs_retry(&result, &container) && attempt.retry_count < MAX_RETRIES {
+        return FollowUp::Retry;
+    }
+    report_final_outcome(server, cookie, &container, result.err());
+    FollowUp::Nothing
+}
+
+/// Returns the container's resolv.conf if the name servers other than netpipe's are to be hidden in
+/// it. A container keeps them if it may not use the host's resolvers through netpipe.
+fn find_resolv_conf_to_restrict(
+    server: &DnsServer,
+    container: &ContainerDnsAttachments,
+) -> Option<PathBuf> {
+    let locator = container.managed_resolv_conf()?;
+    let may_use_host_resolvers =
+        NamesVisibleToClient::for_container(&server.names.read_lock(), container)
+            .may_use_host_resolvers();
+    if !may_use_host_resolvers {
+        return None;
+    }
+    locator.find_path()
+}
+
+/// Returns whether a later attempt may have another `result`.
+fn needs_retry(result: &Result<ListenerState>, container: &ContainerDnsAttachments) -> bool {
+    match result {
+        Ok(ListenerState::Listening) => false,
+        // The container's resolv.conf may still be written.
+        Ok(ListenerState::NotListening) => container.managed_resolv_conf().is_some(),
+        Err(_) => true,
     }
 }
 
@@ -170,14 +254,185 @@ fn report_final_outcome(
         let _ = server.fallbacks.unblock_docker_dns(cookie);
     }
 
-    let report = error.zip(container.links.first()).map(|(error, link)| {
-        let name = &link.target;
-        let hint = "remove the cause, and restart the container";
-        let detail = format!("cannot serve DNS at {DOCKER_DNS_IP} in container `{name}`: {error}");
-        UnrepairedProblemReport::new("container", name, detail, hint)
+    let report = error.and_then(|error| describe_listen_failure(container, &error));
+    if let Some(text) = replace_active_warnings(&format!("netns {cookie}"), report) {
+        tracing::warn!("{text}");
+    }
+}
+
+/// Builds the warning for `error`. Returns `None` if the container has no links any more.
+fn describe_listen_failure(
+    container: &ContainerDnsAttachments,
+    error: &Error,
+) -> Option<UnrepairedProblemReport> {
+    let name = &container.links.first()?.target;
+    let hint = "remove the cause, and restart the container";
+    let detail = format!("cannot serve DNS at {DOCKER_DNS_IP} in container `{name}`: {error}");
+    Some(UnrepairedProblemReport::new(
+        "container",
+        name,
+        detail,
+        hint,
+    ))
+}
+
+/// Starts listening in a container's namespace if `upstream_to_replace`, which is Docker's DNS
+/// server there, is set and the namespace still exists. Otherwise stops listening there.
+async fn start_or_stop_listener(
+    server: &Arc<DnsServer>,
+    listeners: &mut ContainerListeners,
+    cookie: u64,
+    upstream_to_replace: Option<ServersQueriedInsideNetns>,
+) -> Result<ListenerState> {
+    let Some(upstream) = upstream_to_replace else {
+        stop_listener(server, listeners, cookie).await?;
+        return Ok(ListenerState::NotListening);
+    };
+
+    // Open the pidfd before checking the namespace, so that it cannot refer to a later process with
+    // the same PID. A failure to open it matters only if the namespace exists.
+    let open_result = upstream.pid().map(watch::open_pidfd);
+    if !netns_exists(&upstream) {
+        stop_listener(server, listeners, cookie).await?;
+        return Ok(ListenerState::NotListening);
+    }
+
+    let pidfd = match open_result {
+        Some(opened) => {
+            let registered = opened.and_then(watch::register_async_fd);
+            Some(registered.or_fail_with(monitor_error_context)?)
+        }
+        None => None,
+    };
+    ensure_listener(server, listeners, cookie, upstream, pidfd).await
+}
+
+/// Returns whether the container's namespace can still be entered at its path.
+fn netns_exists(upstream: &ServersQueriedInsideNetns) -> bool {
+    let do_nothing = || ();
+    upstream.run_in_netns(do_nothing).is_some()
+}
+
+/// Starts a container's listener unless it has one, and watches the process of `pidfd`. Returns
+/// `NotListening` if the container has stopped in the meantime.
+async fn ensure_listener(
+    server: &Arc<DnsServer>,
+    listeners: &mut ContainerListeners,
+    cookie: u64,
+    upstream: ServersQueriedInsideNetns,
+    pidfd: Option<AsyncFd<OwnedFd>>,
+) -> Result<ListenerState> {
+    let listener = match listeners.active.entry(cookie) {
+        Entry::Occupied(entry) => entry.into_mut(),
+        Entry::Vacant(entry) => {
+            let started = listen_and_divert_docker_dns(server, cookie, upstream.clone()).await?;
+            let Some(listener) = started else {
+                return Ok(ListenerState::NotListening);
+            };
+            entry.insert(listener)
+        }
+    };
+
+    let pid = upstream.pid();
+    if let Some(pidfd) = pidfd
+        && listener.watched_pid != pid
+    {
+        listener.watched_pid = pid;
+        notify_on_process_exit(server, listener, cookie, pidfd);
+    }
+
+    // Schedule the removal of Docker's DNS NAT rules, unless the container may have
+    // `CAP_NET_ADMIN`. Such a container's own firewall may depend on those rules, as in kind's
+    // Kubernetes nodes.
+    let lacks_net_admin =
+        pid.is_some_and(|pid| capability::is_outside_bounding_set(pid, Capability::NetAdmin));
+    let is_tracked = server.fallbacks.track_netns(cookie, &upstream.path);
+    if is_tracked && lacks_net_admin {
+        listeners.pending_nat_removal.insert(cookie, upstream);
+    }
+    Ok(ListenerState::Listening)
+}
+
+/// Adds a task to `listener` that sends a change notice when the process of `pidfd` exits.
+fn notify_on_process_exit(
+    server: &DnsServer,
+    listener: &mut ContainerListener,
+    cookie: u64,
+    pidfd: AsyncFd<OwnedFd>,
+) {
+    let endpoints = server.names.read_lock().joined.clone();
+    listener.handle.tasks.spawn(async move {
+        let _ = pidfd.readable().await;
+        endpoints.notify_container_changed(cookie);
     });
-    replace_active_warnings(&format!("netns {cookie}"), report)
-        .inspect(|text| tracing::warn!("{text}"));
+}
+
+/// Binds netpipe's DNS port in a container, and redirects Docker's DNS address to it. Returns
+/// `None` if the container has stopped in the meantime.
+async fn listen_and_divert_docker_dns(
+    server: &Arc<DnsServer>,
+    cookie: u64,
+    upstream: ServersQueriedInsideNetns,
+) -> Result<Option<ContainerListener>> {
+    // Use a blocking thread: the container's own nftables changes may make this wait.
+    let fallbacks = server.fallbacks.clone();
+    let task = spawn_blocking(move || {
+        upstream.run_in_netns(|| open_descriptors(&fallbacks, cookie, &upstream.path))
+    });
+    let Some(open_result) = task.await.or_fail_with(listen_error_context)? else {
+        return Ok(None);
+    };
+    let ListenerDescriptors {
+        sockets,
+        divert_table,
+    } = open_result?;
+
+    let location = ListenerNetnsAndAddress {
+        netns: ListenerNetns::Container(cookie),
+        address: DOCKER_DNS_IP.into(),
+    };
+    let handle = server
+        .spawn_listener(sockets, location)
+        .or_fail_with(listen_error_context)?;
+    Ok(Some(ContainerListener {
+        divert_table,
+        handle,
+        watched_pid: None,
+    }))
+}
+
+/// The descriptors that must be opened inside a container's namespace.
+struct ListenerDescriptors {
+    sockets: UdpAndTcpSockets,
+    divert_table: DivertTable,
+}
+
+/// Takes over a container's descriptors from the previous DNS server process, or creates them. Must
+/// run inside the container's namespace.
+fn open_descriptors(
+    fallbacks: &FallbackDnsBlockSymlinkDir,
+    cookie: u64,
+    netns_path: &Path,
+) -> Result<ListenerDescriptors> {
+    let name = stored_fd_prefix(cookie);
+    let sockets = UdpAndTcpSockets::inherit_or_bind(&name, LISTEN_ADDRESS)
+        .or_fail_with(listen_error_context)?;
+
+    let create_table_and_block_docker_dns = || -> Result<OwnedFd> {
+        let socket = divert::create_dns_divert_table()?;
+        fallbacks.track_netns(cookie, netns_path);
+        fallbacks.run_in_netns(cookie, docker::make_embedded_dns_fail_fast);
+        Ok(socket)
+    };
+    let (socket, store_guard) =
+        fd_store::claim_or_create_fd(&name, create_table_and_block_docker_dns)?;
+    Ok(ListenerDescriptors {
+        sockets,
+        divert_table: DivertTable {
+            socket,
+            store_guard,
+        },
+    })
 }
 
 /// Stops listening in a container, and unblocks Docker's DNS server there.
@@ -197,118 +452,23 @@ async fn stop_listener(
     } else {
         SYSTEMD_FD_CLOSE_DELAY
     };
-    close_in_background(
-        listeners
-            .active
-            .remove(&cookie)
-            .map(|listener| listener.table),
-        delay,
-    );
-    // The stored descriptors of a container are named `c`, the cookie in hex, and `/`.
-    close_unused_inherited_sockets(&format!("c{cookie:x}/"));
+    let listener = listeners.active.remove(&cookie);
+    if let Some(divert_table) = listener.map(|listener| listener.divert_table) {
+        divert_table.close_after(delay);
+    }
+    close_unused_inherited_sockets(&stored_fd_prefix(cookie));
     Ok(())
+}
+
+/// Returns how the names of a container's descriptors in systemd's file descriptor store begin.
+fn stored_fd_prefix(cookie: u64) -> String {
+    format!("c{cookie:x}/")
+}
+
+fn listen_error_context() -> String {
+    format!("cannot listen at {LISTEN_ADDRESS}")
 }
 
 fn monitor_error_context() -> String {
     "cannot monitor a container".to_owned()
-}
-
-/// Starts listening in a container's namespace if `upstream_to_replace` is set, and otherwise stops
-/// listening there. Returns whether the server now listens there.
-async fn start_or_stop_listener(
-    server: &Arc<DnsServer>,
-    listeners: &mut ContainerListeners,
-    cookie: u64,
-    upstream_to_replace: Option<ServersQueriedInsideNetns>,
-) -> Result<bool> {
-    let pid = upstream_to_replace
-        .as_ref()
-        .and_then(ServersQueriedInsideNetns::pid);
-    // Open the pidfd before checking the namespace, so that it cannot refer to a later process with
-    // the same PID.
-    let pidfd = pid.map(watch::open_pidfd).transpose();
-    let Some(upstream) =
-        upstream_to_replace.filter(|upstream| upstream.run_in_netns(|| ()).is_some())
-    else {
-        stop_listener(server, listeners, cookie).await?;
-        return Ok(false);
-    };
-
-    let pidfd = pidfd.and_then(|pidfd| pidfd.map(watch::register_async_fd).transpose());
-    let pidfd = pidfd.or_fail_with(monitor_error_context)?;
-    if let Entry::Vacant(entry) = listeners.active.entry(cookie) {
-        let listener = listen_and_divert_docker_dns(server, cookie, upstream.clone()).await?;
-        if let Some(listener) = listener {
-            entry.insert(listener);
-        }
-    }
-    let Some(listener) = listeners.active.get_mut(&cookie) else {
-        return Ok(false);
-    };
-
-    if let Some(pidfd) = pidfd
-        && listener.watched_pid != pid
-    {
-        listener.watched_pid = pid;
-        let joined = server.names.read_lock().joined.clone();
-        listener.handle.tasks.spawn(async move {
-            let _ = pidfd.readable().await;
-            joined.notify_container_changed(cookie);
-        });
-    }
-
-    // Schedule the removal of Docker's DNS NAT rules, unless the container may have
-    // `CAP_NET_ADMIN`. Such a container's own firewall may depend on those rules, as in kind's
-    // Kubernetes nodes.
-    let lacks_net_admin =
-        pid.is_some_and(|pid| capability::is_outside_bounding_set(pid, Capability::NetAdmin));
-    if server.fallbacks.track_netns(cookie, &upstream.path) && lacks_net_admin {
-        listeners.pending_nat_removal.insert(cookie, upstream);
-    }
-    Ok(true)
-}
-
-/// Binds netpipe's DNS port in a container, and redirects Docker's DNS address to it. Returns
-/// `None` if the container has stopped in the meantime.
-async fn listen_and_divert_docker_dns(
-    server: &Arc<DnsServer>,
-    cookie: u64,
-    upstream: ServersQueriedInsideNetns,
-) -> Result<Option<ContainerListener>> {
-    let address = SocketAddr::new(DOCKER_DNS_IP, NETPIPE_DNS_PORT);
-    let name = format!("c{cookie:x}/");
-    let error_context = move || format!("cannot listen at {address}");
-    let fallbacks = server.fallbacks.clone();
-
-    // Use a blocking thread: the container's own nftables changes may make this wait.
-    let opened = spawn_blocking(move || {
-        let disable_docker_dns = |_: &OwnedFd| {
-            fallbacks.track_netns(cookie, &upstream.path);
-            fallbacks.run_in_netns(cookie, docker::make_embedded_dns_fail_fast);
-        };
-        upstream.run_in_netns(|| {
-            let sockets =
-                UdpAndTcpSockets::inherit_or_bind(&name, address).or_fail_with(error_context)?;
-            let table = fd_store::claim_or_create_fd(&name, || {
-                divert::create_dns_divert_table().inspect(disable_docker_dns)
-            })?;
-            Ok::<_, Error>((sockets, table))
-        })
-    });
-    let Some((sockets, table)) = opened.await.or_fail_with(error_context)?.transpose()? else {
-        return Ok(None);
-    };
-
-    let location = ListenerNetnsAndAddress {
-        netns: ListenerNetns::Container(cookie),
-        address: DOCKER_DNS_IP.into(),
-    };
-    let handle = server
-        .spawn_listener(sockets, location)
-        .or_fail_with(error_context)?;
-    Ok(Some(ContainerListener {
-        table,
-        handle,
-        watched_pid: None,
-    }))
 }

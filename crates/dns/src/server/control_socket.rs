@@ -1,4 +1,10 @@
-//! The Unix socket on which the agent and commands send control requests to the DNS server.
+//! The Unix socket on which commands and the *agent*, netpipe's daemon, send control requests to
+//! the DNS server. Each connection carries one JSON request and at most one reply. Start at
+//! `handle_connection`.
+//!
+//! A *cookie* is the kernel's ID for a container's network namespace. An *endpoint* is a
+//! container's link in a Docker network that netpipe's driver provides. An *outbound list* limits
+//! the names and addresses that a container may reach.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt as _;
@@ -7,12 +13,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use serde::Serialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 
 use super::DnsServer;
-use crate::DockerEndpointFiles;
+use crate::{DockerEndpointFiles, JoinedDockerEndpoints};
 use netpipe_context::agent::{self, DnsControlRequest};
 
 /// The time limit for reading a control request and writing its response.
@@ -32,95 +39,146 @@ pub(super) fn bind(path: &Path) -> io::Result<OwnedFd> {
     Ok(listener.into_std()?.into())
 }
 
+/// Accepts connections forever, and handles each in a task of its own.
 pub(super) async fn serve(server: &Arc<DnsServer>, listener: UnixListener) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                let request = handle_request(Arc::clone(server), stream);
-                tokio::spawn(timeout(REQUEST_TIMEOUT, request));
+                let handler = handle_connection(Arc::clone(server), stream);
+                tokio::spawn(timeout(REQUEST_TIMEOUT, handler));
             }
             Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
         }
     }
 }
 
-async fn handle_request(server: Arc<DnsServer>, mut stream: UnixStream) -> io::Result<()> {
-    let mut request = Vec::new();
+/// How a connection ends after its request was carried out.
+enum Reply {
+    /// Send these bytes, and close the connection.
+    Send(Vec<u8>),
+    /// Close the connection without sending anything.
+    Close,
+    /// Keep the connection open until the process exits, which is what the client waits for.
+    CloseAtExit,
+}
+
+impl Reply {
+    fn json(value: &impl Serialize) -> io::Result<Self> {
+        Ok(Self::Send(serde_json::to_vec(value)?))
+    }
+}
+
+/// Reads one request from `stream`, carries it out, and replies.
+async fn handle_connection(server: Arc<DnsServer>, mut stream: UnixStream) -> io::Result<()> {
+    let mut request_bytes = Vec::new();
     (&mut stream)
         .take(MAX_REQUEST_BYTES)
-        .read_to_end(&mut request)
+        .read_to_end(&mut request_bytes)
         .await?;
-    let request = serde_json::from_slice(&request)?;
+    let request = serde_json::from_slice(&request_bytes)?;
 
-    let joined = server.names.read_lock().joined.clone();
-    let needs_latest_records = matches!(
-        request,
-        DnsControlRequest::Lookups
-            | DnsControlRequest::Ended
-            | DnsControlRequest::Prepare { .. }
-            | DnsControlRequest::Follow(_)
-    );
-    if needs_latest_records {
+    match run_request(&server, request).await? {
+        Reply::Send(bytes) => stream.write_all(&bytes).await?,
+        Reply::Close => {}
+        Reply::CloseAtExit => std::mem::forget(stream),
+    }
+    Ok(())
+}
+
+/// Carries out a request. Fails only if the reply cannot be serialised.
+async fn run_request(server: &DnsServer, request: DnsControlRequest) -> io::Result<Reply> {
+    let endpoints = server.names.read_lock().joined.clone();
+    if needs_latest_records(&request) {
         server.names.wait_for_latest_records().await;
     }
 
-    let answer = match request {
-        DnsControlRequest::Lookups => {
-            let state = server.names.read_lock();
-            serde_json::to_vec(&server.histories.list_resolved_and_refused_names(&state))
-        }
-        DnsControlRequest::Ended => {
-            let state = server.names.read_lock();
-            let records = state.last_owners.iter().map(|(_, record)| record);
-            serde_json::to_vec(&Vec::from_iter(records))
-        }
+    match request {
+        DnsControlRequest::Lookups => list_looked_up_names(server),
+        DnsControlRequest::Ended => list_last_owners_of_freed_addresses(server),
+        DnsControlRequest::Warnings => Reply::json(&agent::list_active_warnings()),
+        // Report the program and settings with which the server was started.
+        DnsControlRequest::Identity => Ok(Reply::Send(server.identity.clone())),
+        // `clients` are about to get the outbound list `list`. Add the addresses that they have
+        // already resolved, and that the list allows, to the tenant's firewall.
         DnsControlRequest::Prepare {
             tenant,
             clients,
             list,
         } => {
-            for entries in server
-                .histories
-                .build_resolved_ip_entries(&tenant, &clients, &list)
-            {
-                server
-                    .resolved_ips_writer
-                    .write_entries(&tenant, entries)
-                    .await;
+            let histories = &server.histories;
+            let writer = &server.resolved_ips_writer;
+            for entries in histories.build_resolved_ip_entries(&tenant, &clients, &list) {
+                writer.write_entries(&tenant, entries).await;
             }
-            return Ok(());
+            Ok(Reply::Close)
         }
+        // Reload one container, and report whether the server now listens inside it.
         DnsControlRequest::Follow(cookie) => {
-            serde_json::to_vec(&joined.request_container_listener(cookie).await)
+            let is_listening = endpoints.request_container_listener(cookie).await;
+            Reply::json(&is_listening)
         }
         DnsControlRequest::Endpoint(id) => {
-            let file = DockerEndpointFiles::new(&server.settings.state_dir).read(&id);
-            let is_listening = match joined.update_endpoint(&id, file) {
-                Some(cookie) => joined.request_container_listener(cookie).await,
-                None => false,
-            };
-            serde_json::to_vec(&is_listening)
-        }
-        DnsControlRequest::Claim(project, service) => {
-            let owners = &server.names.read_lock().owners;
-            owners.record_compose_service(project.as_str(), service.as_str());
-            serde_json::to_vec(&())
+            let is_listening = reload_endpoint(server, &endpoints, &id).await;
+            Reply::json(&is_listening)
         }
         DnsControlRequest::FollowAll => {
-            for cookie in server.fallbacks.tracked_netns_cookies() {
-                joined.notify_container_changed(cookie);
-            }
-            return Ok(());
+            reload_all_containers(server, &endpoints);
+            Ok(Reply::Close)
         }
-        DnsControlRequest::Warnings => serde_json::to_vec(&agent::list_active_warnings()),
-        DnsControlRequest::Identity => Ok(server.identity.clone()),
+        // Note that a Compose project has this service, whose container may not have started yet.
+        DnsControlRequest::Claim(project, service) => {
+            let state = server.names.read_lock();
+            state
+                .owners
+                .record_compose_service(project.as_str(), service.as_str());
+            Reply::json(&())
+        }
+        // Each of these ends the process. `Retire` also returns the containers to their engines'
+        // DNS servers.
         DnsControlRequest::Restart | DnsControlRequest::Stop | DnsControlRequest::Retire => {
             let _ = server.shutdown_requests.try_send(request);
-            // Leak the stream, so that it closes only when the process exits, which is what the
-            // client waits for.
-            std::mem::forget(stream);
-            return Ok(());
+            Ok(Reply::CloseAtExit)
         }
+    }
+}
+
+/// Returns whether the server must catch up with the store before it carries out `request`.
+fn needs_latest_records(request: &DnsControlRequest) -> bool {
+    matches!(
+        request,
+        DnsControlRequest::Lookups
+            | DnsControlRequest::Ended
+            | DnsControlRequest::Prepare { .. }
+            | DnsControlRequest::Follow(_)
+    )
+}
+
+/// Replies with the names that containers have looked up, both resolved and refused.
+fn list_looked_up_names(server: &DnsServer) -> io::Result<Reply> {
+    let state = server.names.read_lock();
+    Reply::json(&server.histories.list_resolved_and_refused_names(&state))
+}
+
+/// Replies with the attachment record that last had each freed tenant address on this host.
+fn list_last_owners_of_freed_addresses(server: &DnsServer) -> io::Result<Reply> {
+    let state = server.names.read_lock();
+    let records = state.last_owners.iter().map(|(_address, record)| record);
+    Reply::json(&Vec::from_iter(records))
+}
+
+/// Rereads the state file of the endpoint `id`, and reloads its container. Returns whether the
+/// server now listens inside that container.
+async fn reload_endpoint(server: &DnsServer, endpoints: &JoinedDockerEndpoints, id: &str) -> bool {
+    let file = DockerEndpointFiles::new(&server.settings.state_dir).read(id);
+    let Some(cookie) = endpoints.update_endpoint(id, file) else {
+        return false;
     };
-    stream.write_all(&answer?).await
+    endpoints.request_container_listener(cookie).await
+}
+
+/// Schedules a reload of every container in which netpipe has blocked or hidden other DNS servers.
+fn reload_all_containers(server: &DnsServer, endpoints: &JoinedDockerEndpoints) {
+    for cookie in server.fallbacks.tracked_netns_cookies() {
+        endpoints.notify_container_changed(cookie);
+    }
 }
