@@ -1,5 +1,12 @@
 //! Builds the responses that the DNS server gives from its own names, and decides which queries to
-//! forward.
+//! forward. Start at `answer_from_local_names`. The other response builders follow it, and then the
+//! functions that inspect queries and responses.
+//!
+//! The server answers each of its names both *bare* (`db`) and in *netpipe's domain*
+//! (`db.netpipe.internal`), from which it forwards nothing. Docker's DNS server may know the same
+//! bare names. A *tenant* is an isolated group of networks with its own names. `tasks.SERVICE`
+//! resolves to the containers behind a load-balanced service. The *probe* is the query by which
+//! netpipe recognises its own server.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -42,15 +49,21 @@ const EXTENDED_ERROR_PROHIBITED: u16 = 18;
 const QNAME_POINTER: &[u8] = &[0xc0, message::HEADER_BYTES as u8];
 const ROOT_NAME: &[u8] = &[0];
 
+/// Adds no flag to those that every response has.
+const NO_EXTRA_FLAGS: u16 = 0;
+/// An empty section of a response.
+const NO_RECORDS: &[Vec<u8>] = &[];
+
 /// How to handle a query.
 #[derive(Debug, PartialEq, Eq)]
 pub enum AnswerOrForwardDecision {
+    /// Send this answer, without asking any other server.
     Answer(Vec<u8>),
-    /// Send this answer only if Docker's DNS server has no answer: a container `db` in another
-    /// network must not hide Docker's service or alias `db`.
+    /// Ask Docker's DNS server first, and let *any* answer from it win. Otherwise send this answer.
+    /// A container `db` in another network must not hide Docker's service or alias `db`.
     AfterDocker(Vec<u8>),
-    /// Send this answer unless Docker's DNS server returns an address in one of these subnets,
-    /// because Docker searches their networks first.
+    /// Ask Docker's DNS server first, but let it win only with an address *in these subnets*, whose
+    /// networks Docker searches first. Otherwise send this answer.
     UnlessDocker(Vec<u8>, Vec<IpNetwork>),
     /// Forward the query, because netpipe does not know the name.
     Forward,
@@ -67,59 +80,99 @@ pub struct QueryAddressesAndTransport {
     pub by_tcp: bool,
 }
 
-/// Decides how to handle the raw query `question`, given the names that its client may see. Rejects
-/// malformed and unsupported queries with an error response.
+/// Decides how to handle a raw query, given the `view` of the names that its client may see.
+/// Rejects malformed and unsupported queries with an error response.
 pub fn answer_from_local_names(
     view: &NamesVisibleToClient<'_>,
-    question: &[u8],
+    query_bytes: &[u8],
     client: QueryAddressesAndTransport,
 ) -> AnswerOrForwardDecision {
-    // Never answer a response: two servers could otherwise answer each other forever.
-    let Some(flags) =
-        message::read_header_flags(question).filter(|flags| flags & flag::RESPONSE == 0)
-    else {
+    let Some(flags) = message::read_header_flags(query_bytes) else {
         return AnswerOrForwardDecision::Nothing;
     };
+    // Never answer a response: two servers could otherwise answer each other forever.
+    if flags & flag::RESPONSE != 0 {
+        return AnswerOrForwardDecision::Nothing;
+    }
 
-    let has_other_opcode = flags & flag::OPCODE_MASK != 0;
-    let Some(query) = DnsMessage::parse(question) else {
-        let code = if has_other_opcode {
-            rcode::NOTIMP
-        } else {
-            rcode::FORMERR
-        };
-        return match message::build_header_only_response(question, code) {
-            Some(refusal) => AnswerOrForwardDecision::Answer(refusal),
-            None => AnswerOrForwardDecision::Nothing,
-        };
+    let Some(query) = DnsMessage::parse(query_bytes) else {
+        return reject_unparsable_query(query_bytes, flags);
     };
+    if let Some(code) = find_rejection_rcode(&query, flags) {
+        return AnswerOrForwardDecision::Answer(build_error_response(&query, code));
+    }
 
-    // Refuse zone transfers, which take many messages, and classes other than IN.
-    let is_supported = matches!(query.qclass(), CLASS_IN | ANY_TYPE_OR_CLASS)
-        && !matches!(query.qtype(), TYPE_IXFR | TYPE_AXFR);
-    let code = if has_other_opcode {
-        rcode::NOTIMP
-    } else if let Some(code) = query.malformed_query_rcode() {
-        code
-    } else if !is_supported {
-        rcode::REFUSED
-    } else {
-        return answer_locally_or_choose_forwarding(view, &query, client);
-    };
-    AnswerOrForwardDecision::Answer(query.build_response(code, 0, &[], &[]))
+    let name = query.qname().unwrap_or_default();
+    match strip_netpipe_domain(&name) {
+        Some(bare_name) => answer_name_in_netpipe_domain(view, &query, bare_name, client),
+        None => answer_or_forward_name(view, &query, &name, client),
+    }
 }
 
-fn answer_locally_or_choose_forwarding(
+/// Rejects a query of which only the header, with these `flags`, can be read.
+fn reject_unparsable_query(query_bytes: &[u8], flags: u16) -> AnswerOrForwardDecision {
+    let code = if is_standard_query(flags) {
+        rcode::FORMERR
+    } else {
+        rcode::NOTIMP
+    };
+    answer_if_built(message::build_header_only_response(query_bytes, code))
+}
+
+/// Returns the response code with which to reject a query, or `None` if the query is acceptable.
+fn find_rejection_rcode(query: &DnsMessage<'_>, flags: u16) -> Option<u16> {
+    if !is_standard_query(flags) {
+        return Some(rcode::NOTIMP);
+    }
+    if let Some(code) = query.malformed_query_rcode() {
+        return Some(code);
+    }
+
+    // Refuse zone transfers, which take many messages, and classes other than IN.
+    let is_zone_transfer = matches!(query.qtype(), TYPE_IXFR | TYPE_AXFR);
+    let is_class_in = matches!(query.qclass(), CLASS_IN | ANY_TYPE_OR_CLASS);
+    (is_zone_transfer || !is_class_in).then_some(rcode::REFUSED)
+}
+
+/// Returns whether a header's `flags` have the opcode QUERY, which is zero.
+fn is_standard_query(flags: u16) -> bool {
+    flags & flag::OPCODE_MASK == 0
+}
+
+/// Answers a query for `bare_name` with netpipe's domain appended. No other server is asked.
+fn answer_name_in_netpipe_domain(
     view: &NamesVisibleToClient<'_>,
     query: &DnsMessage<'_>,
+    bare_name: &str,
     client: QueryAddressesAndTransport,
 ) -> AnswerOrForwardDecision {
-    let name = query.qname().unwrap_or_default();
-    let bare_name = strip_netpipe_domain(&name);
+    let Some(found) = find_local_records(view, bare_name, client) else {
+        return answer_no_such_name(query);
+    };
+    // After "no such name", the client tries the bare name, which is looked up in Docker's server
+    // first.
+    if found.yields_to_docker(view) {
+        return answer_no_such_name(query);
+    }
+
+    answer_if_built(build_authoritative_response(
+        query,
+        &found.records,
+        client,
+        found.ttl,
+    ))
+}
+
+/// Decides how to handle a query for a `name` outside netpipe's domain.
+fn answer_or_forward_name(
+    view: &NamesVisibleToClient<'_>,
+    query: &DnsMessage<'_>,
+    name: &str,
+    client: QueryAddressesAndTransport,
+) -> AnswerOrForwardDecision {
     // Forward even from an internal network if the client has an engine or custom DNS server, which
     // may know more names.
-    let may_forward = bare_name.is_none()
-        && (!view.has_only_internal_networks() || view.has_engine_or_custom_dns());
+    let may_forward = !view.has_only_internal_networks() || view.has_engine_or_custom_dns();
 
     // As in Docker, a container named `example.com` shadows only that domain's address and MX
     // records, so forward queries for other types.
@@ -127,75 +180,143 @@ fn answer_locally_or_choose_forwarding(
         query.qtype(),
         TYPE_A | TYPE_AAAA | TYPE_MX | ANY_TYPE_OR_CLASS
     );
-    if may_forward && !is_shadowed_type && view.is_dotted_container_name(&name) {
+    if may_forward && !is_shadowed_type && view.is_dotted_container_name(name) {
         return AnswerOrForwardDecision::Forward;
     }
 
-    let is_in_netpipe_domain = bare_name.is_some();
-    let Some(local) = find_local_address_or_ptr_records(view, bare_name.unwrap_or(&name), client)
-    else {
-        return if may_forward {
-            AnswerOrForwardDecision::Forward
-        } else if !is_in_netpipe_domain && view.has_tenant_network() {
-            // Answer REFUSED, so that the client tries its next server: the container may have
-            // outbound access that netpipe does not know about.
-            AnswerOrForwardDecision::Answer(query.build_response(rcode::REFUSED, 0, &[], &[]))
-        } else {
-            answer_no_such_name(query)
-        };
-    };
-
-    // If Docker's DNS server takes precedence for this name, answer "no such name" for its form
-    // with netpipe's domain appended. The client then tries the bare name, which is looked up in
-    // Docker's server first.
-    let docker_comes_first = local.is_in_other_network && view.has_engine_or_custom_dns();
-    if docker_comes_first && is_in_netpipe_domain {
-        return answer_no_such_name(query);
+    match find_local_records(view, name, client) {
+        Some(found) => answer_known_name(view, query, found, client),
+        None if may_forward => AnswerOrForwardDecision::Forward,
+        None => reject_unknown_name(view, query),
     }
+}
 
-    let ttl = local.ttl.unwrap_or(DEFAULT_TTL_SECS);
-    let Some(answer) = build_authoritative_response(query, &local.records, client, ttl) else {
+/// Answers with the records that were `found`, and says whether Docker's server may override them.
+fn answer_known_name(
+    view: &NamesVisibleToClient<'_>,
+    query: &DnsMessage<'_>,
+    found: FoundRecords,
+    client: QueryAddressesAndTransport,
+) -> AnswerOrForwardDecision {
+    let yields_to_docker = found.yields_to_docker(view);
+    let Some(answer) = build_authoritative_response(query, &found.records, client, found.ttl)
+    else {
         return AnswerOrForwardDecision::Nothing;
     };
-    if docker_comes_first {
+
+    if yields_to_docker {
         AnswerOrForwardDecision::AfterDocker(answer)
-    } else if !is_in_netpipe_domain && !local.competing_subnets.is_empty() {
-        AnswerOrForwardDecision::UnlessDocker(answer, local.competing_subnets)
-    } else {
+    } else if found.competing_subnets.is_empty() {
         AnswerOrForwardDecision::Answer(answer)
+    } else {
+        AnswerOrForwardDecision::UnlessDocker(answer, found.competing_subnets)
     }
+}
+
+/// Answers a query for an unknown name that must not be forwarded.
+fn reject_unknown_name(
+    view: &NamesVisibleToClient<'_>,
+    query: &DnsMessage<'_>,
+) -> AnswerOrForwardDecision {
+    if view.has_tenant_network() {
+        // Answer REFUSED, so that the client tries its next server: the container may have outbound
+        // access that netpipe does not know about.
+        return AnswerOrForwardDecision::Answer(build_error_response(query, rcode::REFUSED));
+    }
+    answer_no_such_name(query)
 }
 
 fn answer_no_such_name(query: &DnsMessage<'_>) -> AnswerOrForwardDecision {
-    let soa = encode_soa_record(ROOT_NAME, DEFAULT_TTL_SECS);
-    AnswerOrForwardDecision::Answer(query.build_response(rcode::NXDOMAIN, 0, &[], &[soa]))
+    AnswerOrForwardDecision::Answer(build_negative_response(
+        query,
+        rcode::NXDOMAIN,
+        DEFAULT_TTL_SECS,
+    ))
 }
 
-/// Builds the authoritative response for a name that has these `records`.
-fn build_authoritative_response(
-    query: &DnsMessage<'_>,
-    records: &[TypeAndRdata],
-    client: QueryAddressesAndTransport,
-    ttl: u32,
-) -> Option<Vec<u8>> {
-    let matches_qtype =
-        |(kind, _): &&TypeAndRdata| [*kind, ANY_TYPE_OR_CLASS].contains(&query.qtype());
-    let answers: Vec<_> = records
-        .iter()
-        .filter(matches_qtype)
-        .take(MAX_ANSWER_RECORDS)
-        .map(|(kind, data)| encode_resource_record(QNAME_POINTER, *kind, data, ttl))
-        .collect();
+/// Sends `response`, or nothing if no response could be built.
+fn answer_if_built(response: Option<Vec<u8>>) -> AnswerOrForwardDecision {
+    match response {
+        Some(response) => AnswerOrForwardDecision::Answer(response),
+        None => AnswerOrForwardDecision::Nothing,
+    }
+}
 
-    let respond = |answers: &[_], authority: &[_]| {
-        query.build_response(rcode::NOERROR, flag::AUTHORITATIVE, answers, authority)
+/// All local records of a name, ready to be encoded.
+struct FoundRecords {
+    records: Vec<TypeAndRdata>,
+    /// Whether the name belongs to containers in other networks than the client's.
+    engine_may_shadow: bool,
+    /// The subnets from [`NamesVisibleToClient::competing_docker_subnets`], in which an answer from
+    /// Docker takes precedence.
+    competing_subnets: Vec<IpNetwork>,
+    /// The TTL in seconds.
+    ttl: u32,
+}
+
+impl FoundRecords {
+    /// Wraps `records` that no answer from Docker overrides.
+    fn uncontested(records: Vec<TypeAndRdata>) -> Self {
+        Self {
+            records,
+            engine_may_shadow: false,
+            competing_subnets: Vec::new(),
+            ttl: DEFAULT_TTL_SECS,
+        }
+    }
+
+    /// Returns whether any answer from Docker's DNS server takes precedence over these records.
+    fn yields_to_docker(&self, view: &NamesVisibleToClient<'_>) -> bool {
+        self.engine_may_shadow && view.has_engine_or_custom_dns()
+    }
+}
+
+/// Looks `name` up as a reverse name, the probe name, a container or service, or `tasks.SERVICE`,
+/// in that order. Returns `None` if the name is unknown.
+fn find_local_records(
+    view: &NamesVisibleToClient<'_>,
+    name: &str,
+    client: QueryAddressesAndTransport,
+) -> Option<FoundRecords> {
+    if let Some(address) = parse_reverse_dns_name(name) {
+        let (container, network) = view.reverse_lookup(address)?;
+        let ptr_record = build_ptr_rdata(container, network);
+        return Some(FoundRecords::uncontested(Vec::from_iter(ptr_record)));
+    }
+
+    // Answer the probe name only on a bridge or gateway address: nothing probes for netpipe on a
+    // container's loopback.
+    let server_ip = client.server.ip();
+    if name.eq_ignore_ascii_case(PROBE_QUERY_NAME) && !server_ip.is_loopback() {
+        return Some(FoundRecords::uncontested(vec![address_to_rdata(server_ip)]));
+    }
+
+    find_shuffled_address_records(view, name)
+}
+
+/// Looks `name` up as a container or service, or else as `tasks.SERVICE`.
+fn find_shuffled_address_records(
+    view: &NamesVisibleToClient<'_>,
+    name: &str,
+) -> Option<FoundRecords> {
+    let (mut matches, ttl) = match view.find(name) {
+        Some(matches) => (matches, DEFAULT_TTL_SECS),
+        None => (view.resolve_tasks_name(name)?, SHORT_TTL_SECS),
     };
-    let response = match (query.qtype(), answers.is_empty()) {
-        (TYPE_SOA, _) => respond(&[encode_soa_record(QNAME_POINTER, ttl)], &[]),
-        (_, true) => respond(&[], &[encode_soa_record(QNAME_POINTER, ttl)]),
-        (_, false) => respond(&answers, &[]),
-    };
-    query.adapt_response_to_query(&response, client.by_tcp)
+
+    // Most clients take the first address, so a random order spreads them over the replicas.
+    let order = RandomState::new();
+    matches
+        .records
+        .sort_by_cached_key(|record| order.hash_one(record.address));
+
+    let addresses = matches.records.iter().map(|record| record.address);
+    Some(FoundRecords {
+        records: addresses.map(address_to_rdata).collect(),
+        engine_may_shadow: matches.engine_may_shadow,
+        competing_subnets: view.competing_docker_subnets(&matches),
+        ttl,
+    })
 }
 
 /// Builds the response from the host's /etc/hosts, or returns `None` to forward the query. As in
@@ -208,90 +329,160 @@ pub fn build_hosts_file_response(
 ) -> Option<Vec<u8>> {
     let name = query.qname()?;
     let records: Vec<TypeAndRdata> = match query.qtype() {
-        TYPE_A | TYPE_AAAA => hosts
-            .addresses_for_name(&name)?
-            .iter()
-            .copied()
-            .map(address_to_rdata)
-            .collect(),
-        TYPE_PTR => vec![(
-            TYPE_PTR,
-            message::encode_name(hosts.name_for_address(parse_reverse_dns_name(&name)?)?)?,
-        )],
+        TYPE_A | TYPE_AAAA => {
+            let addresses = hosts.addresses_for_name(&name)?;
+            addresses.iter().copied().map(address_to_rdata).collect()
+        }
+        TYPE_PTR => {
+            let address = parse_reverse_dns_name(&name)?;
+            let data = message::encode_name(hosts.name_for_address(address)?)?;
+            vec![TypeAndRdata::new(TYPE_PTR, data)]
+        }
         _ => return None,
     };
     build_authoritative_response(query, &records, client, DEFAULT_TTL_SECS)
 }
 
-/// Strips netpipe's own domain from a name. Returns `None` if the name is not in that domain.
-pub fn strip_netpipe_domain(name: &str) -> Option<&str> {
-    let (bare_name, domain) =
-        name.split_at_checked(name.len().checked_sub(INTERNAL_DOMAIN.len())?)?;
-    if !domain.eq_ignore_ascii_case(INTERNAL_DOMAIN) {
-        return None;
+/// Builds the response for a name that an outbound access list does not allow: NXDOMAIN, or an
+/// empty NOERROR if the name `may_exist`. REFUSED is not used: musl ignores it until its timeout,
+/// and both glibc and musl stop trying their search list after it.
+pub fn build_blocked_name_response(query: &DnsMessage<'_>, may_exist: bool) -> Vec<u8> {
+    let code = if may_exist {
+        rcode::NOERROR
+    } else {
+        rcode::NXDOMAIN
+    };
+    let mut response = build_negative_response(query, code, DEFAULT_TTL_SECS);
+    if query.has_edns() {
+        append_prohibited_option(&mut response);
     }
-    bare_name.strip_suffix('.')
+    response
 }
 
-/// The type and the data of a record.
-type TypeAndRdata = (u16, Vec<u8>);
+/// Adds the extended error "Prohibited" to a response that ends in an OPT record without options.
+fn append_prohibited_option(response: &mut Vec<u8>) {
+    /// The option's data is one 16-bit error code.
+    const DATA_BYTES: u16 = 2;
+    /// The whole option also has a 16-bit option code and a 16-bit length.
+    const OPTION_BYTES: u16 = 4 + DATA_BYTES;
 
-fn encode_resource_record(owner: &[u8], kind: u16, data: &[u8], ttl: u32) -> Vec<u8> {
-    let kind = kind.to_be_bytes();
-    let class = CLASS_IN.to_be_bytes();
-    let length = u16::try_from(data.len()).unwrap_or_default().to_be_bytes();
-    [owner, &kind, &class, &ttl.to_be_bytes(), &length, data].concat()
+    // The OPT record's last field is the length of its options, so far zero.
+    response.truncate(response.len() - size_of::<u16>());
+    response.extend(OPTION_BYTES.to_be_bytes());
+
+    response.extend(EDNS_OPTION_EXTENDED_ERROR.to_be_bytes());
+    response.extend(DATA_BYTES.to_be_bytes());
+    response.extend(EXTENDED_ERROR_PROHIBITED.to_be_bytes());
+}
+
+/// Builds an NXDOMAIN response that caches keep only briefly.
+pub fn build_short_lived_nxdomain_response(query: &DnsMessage<'_>) -> Vec<u8> {
+    build_negative_response(query, rcode::NXDOMAIN, SHORT_TTL_SECS)
+}
+
+/// Builds a SERVFAIL response for a query that no server answered, which spares the client a
+/// timeout. Returns `None` if the query cannot be parsed.
+pub fn build_servfail_response(query_bytes: &[u8]) -> Option<Vec<u8>> {
+    let query = DnsMessage::parse(query_bytes)?;
+    Some(build_error_response(&query, rcode::SERVFAIL))
+}
+
+/// Builds a response that has the response code `code`, and no records.
+fn build_error_response(query: &DnsMessage<'_>, code: u16) -> Vec<u8> {
+    query.build_response(code, NO_EXTRA_FLAGS, NO_RECORDS, NO_RECORDS)
+}
+
+/// Builds a response without answers, which caches may keep for `ttl` seconds.
+fn build_negative_response(query: &DnsMessage<'_>, code: u16, ttl: u32) -> Vec<u8> {
+    let authority = [encode_soa_record(ROOT_NAME, ttl)];
+    query.build_response(code, NO_EXTRA_FLAGS, NO_RECORDS, &authority)
+}
+
+/// Builds the authoritative response for a name that has these `records`, truncated to the size
+/// that the client accepts.
+fn build_authoritative_response(
+    query: &DnsMessage<'_>,
+    records: &[TypeAndRdata],
+    client: QueryAddressesAndTransport,
+    ttl: u32,
+) -> Option<Vec<u8>> {
+    let mut answers = encode_records_of_type(records, query.qtype(), ttl);
+    let mut authority = Vec::new();
+    if query.qtype() == TYPE_SOA {
+        answers = vec![encode_soa_record(QNAME_POINTER, ttl)];
+    } else if answers.is_empty() {
+        authority.push(encode_soa_record(QNAME_POINTER, ttl));
+    }
+
+    let response = query.build_response(rcode::NOERROR, flag::AUTHORITATIVE, &answers, &authority);
+    query.adapt_response_to_query(&response, client.by_tcp)
+}
+
+/// The type and the encoded data (RDATA) of a record.
+struct TypeAndRdata {
+    record_type: u16,
+    data: Vec<u8>,
+}
+
+impl TypeAndRdata {
+    fn new(record_type: u16, data: Vec<u8>) -> Self {
+        Self { record_type, data }
+    }
+}
+
+fn address_to_rdata(address: IpAddr) -> TypeAndRdata {
+    match address {
+        IpAddr::V4(ip) => TypeAndRdata::new(TYPE_A, ip.octets().into()),
+        IpAddr::V6(ip) => TypeAndRdata::new(TYPE_AAAA, ip.octets().into()),
+    }
+}
+
+/// Encodes the PTR data `NAME.NETWORK`, or just `NAME` if the former is not a valid DNS name.
+/// Returns `None` if `NAME` is invalid too, as a 64-digit container ID is.
+fn build_ptr_rdata(name: &str, network: Option<&str>) -> Option<TypeAndRdata> {
+    if let Some(network) = network
+        && let Some(data) = message::encode_name(&format!("{name}.{network}"))
+    {
+        return Some(TypeAndRdata::new(TYPE_PTR, data));
+    }
+    Some(TypeAndRdata::new(TYPE_PTR, message::encode_name(name)?))
+}
+
+/// Encodes those `records` that a query of type `qtype` asks for, under the query's name.
+fn encode_records_of_type(records: &[TypeAndRdata], qtype: u16, ttl: u32) -> Vec<Vec<u8>> {
+    records
+        .iter()
+        .filter(|record| qtype == record.record_type || qtype == ANY_TYPE_OR_CLASS)
+        .take(MAX_ANSWER_RECORDS)
+        .map(|record| encode_resource_record(QNAME_POINTER, record.record_type, &record.data, ttl))
+        .collect()
 }
 
 /// Encodes the SOA record that tells caches how long an empty answer is valid (RFC 2308 section 3).
 /// Each name is treated as a separate zone.
 fn encode_soa_record(zone: &[u8], ttl: u32) -> Vec<u8> {
     let server = message::encode_name(PROBE_QUERY_NAME).unwrap_or_default();
-    let serial_and_times = [1, ttl, ttl, ttl, ttl].map(u32::to_be_bytes).concat();
-    encode_resource_record(
-        zone,
-        TYPE_SOA,
-        &[&server, ROOT_NAME, &serial_and_times].concat(),
-        ttl,
-    )
+    let mailbox = ROOT_NAME;
+    let serial = 1;
+    let serial_and_times = [serial, ttl, ttl, ttl, ttl].map(u32::to_be_bytes).concat();
+
+    let data = [server.as_slice(), mailbox, serial_and_times.as_slice()].concat();
+    encode_resource_record(zone, TYPE_SOA, &data, ttl)
 }
 
-/// Returns a copy of the query with type A, or `None` if it already has that type.
-pub fn copy_as_type_a_query(query: &DnsMessage<'_>) -> Option<Vec<u8>> {
-    (query.qtype() != TYPE_A).then(|| query.copy_with_qtype(TYPE_A))
-}
-
-/// Returns the names to which a response's CNAME, SRV, MX, SVCB and HTTPS records lead the client.
-pub fn extract_cname_srv_mx_targets(response: &[u8]) -> Vec<String> {
-    let Some(response) = DnsMessage::parse(response) else {
-        return Vec::new();
-    };
-    let (targets, _) = response.answer_targets_and_rdata(TYPE_A);
-    targets
-}
-
-/// Returns the addresses that a response gives for the question's name, or for one of the names
-/// from [`extract_cname_srv_mx_targets`].
-pub fn extract_answer_addresses(response: &[u8]) -> Vec<IpAddr> {
-    let Some(response) = DnsMessage::parse(response) else {
-        return Vec::new();
-    };
-
-    let (_, a_data) = response.answer_targets_and_rdata(TYPE_A);
-    let (_, aaaa_data) = response.answer_targets_and_rdata(TYPE_AAAA);
-    let ipv4 = a_data
-        .into_iter()
-        .filter_map(|data| <[u8; 4]>::try_from(data).ok().map(IpAddr::from));
-    let ipv6 = aaaa_data
-        .into_iter()
-        .filter_map(|data| <[u8; 16]>::try_from(data).ok().map(IpAddr::from));
-    ipv4.chain(ipv6.map(|ip| ip.to_canonical())).collect()
-}
-
-/// Returns a query's name in lower case, or an empty string if it cannot be written as text.
-pub fn lowercase_qname(question: &[u8]) -> String {
-    let name = DnsMessage::parse(question).and_then(|query| query.qname());
-    name.unwrap_or_default().to_ascii_lowercase()
+fn encode_resource_record(owner: &[u8], record_type: u16, data: &[u8], ttl: u32) -> Vec<u8> {
+    let record_type = record_type.to_be_bytes();
+    let class = CLASS_IN.to_be_bytes();
+    let length = u16::try_from(data.len()).unwrap_or_default().to_be_bytes();
+    [
+        owner,
+        &record_type,
+        &class,
+        &ttl.to_be_bytes(),
+        &length,
+        data,
+    ]
+    .concat()
 }
 
 /// The kind of record that a query asks for.
@@ -304,139 +495,49 @@ pub enum DnsQueryKind {
     Other,
 }
 
+/// Returns what a query asks for. A PTR query whose name is not an address counts as `Other`.
 pub fn classify_query_by_record_type(query: &DnsMessage<'_>) -> DnsQueryKind {
     match query.qtype() {
         TYPE_A => DnsQueryKind::Ipv4,
         TYPE_AAAA => DnsQueryKind::Ipv6,
-        TYPE_PTR => (query.qname().as_deref().and_then(parse_reverse_dns_name))
-            .map_or(DnsQueryKind::Other, DnsQueryKind::Reverse),
+        TYPE_PTR => {
+            let address = query.qname().and_then(|name| parse_reverse_dns_name(&name));
+            address.map_or(DnsQueryKind::Other, DnsQueryKind::Reverse)
+        }
         _ => DnsQueryKind::Other,
     }
 }
 
-/// Builds the response for a name that an outbound access list does not allow: NXDOMAIN, or an
-/// empty NOERROR if the name `may_exist`. REFUSED is not used: musl ignores it until its timeout,
-/// and both glibc and musl stop trying their search list after it.
-pub fn build_blocked_name_response(query: &DnsMessage<'_>, may_exist: bool) -> Vec<u8> {
-    let code = if may_exist {
-        rcode::NOERROR
-    } else {
-        rcode::NXDOMAIN
-    };
-    let mut response = query.build_response(
-        code,
-        0,
-        &[],
-        &[encode_soa_record(ROOT_NAME, DEFAULT_TTL_SECS)],
-    );
-
-    if query.has_edns() {
-        // Replace the last two bytes, the length of the EDNS options, with a length of 6 and an
-        // extended error.
-        response.truncate(response.len() - 2);
-        let option = [6, EDNS_OPTION_EXTENDED_ERROR, 2, EXTENDED_ERROR_PROHIBITED];
-        response.extend(option.map(u16::to_be_bytes).concat());
-    }
-    response
-}
-
 /// Returns whether a query is the probe that detects netpipe's DNS server.
-pub fn is_netpipe_detection_query(question: &[u8]) -> bool {
-    question == build_probe_query()
+pub fn is_netpipe_detection_query(query_bytes: &[u8]) -> bool {
+    query_bytes == build_probe_query()
 }
 
-/// All local records of a name, ready to be encoded.
-#[derive(Default)]
-struct FoundRecords {
-    records: Vec<TypeAndRdata>,
-    /// Whether the name belongs to containers in other networks than the client's, so that the
-    /// engine's answer takes precedence.
-    is_in_other_network: bool,
-    /// The subnets from [`NamesVisibleToClient::competing_docker_subnets`], in which an answer from
-    /// Docker takes precedence.
-    competing_subnets: Vec<IpNetwork>,
-    /// The TTL in seconds. `None` means the default.
-    ttl: Option<u32>,
+/// Returns a query's name in lower case, or an empty string if it cannot be written as text.
+pub fn lowercase_qname(query_bytes: &[u8]) -> String {
+    let name = DnsMessage::parse(query_bytes).and_then(|query| query.qname());
+    name.unwrap_or_default().to_ascii_lowercase()
 }
 
-/// Looks `name` up as a reverse name, the probe name, a container or service, or `tasks.SERVICE`,
-/// in that order. Returns `None` if the name is unknown.
-fn find_local_address_or_ptr_records(
-    view: &NamesVisibleToClient<'_>,
-    name: &str,
-    client: QueryAddressesAndTransport,
-) -> Option<FoundRecords> {
-    let with_records = |records| {
-        Some(FoundRecords {
-            records,
-            ..FoundRecords::default()
-        })
-    };
+/// Returns a copy of the query with type A, or `None` if it already has that type.
+pub fn copy_as_type_a_query(query: &DnsMessage<'_>) -> Option<Vec<u8>> {
+    (query.qtype() != TYPE_A).then(|| query.copy_with_qtype(TYPE_A))
+}
 
-    if let Some(address) = parse_reverse_dns_name(name) {
-        return with_records(Vec::from_iter(build_ptr_rdata(
-            view.reverse_lookup(address)?,
-        )));
+/// Strips netpipe's own domain from a name. Returns `None` if the name is not in that domain.
+pub fn strip_netpipe_domain(name: &str) -> Option<&str> {
+    let domain_start = name.len().checked_sub(INTERNAL_DOMAIN.len())?;
+    let (bare_name, domain) = name.split_at_checked(domain_start)?;
+    if !domain.eq_ignore_ascii_case(INTERNAL_DOMAIN) {
+        return None;
     }
-
-    // Answer the probe name only on a bridge or gateway address: nothing probes for netpipe on a
-    // container's loopback.
-    if name.eq_ignore_ascii_case(PROBE_QUERY_NAME) && !client.server.ip().is_loopback() {
-        return with_records(vec![address_to_rdata(client.server.ip())]);
-    }
-
-    let (mut matches, ttl) = match view.find(name) {
-        Some(matches) => (matches, None),
-        None => (view.resolve_tasks_name(name)?, Some(SHORT_TTL_SECS)),
-    };
-
-    // Most clients take the first address, so a random order spreads them over the replicas.
-    let order = RandomState::new();
-    (matches.records).sort_by_cached_key(|record| order.hash_one(record.address));
-    let records = matches
-        .records
-        .iter()
-        .map(|record| address_to_rdata(record.address));
-    Some(FoundRecords {
-        records: records.collect(),
-        is_in_other_network: matches.is_in_other_network,
-        competing_subnets: view.competing_docker_subnets(&matches),
-        ttl,
-    })
-}
-
-/// Builds an NXDOMAIN response that caches keep only briefly.
-pub fn build_nxdomain_response(query: &DnsMessage<'_>) -> Vec<u8> {
-    query.build_response(
-        rcode::NXDOMAIN,
-        0,
-        &[],
-        &[encode_soa_record(ROOT_NAME, SHORT_TTL_SECS)],
-    )
-}
-
-/// Builds a SERVFAIL response for a query that no server answered, which spares the client a
-/// timeout.
-pub fn build_servfail_response(question: &[u8]) -> Option<Vec<u8>> {
-    Some(DnsMessage::parse(question)?.build_response(rcode::SERVFAIL, 0, &[], &[]))
-}
-
-fn address_to_rdata(address: IpAddr) -> TypeAndRdata {
-    match address {
-        IpAddr::V4(ip) => (TYPE_A, ip.octets().into()),
-        IpAddr::V6(ip) => (TYPE_AAAA, ip.octets().into()),
-    }
-}
-
-/// Encodes the PTR data `NAME.NETWORK`, or just `NAME` if the former is not a valid DNS name.
-/// Returns `None` if `NAME` is invalid too, as a 64-digit container ID is.
-fn build_ptr_rdata((name, network): (&str, Option<&str>)) -> Option<TypeAndRdata> {
-    let full = network.and_then(|network| message::encode_name(&format!("{name}.{network}")));
-    Some((TYPE_PTR, full.or_else(|| message::encode_name(name))?))
+    bare_name.strip_suffix('.')
 }
 
 /// Parses the address from a name under `in-addr.arpa` or `ip6.arpa`.
 fn parse_reverse_dns_name(name: &str) -> Option<IpAddr> {
+    const IPV6_HEX_DIGITS: usize = 32;
+
     let name = name.trim_end_matches('.').to_ascii_lowercase();
     if let Some(numbers) = name.strip_suffix(".in-addr.arpa") {
         let [d, c, b, a] = numbers.parse::<Ipv4Addr>().ok()?.octets();
@@ -453,7 +554,34 @@ fn parse_reverse_dns_name(name: &str) -> Option<IpAddr> {
         value = value << 4 | u128::from_str_radix(digit, 16).ok()?;
         count += 1;
     }
-    (count == 32).then(|| Ipv6Addr::from(value).into())
+    (count == IPV6_HEX_DIGITS).then(|| Ipv6Addr::from(value).into())
+}
+
+/// Returns the names to which a response's CNAME, SRV, MX, SVCB and HTTPS records lead the client.
+pub fn extract_cname_srv_mx_targets(response: &[u8]) -> Vec<String> {
+    let Some(response) = DnsMessage::parse(response) else {
+        return Vec::new();
+    };
+    let (targets, _rdata) = response.answer_targets_and_rdata(TYPE_A);
+    targets
+}
+
+/// Returns the addresses that a response gives for the question's name, or for one of the names
+/// from [`extract_cname_srv_mx_targets`].
+pub fn extract_answer_addresses(response: &[u8]) -> Vec<IpAddr> {
+    let Some(response) = DnsMessage::parse(response) else {
+        return Vec::new();
+    };
+
+    let (_targets, a_data) = response.answer_targets_and_rdata(TYPE_A);
+    let (_targets, aaaa_data) = response.answer_targets_and_rdata(TYPE_AAAA);
+    let ipv4 = a_data
+        .into_iter()
+        .filter_map(|data| <[u8; 4]>::try_from(data).ok().map(IpAddr::from));
+    let ipv6 = aaaa_data
+        .into_iter()
+        .filter_map(|data| <[u8; 16]>::try_from(data).ok().map(IpAddr::from));
+    ipv4.chain(ipv6.map(|ip| ip.to_canonical())).collect()
 }
 
 #[cfg(test)]
@@ -486,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_no_such_name_and_gives_its_reason() {
+    fn blocked_name_gets_nxdomain_with_extended_error() {
         let question = build_query("example.test", TYPE_A, Some(1232));
         let refusal = super::build_blocked_name_response(
             &super::DnsMessage::parse(&question).unwrap(),
@@ -500,7 +628,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_addresses_are_read() {
+    fn reverse_names_are_parsed_into_addresses() {
         let ip = |text: &str| Some(text.parse().unwrap());
         assert_eq!(
             parse_reverse_dns_name("5.0.0.10.in-addr.arpa."),
@@ -523,10 +651,19 @@ mod tests {
         response[3] & 0x0f
     }
 
+    /// The offset of the header's byte that holds the opcode.
+    const OPCODE_BYTE: usize = 2;
+
     /// The offsets of the low bytes of the header's record counts.
+    const QUESTION_COUNT: usize = 5;
     const ANSWER_COUNT: usize = 7;
     const AUTHORITY_COUNT: usize = 9;
     const ADDITIONAL_COUNT: usize = 11;
+
+    /// The size of an OPT record without options, and the offsets of two of its fields.
+    const OPT_RECORD_BYTES: usize = 11;
+    const OPT_EXTENDED_RCODE: usize = 5;
+    const OPT_VERSION: usize = 6;
 
     #[track_caller]
     fn expect_response(names: &NameTable, question: &[u8], by_tcp: bool) -> Vec<u8> {
@@ -542,7 +679,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_answer_has_the_start_of_its_zone() {
+    fn empty_answer_has_soa_record() {
         let names = NameTable::default();
         let empty = expect_response(&names, &build_query("netpipe", TYPE_AAAA, None), false);
         let zone = &Packet::parse(&empty).unwrap().name_servers[0];
@@ -575,9 +712,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_served_gets_its_code() {
+    fn malformed_and_unsupported_queries_get_error_codes() {
         let good = build_query("netpipe", TYPE_A, Some(1232));
-        let opt = good.len() - 11;
+        let opt = good.len() - OPT_RECORD_BYTES;
+        let qclass_low_byte = opt - 1;
+        let class_chaos = 3;
+        let opcode_update = 5 << 3;
         let end = good.len();
         let changed = |offset: usize, value: u8| {
             let mut question = good.clone();
@@ -585,18 +725,26 @@ mod tests {
             question
         };
 
-        let two_opts = [&changed(11, 2), &good[opt..]].concat();
+        let two_opts = [&changed(ADDITIONAL_COUNT, 2), &good[opt..]].concat();
         for (case, question, code) in [
-            ("EDNS 1", changed(opt + 6, 1), rcode::BADVERS),
-            ("class CH", changed(opt - 1, 3), rcode::REFUSED),
+            ("EDNS 1", changed(opt + OPT_VERSION, 1), rcode::BADVERS),
+            (
+                "class CH",
+                changed(qclass_low_byte, class_chaos),
+                rcode::REFUSED,
+            ),
             (
                 "a transfer",
                 build_query("netpipe", TYPE_AXFR, None),
                 rcode::REFUSED,
             ),
-            ("an update", changed(2, 5 << 3), rcode::NOTIMP),
-            ("no question", changed(5, 0), rcode::FORMERR),
-            ("two questions", changed(5, 2), rcode::FORMERR),
+            (
+                "an update",
+                changed(OPCODE_BYTE, opcode_update),
+                rcode::NOTIMP,
+            ),
+            ("no question", changed(QUESTION_COUNT, 0), rcode::FORMERR),
+            ("two questions", changed(QUESTION_COUNT, 2), rcode::FORMERR),
             ("a label of 64", changed(HEADER_BYTES, 64), rcode::FORMERR),
             ("a pointer", changed(HEADER_BYTES, 0xc0), rcode::FORMERR),
             ("two OPT records", two_opts, rcode::FORMERR),
@@ -606,7 +754,7 @@ mod tests {
             // The OPT record, if any, holds the upper bits of the code.
             let has_opt = response[ADDITIONAL_COUNT] == 1;
             let extended = if has_opt {
-                response[response.len() - 6]
+                response[response.len() - OPT_RECORD_BYTES + OPT_EXTENDED_RCODE]
             } else {
                 0
             };
@@ -617,7 +765,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pointer_has_only_what_a_name_can_hold() {
+    fn ptr_answer_omits_parts_that_are_invalid_in_dns() {
         let mut names = NameTable::default();
         let long = "ab".repeat(32);
         let many = [&long[1..]; 4].join(".");
@@ -641,7 +789,7 @@ mod tests {
     }
 
     #[test]
-    fn many_addresses_are_all_told_where_they_fit() {
+    fn large_answer_is_truncated_only_over_plain_udp() {
         let mut names = NameTable::default();
         for last in 1..=40 {
             add_sample_record(&mut names, "many", "lab", last);
@@ -676,7 +824,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bytes_make_it_panic() {
+    fn corrupted_queries_do_not_panic() {
         let names = NameTable::default();
         let question = build_probe_query();
         let AnswerOrForwardDecision::Answer(response) =

@@ -1,5 +1,10 @@
 //! Resolves names from the point of view of one client, which sees only the names of its own
-//! networks and tenants.
+//! networks and tenants. Start at `NamesVisibleToClient::find`.
+//!
+//! A *tenant* is an isolated group of networks that reach each other. Each tenant has a name table,
+//! and the networks without a tenant share one. An *attachment* is a container's connection to one
+//! network. The *engine* runs the container, and may have a DNS server of its own, as Docker does.
+//! A *foreign* network is a Docker network that is not netpipe's.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -11,6 +16,7 @@ use crate::container::{ContainerDnsAttachments, DnsAttachment};
 use crate::name_owners::NameOwnerHistory;
 use crate::name_table::hash_to_u64;
 use crate::{ExcludedBackendHosts, HostLiveness, NameRecord, NameTable, NameTablesByTenant};
+use netpipe_spec::NetworkName;
 
 /// One client's view of the names: those of its own networks, and of the networks that it can reach
 /// from them.
@@ -27,130 +33,59 @@ pub struct NamesVisibleToClient<'v> {
 /// The names that a client can see through one of its networks.
 struct NetworkScope<'v> {
     names: &'v NameTable,
-    /// The client's subnet or, in a tenant, its address.
-    client_subnet: IpNetwork,
+    /// An address, with a prefix length, that identifies the client's network in `names`. In a
+    /// routed network without a tenant, it is the address at which netpipe's DNS server listens.
+    address_in_network: IpNetwork,
     /// The client's attachment to this network. `None` if the client is known only by its address.
-    link: Option<&'v DnsAttachment>,
-    /// Whether the client also sees the names of other networks. A client in a tenant sees all of
-    /// the tenant's networks. Any other client sees all networks without a tenant, if the host is
-    /// in its subnet and may route for it.
-    sees_other_networks: bool,
+    attachment: Option<&'v DnsAttachment>,
+    /// Whether the network is in a tenant, or the host is in its subnet and may route for it. The
+    /// client then also sees the other networks in `names`.
+    is_routed: bool,
+    /// Whether the network has no access to the outside.
     is_internal: bool,
+}
+
+/// The sort key that puts a container's networks in Docker's order (`Endpoint.Less` in
+/// libnetwork/sandbox.go). Earlier fields take precedence, and `false` comes first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SearchOrder<'v> {
+    priority: Reverse<Option<i64>>,
+    is_internal: bool,
+    lacks_dual_stack: bool,
+    network: Option<&'v NetworkName>,
+}
+
+/// The record that an address resolves to for one client.
+struct ReverseMatch<'v> {
+    record: &'v NameRecord,
+    /// The client's attachment to the record's network. `None` if the client is not in it.
+    attachment: Option<&'v DnsAttachment>,
 }
 
 /// The records that a name resolves to for one client.
 pub(super) struct MatchingNameRecords<'v> {
     pub(super) records: Vec<&'v NameRecord>,
-    /// Whether the name is the bare name of containers in networks other than the client's. Such a
-    /// match must not hide a name that the engine's DNS server knows.
-    pub(super) is_in_other_network: bool,
+    /// Whether the engine's DNS server may know a closer container of this name, whose answer this
+    /// match must not hide. Set only for a container's bare name found in another network.
+    pub(super) engine_may_shadow: bool,
     /// Whether the name was found in one of the client's Docker networks, where Docker's order of
     /// networks decides.
     is_in_docker_network: bool,
-}
-
-impl<'v> NetworkScope<'v> {
-    fn for_subnet(names: &'v NameTable, client_subnet: IpNetwork) -> Self {
-        Self {
-            names,
-            client_subnet,
-            link: None,
-            sees_other_networks: true,
-            is_internal: names
-                .network_containing(client_subnet.ip())
-                .is_some_and(|network| network.internal),
-        }
-    }
-
-    fn for_attachment(directory: &'v NameTablesByTenant, link: &'v DnsAttachment) -> Option<Self> {
-        let names = directory.names_for_tenant(link.tenant.as_ref())?;
-        let is_in_link_subnet = |server: &IpNetwork| {
-            link.addresses
-                .iter()
-                .any(|address| server.contains(address.ip()))
-        };
-        let mut servers = names.servers.iter();
-        let server =
-            servers.find(|(bridge, server)| *bridge == link.bridge && is_in_link_subnet(server));
-        let client_subnet = server.map(|(_, server)| server).or(link.addresses.first());
-
-        let scope = Self::for_subnet(names, *client_subnet?);
-        Some(Self {
-            link: Some(link),
-            sees_other_networks: link.tenant.is_some() || server.is_some(),
-            is_internal: scope.is_internal || link.is_internal,
-            ..scope
-        })
-    }
-
-    /// Returns the owners that `name` has had in this network, or in the client's Compose project.
-    fn find_owners_of_name(&self, history: &NameOwnerHistory, name: &str) -> Vec<String> {
-        let client_ip = self.client_subnet.ip();
-        let link = self
-            .link
-            .or_else(|| self.names.local_attachment_by_address(client_ip));
-        let containing = self
-            .names
-            .networks
-            .iter()
-            .find(|(_, spec)| spec.subnets.iter().any(|subnet| subnet.contains(client_ip)));
-        let network = link
-            .and_then(|link| link.network.as_ref())
-            .or(containing.map(|(name, _)| name));
-        let Some(network) = network else {
-            return Vec::new();
-        };
-
-        let project = link.and_then(|link| link.project.as_deref());
-        history.find_owners_of_name(name, self.names.tenant(), network.as_str(), project)
-    }
-
-    /// Looks up the lower-case `name` among the services, and then in the client's own network.
-    fn find_in_own_network(&self, name: &str) -> Option<MatchingNameRecords<'v>> {
-        // A service is visible in all networks of its tenant, and takes precedence over any answer
-        // from Docker.
-        if let Some(records) = self.names.find_service_records(name) {
-            return Some(MatchingNameRecords {
-                records,
-                is_in_other_network: false,
-                is_in_docker_network: false,
-            });
-        }
-
-        let records = self.names.find_in_client_network(name, self.client_subnet);
-        Some(MatchingNameRecords {
-            records: self.filter_visible_records(records)?,
-            is_in_other_network: false,
-            is_in_docker_network: self.link.is_some_and(|link| link.is_docker_endpoint),
-        })
-    }
-
-    fn is_in_client_network(&self, record: &NameRecord) -> bool {
-        let client_network = self.link.and_then(|link| link.network.as_ref());
-        let networks = client_network.zip(record.network.as_ref());
-        networks.is_some_and(|(client_network, record_network)| {
-            client_network.as_str().eq_ignore_ascii_case(record_network)
-        })
-    }
-
-    /// Keeps the records that the client may see and can reach. Returns `None` if none remains.
-    fn filter_visible_records(
-        &self,
-        mut records: Vec<&'v NameRecord>,
-    ) -> Option<Vec<&'v NameRecord>> {
-        records.retain(|record| self.sees_other_networks || self.is_in_client_network(record));
-        records.retain(|record| !self.names.is_same_subnet_other_segment(record, self.link));
-        (!records.is_empty()).then_some(records)
-    }
 }
 
 impl<'v> NamesVisibleToClient<'v> {
     /// Returns the names visible to a client that is not a container on this host, such as a
     /// machine in a tenant's VLAN.
     pub fn for_address(names: &'v NameTable, client: IpAddr, server: IpNetwork) -> Self {
-        let client_subnet = names.tenant().map_or(server, |_| client.into());
+        // A tenant's router serves many networks, so only the client's address tells which is
+        // meant. Elsewhere, the address that the client has queried does.
+        let address_in_network: IpNetwork = if names.tenant().is_some() {
+            client.into()
+        } else {
+            server
+        };
         Self {
-            scopes: vec![NetworkScope::for_subnet(names, client_subnet)],
+            scopes: vec![NetworkScope::containing(names, address_in_network)],
             container: None,
             liveness: None,
             excluded_hosts: None,
@@ -158,6 +93,7 @@ impl<'v> NamesVisibleToClient<'v> {
         }
     }
 
+    /// Returns the names visible to a container on this host.
     pub fn for_container(
         directory: &'v NameTablesByTenant,
         container: &'v ContainerDnsAttachments,
@@ -165,28 +101,10 @@ impl<'v> NamesVisibleToClient<'v> {
         let mut scopes: Vec<_> = container
             .links
             .iter()
-            .filter_map(|link| NetworkScope::for_attachment(directory, link))
+            .filter_map(|attachment| NetworkScope::for_attachment(directory, attachment))
             .collect();
 
-        // Search the networks in Docker's order (`Endpoint.Less` in libnetwork/sandbox.go).
-        scopes.sort_by_key(|scope| {
-            let priority = scope.link.map(|link| link.priority);
-            let network = scope.link.and_then(|link| link.network.as_ref());
-            let is_dual_stack = scope.link.is_some_and(|link| {
-                let has_family = |ipv6| {
-                    link.addresses
-                        .iter()
-                        .any(|address| address.is_ipv6() == ipv6)
-                };
-                link.is_docker_endpoint && has_family(false) && has_family(true)
-            });
-            (
-                Reverse(priority),
-                scope.is_internal,
-                !is_dual_stack,
-                network,
-            )
-        });
+        scopes.sort_by_key(NetworkScope::search_order);
 
         Self {
             scopes,
@@ -217,6 +135,81 @@ impl<'v> NamesVisibleToClient<'v> {
         self
     }
 
+    /// Resolves a name for this client. As in Docker, only the first of the client's networks that
+    /// has the name contributes records.
+    pub(super) fn find(&self, name: &str) -> Option<MatchingNameRecords<'v>> {
+        let name = name.trim_end_matches('.').to_ascii_lowercase();
+
+        let in_own_networks = self
+            .scopes
+            .iter()
+            .filter_map(|scope| scope.find_in_own_network(&name));
+        if let Some(matches) = self.choose_best_live_match(in_own_networks) {
+            return Some(matches);
+        }
+
+        let in_other_networks = self
+            .scopes
+            .iter()
+            .filter_map(|scope| self.find_in_any_network(scope, &name));
+        self.choose_best_live_match(in_other_networks)
+    }
+
+    /// Looks up the lower-case `name` in all networks that are visible through `scope`. If the name
+    /// has had owners in the client's networks, only their containers count.
+    fn find_in_any_network(
+        &self,
+        scope: &NetworkScope<'v>,
+        name: &str,
+    ) -> Option<MatchingNameRecords<'v>> {
+        let mut records = scope.names.find(name, Some(scope.address_in_network))?;
+        let owners = self.owner_hashes_for_name(name);
+        records.retain(|record| owners.is_empty() || owners.contains(&record.interface.owner));
+        let records = scope.filter_visible_records(records)?;
+
+        Some(MatchingNameRecords {
+            records,
+            engine_may_shadow: self.engine_may_know_closer_container(scope, name),
+            is_in_docker_network: false,
+        })
+    }
+
+    /// Returns whether the engine's DNS server may know a closer container called `name`. A
+    /// tenant's networks all reach each other, so in a tenant that is only possible if the client
+    /// is also in a foreign network.
+    fn engine_may_know_closer_container(&self, scope: &NetworkScope<'v>, name: &str) -> bool {
+        if !scope.names.has_container_name(name) {
+            return false;
+        }
+        if scope.names.tenant().is_none() {
+            return true;
+        }
+        self.container
+            .is_some_and(|container| !container.read_foreign_docker_subnets().is_empty())
+    }
+
+    /// Chooses the first candidate that is certainly reachable, or else the first candidate, and
+    /// removes its records on dead hosts. If all its hosts seem dead, keeps the records anyway:
+    /// those containers may still answer, and the same name in a later network is a different
+    /// service.
+    fn choose_best_live_match(
+        &self,
+        candidates: impl Iterator<Item = MatchingNameRecords<'v>>,
+    ) -> Option<MatchingNameRecords<'v>> {
+        let now = Instant::now();
+        let mut best =
+            first_preferred_or_first(candidates, |matches| !matches.may_be_unreachable())?;
+        let Some(liveness) = self.liveness else {
+            return Some(best);
+        };
+
+        let is_live = |record: &&NameRecord| !liveness.is_dead(&record.host, now);
+        if best.records.iter().any(is_live) {
+            best.records.retain(is_live);
+        }
+        Some(best)
+    }
+
     /// Returns the hashes of the owners that a name has had in the client's networks or Compose
     /// project.
     fn owner_hashes_for_name(&self, name: &str) -> Vec<u64> {
@@ -234,7 +227,7 @@ impl<'v> NamesVisibleToClient<'v> {
         let mut projects = self
             .scopes
             .iter()
-            .filter_map(|scope| scope.link?.project.as_ref());
+            .filter_map(|scope| scope.attachment?.project.as_ref());
         if let Some(own_project) = projects.find(|project| owners.contains(project)) {
             owners.retain(|owner| owner == own_project);
         }
@@ -247,7 +240,7 @@ impl<'v> NamesVisibleToClient<'v> {
         Some(MatchingNameRecords {
             records: scopes
                 .find_map(|scope| self.excluded_hosts?.resolve_tasks_name(scope.names, name))?,
-            is_in_other_network: false,
+            engine_may_shadow: false,
             is_in_docker_network: false,
         })
     }
@@ -263,7 +256,7 @@ impl<'v> NamesVisibleToClient<'v> {
     pub fn may_use_host_resolvers(&self) -> bool {
         self.scopes
             .iter()
-            .any(|scope| scope.sees_other_networks && !scope.is_internal)
+            .any(|scope| scope.is_routed && !scope.is_internal)
     }
 
     /// Returns the name table of each of the client's networks.
@@ -277,9 +270,9 @@ impl<'v> NamesVisibleToClient<'v> {
         self.scopes
             .iter()
             .filter(|scope| {
-                !scope
-                    .link
-                    .is_some_and(|link| link.has_external_router_or_dhcp(&scope.names.servers))
+                !scope.attachment.is_some_and(|attachment| {
+                    attachment.has_external_router_or_dhcp(&scope.names.servers)
+                })
             })
             .map(|scope| scope.names)
     }
@@ -294,8 +287,8 @@ impl<'v> NamesVisibleToClient<'v> {
     pub fn bridge_listen_address(&self) -> Option<IpAddr> {
         self.scopes
             .iter()
-            .find(|scope| scope.sees_other_networks && scope.names.tenant().is_none())
-            .map(|scope| scope.client_subnet.ip())
+            .find(|scope| scope.is_routed && scope.names.tenant().is_none())
+            .map(|scope| scope.address_in_network.ip())
     }
 
     /// Returns whether the client's engine has a DNS server, or the client has `--dns` servers.
@@ -315,53 +308,8 @@ impl<'v> NamesVisibleToClient<'v> {
                 .any(|scope| scope.names.has_container_name(&name))
     }
 
-    /// Resolves a name for this client. As in Docker, only the first of the client's networks that
-    /// has the name contributes records.
-    pub(super) fn find(&self, name: &str) -> Option<MatchingNameRecords<'v>> {
-        let name = name.trim_end_matches('.').to_ascii_lowercase();
-
-        let in_own_networks = self
-            .scopes
-            .iter()
-            .filter_map(|scope| scope.find_in_own_network(&name));
-        let in_other_networks = self
-            .scopes
-            .iter()
-            .filter_map(|scope| self.find_in_any_network(scope, &name));
-        self.choose_best_live_match(in_own_networks)
-            .or_else(|| self.choose_best_live_match(in_other_networks))
-    }
-
-    /// Looks up the lower-case `name` in all networks that are visible through `scope`. If the name
-    /// has had owners in the client's networks, only their containers count.
-    fn find_in_any_network(
-        &self,
-        scope: &NetworkScope<'v>,
-        name: &str,
-    ) -> Option<MatchingNameRecords<'v>> {
-        let mut records = scope.names.find(name, Some(scope.client_subnet))?;
-        let owners = self.owner_hashes_for_name(name);
-        records.retain(|record| owners.is_empty() || owners.contains(&record.interface.owner));
-        let records = scope.filter_visible_records(records)?;
-
-        // Decide whether the engine's DNS server may know a closer container of this name. A
-        // tenant's networks all reach each other, so in a tenant that is only possible if the
-        // client is also in a non-netpipe Docker network.
-        let has_foreign_network = || {
-            self.container
-                .is_some_and(|container| !container.read_foreign_docker_subnets().is_empty())
-        };
-        let is_in_other_network = scope.names.has_container_name(name)
-            && (scope.names.tenant().is_none() || has_foreign_network());
-        Some(MatchingNameRecords {
-            records,
-            is_in_other_network,
-            is_in_docker_network: false,
-        })
-    }
-
-    /// Returns the subnets of the client's non-netpipe Docker networks, where a container with the
-    /// same name may take precedence over `matches`.
+    /// Returns the subnets of the client's foreign networks, where a container with the same name
+    /// may take precedence over `matches`.
     pub(super) fn competing_docker_subnets(
         &self,
         matches: &MatchingNameRecords<'_>,
@@ -372,47 +320,186 @@ impl<'v> NamesVisibleToClient<'v> {
         }
     }
 
-    /// Chooses the first candidate that is certainly reachable, or else the first candidate, and
-    /// removes its records on dead hosts. If all its hosts seem dead, keeps the records anyway:
-    /// those containers may still answer, and the same name in a later network is a different
-    /// service.
-    fn choose_best_live_match(
-        &self,
-        candidates: impl Iterator<Item = MatchingNameRecords<'v>>,
-    ) -> Option<MatchingNameRecords<'v>> {
-        let now = Instant::now();
-        let is_live = |record: &&NameRecord| {
-            self.liveness
-                .is_none_or(|liveness| !liveness.is_dead(&record.host, now))
-        };
-        let may_be_unreachable = |matches: &MatchingNameRecords<'_>| {
-            matches.is_in_other_network
-                && matches.records.iter().all(|record| record.tenant.is_none())
-        };
-
-        let mut best = candidates.min_by_key(may_be_unreachable)?;
-        if best.records.iter().any(is_live) {
-            best.records.retain(is_live);
-        }
-        Some(best)
-    }
-
     /// Returns the name of the container that has `address`, and the name by which the client knows
-    /// its network.
+    /// its network. Prefers a container in one of the client's own networks.
     pub(super) fn reverse_lookup(&self, address: IpAddr) -> Option<(&'v str, Option<&'v str>)> {
-        let candidates = self.scopes.iter().filter_map(|scope| {
-            let record = scope.names.reverse_lookup(address, scope.link)?;
-            let link = scope.link.filter(|_| scope.is_in_client_network(record));
-            (scope.sees_other_networks || link.is_some()).then_some((record, link))
-        });
+        let candidates = self
+            .scopes
+            .iter()
+            .filter_map(|scope| scope.reverse_lookup(address));
+        let ReverseMatch { record, attachment } =
+            first_preferred_or_first(candidates, |found| found.attachment.is_some())?;
 
-        let (record, link) = candidates.min_by_key(|(_, link)| link.is_none())?;
-        let engine_network_name = link.and_then(|link| link.engine_network_name.as_deref());
+        let engine_network_name =
+            attachment.and_then(|attachment| attachment.engine_network_name.as_deref());
         Some((
             record.name_in_original_case(),
             engine_network_name.or(record.network.as_deref()),
         ))
     }
+}
+
+impl MatchingNameRecords<'_> {
+    /// Returns whether the records are containers in other networks, and no tenant routes there.
+    fn may_be_unreachable(&self) -> bool {
+        self.engine_may_shadow && self.records.iter().all(|record| record.tenant.is_none())
+    }
+}
+
+impl<'v> NetworkScope<'v> {
+    /// Returns the scope of the routed network that contains `address_in_network`.
+    fn containing(names: &'v NameTable, address_in_network: IpNetwork) -> Self {
+        let network = names.network_containing(address_in_network.ip());
+        Self {
+            names,
+            address_in_network,
+            attachment: None,
+            is_routed: true,
+            is_internal: network.is_some_and(|network| network.internal),
+        }
+    }
+
+    /// Returns the scope of an attachment's network. `None` if the attachment has no address, or
+    /// its tenant is unknown.
+    fn for_attachment(
+        directory: &'v NameTablesByTenant,
+        attachment: &'v DnsAttachment,
+    ) -> Option<Self> {
+        let names = directory.names_for_tenant(attachment.tenant.as_ref())?;
+        let listen_address = find_listen_address(names, attachment);
+        let address_in_network = listen_address.or(attachment.addresses.first().copied())?;
+
+        let scope = Self::containing(names, address_in_network);
+        Some(Self {
+            attachment: Some(attachment),
+            is_routed: attachment.tenant.is_some() || listen_address.is_some(),
+            is_internal: scope.is_internal || attachment.is_internal,
+            ..scope
+        })
+    }
+
+    fn search_order(&self) -> SearchOrder<'v> {
+        SearchOrder {
+            priority: Reverse(self.attachment.map(|attachment| attachment.priority)),
+            is_internal: self.is_internal,
+            lacks_dual_stack: !self.attachment.is_some_and(is_dual_stack_docker_endpoint),
+            network: self
+                .attachment
+                .and_then(|attachment| attachment.network.as_ref()),
+        }
+    }
+
+    /// Returns the owners that `name` has had in this network, or in the client's Compose project.
+    fn find_owners_of_name(&self, history: &NameOwnerHistory, name: &str) -> Vec<String> {
+        let client_ip = self.address_in_network.ip();
+        let attachment = self
+            .attachment
+            .or_else(|| self.names.local_attachment_by_address(client_ip));
+        let containing = self
+            .names
+            .networks
+            .iter()
+            .find(|(_, spec)| spec.subnets.iter().any(|subnet| subnet.contains(client_ip)));
+        let network = attachment
+            .and_then(|attachment| attachment.network.as_ref())
+            .or(containing.map(|(name, _)| name));
+        let Some(network) = network else {
+            return Vec::new();
+        };
+
+        let project = attachment.and_then(|attachment| attachment.project.as_deref());
+        history.find_owners_of_name(name, self.names.tenant(), network.as_str(), project)
+    }
+
+    /// Looks up the lower-case `name` among the services, and then in the client's own network.
+    fn find_in_own_network(&self, name: &str) -> Option<MatchingNameRecords<'v>> {
+        // A service is visible in all networks of its tenant, and takes precedence over any answer
+        // from Docker.
+        if let Some(records) = self.names.find_service_records(name) {
+            return Some(MatchingNameRecords {
+                records,
+                engine_may_shadow: false,
+                is_in_docker_network: false,
+            });
+        }
+
+        let records = self
+            .names
+            .find_in_client_network(name, self.address_in_network);
+        Some(MatchingNameRecords {
+            records: self.filter_visible_records(records)?,
+            engine_may_shadow: false,
+            is_in_docker_network: self
+                .attachment
+                .is_some_and(|attachment| attachment.is_docker_endpoint),
+        })
+    }
+
+    fn is_in_client_network(&self, record: &NameRecord) -> bool {
+        let client_network = self
+            .attachment
+            .and_then(|attachment| attachment.network.as_ref());
+        let (Some(client_network), Some(record_network)) = (client_network, &record.network) else {
+            return false;
+        };
+        client_network.as_str().eq_ignore_ascii_case(record_network)
+    }
+
+    /// Returns the record of `address`, if the client may see it through this network.
+    fn reverse_lookup(&self, address: IpAddr) -> Option<ReverseMatch<'v>> {
+        let record = self.names.reverse_lookup(address, self.attachment)?;
+        if self.is_in_client_network(record) {
+            return Some(ReverseMatch {
+                record,
+                attachment: self.attachment,
+            });
+        }
+        self.is_routed.then_some(ReverseMatch {
+            record,
+            attachment: None,
+        })
+    }
+
+    /// Keeps the records that the client may see and can reach. Returns `None` if none remains.
+    fn filter_visible_records(
+        &self,
+        mut records: Vec<&'v NameRecord>,
+    ) -> Option<Vec<&'v NameRecord>> {
+        records.retain(|record| self.is_routed || self.is_in_client_network(record));
+        records.retain(|record| {
+            !self
+                .names
+                .is_same_subnet_other_segment(record, self.attachment)
+        });
+        (!records.is_empty()).then_some(records)
+    }
+}
+
+/// Returns the address at which netpipe's DNS server listens on the attachment's bridge and in its
+/// subnet, if there is one.
+fn find_listen_address(names: &NameTable, attachment: &DnsAttachment) -> Option<IpNetwork> {
+    for (bridge, listen_address) in &names.servers {
+        let is_in_subnet = |address: &IpNetwork| listen_address.contains(address.ip());
+        if *bridge == attachment.bridge && attachment.addresses.iter().any(is_in_subnet) {
+            return Some(*listen_address);
+        }
+    }
+    None
+}
+
+fn is_dual_stack_docker_endpoint(attachment: &DnsAttachment) -> bool {
+    attachment.is_docker_endpoint
+        && attachment.addresses.iter().any(IpNetwork::is_ipv4)
+        && attachment.addresses.iter().any(IpNetwork::is_ipv6)
+}
+
+/// Returns the first candidate that is preferred, or the first candidate if none is.
+fn first_preferred_or_first<T>(
+    candidates: impl Iterator<Item = T>,
+    is_preferred: impl Fn(&T) -> bool,
+) -> Option<T> {
+    // `false` is the lesser key, and `min_by_key` returns the first of equal candidates.
+    candidates.min_by_key(|candidate| !is_preferred(candidate))
 }
 
 #[cfg(test)]
@@ -436,7 +523,7 @@ mod tests {
         assert!(liveness.is_dead("h2", now));
 
         let scopes = ["10.0.1.1/24", "10.0.2.1/24"]
-            .map(|subnet| NetworkScope::for_subnet(&names, subnet.parse().unwrap()));
+            .map(|subnet| NetworkScope::containing(&names, subnet.parse().unwrap()));
         let view = NamesVisibleToClient {
             scopes: scopes.into(),
             container: None,

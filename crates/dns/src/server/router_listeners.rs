@@ -1,4 +1,8 @@
-//! The DNS server's sockets in tenants' routers, on port 53 of each gateway.
+//! The DNS server's sockets in tenants' routers, on port 53 of each gateway. Start at
+//! `maintain_listeners`.
+//!
+//! A *tenant* is an isolated group of networks. Its *router* on this host is a named network
+//! namespace, which has the gateway address of each of those networks.
 //!
 //! The socket on which a query arrives identifies the tenant. A socket also keeps the router's
 //! namespace alive, so it is closed as soon as the router's name is removed from /run/netns. An
@@ -15,6 +19,7 @@ use std::time::Duration;
 use nix::sys::inotify::{AddWatchFlags, Inotify};
 use nix::sys::stat::fstat;
 use tokio::io::unix::AsyncFd;
+use tokio::sync::Notify;
 
 use super::serve::{ListenerHandle, ListenerNetns, ListenerNetnsAndAddress};
 use super::sockets::{UdpAndTcpSockets, close_unused_inherited_sockets};
@@ -35,11 +40,251 @@ use netpipe_sys::watch;
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(2);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 
+/// The start of the names that `stored_socket_name` builds.
+const STORED_SOCKET_NAME_PREFIX: &str = "r";
+
+/// The listeners in all routers on this host.
+#[derive(Default)]
+struct RouterListeners {
+    active: BTreeMap<TenantName, RouterListener>,
+    /// The watch on /run/netns. `None` until there is a tenant.
+    watch: Option<NetnsDirWatcher>,
+}
+
+/// The listeners in one router. Dropping this value closes their sockets.
 struct RouterListener {
     /// The inode of the router's namespace. No other namespace can get this inode while a socket is
     /// open in the router's namespace.
     inode: u64,
     gateways: BTreeMap<IpAddr, ListenerHandle>,
+}
+
+/// The tenants whose listeners may be out of date.
+struct PendingTenants {
+    tenants: BTreeSet<TenantName>,
+    /// How long to wait before the next attempt, if nothing changes in the meantime.
+    retry_delay: Duration,
+}
+
+/// Why `maintain_listeners` has woken up.
+enum WakeReason {
+    /// The networks of some tenants have changed. The server's name cache records which.
+    TenantsChanged,
+    /// /run/netns has changed, which affects the routers of these tenants.
+    RoutersChanged(Vec<TenantName>),
+    /// Events from /run/netns were lost, or the directory was removed.
+    WatchBroken,
+    RetryDue,
+}
+
+/// Keeps the listeners up to date as routers are created, removed and recreated.
+pub(super) async fn maintain_listeners(server: &Arc<DnsServer>) {
+    let tenants_changed = Arc::clone(&server.names.read_lock().tenants_changed);
+    let mut routers = RouterListeners::default();
+    let mut pending = PendingTenants {
+        tenants: BTreeSet::new(),
+        retry_delay: INITIAL_RETRY_DELAY,
+    };
+
+    loop {
+        pending
+            .tenants
+            .append(&mut server.names.take_changed_tenants());
+        routers.sync_pending_tenants(server, &mut pending);
+        if server.names.read_lock().has_networks {
+            // Close the previous server's router sockets that were not taken over.
+            close_unused_inherited_sockets(STORED_SOCKET_NAME_PREFIX);
+        }
+
+        let reason = wait_for_work(&tenants_changed, routers.watch.as_ref(), &pending).await;
+        pending.retry_delay = match reason {
+            WakeReason::RetryDue => MAX_RETRY_DELAY.min(pending.retry_delay * 2),
+            _ => INITIAL_RETRY_DELAY,
+        };
+        match reason {
+            WakeReason::TenantsChanged | WakeReason::RetryDue => {}
+            WakeReason::RoutersChanged(tenants) => pending.tenants.extend(tenants),
+            WakeReason::WatchBroken => {
+                // Check every tenant, which also starts a new watch.
+                routers.watch = None;
+                pending.add_every_tenant(server);
+            }
+        }
+    }
+}
+
+/// Waits for a change to the networks or the namespaces, or for the next retry.
+async fn wait_for_work(
+    tenants_changed: &Notify,
+    watch: Option<&NetnsDirWatcher>,
+    pending: &PendingTenants,
+) -> WakeReason {
+    let netns_dir_changed = async {
+        match watch {
+            Some(watch) => watch.wait_for_change().await,
+            None => std::future::pending().await,
+        }
+    };
+    let needs_retry = !pending.tenants.is_empty();
+
+    tokio::select! {
+        () = tenants_changed.notified() => WakeReason::TenantsChanged,
+        reason = netns_dir_changed => reason,
+        () = tokio::time::sleep(pending.retry_delay), if needs_retry => WakeReason::RetryDue,
+    }
+}
+
+impl PendingTenants {
+    fn add_every_tenant(&mut self, server: &DnsServer) {
+        let state = server.names.read_lock();
+        let tenants = state
+            .all_name_tables()
+            .filter_map(|names| names.tenant().cloned());
+        self.tenants.extend(tenants);
+    }
+}
+
+impl RouterListeners {
+    /// Syncs each pending tenant, and keeps it pending if that fails. Warns about a failure only
+    /// once the retries have slowed down.
+    fn sync_pending_tenants(&mut self, server: &Arc<DnsServer>, pending: &mut PendingTenants) {
+        for tenant in std::mem::take(&mut pending.tenants) {
+            let outcome = self.sync_tenant_listeners(server, &tenant);
+            if outcome.is_ok() || pending.retry_delay == MAX_RETRY_DELAY {
+                raise_or_clear_warning(&tenant, &outcome);
+            }
+            if outcome.is_err() {
+                pending.tenants.insert(tenant);
+            }
+        }
+    }
+
+    /// Listens on exactly the tenant's gateway addresses, if the tenant has a router on this host.
+    /// Also keeps the tenant's entry in `server.routers` current, by which queries are forwarded.
+    fn sync_tenant_listeners(
+        &mut self,
+        server: &Arc<DnsServer>,
+        tenant: &TenantName,
+    ) -> Result<()> {
+        let desired_gateways = server.names.read_lock().tenant_gateways(tenant);
+        // Each early return below drops `previous`, and so closes the tenant's sockets.
+        let previous = self.active.remove(tenant);
+        if desired_gateways.is_empty() {
+            lock_ignoring_poison(&server.routers).remove(tenant);
+            return Ok(());
+        }
+
+        let store = self.ensure_watch(server)?;
+        let Some(netns) = open_and_register_router(server, tenant, store)? else {
+            return Ok(());
+        };
+        let inode = fstat(&netns)
+            .or_fail_with(|| "cannot inspect the router".into())?
+            .st_ino;
+
+        // Keep the previous listeners only if the router is still the same namespace.
+        let same_router = previous.filter(|router| router.inode == inode);
+        let mut router = same_router.unwrap_or_else(|| RouterListener {
+            inode,
+            gateways: BTreeMap::new(),
+        });
+        let outcome = router.sync_gateways(server, tenant, &netns, &desired_gateways);
+        self.active.insert(tenant.clone(), router);
+        outcome
+    }
+
+    /// Starts the watch on /run/netns if there is none. Returns the ID of the record store, which
+    /// the routers' names depend on.
+    fn ensure_watch(&mut self, server: &DnsServer) -> Result<StoreId> {
+        if let Some(watch) = &self.watch {
+            return Ok(watch.store);
+        }
+        let watch = self.watch.insert(NetnsDirWatcher::start(server)?);
+        Ok(watch.store)
+    }
+}
+
+/// Raises the warning about the tenant's router if `outcome` is an error, and clears it otherwise.
+fn raise_or_clear_warning(tenant: &TenantName, outcome: &Result<()>) {
+    let name = format!("router of {tenant}");
+    let failure = outcome.as_ref().err();
+    let warning = failure.map(|error| listen_failure_warning(&name, error));
+    if let Some(text) = replace_active_warnings(&name, warning) {
+        tracing::warn!("{text}");
+    }
+}
+
+/// Opens the namespace of the tenant's router, and records it in `server.routers`. Returns `None`
+/// if the tenant has no router on this host.
+fn open_and_register_router(
+    server: &DnsServer,
+    tenant: &TenantName,
+    store: StoreId,
+) -> Result<Option<Netns>> {
+    let path = Path::new(NETNS_DIR).join(names::router_netns_name(tenant, store));
+    let netns = match Netns::open(&path) {
+        Ok(netns) => netns,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error),
+    };
+
+    let upstream = ServersQueriedInsideNetns::for_tenant_router(path, netns.cookie()?);
+    lock_ignoring_poison(&server.routers).insert(tenant.clone(), upstream);
+    Ok(Some(netns))
+}
+
+impl RouterListener {
+    /// Listens on exactly `desired_gateways`. Tries each of them, and returns the last failure.
+    fn sync_gateways(
+        &mut self,
+        server: &Arc<DnsServer>,
+        tenant: &TenantName,
+        netns: &Netns,
+        desired_gateways: &[IpAddr],
+    ) -> Result<()> {
+        self.gateways
+            .retain(|gateway, _| desired_gateways.contains(gateway));
+
+        let mut outcome = Ok(());
+        for &gateway in desired_gateways {
+            if self.gateways.contains_key(&gateway) {
+                continue;
+            }
+            match listen_on_router_gateway(server, tenant, netns, gateway) {
+                Ok(handle) => {
+                    self.gateways.insert(gateway, handle);
+                }
+                Err(error) => outcome = Err(error),
+            }
+        }
+        outcome
+    }
+}
+
+fn listen_on_router_gateway(
+    server: &Arc<DnsServer>,
+    tenant: &TenantName,
+    netns: &Netns,
+    gateway: IpAddr,
+) -> Result<ListenerHandle> {
+    let address = SocketAddr::new(gateway, DNS_PORT);
+    let name = stored_socket_name(netns, gateway)?;
+    let sockets = netns.run_inside(|| UdpAndTcpSockets::inherit_or_bind(&name, address))?;
+
+    let location = ListenerNetnsAndAddress {
+        netns: ListenerNetns::Router(tenant.clone()),
+        address: gateway.into(),
+    };
+    let handle = sockets.and_then(|sockets| server.spawn_listener(sockets, location));
+    let handle = handle.or_fail_with(|| format!("cannot listen at {address}"))?;
+    tracing::info!(at = %address, %tenant, "DNS is answered");
+    Ok(handle)
+}
+
+/// Returns the name of a gateway's sockets in systemd's file descriptor store, from which the next
+/// server inherits them. It must start with `STORED_SOCKET_NAME_PREFIX`.
+fn stored_socket_name(netns: &Netns, gateway: IpAddr) -> Result<String> {
+    Ok(format!("r{:x}/{gateway}", netns.cookie()?))
 }
 
 /// Watches /run/netns for namespaces that are created or removed.
@@ -55,24 +300,25 @@ impl NetnsDirWatcher {
             .settings
             .build_context(StoreAccessMode::Claim, Interrupt::default())?
             .store_id()?;
-
-        let start = || {
-            let inotify = watch::open_directory_watch(Path::new(NETNS_DIR))?;
-            let readable = watch::register_async_fd(inotify.as_fd().try_clone_to_owned()?)?;
-            io::Result::Ok(Self {
-                store,
-                inotify,
-                readable,
-            })
-        };
-        start().or_fail_with(|| format!("cannot watch `{NETNS_DIR}`"))
+        Self::open(store).or_fail_with(|| format!("cannot watch `{NETNS_DIR}`"))
     }
 
-    /// Waits for a change in /run/netns, and returns the tenants whose routers are affected.
-    /// Returns `None` if events were lost, or the directory was removed.
-    async fn wait_for_changed_tenants(&self) -> Option<Vec<TenantName>> {
+    fn open(store: StoreId) -> io::Result<Self> {
+        let inotify = watch::open_directory_watch(Path::new(NETNS_DIR))?;
+        let readable = watch::register_async_fd(inotify.as_fd().try_clone_to_owned()?)?;
+        Ok(Self {
+            store,
+            inotify,
+            readable,
+        })
+    }
+
+    /// Waits for a change in /run/netns. Returns `RoutersChanged` or `WatchBroken`.
+    async fn wait_for_change(&self) -> WakeReason {
         loop {
-            let mut ready = self.readable.readable().await.ok()?;
+            let Ok(mut ready) = self.readable.readable().await else {
+                return WakeReason::WatchBroken;
+            };
             let Ok(events) = self.inotify.read_events() else {
                 ready.clear_ready();
                 continue;
@@ -80,159 +326,14 @@ impl NetnsDirWatcher {
 
             let lost = AddWatchFlags::IN_Q_OVERFLOW | AddWatchFlags::IN_IGNORED;
             if events.iter().any(|event| event.mask.intersects(lost)) {
-                return None;
+                return WakeReason::WatchBroken;
             }
 
-            return Some(
-                events
-                    .iter()
-                    .filter_map(|event| event.name.as_ref()?.to_str())
-                    .filter_map(|file| names::parse_tenant_from_netns(file, self.store))
-                    .collect(),
-            );
+            let tenants = events
+                .iter()
+                .filter_map(|event| event.name.as_ref()?.to_str())
+                .filter_map(|file| names::parse_tenant_from_netns(file, self.store));
+            return WakeReason::RoutersChanged(tenants.collect());
         }
     }
-}
-
-#[derive(Default)]
-struct RouterListeners {
-    active: BTreeMap<TenantName, RouterListener>,
-    /// The watch on /run/netns. `None` until there is a tenant.
-    watch: Option<NetnsDirWatcher>,
-}
-
-/// Keeps the listeners up to date as routers are created, removed and recreated.
-pub(super) async fn maintain_listeners(server: &Arc<DnsServer>) {
-    let networks_changed = Arc::clone(&server.names.read_lock().tenants_changed);
-    let mut routers = RouterListeners::default();
-    let mut pending = BTreeSet::new();
-    let mut retry_delay = INITIAL_RETRY_DELAY;
-
-    loop {
-        // Sync each pending tenant, and keep it pending if that fails. Warn about a failure only
-        // once the retries have slowed down.
-        pending.append(&mut server.names.take_changed_tenants());
-        pending.retain(|tenant| {
-            let failure = routers.sync_tenant_listeners(server, tenant).err();
-            if failure.is_none() || retry_delay == MAX_RETRY_DELAY {
-                let name = format!("router of {tenant}");
-                let warning = failure
-                    .as_ref()
-                    .map(|error| listen_failure_warning(&name, error));
-                replace_active_warnings(&name, warning).inspect(|text| tracing::warn!("{text}"));
-            }
-            failure.is_some()
-        });
-        if server.names.read_lock().has_networks {
-            // Close the previous server's router sockets that were not taken over. Their names in
-            // systemd's file descriptor store start with `r`.
-            close_unused_inherited_sockets("r");
-        }
-
-        // Wait for a change to the networks or the namespaces, or for the next retry.
-        let files_changed = async {
-            match &routers.watch {
-                Some(watch) => watch.wait_for_changed_tenants().await,
-                None => std::future::pending().await,
-            }
-        };
-        let (tenants, next_delay) = tokio::select! {
-            () = networks_changed.notified() => (Some(Vec::new()), INITIAL_RETRY_DELAY),
-            tenants = files_changed => (tenants, INITIAL_RETRY_DELAY),
-            () = tokio::time::sleep(retry_delay), if !pending.is_empty() => (Some(Vec::new()), MAX_RETRY_DELAY.min(retry_delay * 2)),
-        };
-
-        retry_delay = next_delay;
-        match tenants {
-            Some(tenants) => pending.extend(tenants),
-            // Events were lost, so restart the watch and check every tenant.
-            None => {
-                routers.watch = None;
-                let state = server.names.read_lock();
-                pending.extend(
-                    state
-                        .all_name_tables()
-                        .filter_map(|names| names.tenant().cloned()),
-                );
-            }
-        }
-    }
-}
-
-impl RouterListeners {
-    /// Listens on exactly the tenant's gateway addresses, if the tenant has a router on this host.
-    fn sync_tenant_listeners(
-        &mut self,
-        server: &Arc<DnsServer>,
-        tenant: &TenantName,
-    ) -> Result<()> {
-        let desired_gateways = server.names.read_lock().tenant_gateways(tenant);
-        let previous = self.active.remove(tenant);
-        if desired_gateways.is_empty() {
-            lock_ignoring_poison(&server.routers).remove(tenant);
-            return Ok(());
-        }
-
-        // Open the router's namespace. A missing router is not an error.
-        let watch = match &mut self.watch {
-            Some(watch) => watch,
-            slot => slot.insert(NetnsDirWatcher::start(server)?),
-        };
-        let path = Path::new(NETNS_DIR).join(names::router_netns_name(tenant, watch.store));
-        let netns = match Netns::open(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            netns => netns?,
-        };
-
-        let upstream = ServersQueriedInsideNetns::for_tenant_router(path, netns.cookie()?);
-        lock_ignoring_poison(&server.routers).insert(tenant.clone(), upstream);
-        let inode = fstat(&netns)
-            .or_fail_with(|| "cannot inspect the router".into())?
-            .st_ino;
-
-        // Keep the listeners only if the router is still the same namespace, and add the missing
-        // ones.
-        let same_router = previous.filter(|router| router.inode == inode);
-        let mut gateways = same_router
-            .map(|router| router.gateways)
-            .unwrap_or_default();
-        gateways.retain(|gateway, _| desired_gateways.contains(gateway));
-
-        let mut outcome = Ok(());
-        for gateway in desired_gateways {
-            if gateways.contains_key(&gateway) {
-                continue;
-            }
-            match listen_on_router_gateway(server, tenant, &netns, gateway) {
-                Ok(handle) => {
-                    gateways.insert(gateway, handle);
-                }
-                Err(error) => outcome = Err(error),
-            }
-        }
-
-        self.active
-            .insert(tenant.clone(), RouterListener { inode, gateways });
-        outcome
-    }
-}
-
-fn listen_on_router_gateway(
-    server: &Arc<DnsServer>,
-    tenant: &TenantName,
-    netns: &Netns,
-    gateway: IpAddr,
-) -> Result<ListenerHandle> {
-    let address = SocketAddr::new(gateway, DNS_PORT);
-    let name = format!("r{:x}/{gateway}", netns.cookie()?);
-    let sockets = netns.run_inside(|| UdpAndTcpSockets::inherit_or_bind(&name, address))?;
-
-    let location = ListenerNetnsAndAddress {
-        netns: ListenerNetns::Router(tenant.clone()),
-        address: gateway.into(),
-    };
-    let handle = sockets.and_then(|sockets| server.spawn_listener(sockets, location));
-    let handle = handle.or_fail_with(|| format!("cannot listen at {address}"))?;
-    tracing::info!(at = %address, %tenant, "DNS is answered");
-    Ok(handle)
 }

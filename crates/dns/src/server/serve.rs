@@ -1,14 +1,23 @@
-//! Receives queries on a UDP socket and a TCP listener, and sends the responses.
+//! Receives queries on a UDP socket and a TCP listener, and sends the responses. Start at
+//! `DnsServer::spawn_listener`.
+//!
+//! A *listener* is such a pair of sockets on one address: on the host, in a container, or in the
+//! *router* (a network namespace) of a *tenant* (an isolated group of networks). Each query and
+//! each connection holds a *permit* from a per-client quota. A full quota *evicts* an old permit,
+//! which cancels that permit's work.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
+use nix::libc::linger;
 use nix::sys::socket::{setsockopt, sockopt};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::timeout;
 
@@ -41,6 +50,18 @@ const UDP_RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 /// unread.
 const TCP_SEND_BUFFER_BYTES: usize = 32 << 10;
 
+/// The `SO_LINGER` value with which closing a socket resets its connection.
+const RESET_ON_CLOSE: linger = linger {
+    l_onoff: 1,
+    l_linger: 0,
+};
+
+/// The `SO_LINGER` value with which closing a socket ends its connection in the orderly way.
+const ORDERLY_CLOSE: linger = linger {
+    l_onoff: 0,
+    l_linger: 0,
+};
+
 /// The network namespace and the address in which a socket listens.
 pub(super) struct ListenerNetnsAndAddress {
     pub(super) netns: ListenerNetns,
@@ -72,20 +93,36 @@ pub(super) struct ListenerHandle {
     pub(super) tasks: JoinSet<()>,
 }
 
+/// A query that has arrived by UDP, and waits for its client's turn.
+struct UdpQuery {
+    from: SocketAddr,
+    question: Vec<u8>,
+}
+
+/// The client of one TCP connection, with the listener that accepted it.
+#[derive(Clone)]
+struct TcpClient {
+    addresses: QueryAddressesAndTransport,
+    quota_key: ClientQuotaKey,
+    listener: Arc<ListenerNetnsAndAddress>,
+}
+
 impl DnsServer {
+    /// Starts a task that answers the queries on `sockets`. `listener` says where they are bound.
     pub(super) fn spawn_listener(
         self: &Arc<Self>,
         sockets: UdpAndTcpSockets,
-        location: ListenerNetnsAndAddress,
+        listener: ListenerNetnsAndAddress,
     ) -> io::Result<ListenerHandle> {
-        let (socket, listener, stored_fds) = sockets.into_tokio_sockets()?;
-        let this = Arc::clone(self);
-        let location = Arc::new(location);
+        let (udp_socket, tcp_socket, stored_fds) = sockets.into_tokio_sockets()?;
+        let server = Arc::clone(self);
+        let listener = Arc::new(listener);
+
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             tokio::join!(
-                this.serve_udp(Arc::new(socket), &location),
-                this.serve_tcp(listener, &location)
+                server.serve_udp(Arc::new(udp_socket), &listener),
+                server.serve_tcp(tcp_socket, &listener)
             );
         });
         Ok(ListenerHandle {
@@ -94,133 +131,151 @@ impl DnsServer {
         })
     }
 
-    /// Returns a client's quota key, or `None` if the client is outside the bridge's subnet and the
-    /// tenant's subnets. Such a client gets no response, so that the server cannot be used to
-    /// reflect traffic at other hosts.
-    fn quota_key_if_client_allowed(
-        &self,
-        location: &ListenerNetnsAndAddress,
-        client: IpAddr,
-    ) -> Option<ClientQuotaKey> {
-        if let ListenerNetns::Container(cookie) = location.netns {
-            return Some(ClientQuotaKey::Container(cookie));
-        }
-        let state = self.names.read_lock();
-        let names = state.names_for_tenant(location.tenant())?;
-        let is_local =
-            location.address.contains(client) || names.network_containing(client).is_some();
-        is_local.then(|| names.quota_key_for(client))
-    }
-
     /// Answers UDP queries until the server shuts down, taking the clients in turn.
     async fn serve_udp(
         self: &Arc<Self>,
         socket: Arc<UdpSocket>,
-        location: &Arc<ListenerNetnsAndAddress>,
+        listener: &Arc<ListenerNetnsAndAddress>,
     ) {
-        if setsockopt(&*socket, sockopt::RcvBufForce, &UDP_RECEIVE_BUFFER_BYTES).is_err() {
-            let _ = setsockopt(&*socket, sockopt::RcvBuf, &UDP_RECEIVE_BUFFER_BYTES);
-        }
+        enlarge_receive_buffer(&socket);
 
-        let mut backlog = FairDatagramQueue::new();
-        let mut tasks = JoinSet::new();
-        while !backlog.is_empty()
-            || await_while_reaping_tasks(&mut tasks, socket.readable())
-                .await
-                .is_ok()
-        {
-            while tasks.try_join_next().is_some() {}
-            match *self.is_shutting_down.borrow() {
-                false => self.read_datagrams(&socket, location, &mut backlog),
-                true if backlog.is_empty() => break,
-                true => {}
+        let mut backlog = FairDatagramQueue::<UdpQuery>::new();
+        let mut tasks = JoinSet::<()>::new();
+        loop {
+            if backlog.is_empty() {
+                let readable = await_while_reaping_tasks(&mut tasks, socket.readable()).await;
+                if readable.is_err() {
+                    break;
+                }
             }
+            while tasks.try_join_next().is_some() {}
 
-            for (quota_key, (from, question)) in backlog.pop_batch() {
-                let this = Arc::clone(self);
-                let socket = Arc::clone(&socket);
-                let location = Arc::clone(location);
-                let client = QueryAddressesAndTransport {
-                    address: from.ip(),
-                    server: location.address,
-                    by_tcp: false,
-                };
-                // Hold a receiver until the query is answered, so that a shutdown waits for it.
-                let unanswered = self.is_shutting_down.subscribe();
-                tasks.spawn(async move {
-                    let _unanswered = unanswered;
-                    let permit = this.query_quota.acquire(quota_key).await;
-                    let answered = permit.run_until_evicted(async {
-                        let answer = this.answer_query(&question, client, &location).await?;
-                        socket.send_to(&answer, from).await.ok()
-                    });
-                    answered.await;
-                });
+            if self
+                .refill_backlog(&socket, listener, &mut backlog)
+                .is_break()
+            {
+                break;
+            }
+            for (quota_key, query) in backlog.pop_batch() {
+                self.spawn_udp_answer(&mut tasks, &socket, listener, quota_key, query);
             }
             yield_now().await;
         }
         tasks.detach_all();
     }
 
+    /// Reads more queries into `backlog`, unless the server is shutting down. Returns `Break` once
+    /// the server is shutting down and the backlog is empty.
+    fn refill_backlog(
+        &self,
+        socket: &UdpSocket,
+        listener: &ListenerNetnsAndAddress,
+        backlog: &mut FairDatagramQueue<UdpQuery>,
+    ) -> ControlFlow<()> {
+        let is_shutting_down = self.is_shutting_down.borrow();
+        if !*is_shutting_down {
+            self.read_datagrams(socket, listener, backlog);
+        } else if backlog.is_empty() {
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Moves the waiting datagrams of allowed clients from the socket into `backlog`.
     fn read_datagrams(
         &self,
         socket: &UdpSocket,
-        location: &ListenerNetnsAndAddress,
-        backlog: &mut FairDatagramQueue<(SocketAddr, Vec<u8>)>,
+        listener: &ListenerNetnsAndAddress,
+        backlog: &mut FairDatagramQueue<UdpQuery>,
     ) {
-        let mut question = [0; MAX_EDNS_UDP_BYTES];
+        let mut buffer = [0; MAX_EDNS_UDP_BYTES];
         for _ in 0..MAX_DATAGRAMS_PER_READ {
-            match socket.try_recv_from(&mut question) {
-                Ok((length, from)) => {
-                    if let Some(quota_key) = self.quota_key_if_client_allowed(location, from.ip()) {
-                        backlog.push(quota_key, || (from, question[..length].to_vec()));
-                    }
-                }
+            let (length, from) = match socket.try_recv_from(&mut buffer) {
+                Ok(received) => received,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 // Ignore other errors: they report ICMP errors for earlier responses whose clients
                 // had stopped waiting.
-                Err(_) => {}
+                Err(_) => continue,
+            };
+            if let Some(quota_key) = self.quota_key_if_client_allowed(listener, from.ip()) {
+                backlog.push(quota_key, || UdpQuery {
+                    from,
+                    question: buffer[..length].to_vec(),
+                });
             }
         }
     }
 
+    /// Adds a task to `tasks` that answers `query` and sends the response on `socket`.
+    fn spawn_udp_answer(
+        self: &Arc<Self>,
+        tasks: &mut JoinSet<()>,
+        socket: &Arc<UdpSocket>,
+        listener: &Arc<ListenerNetnsAndAddress>,
+        quota_key: ClientQuotaKey,
+        query: UdpQuery,
+    ) {
+        let UdpQuery { from, question } = query;
+        let server = Arc::clone(self);
+        let socket = Arc::clone(socket);
+        let listener = Arc::clone(listener);
+        let addresses = QueryAddressesAndTransport {
+            address: from.ip(),
+            server: listener.address,
+            by_tcp: false,
+        };
+
+        let shutdown_guard = self.new_shutdown_guard();
+        tasks.spawn(async move {
+            let _shutdown_guard = shutdown_guard;
+            let permit = server.query_quota.acquire(quota_key).await;
+            let answer_and_send = async {
+                let answer = server.answer_query(&question, addresses, &listener).await?;
+                socket.send_to(&answer, from).await.ok()
+            };
+            permit.run_until_evicted(answer_and_send).await;
+        });
+    }
+
+    /// Accepts TCP connections until the server shuts down, and serves each in its own task.
     async fn serve_tcp(
         self: &Arc<Self>,
-        listener: TcpListener,
-        location: &Arc<ListenerNetnsAndAddress>,
+        socket: TcpListener,
+        listener: &Arc<ListenerNetnsAndAddress>,
     ) {
-        let mut tasks = JoinSet::new();
+        let mut tasks = JoinSet::<()>::new();
         while !*self.is_shutting_down.borrow() {
-            let (stream, from) =
-                match await_while_reaping_tasks(&mut tasks, listener.accept()).await {
-                    Ok(accepted) => accepted,
-                    Err(error) if error.kind() == ErrorKind::ConnectionAborted => continue,
-                    Err(_) => {
-                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                        continue;
-                    }
-                };
-
-            let client = QueryAddressesAndTransport {
-                address: from.ip(),
-                server: location.address,
-                by_tcp: true,
+            let accepted = await_while_reaping_tasks(&mut tasks, socket.accept()).await;
+            let (stream, from) = match accepted {
+                Ok(connection) => connection,
+                Err(error) if error.kind() == ErrorKind::ConnectionAborted => continue,
+                Err(_) => {
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                    continue;
+                }
             };
-            let Some(quota_key) = self.quota_key_if_client_allowed(location, from.ip()) else {
+
+            let Some(quota_key) = self.quota_key_if_client_allowed(listener, from.ip()) else {
                 continue;
             };
+            let addresses = QueryAddressesAndTransport {
+                address: from.ip(),
+                server: listener.address,
+                by_tcp: true,
+            };
 
-            let unanswered = self.is_shutting_down.subscribe();
+            let shutdown_guard = self.new_shutdown_guard();
             let permit = self.connection_quota.acquire(quota_key).await;
-            let connection = permit.run_until_evicted(Arc::clone(self).serve_tcp_connection(
-                stream,
-                client,
+            let client = TcpClient {
+                addresses,
                 quota_key,
-                Arc::clone(location),
-            ));
+                listener: Arc::clone(listener),
+            };
+            let serve_connection =
+                permit.run_until_evicted(Arc::clone(self).serve_tcp_connection(stream, client));
             tasks.spawn(async move {
-                connection.await;
-                drop(unanswered);
+                serve_connection.await;
+                drop(shutdown_guard);
             });
         }
         tasks.detach_all();
@@ -231,65 +286,121 @@ impl DnsServer {
     async fn serve_tcp_connection(
         self: Arc<Self>,
         mut stream: TcpStream,
-        client: QueryAddressesAndTransport,
-        quota_key: ClientQuotaKey,
-        location: Arc<ListenerNetnsAndAddress>,
+        client: TcpClient,
     ) -> io::Result<()> {
         // Make the connection reset if the process is killed: glibc repeats its query after a
         // reset, but not after an orderly close.
-        let linger = |l_onoff| nix::libc::linger {
-            l_onoff,
-            l_linger: 0,
-        };
-        setsockopt(&stream, sockopt::Linger, &linger(1))?;
+        setsockopt(&stream, sockopt::Linger, &RESET_ON_CLOSE)?;
         stream.set_nodelay(true)?;
         setsockopt(&stream, sockopt::SndBuf, &TCP_SEND_BUFFER_BYTES)?;
 
-        let (mut reader, mut writer) = stream.split();
         // Queue only one response for writing. Further responses keep their query's permit while
         // they wait, which bounds the memory use.
-        let (queue, mut answers) = mpsc::channel::<Vec<u8>>(1);
-        let pipeline_slots = Arc::new(Semaphore::new(MAX_PIPELINED_QUERIES));
-
-        let read = async move {
-            while let Ok(slot) = Arc::clone(&pipeline_slots).acquire_owned().await
-                && let Ok(Ok(question)) = timeout(
-                    TCP_IDLE_TIMEOUT,
-                    read_tcp_message(&mut reader, MAX_EDNS_UDP_BYTES),
-                )
-                .await
-            {
-                let this = Arc::clone(&self);
-                let queue = queue.clone();
-                let location = Arc::clone(&location);
-                tokio::spawn(async move {
-                    let permit = this.query_quota.acquire(quota_key).await;
-                    let answered = permit.run_until_evicted(async {
-                        let answer = this.answer_query(&question, client, &location).await?;
-                        queue.send(answer).await.ok()
-                    });
-                    answered.await;
-                    drop(slot);
-                });
-                yield_now().await;
-            }
-            // Drop the sender, so that the connection closes after the last response, even if the
-            // client has closed its half.
-            drop(queue);
+        let (response_sender, mut response_receiver) = mpsc::channel::<Vec<u8>>(1);
+        let (reader, mut writer) = stream.split();
+        let read_queries = async move {
+            self.read_tcp_queries(reader, client, response_sender).await;
             io::Result::Ok(())
         };
+        let write_responses = write_tcp_responses(&mut writer, &mut response_receiver);
+        tokio::try_join!(read_queries, write_responses)?;
 
-        let write = async {
-            while let Some(answer) = answers.recv().await {
-                timeout(TCP_IDLE_TIMEOUT, write_tcp_message(&mut writer, &answer)).await??;
-            }
-            io::Result::Ok(())
-        };
-
-        // After a normal end, let the connection close in the orderly way.
-        tokio::try_join!(read, write)?;
-        Ok(setsockopt(&stream, sockopt::Linger, &linger(0))?)
+        Ok(setsockopt(&stream, sockopt::Linger, &ORDERLY_CLOSE)?)
     }
+
+    /// Reads queries until the client closes its half, idles or fails, and answers each query in
+    /// its own task. The `responses` channel closes after the last response, which ends the
+    /// connection.
+    async fn read_tcp_queries(
+        self: Arc<Self>,
+        mut reader: ReadHalf<'_>,
+        client: TcpClient,
+        responses: mpsc::Sender<Vec<u8>>,
+    ) {
+        let pipeline_slots = Arc::new(Semaphore::new(MAX_PIPELINED_QUERIES));
+        while let Ok(slot) = Arc::clone(&pipeline_slots).acquire_owned().await {
+            let Ok(question) = read_next_tcp_query(&mut reader).await else {
+                break;
+            };
+
+            let server = Arc::clone(&self);
+            let client = client.clone();
+            let responses = responses.clone();
+            tokio::spawn(async move {
+                server
+                    .answer_tcp_query(&question, &client, &responses)
+                    .await;
+                drop(slot);
+            });
+            yield_now().await;
+        }
+    }
+
+    /// Answers one query of a TCP client, and queues the response for writing.
+    async fn answer_tcp_query(
+        &self,
+        question: &[u8],
+        client: &TcpClient,
+        responses: &mpsc::Sender<Vec<u8>>,
+    ) {
+        let permit = self.query_quota.acquire(client.quota_key).await;
+        let answer_and_queue = async {
+            let answer = self
+                .answer_query(question, client.addresses, &client.listener)
+                .await?;
+            responses.send(answer).await.ok()
+        };
+        permit.run_until_evicted(answer_and_queue).await;
+    }
+
+    /// Returns a client's quota key, or `None` if the client is outside the bridge's subnet and the
+    /// tenant's subnets. Such a client gets no response, so that the server cannot be used to
+    /// reflect traffic at other hosts.
+    fn quota_key_if_client_allowed(
+        &self,
+        listener: &ListenerNetnsAndAddress,
+        client: IpAddr,
+    ) -> Option<ClientQuotaKey> {
+        if let ListenerNetns::Container(cookie) = listener.netns {
+            return Some(ClientQuotaKey::Container(cookie));
+        }
+
+        let state = self.names.read_lock();
+        let names = state.names_for_tenant(listener.tenant())?;
+        let is_local =
+            listener.address.contains(client) || names.network_containing(client).is_some();
+        is_local.then(|| names.quota_key_for(client))
+    }
+
+    /// Returns a guard that delays a shutdown until it is dropped: a shutdown waits, up to a grace
+    /// period, for `is_shutting_down` to have no receivers.
+    fn new_shutdown_guard(&self) -> watch::Receiver<bool> {
+        self.is_shutting_down.subscribe()
+    }
+}
+
+/// Enlarges the receive buffer, beyond the system's limit if this process has the privilege.
+fn enlarge_receive_buffer(socket: &UdpSocket) {
+    if setsockopt(socket, sockopt::RcvBufForce, &UDP_RECEIVE_BUFFER_BYTES).is_err() {
+        let _ = setsockopt(socket, sockopt::RcvBuf, &UDP_RECEIVE_BUFFER_BYTES);
+    }
+}
+
+/// Reads one query. Fails if it does not arrive within `TCP_IDLE_TIMEOUT`.
+async fn read_next_tcp_query(reader: &mut ReadHalf<'_>) -> io::Result<Vec<u8>> {
+    let read_query = read_tcp_message(reader, MAX_EDNS_UDP_BYTES);
+    timeout(TCP_IDLE_TIMEOUT, read_query).await?
+}
+
+/// Writes each response until the channel closes. Fails if the client stops reading.
+async fn write_tcp_responses(
+    writer: &mut WriteHalf<'_>,
+    responses: &mut mpsc::Receiver<Vec<u8>>,
+) -> io::Result<()> {
+    while let Some(response) = responses.recv().await {
+        timeout(TCP_IDLE_TIMEOUT, write_tcp_message(writer, &response)).await??;
+    }
+    Ok(())
 }
 
 /// Waits for `next`, and reaps the `tasks` that finish in the meantime.
