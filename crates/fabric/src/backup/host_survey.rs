@@ -1,5 +1,12 @@
 //! Updates a backup's list of hosts by querying the running hosts, which know which hosts have
-//! joined and left since the backup.
+//! joined and left since the backup. A restore calls `fetch_all_host_lists`, and then
+//! `merge_backup_and_peer_host_lists`. A host that no list names can return later, through
+//! `readmit_host_after_restore`.
+//!
+//! A *fabric* is a cluster of hosts that share a store, and its *managers* administer that store.
+//! Each host has a *node* record, with its number, key and roles, and a *VTEP* record, with the
+//! address of its tunnel endpoint. The fabric's *epoch* is the time of the store's last recovery or
+//! restore.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -21,7 +28,7 @@ use netpipe_registry::fabric::{self, FabricHosts, FabricRecord, NodeRecord, Vtep
 use netpipe_registry::keys;
 use netpipe_registry::record::encode;
 use netpipe_registry::restore_record::RestoreRecord;
-use netpipe_registry::trust::RemovedHosts;
+use netpipe_registry::trust::{HostRemovalRecord, RemovedHosts};
 use netpipe_spec::{HexBytes32, escape_and_truncate, is_valid_name};
 use netpipe_store::{Compare, Kv as _, Op, Revision, Txn};
 use netpipe_tenants::mesh::restore_pending::MeshStateFileContents;
@@ -38,12 +45,15 @@ const MAX_QUERIED_HOSTS: usize = 1024;
 /// The maximum length of a host's name, which is that of a DNS name (RFC 1035).
 const MAX_HOST_NAME_LEN: usize = 253;
 
+/// The characters that a host's name may have besides letters and digits, also at its start.
+const HOST_NAME_SYMBOLS: &str = "._-";
+
 /// What one host, or a backup, knows about the fabric's hosts.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct HostListSnapshot {
     pub fabric: FabricRecord,
     /// When `hosts` was read from the store, as the time of the store's last restore and the
-    /// store's revision.
+    /// store's revision. Of two lists, the one with the greater pair is more recent.
     pub moment: (u64, Revision),
     pub hosts: FabricHosts,
     pub removed: RemovedHosts,
@@ -61,91 +71,179 @@ impl HostListSnapshot {
             removed: removed_hosts::read_removed_hosts_file(state_dir).unwrap_or_default(),
         }
     }
+
+    /// Returns the record of the removal of the host with `key`, if this list reports one.
+    fn removal_of(&self, key: &HexBytes32) -> Option<&HostRemovalRecord> {
+        let RemovedHosts(removals) = &self.removed;
+        removals.get(key)
+    }
+
+    fn reports_removed(&self, key: &HexBytes32) -> bool {
+        self.removal_of(key).is_some()
+    }
+
+    fn hosts_by_name(&self) -> &BTreeMap<String, (NodeRecord, VtepRecord)> {
+        &self.hosts.0
+    }
 }
 
 /// The host lists that other hosts returned, keyed by each responder's key digest. Hosts that run
 /// earlier releases return no list.
 pub type HostListsByRespondingHost = BTreeMap<HexBytes32, HostListSnapshot>;
 
+/// One host's answer to the query for its host list.
+struct HostResponse {
+    /// The digest of the responding host's key.
+    key: HexBytes32,
+    host_list: HostListSnapshot,
+}
+
+/// Who issued a queried host's certificate.
+enum CertificateIssuer {
+    /// The CA that the restore uses.
+    RestoredCa,
+    /// A CA that chains to the restored CA, and so has replaced it.
+    LaterCa,
+    /// The certificate is missing, invalid or from an unrelated CA.
+    Unknown,
+}
+
 /// Fetches the host list of every host that the backup or another response names, except hosts
-/// behind NAT. `responses` holds the lists that are already known. The directory `stage` has a
-/// manager certificate issued by `ca`. The result leaves out the responses of removed hosts.
+/// behind NAT. `responses` holds the lists that are already known. `staging_dir` is a state
+/// directory with a manager certificate issued by `ca`. The result leaves out the responses of
+/// removed hosts.
 pub fn fetch_all_host_lists(
-    stage: &Path,
+    staging_dir: &Path,
     ca: &FabricCa,
     backup: &HostListSnapshot,
     mut responses: HostListsByRespondingHost,
 ) -> Result<HostListsByRespondingHost> {
     let mut queried = BTreeSet::new();
     while queried.len() < MAX_QUERIED_HOSTS {
-        // Also ask hosts that another host reports as removed, because that report may be false.
-        let candidates = responses
-            .values()
-            .chain([backup])
-            .flat_map(|source| source.hosts.0.values())
-            .filter(|(node, vtep)| !vtep.behind_nat && !responses.contains_key(&node.key));
-        let mut to_query = Vec::new();
-        for (_, vtep) in candidates {
-            let is_new = queried.insert(vtep.address);
-            if is_new {
-                to_query.push(vtep.address);
-            }
-            if to_query.len() == MAX_PARALLEL_QUERIES {
-                break;
-            }
-        }
-        if to_query.is_empty() {
+        let batch = take_next_batch(backup, &responses, &mut queried);
+        if batch.is_empty() {
             break;
         }
-
-        let results: Vec<_> = std::thread::scope(|scope| {
-            let spawn_query =
-                |ip| scope.spawn(move || fetch_host_list_from_host(stage, ca, &backup.fabric, ip));
-            let threads: Vec<_> = to_query.into_iter().map(spawn_query).collect();
-            threads
-                .into_iter()
-                .filter_map(|thread| thread.join().ok()?)
-                .collect()
-        });
-        for response in results {
-            let (key, host_list) = response?;
-            responses.insert(key, host_list);
+        for response in fetch_in_parallel(staging_dir, ca, &backup.fabric, &batch)? {
+            responses.insert(response.key, response.host_list);
         }
     }
 
     filter_out_removed_responders(backup, responses)
 }
 
-/// Fetches the host list from the host at `ip`, and returns it with the digest of that host's key.
-/// Returns `None` if no host of this fabric gives a plausible answer there, and an error if that
-/// host would reject the restored manager.
-fn fetch_host_list_from_host(
-    stage: &Path,
+/// Returns the addresses to query next, and adds them to `queried`. Includes hosts that another
+/// host reports as removed, because that report may be false.
+fn take_next_batch(
+    backup: &HostListSnapshot,
+    responses: &HostListsByRespondingHost,
+    queried: &mut BTreeSet<IpAddr>,
+) -> Vec<IpAddr> {
+    let mut batch = Vec::new();
+    for host_list in responses.values().chain([backup]) {
+        for (node, vtep) in host_list.hosts_by_name().values() {
+            if vtep.behind_nat || responses.contains_key(&node.key) {
+                continue;
+            }
+            let is_new = queried.insert(vtep.address);
+            if is_new {
+                batch.push(vtep.address);
+            }
+            if batch.len() == MAX_PARALLEL_QUERIES {
+                return batch;
+            }
+        }
+    }
+    batch
+}
+
+/// Queries each of `addresses` in its own thread, and returns the responses of those that answer.
+fn fetch_in_parallel(
+    staging_dir: &Path,
+    ca: &FabricCa,
+    fabric: &FabricRecord,
+    addresses: &[IpAddr],
+) -> Result<Vec<HostResponse>> {
+    let results: Vec<_> = std::thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for &ip in addresses {
+            threads.push(scope.spawn(move || fetch_host_list(staging_dir, ca, fabric, ip)));
+        }
+        threads
+            .into_iter()
+            .filter_map(|thread| thread.join().ok())
+            .collect()
+    });
+
+    let mut responses = Vec::new();
+    for result in results {
+        if let Some(response) = result? {
+            responses.push(response);
+        }
+    }
+    Ok(responses)
+}
+
+/// Fetches the host list from the host at `ip`. Returns `None` if no host of this fabric gives a
+/// plausible answer there. Fails if that host would reject the restored manager.
+fn fetch_host_list(
+    staging_dir: &Path,
     ca: &FabricCa,
     fabric: &FabricRecord,
     ip: IpAddr,
-) -> Option<Result<(HexBytes32, HostListSnapshot)>> {
+) -> Result<Option<HostResponse>> {
     let address = SocketAddr::new(ip, fabric.control_port);
-    let mut channel =
-        ControlChannel::connect_unverified(address, &protocol::read_tls_identity(stage).ok()?)
-            .ok()?;
+    let Ok(mut channel) = connect_to_host(staging_dir, address) else {
+        return Ok(None);
+    };
 
-    // Check that the host's certificate chains to `ca`, and that `ca` itself issued it. Another
-    // issuer means that the CA was replaced.
     let chain = channel.peer_certificate_chain();
-    let trusted = pki::pem_to_der(&ca.certificate).ok()?;
-    let (certificate, issuers) = chain.split_first()?;
-    pki::verify_certificate(certificate, issuers, &trusted, unix_now_secs(), None).ok()?;
-    if issuers.first() != Some(&trusted) {
-        return Some(Err(ca_replaced_error()));
+    match identify_issuer(&chain, ca) {
+        CertificateIssuer::RestoredCa => Ok(request_host_list(&mut channel, &chain, fabric)),
+        CertificateIssuer::LaterCa => Err(ca_replaced_error()),
+        CertificateIssuer::Unknown => Ok(None),
     }
+}
 
+/// Connects with the identity in `staging_dir`. The caller must check the host's certificate.
+fn connect_to_host(staging_dir: &Path, address: SocketAddr) -> Result<ControlChannel> {
+    ControlChannel::connect_unverified(address, &protocol::read_tls_identity(staging_dir)?)
+}
+
+/// Verifies a host's certificate `chain` against the restored `ca`, and returns who issued it.
+fn identify_issuer(chain: &CertificateChain, ca: &FabricCa) -> CertificateIssuer {
+    let Ok(trusted) = pki::pem_to_der(&ca.certificate) else {
+        return CertificateIssuer::Unknown;
+    };
+    let Some((certificate, issuers)) = chain.split_first() else {
+        return CertificateIssuer::Unknown;
+    };
+
+    let any_name = None;
+    if pki::verify_certificate(certificate, issuers, &trusted, unix_now_secs(), any_name).is_err() {
+        CertificateIssuer::Unknown
+    } else if issuers.first() == Some(&trusted) {
+        CertificateIssuer::RestoredCa
+    } else {
+        CertificateIssuer::LaterCa
+    }
+}
+
+/// Asks a host with the verified certificate `chain` for its list. Returns `None` if the request
+/// fails, or the list is implausible or belongs to another fabric.
+fn request_host_list(
+    channel: &mut ControlChannel,
+    chain: &CertificateChain,
+    fabric: &FabricRecord,
+) -> Option<HostResponse> {
     channel.use_authenticated_limits();
-    let key = PublicKey::from_certificate(certificate)?.digest();
+    let key = PublicKey::from_certificate(chain.first()?)?.digest();
     let host_list: HostListSnapshot = channel.send_and_receive(&ControlRequest::Knowledge).ok()?;
+
     // Reject an epoch from the far future, because no later epoch could follow it.
     let is_plausible = host_list.fabric.epoch() < unix_now_secs() + MAX_EPOCH_LEAD_SECS;
-    (host_list.fabric.id == fabric.id && is_plausible).then_some(Ok((key, host_list)))
+    let is_same_fabric = host_list.fabric.id == fabric.id;
+    (is_same_fabric && is_plausible).then_some(HostResponse { key, host_list })
 }
 
 pub fn ca_replaced_error() -> Error {
@@ -153,38 +251,51 @@ pub fn ca_replaced_error() -> Error {
         .with_hint("use a later backup, or run this on a host that was a manager until now")
 }
 
-/// Drops the responses of removed hosts, which may lie. Fails if two hosts report each other's
-/// removal, because only the administrator knows which is right.
+/// Drops the responses of hosts that the backup or any response reports as removed, because such
+/// hosts may lie.
 fn filter_out_removed_responders(
     backup: &HostListSnapshot,
     mut responses: HostListsByRespondingHost,
 ) -> Result<HostListsByRespondingHost> {
-    responses.retain(|key, _| !backup.removed.0.contains_key(key));
+    responses.retain(|key, _| !backup.reports_removed(key));
+    require_no_mutual_removals(&responses)?;
 
-    let mut accused = BTreeSet::new();
-    for (accuser, response) in &responses {
-        for (key, accused_response) in &responses {
-            let Some(record) = response.removed.0.get(key) else {
-                continue;
-            };
-            if key != accuser
-                && let Some(other) = accused_response.removed.0.get(accuser)
-            {
-                return Err(Error::conflict(format!(
-                    "the hosts `{}` and `{}` each report that the other was removed",
-                    escape_and_truncate(&record.name),
-                    escape_and_truncate(&other.name)
-                ))
-                .with_hint(
-                    "block the one that you have removed in this host's firewall, and try again",
-                ));
-            }
-            accused.insert(*key);
+    let mut removed_responders = BTreeSet::new();
+    for key in responses.keys() {
+        if responses.values().any(|list| list.reports_removed(key)) {
+            removed_responders.insert(*key);
         }
     }
-
-    responses.retain(|key, _| !accused.contains(key));
+    responses.retain(|key, _| !removed_responders.contains(key));
     Ok(responses)
+}
+
+/// Fails if two hosts report each other's removal, because only the administrator knows which is
+/// right.
+fn require_no_mutual_removals(responses: &HostListsByRespondingHost) -> Result<()> {
+    for (first_key, first_list) in responses {
+        for (second_key, second_list) in responses {
+            if first_key != second_key
+                && let Some(second_removal) = first_list.removal_of(second_key)
+                && let Some(first_removal) = second_list.removal_of(first_key)
+            {
+                return Err(mutual_removal_error(
+                    &second_removal.name,
+                    &first_removal.name,
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn mutual_removal_error(host: &str, other_host: &str) -> Error {
+    Error::conflict(format!(
+        "the hosts `{}` and `{}` each report that the other was removed",
+        escape_and_truncate(host),
+        escape_and_truncate(other_host)
+    ))
+    .with_hint("block the one that you have removed in this host's firewall, and try again")
 }
 
 /// Returns the hosts of the restored fabric, and the removed hosts. If two sources have a record of
@@ -193,39 +304,52 @@ pub fn merge_backup_and_peer_host_lists(
     backup: &HostListSnapshot,
     responses: &HostListsByRespondingHost,
 ) -> (FabricHosts, RemovedHosts) {
-    let mut removed = backup.removed.clone();
+    let RemovedHosts(mut removals) = backup.removed.clone();
     for response in responses.values() {
-        removed.0.extend(response.removed.0.clone());
+        let RemovedHosts(reported_removals) = response.removed.clone();
+        removals.extend(reported_removals);
     }
-
-    // Ignore lists older than the backup: a host that has been off since then may still list a host
-    // that left long ago.
-    let sources = responses
-        .values()
-        .filter(|response| response.moment >= backup.moment);
-    let mut sources: Vec<_> = sources.chain([backup]).collect();
-    sources.sort_by_key(|source| std::cmp::Reverse(source.moment));
 
     let mut hosts = FabricHosts::default();
-    for (name, (node, vtep)) in sources.into_iter().flat_map(|source| &source.hosts.0) {
-        if !removed.0.contains_key(&node.key) && are_name_number_and_key_unused(&hosts, name, node)
-        {
-            hosts
-                .0
-                .insert(name.clone(), without_manager_role(node, vtep));
+    for host_list in current_lists_newest_first(backup, responses) {
+        for (name, (node, vtep)) in host_list.hosts_by_name() {
+            if !removals.contains_key(&node.key) && can_add_host(&hosts, name, node) {
+                hosts
+                    .0
+                    .insert(name.clone(), without_manager_role(node, vtep));
+            }
         }
     }
-    (hosts, removed)
+    (hosts, RemovedHosts(removals))
 }
 
-/// Returns whether a host's name, number and key are valid and unused.
-fn are_name_number_and_key_unused(hosts: &FabricHosts, name: &str, node: &NodeRecord) -> bool {
-    let clashes =
-        |(other, _): &(NodeRecord, _)| other.number == node.number || other.key == node.key;
-    is_valid_name(name, MAX_HOST_NAME_LEN, "._-", "._-")
-        && (1..=MAX_HOSTS).contains(&node.number)
-        && !hosts.0.contains_key(name)
-        && !hosts.0.values().any(clashes)
+/// Returns the backup's list and the responses, newest first. Omits lists older than the backup: a
+/// host that has been off since then may still list a host that left long ago.
+fn current_lists_newest_first<'a>(
+    backup: &'a HostListSnapshot,
+    responses: &'a HostListsByRespondingHost,
+) -> Vec<&'a HostListSnapshot> {
+    let mut lists: Vec<_> = responses
+        .values()
+        .filter(|response| response.moment >= backup.moment)
+        .collect();
+    lists.push(backup);
+    lists.sort_by_key(|list| std::cmp::Reverse(list.moment));
+    lists
+}
+
+/// Returns whether a host's name, number and key are valid, and unused in `hosts`.
+fn can_add_host(hosts: &FabricHosts, name: &str, node: &NodeRecord) -> bool {
+    let FabricHosts(hosts_by_name) = hosts;
+    let mut other_nodes = hosts_by_name.values().map(|(other, _)| other);
+    is_valid_name(
+        name,
+        MAX_HOST_NAME_LEN,
+        HOST_NAME_SYMBOLS,
+        HOST_NAME_SYMBOLS,
+    ) && (1..=MAX_HOSTS).contains(&node.number)
+        && !hosts_by_name.contains_key(name)
+        && !other_nodes.any(|other| other.number == node.number || other.key == node.key)
 }
 
 /// Returns a host's records without the manager and store member roles that it had before the
@@ -240,6 +364,7 @@ fn without_manager_role(node: &NodeRecord, vtep: &VtepRecord) -> (NodeRecord, Vt
     (node, vtep)
 }
 
+/// Returns the store operations that write the node and VTEP records of the host `name`.
 pub(super) fn build_host_put_ops(
     name: &str,
     node: &NodeRecord,
@@ -276,36 +401,47 @@ impl FabricAdminClient {
         (node, vtep): &(NodeRecord, VtepRecord),
     ) -> Result<()> {
         let hosts = self.read_hosts()?;
-        let ca = pki::pem_to_der(ca)?;
-        let certificate = chain
-            .first()
-            .ok_or_else(removed_hosts::host_removed_error)?;
-        if PublicKey::from_certificate(certificate).is_none_or(|key| key.digest() != node.key) {
+        let is_entitled = self.was_certified_between_backup_and_restore(chain, ca, node.key)?
+            && self.kv.get(&keys::removed_host_key(node.key))?.is_none();
+        if !is_entitled {
             return Err(removed_hosts::host_removed_error());
         }
 
-        let restored: Option<RestoreRecord> =
-            fabric::get_and_decode_by_key(&self.kv, &keys::last_restore_key())?;
-        let is_issued_since = |time| pki::was_issued_since(certificate, &ca, time);
-        let is_between = |restored: RestoreRecord| {
-            is_issued_since(restored.backup_at.saturating_sub(MAX_CLOCK_SKEW_SECS))
-                && !is_issued_since(restored.at + MAX_CLOCK_SKEW_SECS)
-        };
-        if !restored.is_some_and(is_between)
-            || self.kv.get(&keys::removed_host_key(node.key))?.is_some()
-        {
-            return Err(removed_hosts::host_removed_error());
-        }
-
-        if let Some((name, _)) = hosts.find_by_key_digest(node.key) {
+        if let Some((registered_name, _)) = hosts.find_by_key_digest(node.key) {
             // Grant access again, because an earlier attempt may have stopped after registering the
             // host but before granting access.
-            return self.grant_host_access(name, node.key);
+            return self.grant_host_access(registered_name, node.key);
         }
-        if !are_name_number_and_key_unused(&hosts, name, node) {
+        if !can_add_host(&hosts, name, node) {
             return Err(removed_hosts::host_removed_error());
         }
         self.add_host_if_missing(name, &without_manager_role(node, vtep))
+    }
+
+    /// Returns whether `chain` starts with a certificate for `key` that `ca_pem` issued between the
+    /// last restore and its backup, allowing for clock skew. False if the store was never restored.
+    fn was_certified_between_backup_and_restore(
+        &self,
+        chain: &CertificateChain,
+        ca_pem: &str,
+        key: HexBytes32,
+    ) -> Result<bool> {
+        let ca = pki::pem_to_der(ca_pem)?;
+        let Some(certificate) = chain.first() else {
+            return Ok(false);
+        };
+        if PublicKey::from_certificate(certificate).is_none_or(|public| public.digest() != key) {
+            return Ok(false);
+        }
+
+        let last_restore: Option<RestoreRecord> =
+            fabric::get_and_decode_by_key(&self.kv, &keys::last_restore_key())?;
+        let Some(restore) = last_restore else {
+            return Ok(false);
+        };
+        let earliest = restore.backup_at.saturating_sub(MAX_CLOCK_SKEW_SECS);
+        Ok(pki::was_issued_since(certificate, &ca, earliest)
+            && !pki::was_issued_since(certificate, &ca, restore.at + MAX_CLOCK_SKEW_SECS))
     }
 }
 
@@ -319,8 +455,9 @@ mod tests {
         HexBytes32::sha256(name.as_bytes())
     }
 
-    /// Builds a host list from `NAME:NUMBER` words. A `'` after the name gives that name a
-    /// different key.
+    /// Builds the host list of revision `at`. `hosts` has `NAME:NUMBER` words, and `removed` has
+    /// names. A `'` after a name gives that name a different key. Each host's MTU is set to `at`,
+    /// so that a merged record shows which list it came from.
     fn build_host_list(at: u64, hosts: &str, removed: &str) -> HostListSnapshot {
         let host = |word: &str| {
             let (name, number) = word.split_once(':').unwrap();
@@ -349,30 +486,35 @@ mod tests {
         .unwrap()
     }
 
-    #[test]
-    fn later_joins_and_removals_count_and_a_removed_host_vouches_for_nobody() {
-        let backup = build_host_list(1000, "a:1 b:2 c:3", "x");
-        let merged = |responses: &[(&str, u64, &str, &str)]| {
-            let to_response = |&(name, at, hosts, removed): &(&str, _, &str, &str)| {
-                (
-                    key_digest_from_name(name),
-                    build_host_list(at, hosts, removed),
-                )
-            };
-            let responses =
-                filter_out_removed_responders(&backup, responses.iter().map(to_response).collect());
-            let (hosts, _) = match responses {
-                Ok(responses) => merge_backup_and_peer_host_lists(&backup, &responses),
-                Err(error) => return error.to_string(),
-            };
-            assert_eq!(hosts.managers().count(), 0);
-            let shown = hosts
-                .0
-                .iter()
-                .map(|(name, (node, vtep))| format!("{name}:{}@{}", node.number, vtep.mtu));
-            Vec::from_iter(shown).join(" ")
-        };
+    /// A responder's name, followed by the arguments of `build_host_list`.
+    type Response<'a> = (&'a str, u64, &'a str, &'a str);
 
+    /// Merges `responses` into a backup of revision 1000, in which `x` is removed. Returns the
+    /// resulting hosts as `NAME:NUMBER@REVISION` words, or the error's text.
+    fn merged(responses: &[Response<'_>]) -> String {
+        let backup = build_host_list(1000, "a:1 b:2 c:3", "x");
+        let mut lists = HostListsByRespondingHost::new();
+        for &(responder, at, hosts, removed) in responses {
+            lists.insert(
+                key_digest_from_name(responder),
+                build_host_list(at, hosts, removed),
+            );
+        }
+
+        let (hosts, _) = match filter_out_removed_responders(&backup, lists) {
+            Ok(lists) => merge_backup_and_peer_host_lists(&backup, &lists),
+            Err(error) => return error.to_string(),
+        };
+        assert_eq!(hosts.managers().count(), 0);
+        let words = hosts
+            .0
+            .iter()
+            .map(|(name, (node, vtep))| format!("{name}:{}@{}", node.number, vtep.mtu));
+        Vec::from_iter(words).join(" ")
+    }
+
+    #[test]
+    fn only_lists_newer_than_the_backup_change_its_hosts() {
         assert_eq!(merged(&[]), "a:1@1000 b:2@1000 c:3@1000");
         assert_eq!(
             merged(&[("b", 2000, "a:1 b:2 d:3", "c")]),
@@ -386,6 +528,10 @@ mod tests {
             merged(&[("b", 10, "b:2 old:9", "")]),
             "a:1@1000 b:2@1000 c:3@1000"
         );
+    }
+
+    #[test]
+    fn responses_of_removed_hosts_are_ignored_and_mutual_removals_fail() {
         let lie = ("c", 9000, "c:3 friend:7", "a");
         let dispute = merged(&[("b", 2000, "b:2", "c"), ("c", 9000, "c:3", "b")]);
         assert!(dispute.contains("each report"), "{dispute}");

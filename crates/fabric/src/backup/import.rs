@@ -1,4 +1,9 @@
-//! Writes a backup into a store.
+//! Writes a backup into a store. Start at `FabricAdminClient::import_backup`.
+//!
+//! A *fabric* is a cluster of hosts that share a store, and its *managers* administer that store.
+//! The *restoring host* runs `netpipe fabric restore`, and becomes a manager. Each host has a
+//! *node* record, with its number, key and roles, and a *VTEP* record, with the address of its
+//! tunnel endpoint.
 
 use std::collections::BTreeSet;
 
@@ -17,8 +22,12 @@ use netpipe_spec::HexBytes32;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv as _, Op, RangeRequest, Txn};
 
+/// The maximum number of the backup's keys in one transaction. Staying below the store's limit
+/// leaves room for the commit marker that the client adds.
+const MAX_PUTS_PER_TXN: usize = MAX_TXN_OPS / 2;
+
 /// The contents of a restored store: the backup, with the current hosts and CA.
-pub struct BackupWithCurrentHostsAndCa<'b> {
+pub struct RestoredStoreContents<'b> {
     pub backup: &'b FabricBackup,
     /// The fabric's current hosts, including the restoring host.
     pub hosts: FabricHosts,
@@ -36,64 +45,76 @@ impl FabricAdminClient {
     /// interrupted import.
     pub(super) fn import_backup(
         &self,
-        contents: &BackupWithCurrentHostsAndCa<'_>,
+        contents: &RestoredStoreContents<'_>,
         membership: &FabricMembership,
     ) -> Result<()> {
-        let BackupWithCurrentHostsAndCa {
-            backup,
-            hosts,
-            removed,
-            ..
-        } = contents;
-        // Only a store without the fabric's record needs the backup's keys.
-        let is_lost = fabric::read_fabric_record(&self.kv)?.is_none();
-        if is_lost {
-            self.put_missing_keys(backup)?;
+        let local_host = &membership.name;
+        let store_lacks_fabric = fabric::read_fabric_record(&self.kv)?.is_none();
+        if store_lacks_fabric {
+            self.put_missing_keys(contents.backup)?;
         }
 
-        // Register this host, with its own records if it is new to the fabric.
-        let own_key = self.register_restoring_host(hosts, &membership.name)?;
-
-        if let Some((join_request, key)) = contents.newcomer.as_ref().zip(own_key) {
-            // Delete the machine ID entry, which still names the machine that had this host name
-            // before.
-            self.kv
-                .delete(&keys::host_machine_id_key(&membership.name))?;
-            let joining_host = JoiningHost {
-                name: &membership.name,
-                key,
-                token: None,
-            };
-            self.add_joining_host(&joining_host, join_request)?;
+        let own_key = self.register_restoring_host(&contents.hosts, local_host)?;
+        if let Some(key) = own_key
+            && let Some(join_request) = &contents.newcomer
+        {
+            self.import_newcomer_records(local_host, key, join_request)?;
         }
+        self.put_removed_hosts(&contents.removed)?;
 
-        // Record the removed hosts, and then the other hosts.
-        for (key, record) in &removed.0 {
-            self.kv
-                .put(&keys::removed_host_key(*key), &encode(record)?)?;
-        }
-        if is_lost {
-            self.restore_hosts(contents, &membership.name)?;
+        let mut ca_key_holders: Vec<HexBytes32> = own_key.into_iter().collect();
+        if store_lacks_fabric {
+            self.restore_hosts(contents, local_host)?;
+            let backup = contents.backup;
             restore_record::finalize_restored_store(&self.kv, backup.taken, backup.revision)?;
+            // Any host may have been a manager since the backup, and so may have the CA's key.
+            let FabricHosts(hosts_by_name) = &contents.hosts;
+            ca_key_holders.extend(hosts_by_name.values().map(|(node, _)| node.key));
         }
 
         self.kv
             .put(&keys::fabric_settings_key(), &encode(&membership.fabric)?)?;
+        self.record_restored_ca(contents.ca, &ca_key_holders)?;
+        self.revoke_removed_managers(&contents.removed)
+    }
+
+    /// Imports the records that the restoring host, `name`, brings along as a new host.
+    fn import_newcomer_records(
+        &self,
+        name: &str,
+        key: HexBytes32,
+        join_request: &JoinRequest,
+    ) -> Result<()> {
+        // Delete the machine ID entry, which still names the machine that had this host name
+        // before.
+        self.kv.delete(&keys::host_machine_id_key(name))?;
+        let joining_host = JoiningHost {
+            name,
+            key,
+            token: None,
+        };
+        self.add_joining_host(&joining_host, join_request)?;
+        Ok(())
+    }
+
+    fn put_removed_hosts(&self, RemovedHosts(removals): &RemovedHosts) -> Result<()> {
+        for (key, record) in removals {
+            self.kv
+                .put(&keys::removed_host_key(*key), &encode(record)?)?;
+        }
+        Ok(())
+    }
+
+    /// Makes the CA with `digest` the one that all hosts must use, and adds `key_holders` to the
+    /// hosts that may have its private key.
+    fn record_restored_ca(&self, digest: HexBytes32, key_holders: &[HexBytes32]) -> Result<()> {
         self.update_ca_record(|record| {
-            record.digest = contents.ca;
+            record.digest = digest;
+            // Name no creator, so that no manager waits for that host to send the CA.
             record.maker = None;
-            // Treat every host as a holder of the CA's key, because any host may have been a
-            // manager since the backup.
-            if is_lost {
-                record
-                    .holders
-                    .extend(hosts.0.values().map(|(node, _)| node.key));
-            }
-            if let Some(key) = own_key {
-                record.holders.insert(key);
-            }
+            record.holders.extend(key_holders.iter().copied());
         })?;
-        self.revoke_removed_managers(removed)
+        Ok(())
     }
 
     /// Writes the records of the restoring host, `name`, and grants it access. Returns the digest
@@ -119,24 +140,25 @@ impl FabricAdminClient {
         Ok(Some(node.key))
     }
 
-    /// Registers the current hosts, and deletes the records of hosts that were removed after the
-    /// backup, even if a later host has the same name. A new machine that restores under a host's
-    /// name takes over that host's records.
-    fn restore_hosts(
-        &self,
-        contents: &BackupWithCurrentHostsAndCa<'_>,
-        local_host: &str,
-    ) -> Result<()> {
-        for (name, records) in &contents.hosts.0 {
+    /// Registers the current hosts, and then deletes the records of the backup's hosts that are
+    /// gone. A host is identified by its key, so it is gone even if a later host has its name.
+    fn restore_hosts(&self, contents: &RestoredStoreContents<'_>, local_host: &str) -> Result<()> {
+        let FabricHosts(current_hosts) = &contents.hosts;
+        for (name, records) in current_hosts {
             self.add_host_if_missing(name, records)?;
         }
 
         // Give the registry an empty host name. None is needed, because each deletion below passes
         // its host explicitly.
         let registry = Registry::new(&self.kv, "");
-        for (name, (node, _)) in &contents.backup.hosts().0 {
-            let is_taken_over = name == local_host && contents.newcomer.is_some();
-            if contents.hosts.find_by_key_digest(node.key).is_none() && !is_taken_over {
+        let FabricHosts(backed_up_hosts) = contents.backup.hosts();
+        for (name, (node, _)) in &backed_up_hosts {
+            // A new machine that restores under a host's name takes over that host's records.
+            if name == local_host && contents.newcomer.is_some() {
+                continue;
+            }
+            let is_gone = contents.hosts.find_by_key_digest(node.key).is_none();
+            if is_gone {
                 self.delete_host_records(&registry, name)?;
                 self.kv.delete(&keys::host_machine_id_key(name))?;
             }
@@ -153,16 +175,18 @@ impl FabricAdminClient {
             ..RangeRequest::for_prefix(keys::root_prefix())
         })?;
         let existing_keys: BTreeSet<_> = response.kvs.into_iter().map(|pair| pair.key).collect();
-        let is_rebuilt = |key: &[u8]| {
+
+        let is_settings_or_host_key = |key: &[u8]| {
             key == keys::fabric_settings_key() || keys::parse_node_or_vtep(key).is_some()
         };
         let puts: Vec<_> = backup
             .key_values()
-            .filter(|(key, _)| !is_rebuilt(key) && !existing_keys.contains(*key))
+            .filter(|(key, _)| !is_settings_or_host_key(key) && !existing_keys.contains(*key))
             .map(|(key, value)| Op::put(key, value))
             .collect();
+
         for batch in
-            netpipe_store::split_into_txn_batches(&puts, MAX_TXN_OPS / 2, Op::put_value_len)
+            netpipe_store::split_into_txn_batches(&puts, MAX_PUTS_PER_TXN, Op::put_value_len)
         {
             self.kv.txn(&Txn::unconditional(batch.to_vec()))?;
         }

@@ -5,6 +5,10 @@
 //! learn of the new store from this host's controller, and then republish the records that they
 //! have created since the backup.
 //!
+//! Start at `restore`. Two choices shape its steps: this host is either in the fabric already or
+//! new to it, and the store is either an external etcd or the fabric's own, of which each manager
+//! runs a Raft *member*.
+//!
 //! An *epoch* is one incarnation of the fabric's store; hosts follow the one with the latest
 //! generation. A host's *membership* is its local file that describes its place in the fabric. Its
 //! *VTEP* record has the address of its tunnel endpoint.
@@ -17,7 +21,7 @@ use std::time::Duration;
 
 use super::file::FabricBackup;
 use super::host_survey::{self, HostListSnapshot, HostListsByRespondingHost};
-use super::import::BackupWithCurrentHostsAndCa;
+use super::import::RestoredStoreContents;
 use crate::admin::{self, FabricAdminClient};
 use crate::ca::{self, FabricCa, LockedCaFiles};
 use crate::enrolment::{self, EnrolmentOutcome, LockedLocalHost, UnderlayOptions};
@@ -33,7 +37,7 @@ use netpipe_context::records::removed_hosts;
 use netpipe_registry::fabric::{self, FabricHosts, FabricRecord, NodeRecord, VtepRecord};
 use netpipe_registry::host;
 use netpipe_registry::record::RECORD_VERSION;
-use netpipe_registry::trust::HostRemovalRecord;
+use netpipe_registry::trust::{HostRemovalRecord, RemovedHosts};
 use netpipe_spec::{HexBytes32, escape_and_truncate};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::wait_notice::print;
@@ -48,6 +52,9 @@ const MAX_PROBED_PEERS: usize = 32;
 
 /// How many hosts are probed at once for a working store.
 const MAX_PARALLEL_PROBES: usize = 64;
+
+/// How often to try for two adjacent free ports.
+const MAX_PORT_ATTEMPTS: usize = 100;
 
 pub struct FabricRestoreOutcome {
     pub enrolment: EnrolmentOutcome,
@@ -64,25 +71,13 @@ pub fn restore(
     underlay_options: UnderlayOptions,
     interrupt: &Interrupt,
 ) -> Result<FabricRestoreOutcome> {
-    let add_unchanged_hint = |error: Error| {
-        if error
-            .hints()
-            .iter()
-            .any(|hint| hint.starts_with(PARTIAL_ETCD_RESTORE_HINT))
-        {
-            error
-        } else {
-            error.with_hint("nothing has changed")
-        }
-    };
-
     let backup = FabricBackup::read(path).map_err(add_unchanged_hint)?;
     let host = LockedLocalHost::open_with_recovery(options, interrupt)?;
     let stage = RestoreStagingDir::create(&host, &backup).map_err(add_unchanged_hint)?;
 
     print("querying the other hosts, and building the store from the backup");
     let prepared = stage
-        .import_backup_into_store(underlay_options)
+        .build_store(underlay_options)
         .map_err(add_unchanged_hint)?;
 
     print("switching this host to the restored store");
@@ -99,6 +94,20 @@ pub fn restore(
     })
 }
 
+/// Adds the hint that nothing has changed, unless the error already has the hint that an external
+/// etcd was partly written.
+fn add_unchanged_hint(error: Error) -> Error {
+    let has_changed_etcd = error
+        .hints()
+        .iter()
+        .any(|hint| hint.starts_with(PARTIAL_ETCD_RESTORE_HINT));
+    if has_changed_etcd {
+        error
+    } else {
+        error.with_hint("nothing has changed")
+    }
+}
+
 /// The hint for a failed restore into an external etcd, which cannot be staged separately.
 const PARTIAL_ETCD_RESTORE_HINT: &str =
     "the etcd may have a part of the backup; run the same command again";
@@ -113,6 +122,15 @@ struct RestoreStagingDir<'a> {
     directory: PathBuf,
     ca: FabricCa,
     key: rcgen::KeyPair,
+}
+
+/// The fabric's hosts as they are now. Some may have joined or left since the backup.
+struct HostSurvey {
+    hosts: FabricHosts,
+    removed: RemovedHosts,
+    responses: HostListsByRespondingHost,
+    /// The names of the hosts in `responses`.
+    responding_hosts: BTreeSet<String>,
 }
 
 /// A fully built store, and what this host needs in order to use it.
@@ -168,75 +186,52 @@ impl<'a> RestoreStagingDir<'a> {
         PublicKey::from_pair(&self.key).digest()
     }
 
+    fn is_host_in_fabric(&self) -> bool {
+        self.host.membership.is_some()
+    }
+
     /// Builds the new store from the backup, brought up to date with what the other hosts know.
-    fn import_backup_into_store(&self, underlay_options: UnderlayOptions) -> Result<StagedStore> {
-        let host = self.host;
-        let backup = self.backup;
-        let state_dir = self.host.state_dir();
-        // Find out which hosts the fabric has now: some may have joined or left since the backup.
-        let backup_hosts = HostListSnapshot {
-            fabric: backup.fabric.clone(),
-            moment: backup.restore_time_and_revision(),
-            hosts: backup.hosts(),
-            removed: backup.removed_hosts(),
-        };
-        let local_host_list = host.membership.iter().map(|membership| {
-            (
-                self.host_key_digest(),
-                HostListSnapshot::read(state_dir, membership),
-            )
-        });
-
-        let responses = host_survey::fetch_all_host_lists(
-            &self.directory,
-            &self.ca,
-            &backup_hosts,
-            local_host_list.collect(),
-        )?;
-        let (hosts, removed) =
-            host_survey::merge_backup_and_peer_host_lists(&backup_hosts, &responses);
-        let responding_hosts = responses
-            .keys()
-            .filter_map(|key| hosts.find_by_key_digest(*key));
-        let responding_hosts: BTreeSet<_> =
-            responding_hosts.map(|(name, _)| name.to_owned()).collect();
-
-        // Work out this host's membership, and check that the old store is really down.
-        let mut membership = match &host.membership {
+    fn build_store(&self, underlay_options: UnderlayOptions) -> Result<StagedStore> {
+        let survey = self.survey_hosts()?;
+        let mut membership = match &self.host.membership {
             Some(membership) => self.stage_updated_membership(membership, underlay_options)?,
-            None => self.build_new_host_membership(&hosts, underlay_options)?,
+            None => self.build_new_host_membership(&survey.hosts, underlay_options)?,
         };
-        join::require_same_store(host, &membership)?;
-        if membership.etcd.is_none() {
-            self.start_controller_require_store_down(&membership, &hosts)?;
+
+        let uses_own_store = membership.etcd.is_none();
+        join::require_same_store(self.host, &membership)?;
+        if uses_own_store {
+            self.require_old_store_down(&membership, &survey.hosts)?;
         }
+        begin_epoch_after_all_responses(&mut membership, &survey.responses);
+        membership.votes = uses_own_store;
 
-        // Give the restored fabric record a generation above any that a host has seen, by beginning
-        // a new epoch.
-        let generations = responses
-            .values()
-            .map(|response| response.fabric.generation);
-        membership.fabric.generation = generations.fold(membership.fabric.generation, u64::max);
-        membership
-            .fabric
-            .begin_epoch(membership.address, unix_now_secs());
-        membership.votes = membership.etcd.is_none();
-
-        // Write the backup, with the current hosts and this host as a manager, into the new store.
-        let mut contents = BackupWithCurrentHostsAndCa {
-            backup,
-            hosts,
-            removed,
+        let mut contents = RestoredStoreContents {
+            backup: self.backup,
+            hosts: survey.hosts,
+            removed: survey.removed,
             ca: self.ca.digest()?,
             newcomer: None,
         };
-        let wireguard = self.add_self_as_manager(&membership, &responding_hosts, &mut contents)?;
-
-        host.standalone_ctx.interrupt.fail_if_interrupted()?;
-        if membership.etcd.is_some() {
-            self.import_into_external_etcd(&membership, &contents, &responses)?;
+        let node = self.build_manager_node(&membership, &contents.removed)?;
+        let wireguard = if self.is_host_in_fabric() {
+            update_existing_host(&membership, node, &mut contents.hosts)?;
+            None
         } else {
+            remove_namesake(
+                &membership.name,
+                node.key,
+                &survey.responding_hosts,
+                &mut contents,
+            )?;
+            self.add_new_host_and_generate_wireguard_key(&membership, node, &mut contents)?
+        };
+
+        self.host.standalone_ctx.interrupt.fail_if_interrupted()?;
+        if uses_own_store {
             self.import_into_staged_member(&membership, &contents)?;
+        } else {
+            self.import_into_external_etcd(&membership, &contents, &survey.responses)?;
         }
 
         let imported_count = contents.newcomer.map_or(0, |request| {
@@ -246,6 +241,41 @@ impl<'a> RestoreStagingDir<'a> {
             membership,
             wireguard,
             imported_count,
+            responding_hosts: survey.responding_hosts,
+        })
+    }
+
+    /// Merges the backup's list of hosts with this host's list and those of the running hosts.
+    fn survey_hosts(&self) -> Result<HostSurvey> {
+        let backup_list = HostListSnapshot {
+            fabric: self.backup.fabric.clone(),
+            moment: self.backup.restore_time_and_revision(),
+            hosts: self.backup.hosts(),
+            removed: self.backup.removed_hosts(),
+        };
+        let mut known_lists = HostListsByRespondingHost::new();
+        if let Some(membership) = &self.host.membership {
+            let local_list = HostListSnapshot::read(self.host.state_dir(), membership);
+            known_lists.insert(self.host_key_digest(), local_list);
+        }
+
+        let responses = host_survey::fetch_all_host_lists(
+            &self.directory,
+            &self.ca,
+            &backup_list,
+            known_lists,
+        )?;
+        let (hosts, removed) =
+            host_survey::merge_backup_and_peer_host_lists(&backup_list, &responses);
+        let responding_hosts: BTreeSet<_> = responses
+            .keys()
+            .filter_map(|key| hosts.find_by_key_digest(*key))
+            .map(|(name, _)| name.to_owned())
+            .collect();
+        Ok(HostSurvey {
+            hosts,
+            removed,
+            responses,
             responding_hosts,
         })
     }
@@ -279,11 +309,10 @@ impl<'a> RestoreStagingDir<'a> {
     ) -> Result<FabricMembership> {
         let name = &self.host.standalone_ctx.host;
         let fabric = &self.backup.fabric;
-        let peers = hosts
-            .0
+        let FabricHosts(hosts_by_name) = hosts;
+        let peers: Vec<_> = hosts_by_name
             .iter()
-            .filter(|(other, (_, vtep))| *other != name && !vtep.behind_nat);
-        let peers: Vec<_> = peers
+            .filter(|(other, (_, vtep))| *other != name && !vtep.behind_nat)
             .map(|(_, (_, vtep))| (vtep.address, vtep.mtu))
             .take(MAX_PROBED_PEERS)
             .collect();
@@ -306,13 +335,13 @@ impl<'a> RestoreStagingDir<'a> {
             Some(mtu) => mtu,
             None => underlay::probe_path_mtu(local, &peers)?,
         };
-        let used: BTreeSet<_> = hosts.0.values().map(|(node, _)| node.number).collect();
-        let free_number = admission::pick_free_host_number(&used, unix_now_secs());
-        let number = hosts
-            .0
-            .get(name)
+        let used: BTreeSet<_> = hosts_by_name
+            .values()
             .map(|(node, _)| node.number)
-            .or(free_number);
+            .collect();
+        let free_number = admission::pick_free_host_number(&used, unix_now_secs());
+        let namesake_number = hosts_by_name.get(name).map(|(node, _)| node.number);
+        let number = namesake_number.or(free_number);
 
         Ok(FabricMembership {
             etcd: self
@@ -328,8 +357,9 @@ impl<'a> RestoreStagingDir<'a> {
         })
     }
 
-    /// Fails if the fabric's store still works, because it then has newer data than any backup.
-    fn start_controller_require_store_down(
+    /// Fails if the fabric's store still works, because it then has newer data than any backup. On
+    /// a host that is in the fabric, this starts the controller, in order to probe its store too.
+    fn require_old_store_down(
         &self,
         membership: &FabricMembership,
         hosts: &FabricHosts,
@@ -349,76 +379,45 @@ impl<'a> RestoreStagingDir<'a> {
             return Err(store_still_works_error());
         }
 
-        if self.host.membership.is_some() {
-            let is_working = recover::start_controller_and_probe_store(self.host)?;
-            if is_working {
-                return Err(store_still_works_error());
-            }
+        if self.is_host_in_fabric() && recover::start_controller_and_probe_store(self.host)? {
+            return Err(store_still_works_error());
         }
         Ok(())
     }
 
-    /// Adds this host to `contents` as the manager. Returns the WireGuard private key if the host
-    /// is new to the fabric.
-    fn add_self_as_manager(
+    /// Returns this host's node record as a manager. Fails if the host was removed from the fabric.
+    fn build_manager_node(
         &self,
         membership: &FabricMembership,
-        responding_hosts: &BTreeSet<String>,
-        contents: &mut BackupWithCurrentHostsAndCa<'_>,
-    ) -> Result<Option<HexBytes32>> {
-        let name = &membership.name;
+        RemovedHosts(removals): &RemovedHosts,
+    ) -> Result<NodeRecord> {
         let key = self.host_key_digest();
-        let node = NodeRecord {
+        if removals.contains_key(&key) {
+            return Err(removed_hosts::host_removed_error());
+        }
+        Ok(NodeRecord {
             version: RECORD_VERSION,
             number: membership.number,
             key,
             manager: true,
             member: None,
-        };
+        })
+    }
 
-        if contents.removed.0.contains_key(&key) {
-            return Err(removed_hosts::host_removed_error());
-        }
-
-        // A host that is already in the fabric keeps its record, with its current address.
-        let previous = contents.hosts.0.remove(name);
-        if self.host.membership.is_some() {
-            let (_, vtep) = previous
-                .filter(|(previous, _)| previous.key == key)
-                .ok_or_else(removed_hosts::host_removed_error)?;
-            let vtep = VtepRecord {
-                address: membership.address,
-                behind_nat: false,
-                ..vtep
-            };
-            contents.hosts.0.insert(name.clone(), (node, vtep));
-            return Ok(None);
-        }
-
-        // A new host replaces a host with its name, unless that host is running.
-        if let Some((previous, vtep)) = previous.filter(|(previous, _)| previous.key != key) {
-            if responding_hosts.contains(name) {
-                return Err(Error::conflict(format!(
-                    "the fabric's host `{}` is running at {}",
-                    escape_and_truncate(name),
-                    vtep.address
-                ))
-                .with_hint("run this there, or give this host another name: --host-name NAME"));
-            }
-            let removal = HostRemovalRecord {
-                version: RECORD_VERSION,
-                name: name.clone(),
-                address: Some(vtep.address),
-                at: unix_now_secs(),
-            };
-            contents.removed.0.insert(previous.key, removal);
-        }
-
+    /// Adds a host that is new to the fabric to `contents`, with its local records. Returns its
+    /// WireGuard private key, or `None` if the fabric does not use WireGuard.
+    fn add_new_host_and_generate_wireguard_key(
+        &self,
+        membership: &FabricMembership,
+        node: NodeRecord,
+        contents: &mut RestoredStoreContents<'_>,
+    ) -> Result<Option<HexBytes32>> {
         let (vtep, wireguard) = enrolment::probe_ports_and_kernel_and_build_vtep(
             &self.host.standalone_ctx,
             membership,
         )?;
-        contents.hosts.0.insert(name.clone(), (node, vtep.clone()));
+        let FabricHosts(hosts_by_name) = &mut contents.hosts;
+        hosts_by_name.insert(membership.name.clone(), (node, vtep.clone()));
         contents.newcomer = Some(JoinRequest {
             vtep,
             records: self.host.read_local_records()?,
@@ -431,12 +430,12 @@ impl<'a> RestoreStagingDir<'a> {
     fn import_into_staged_member(
         &self,
         membership: &FabricMembership,
-        contents: &BackupWithCurrentHostsAndCa<'_>,
+        contents: &RestoredStoreContents<'_>,
     ) -> Result<()> {
         let mut staged = membership.clone();
         staged.address = membership.loopback_address();
         staged.fabric = FabricRecord {
-            control_port: find_free_port_range(membership.local)?,
+            control_port: find_control_port_for_staged_member(membership.local)?,
             managers: Vec::new(),
             ..staged.fabric
         };
@@ -451,11 +450,36 @@ impl<'a> RestoreStagingDir<'a> {
     fn import_into_external_etcd(
         &self,
         membership: &FabricMembership,
-        contents: &BackupWithCurrentHostsAndCa<'_>,
+        contents: &RestoredStoreContents<'_>,
         responses: &HostListsByRespondingHost,
     ) -> Result<()> {
-        // A host that is already in the fabric uses its own credentials, which may be newer than
-        // the backup's.
+        let admin = self.open_external_etcd(membership)?;
+        let is_in_use = self.is_etcd_in_use(&admin, &membership.name, responses)?;
+
+        if let Some(stored_fabric) = fabric::read_fabric_record(&admin.kv)? {
+            if stored_fabric.id != membership.fabric.id {
+                return Err(Error::conflict("the etcd has another fabric").with_hint(
+                    "if all its hosts are permanently lost: netpipe kv del --prefix \
+                             /netpipe/v1/fabric/",
+                ));
+            }
+            if is_in_use {
+                return Err(store_still_works_error());
+            }
+            let stored_ca = admin.read_ca_record()?.digest;
+            if stored_ca != contents.ca && !self.ca.is_successor_of(stored_ca) {
+                return Err(host_survey::ca_replaced_error());
+            }
+        }
+
+        admin
+            .import_backup(contents, membership)
+            .map_err(|error| error.with_hint(PARTIAL_ETCD_RESTORE_HINT))
+    }
+
+    /// Connects to the external etcd. A host that is already in the fabric uses its own
+    /// credentials, which may be newer than the backup's.
+    fn open_external_etcd(&self, membership: &FabricMembership) -> Result<FabricAdminClient> {
         let credentials_dir = match self.host.membership {
             Some(_) => self.host.state_dir(),
             None => self.directory.as_path(),
@@ -465,42 +489,36 @@ impl<'a> RestoreStagingDir<'a> {
             membership,
             self.host.standalone_ctx.records.shared_store_config(),
         )?;
-        let admin = FabricAdminClient::open(&remote, false)?;
+        let runs_own_store = false;
+        FabricAdminClient::open(&remote, runs_own_store)
+    }
 
-        let stored = admin.read_hosts()?;
+    /// Returns whether the etcd lists a running manager, or another running host that is also
+    /// called `local_host`.
+    fn is_etcd_in_use(
+        &self,
+        admin: &FabricAdminClient,
+        local_host: &str,
+        responses: &HostListsByRespondingHost,
+    ) -> Result<bool> {
+        let FabricHosts(stored_hosts) = admin.read_hosts()?;
         let agents = host::list_running_agents(&admin.kv)?;
-        // This host counts as a running manager only with the CA's key, which it lacks after an
-        // interrupted restore.
-        let is_running = |name: &String, node: &NodeRecord| {
-            if node.key == self.host_key_digest() {
-                FabricFileName::CaKey.path(self.host.state_dir()).exists()
-            } else {
-                responses.contains_key(&node.key) || agents.contains_key(name)
-            }
-        };
-        let mut hosts = stored.0.iter();
-        let is_in_use = hosts.any(|(name, (node, _))| {
-            let has_our_name = *name == membership.name && node.key != self.host_key_digest();
-            (node.manager || has_our_name) && is_running(name, node)
-        });
+        let own_key = self.host_key_digest();
 
-        let is_known = |ca: HexBytes32| ca == contents.ca || self.ca.is_successor_of(ca);
-        match fabric::read_fabric_record(&admin.kv)? {
-            Some(other) if other.id != membership.fabric.id => {
-                Err(Error::conflict("the etcd has another fabric").with_hint(
-                    "if all its hosts are permanently lost: netpipe kv del --prefix \
-                        /netpipe/v1/fabric/",
-                ))
-            }
-            Some(_) if is_in_use => Err(store_still_works_error()),
-            Some(_) if !is_known(admin.read_ca_record()?.digest) => {
-                Err(host_survey::ca_replaced_error())
-            }
-            _ => {
-                let imported = admin.import_backup(contents, membership);
-                imported.map_err(|error| error.with_hint(PARTIAL_ETCD_RESTORE_HINT))
+        for (name, (node, _)) in &stored_hosts {
+            let uses_etcd = if node.key == own_key {
+                // This host counts as a running manager only with the CA's key, which it lacks
+                // after an interrupted restore.
+                node.manager && FabricFileName::CaKey.path(self.host.state_dir()).exists()
+            } else {
+                let is_running = responses.contains_key(&node.key) || agents.contains_key(name);
+                is_running && (node.manager || name == local_host)
+            };
+            if uses_etcd {
+                return Ok(true);
             }
         }
+        Ok(false)
     }
 
     fn move_member_data_dir(&self, to: FabricFileName) -> Result<()> {
@@ -519,6 +537,8 @@ impl<'a> RestoreStagingDir<'a> {
         }
 
         self.ca.install(state_dir)?;
+        // Marking the old member as superseded makes the controller install the restored data. The
+        // controller clears the mark once it has done so.
         FabricMembership::update_file(state_dir, |stored| {
             *stored = FabricMembership {
                 is_member_superseded: membership.votes,
@@ -552,14 +572,15 @@ impl<'a> RestoreStagingDir<'a> {
                 let _ = host.delete_membership();
                 error.with_hint(PARTIAL_ETCD_RESTORE_HINT)
             } else {
-                host.roll_back_after_error(error, Ok(()))
+                let remote_rollback = Ok(());
+                host.roll_back_after_error(error, remote_rollback)
             }
         };
         self.install_files_and_switch(prepared)
             .map_err(handle_failure)
     }
 
-    /// Gives a new host its keys, certificates and store data, and switches it to the fabric's store.
+    /// Gives a new host its keys, certificates and store data, and switches it to the new store.
     fn install_files_and_switch(&self, prepared: &StagedStore) -> Result<EnrolmentOutcome> {
         let membership = &prepared.membership;
         let state_dir = self.host.state_dir();
@@ -584,6 +605,73 @@ impl<'a> RestoreStagingDir<'a> {
         self.host
             .switch_to_fabric_store(membership, setup, prepared.imported_count)
     }
+}
+
+/// Begins a new epoch, which gives the restored fabric a generation above any that a host has seen.
+fn begin_epoch_after_all_responses(
+    membership: &mut FabricMembership,
+    responses: &HostListsByRespondingHost,
+) {
+    let fabric = &mut membership.fabric;
+    for response in responses.values() {
+        fabric.generation = fabric.generation.max(response.fabric.generation);
+    }
+    fabric.begin_epoch(membership.address, unix_now_secs());
+}
+
+/// Gives a host that is already in the fabric its new `node` record and its current address. Fails
+/// unless the fabric lists the host with the same key.
+fn update_existing_host(
+    membership: &FabricMembership,
+    node: NodeRecord,
+    FabricHosts(hosts_by_name): &mut FabricHosts,
+) -> Result<()> {
+    let (_, listed_vtep) = hosts_by_name
+        .remove(&membership.name)
+        .filter(|(listed_node, _)| listed_node.key == node.key)
+        .ok_or_else(removed_hosts::host_removed_error)?;
+    let vtep = VtepRecord {
+        address: membership.address,
+        behind_nat: false,
+        ..listed_vtep
+    };
+    hosts_by_name.insert(membership.name.clone(), (node, vtep));
+    Ok(())
+}
+
+/// Frees `name` for a new host with `own_key`. If a host with another key has that name, records
+/// its removal, or fails if it is running.
+fn remove_namesake(
+    name: &str,
+    own_key: HexBytes32,
+    responding_hosts: &BTreeSet<String>,
+    contents: &mut RestoredStoreContents<'_>,
+) -> Result<()> {
+    let FabricHosts(hosts_by_name) = &mut contents.hosts;
+    let Some((namesake, vtep)) = hosts_by_name.remove(name) else {
+        return Ok(());
+    };
+    if namesake.key == own_key {
+        return Ok(());
+    }
+    if responding_hosts.contains(name) {
+        return Err(Error::conflict(format!(
+            "the fabric's host `{}` is running at {}",
+            escape_and_truncate(name),
+            vtep.address
+        ))
+        .with_hint("run this there, or give this host another name: --host-name NAME"));
+    }
+
+    let removal = HostRemovalRecord {
+        version: RECORD_VERSION,
+        name: name.to_owned(),
+        address: Some(vtep.address),
+        at: unix_now_secs(),
+    };
+    let RemovedHosts(removals) = &mut contents.removed;
+    removals.insert(namesake.key, removal);
+    Ok(())
 }
 
 fn store_still_works_error() -> Error {
@@ -625,17 +713,22 @@ fn choose_backup_or_newer_local_ca(
     }
 }
 
-/// Returns a control port whose next two ports are free, for a store member.
-fn find_free_port_range(local: IpAddr) -> Result<u16> {
-    let attempt = || {
-        let first = listener::bind_control_port(local, 0).ok()?;
-        let port = first.local_addr().ok()?.port();
-        listener::bind_control_port(local, port.checked_add(1)?)
-            .ok()
-            .map(|_| port - 1)
-    };
-    let port = (0..100).find_map(|_| attempt());
-    port.ok_or_else(|| Error::failed("no TCP port is free"))
+/// Returns a control port whose next two ports are free. A store member listens only on those two:
+/// its client port is the control port plus 1, and its peer port is the control port plus 2.
+fn find_control_port_for_staged_member(local: IpAddr) -> Result<u16> {
+    let client_port = (0..MAX_PORT_ATTEMPTS)
+        .find_map(|_| try_adjacent_free_ports(local))
+        .ok_or_else(|| Error::failed("no TCP port is free"))?;
+    Ok(client_port - 1)
+}
+
+/// Lets the kernel choose a free port, and returns it if the next port is free too.
+fn try_adjacent_free_ports(local: IpAddr) -> Option<u16> {
+    let any_port = 0;
+    let first_listener = listener::bind_control_port(local, any_port).ok()?;
+    let port = first_listener.local_addr().ok()?.port();
+    let is_next_free = listener::bind_control_port(local, port.checked_add(1)?).is_ok();
+    is_next_free.then_some(port)
 }
 
 /// Waits up to `HOST_RECONNECT_TIMEOUT` for the agents of the `running` hosts to reconnect, and

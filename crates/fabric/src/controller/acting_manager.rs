@@ -1,5 +1,11 @@
 //! The work of the *acting manager*, the one manager that assigns the roles: it runs the steps from
-//! `role_planner`, and announces the managers' addresses.
+//! `role_planner`, and announces the managers' addresses. Start at `run_next_step`.
+//!
+//! The *managers* are the hosts that administer the store of a *fabric* (a cluster of hosts).
+//! Unless that store is an external etcd, each manager runs a Raft *member* of it, first as a
+//! learner and then as a voter. A host's *agent* is its daemon, which holds a lease while it runs.
+//! Each host has a *node* record, with its number and roles, and a *VTEP* record, with its address
+//! and health.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -8,12 +14,12 @@ use std::time::{Duration, Instant};
 
 use crate::admin::FabricAdminClient;
 use crate::controller::manager_candidates::UnreachableCandidates;
-use crate::controller::member_startup::{MemberStartupTimers, NewRaftMemberStartupLateness};
+use crate::controller::member_startup::{MemberStartupTimers, StartupLateness};
 use crate::controller::role_planner::{self, HostRoleState, RaftMemberStatus, RoleStep};
 use crate::member_process::raft_peer_url;
 use crate::protocol::{self, ControlChannel, ControlRequest};
 use netpipe_base::Result;
-use netpipe_registry::fabric::{FabricHosts, FabricRecord, NodeRecord};
+use netpipe_registry::fabric::{FabricHosts, FabricRecord, NodeRecord, VtepRecord};
 use netpipe_registry::keys;
 use netpipe_registry::record::{decode, encode};
 use netpipe_store::{Compare, Kv as _, Op, Txn};
@@ -28,9 +34,10 @@ const NOTIFY_INTERVAL: Duration = Duration::from_secs(5);
 
 const MAX_NOTIFIED_HOSTS_PER_ROUND: usize = 16;
 
-/// The acting manager's timers. They are kept in memory, so a manager that takes over has its own.
+/// What the acting manager remembers between rounds. It is kept in memory, so a manager that takes
+/// over starts afresh.
 #[derive(Default)]
-pub struct HostOutageAndStartupTimers {
+pub struct ActingManager {
     /// For each host whose agent is not running, when that was first noticed.
     unreachable_since: BTreeMap<String, Instant>,
     /// When each unreachable host was last sent the managers' addresses.
@@ -39,15 +46,26 @@ pub struct HostOutageAndStartupTimers {
     skipped_candidates: UnreachableCandidates,
 }
 
+/// The store's state at the start of a round.
+struct StoreSnapshot {
+    fabric: FabricRecord,
+    hosts: FabricHosts,
+    /// The store's Raft members. `None` for an external etcd, whose members netpipe leaves alone.
+    members: Option<Vec<RaftMemberStatus>>,
+}
+
 /// Returns whether `local_host` is the acting manager: the lowest-numbered manager whose agent
 /// runs, or the lowest-numbered manager if no manager's agent does.
 pub fn is_acting_manager(local_host: &str, hosts: &FabricHosts, live: &BTreeSet<String>) -> bool {
-    let managers = hosts.0.iter().filter(|(_, (node, _))| node.manager);
-    let first = managers.min_by_key(|(name, (node, _))| (!live.contains(*name), node.number));
-    first.is_some_and(|(name, _)| name == local_host)
+    let mut managers: Vec<_> = manager_nodes(hosts).collect();
+    managers.sort_by_key(|(_, node)| node.number);
+
+    let first_live = managers.iter().find(|(name, _)| live.contains(*name));
+    let acting = first_live.or(managers.first());
+    acting.is_some_and(|(name, _)| *name == local_host)
 }
 
-impl HostOutageAndStartupTimers {
+impl ActingManager {
     /// Resets the timers of unreachable hosts. Called on a manager that is not acting, because it
     /// does not see those hosts return.
     pub fn reset_unreachable_timers(&mut self) {
@@ -63,148 +81,242 @@ impl HostOutageAndStartupTimers {
         local_host: &str,
         live: &BTreeSet<String>,
     ) -> Result<bool> {
-        let fabric = admin.read_fabric_record()?;
-        let records = admin.read_hosts()?;
-        self.unreachable_since
-            .retain(|name, _| records.0.contains_key(name) && !live.contains(name));
-        let members = if admin.runs_own_store {
-            Some(read_member_statuses(admin, &fabric, &records)?)
-        } else {
-            None
-        };
-        let hosts =
-            self.refresh_host_states(&fabric, &records, members.as_deref(), local_host, live);
+        let snapshot = self.read_snapshot(admin, live)?;
+        let role_states = self.refresh_role_states(&snapshot, local_host, live);
 
         // Keep the fabric's list of managers current before anything else.
-        let managers = manager_addresses(&records, members.as_deref());
-        if managers != fabric.managers && !managers.is_empty() {
-            admin.update_record(&keys::fabric_settings_key(), |fabric: &mut FabricRecord| {
-                fabric.managers.clone_from(&managers);
-                fabric.generation += 1;
-            })?;
-            self.notified.clear();
+        let has_published = self.publish_changed_manager_addresses(admin, &snapshot)?;
+        if has_published {
             return Ok(true);
         }
-        self.notify_unreachable_hosts(state_dir, &fabric, &records);
+        self.notify_unreachable_hosts(state_dir, &snapshot);
 
         // Plan the next step, but let a pending change of the CA go first.
-        let step = role_planner::plan_next_manager_or_voter_change(&hosts, members.as_deref());
-        let may_replace = !matches!(step, Some(RoleStep::RemoveMember(_)));
-        if admin.reconcile_ca(state_dir, local_host, &records, may_replace)? {
+        let members = snapshot.members.as_deref();
+        let step = role_planner::plan_next_manager_or_voter_change(&role_states, members);
+        let may_replace_ca = !matches!(step, Some(RoleStep::RemoveMember(_)));
+        let has_updated_ca =
+            admin.reconcile_ca(state_dir, local_host, &snapshot.hosts, may_replace_ca)?;
+        if has_updated_ca {
             return Ok(true);
         }
-        let Some(step) = step else {
-            let has_learner = members.iter().flatten().any(|member| !member.votes);
-            return Ok(has_learner && hosts.iter().all(|host| host.is_live || !host.is_manager));
-        };
-        if let RoleStep::Appoint(candidates) = &step {
-            let may_appoint = self
-                .skipped_candidates
-                .probe_and_mark_unreachable(candidates, &fabric, &records);
-            if !may_appoint {
-                return Ok(true);
-            }
-        }
 
-        tracing::info!(?step, "changing the managers");
-        apply_manager_or_raft_member_change(admin, step, &records)?;
+        let Some(step) = step else {
+            return Ok(may_promote_soon(&snapshot, &role_states));
+        };
+        if self.probe_candidates(&step, &snapshot) {
+            tracing::info!(?step, "changing the managers");
+            apply_manager_or_raft_member_change(admin, step, &snapshot.hosts)?;
+        }
         Ok(true)
     }
 
-    /// Returns the state of each host, sorted by host number. A host whose store member does not
-    /// work counts as lost.
-    fn refresh_host_states(
+    /// Reads the store's state, and stops the timers of hosts that have returned or are gone.
+    fn read_snapshot(
         &mut self,
-        fabric: &FabricRecord,
-        records: &FabricHosts,
-        members: Option<&[RaftMemberStatus]>,
+        admin: &FabricAdminClient,
+        live: &BTreeSet<String>,
+    ) -> Result<StoreSnapshot> {
+        let fabric = admin.read_fabric_record()?;
+        let hosts = admin.read_hosts()?;
+        let FabricHosts(hosts_by_name) = &hosts;
+        self.unreachable_since
+            .retain(|name, _| hosts_by_name.contains_key(name) && !live.contains(name));
+
+        let members = if admin.runs_own_store {
+            Some(read_member_statuses(admin, &fabric, &hosts)?)
+        } else {
+            None
+        };
+        Ok(StoreSnapshot {
+            fabric,
+            hosts,
+            members,
+        })
+    }
+
+    /// Updates the timers, and returns the planner's input for each host, sorted by host number.
+    fn refresh_role_states(
+        &mut self,
+        snapshot: &StoreSnapshot,
         local_host: &str,
         live: &BTreeSet<String>,
     ) -> Vec<HostRoleState> {
         self.member_startups
-            .retain_hosts(|key| records.find_by_key_digest(key).is_some());
+            .retain_hosts(|key| snapshot.hosts.find_by_key_digest(key).is_some());
 
-        let mut hosts = Vec::new();
         let now = Instant::now();
-        let voters = members
-            .into_iter()
-            .flatten()
-            .filter(|member| member.votes)
-            .count();
-        for (name, (node, vtep)) in &records.0 {
-            let is_live = name == local_host || live.contains(name);
-            let is_lost = !is_live
-                && start_or_read_unreachable_timer(&mut self.unreachable_since, name)
-                    >= MANAGER_LOST_TIMEOUT;
-            let mut all_members = members.into_iter().flatten();
-            let member = all_members.find(|member| Some(member.id) == node.member);
-            let startup =
-                self.member_startups
-                    .update_and_classify(node.key, node.manager, member, now);
+        let mut states = Vec::new();
+        for (name, (node, vtep)) in snapshot.hosts_by_name() {
+            let agent_runs = name == local_host || live.contains(name);
+            states.push(self.refresh_role_state(snapshot, name, node, vtep, agent_runs, now));
+        }
+        states.sort_by_key(|state| state.number);
+        states
+    }
 
-            // If a host is the only voter, ignore its report that its store member fails. That
-            // member responds to this manager, so it has recovered, and a replacement would be no
-            // safer.
-            let is_sole_voter = voters == 1 && member.is_some_and(|member| member.votes);
-            let is_broken = startup != NewRaftMemberStartupLateness::Fine
-                || (vtep.member_fails && !is_sole_voter);
-            hosts.push(HostRoleState {
-                name: name.clone(),
-                number: node.number,
-                is_manager: node.manager,
-                is_eligible: !vtep.behind_nat
-                    && !vtep.leaving
-                    && !self.skipped_candidates.contains(name),
-                is_live: is_live && !is_broken,
-                is_lost: is_lost || is_broken,
-                member_fails: vtep.member_fails,
-                is_overdue: is_live && startup == NewRaftMemberStartupLateness::Overdue,
-                member: node.member,
-                url: raft_peer_url(fabric, vtep.address),
-            });
+    /// Updates one host's timers, and returns its state. A host whose store member does not work
+    /// counts as lost.
+    fn refresh_role_state(
+        &mut self,
+        snapshot: &StoreSnapshot,
+        name: &str,
+        node: &NodeRecord,
+        vtep: &VtepRecord,
+        agent_runs: bool,
+        now: Instant,
+    ) -> HostRoleState {
+        let is_agent_lost = !agent_runs
+            && start_or_read_unreachable_timer(&mut self.unreachable_since, name)
+                >= MANAGER_LOST_TIMEOUT;
+        let member = snapshot.member_of(node);
+        let lateness =
+            self.member_startups
+                .update_and_classify(node.key, node.manager, member, now);
+
+        // If a host is the only voter, ignore its report that its store member fails. That member
+        // responds to this manager, so it has recovered, and a replacement would be no safer.
+        let is_sole_voter =
+            snapshot.voter_count() == 1 && member.is_some_and(|member| member.votes);
+        let is_member_broken =
+            lateness != StartupLateness::Fine || (vtep.member_fails && !is_sole_voter);
+
+        HostRoleState {
+            name: name.to_owned(),
+            number: node.number,
+            is_manager: node.manager,
+            is_eligible: !vtep.behind_nat
+                && !vtep.leaving
+                && !self.skipped_candidates.contains(name),
+            is_live: agent_runs && !is_member_broken,
+            is_lost: is_agent_lost || is_member_broken,
+            member_fails: vtep.member_fails,
+            is_overdue: agent_runs && lateness == StartupLateness::Overdue,
+            member: node.member,
+            url: raft_peer_url(&snapshot.fabric, vtep.address),
+        }
+    }
+
+    /// Writes the managers' addresses to the fabric's record if they have changed, but never an
+    /// empty list. Returns whether it wrote them.
+    fn publish_changed_manager_addresses(
+        &mut self,
+        admin: &FabricAdminClient,
+        snapshot: &StoreSnapshot,
+    ) -> Result<bool> {
+        let managers = snapshot.manager_addresses();
+        if managers == snapshot.fabric.managers || managers.is_empty() {
+            return Ok(false);
         }
 
-        hosts.sort_by_key(|host| host.number);
-        hosts
+        admin.update_record(&keys::fabric_settings_key(), |fabric: &mut FabricRecord| {
+            fabric.managers.clone_from(&managers);
+            fabric.generation += 1;
+        })?;
+        self.notified.clear();
+        Ok(true)
+    }
+
+    /// Returns whether every host that `step` appoints, if any, accepts connections. A host that
+    /// does not is skipped in the next plans.
+    fn probe_candidates(&mut self, step: &RoleStep, snapshot: &StoreSnapshot) -> bool {
+        let RoleStep::Appoint(candidates) = step else {
+            return true;
+        };
+        self.skipped_candidates.probe_and_mark_unreachable(
+            candidates,
+            &snapshot.fabric,
+            &snapshot.hosts,
+        )
     }
 
     /// Sends the managers' addresses to unreachable hosts, because every manager that they knew may
-    /// have moved or been replaced. Skips hosts behind NAT, and does not wait for the answers.
-    fn notify_unreachable_hosts(
-        &mut self,
-        state_dir: &Path,
-        fabric: &FabricRecord,
-        hosts: &FabricHosts,
-    ) {
+    /// have moved or been replaced. Skips hosts behind NAT.
+    fn notify_unreachable_hosts(&mut self, state_dir: &Path, snapshot: &StoreSnapshot) {
         self.notified
             .retain(|name, _| self.unreachable_since.contains_key(name));
-        let mut due: Vec<_> = self
-            .unreachable_since
-            .keys()
-            .map(|name| (self.notified.get(name).copied(), name))
-            .collect();
-        due.retain(|(at, _)| at.is_none_or(|at| at.elapsed() >= NOTIFY_INTERVAL));
-        due.sort_unstable();
 
-        for (_, name) in due.into_iter().take(MAX_NOTIFIED_HOSTS_PER_ROUND) {
+        for name in self.hosts_due_for_notification() {
             self.notified.insert(name.clone(), Instant::now());
-            let Some((_, vtep)) = hosts.0.get(name).filter(|(_, vtep)| !vtep.behind_nat) else {
-                continue;
-            };
-            let address = SocketAddr::new(vtep.address, fabric.control_port);
-            let state_dir = state_dir.to_owned();
-            let request = ControlRequest::Managers(fabric.clone());
-            // The receiver is not authenticated, because the managers' addresses are not secret.
-            let notify = move || {
-                ControlChannel::connect_unverified(
-                    address,
-                    &protocol::read_tls_identity(&state_dir)?,
-                )?
-                .send_and_receive::<()>(&request)
-            };
-            let _ = std::thread::Builder::new().spawn(notify);
+            if let Some((_, vtep)) = snapshot.hosts_by_name().get(&name)
+                && !vtep.behind_nat
+            {
+                send_managers_in_background(state_dir, &snapshot.fabric, vtep.address);
+            }
         }
     }
+
+    /// Returns the unreachable hosts to notify in this round: first those that were never notified,
+    /// and then those that have waited longest.
+    fn hosts_due_for_notification(&self) -> Vec<String> {
+        let last_notified = |name: &str| self.notified.get(name).copied();
+        let mut due: Vec<String> = Vec::new();
+        for name in self.unreachable_since.keys() {
+            if last_notified(name).is_none_or(|at| at.elapsed() >= NOTIFY_INTERVAL) {
+                due.push(name.clone());
+            }
+        }
+        due.sort_by_key(|name| last_notified(name));
+        due.truncate(MAX_NOTIFIED_HOSTS_PER_ROUND);
+        due
+    }
+}
+
+impl StoreSnapshot {
+    fn hosts_by_name(&self) -> &BTreeMap<String, (NodeRecord, VtepRecord)> {
+        &self.hosts.0
+    }
+
+    /// Returns the members of the fabric's own store, or none for an external etcd.
+    fn own_members(&self) -> &[RaftMemberStatus] {
+        self.members.as_deref().unwrap_or_default()
+    }
+
+    fn member_of(&self, node: &NodeRecord) -> Option<&RaftMemberStatus> {
+        self.own_members()
+            .iter()
+            .find(|member| Some(member.id) == node.member)
+    }
+
+    fn voter_count(&self) -> usize {
+        self.own_members()
+            .iter()
+            .filter(|member| member.votes)
+            .count()
+    }
+
+    /// Returns the managers' addresses. In the fabric's own store, only voters count.
+    fn manager_addresses(&self) -> Vec<IpAddr> {
+        let is_external_etcd = self.members.is_none();
+        let mut addresses = Vec::new();
+        for (node, vtep) in self.hosts_by_name().values() {
+            let votes = self.member_of(node).is_some_and(|member| member.votes);
+            if node.manager && (is_external_etcd || votes) {
+                addresses.push(vtep.address);
+            }
+        }
+        addresses
+    }
+}
+
+/// Returns whether a learner may soon be promoted: the store has one, and every manager is live.
+fn may_promote_soon(snapshot: &StoreSnapshot, role_states: &[HostRoleState]) -> bool {
+    let has_learner = snapshot.own_members().iter().any(|member| !member.votes);
+    let mut managers = role_states.iter().filter(|state| state.is_manager);
+    has_learner && managers.all(|manager| manager.is_live)
+}
+
+/// Sends the fabric's record, which lists the managers, to the host at `ip` without waiting for the
+/// answer. The receiver is not authenticated, because the managers' addresses are not secret.
+fn send_managers_in_background(state_dir: &Path, fabric: &FabricRecord, ip: IpAddr) {
+    let address = SocketAddr::new(ip, fabric.control_port);
+    let state_dir = state_dir.to_owned();
+    let request = ControlRequest::Managers(fabric.clone());
+    let notify = move || {
+        ControlChannel::connect_unverified(address, &protocol::read_tls_identity(&state_dir)?)?
+            .send_and_receive::<()>(&request)
+    };
+    let _ = std::thread::Builder::new().spawn(notify);
 }
 
 /// Reads the state of each Raft member of the fabric's own store. A learner counts as started only
@@ -231,16 +343,19 @@ fn read_member_statuses(
 /// Returns whether the host of store member `id` accepts connections on the control port and the
 /// client port.
 fn are_control_and_client_ports_open(fabric: &FabricRecord, hosts: &FabricHosts, id: u64) -> bool {
-    let mut records = hosts.0.values();
-    records
+    let FabricHosts(hosts_by_name) = hosts;
+    let Some((_, vtep)) = hosts_by_name
+        .values()
         .find(|(node, _)| node.member == Some(id))
-        .is_some_and(|(_, vtep)| {
-            let accepts = |port| {
-                reachability::probe_tcp_port(SocketAddr::new(vtep.address, port))
-                    == TcpProbeResult::Accepted
-            };
-            accepts(fabric.control_port) && accepts(fabric.client_port())
-        })
+    else {
+        return false;
+    };
+
+    let accepts = |port| {
+        reachability::probe_tcp_port(SocketAddr::new(vtep.address, port))
+            == TcpProbeResult::Accepted
+    };
+    accepts(fabric.control_port) && accepts(fabric.client_port())
 }
 
 /// Returns how long a host has been unreachable, starting its timer in `timers` if necessary.
@@ -251,25 +366,20 @@ fn start_or_read_unreachable_timer(timers: &mut BTreeMap<String, Instant>, name:
         .elapsed()
 }
 
-/// Returns the managers' addresses. In the fabric's own store, only managers that are voters count.
-fn manager_addresses(hosts: &FabricHosts, members: Option<&[RaftMemberStatus]>) -> Vec<IpAddr> {
-    let is_voter = |node: &NodeRecord| {
-        members.is_none_or(|members| {
-            members
-                .iter()
-                .any(|member| Some(member.id) == node.member && member.votes)
-        })
-    };
-    let managers = hosts
-        .0
-        .values()
-        .filter(|(node, _)| node.manager && is_voter(node));
-    managers.map(|(_, vtep)| vtep.address).collect()
+/// Returns each manager's name and node record.
+fn manager_nodes(hosts: &FabricHosts) -> impl Iterator<Item = (&str, &NodeRecord)> {
+    let FabricHosts(hosts_by_name) = hosts;
+    hosts_by_name
+        .iter()
+        .map(|(name, (node, _))| (name.as_str(), node))
+        .filter(|(_, node)| node.manager)
 }
 
-/// Takes the manager role from host `name`, unless a manager's record has changed since `snapshot`.
-/// While an agent restarts, two managers may act at once. If each dismissed the other, none would
-/// be left to appoint a new manager.
+/// Takes the manager role from host `name`, unless any manager's record has changed since
+/// `snapshot`.
+///
+/// The check is needed because two managers may both believe that they are acting, for example
+/// during an agent's restart. If each dismissed the other, none would be left to appoint a new one.
 fn clear_manager_flag_if_unchanged(
     admin: &FabricAdminClient,
     name: &str,
@@ -277,7 +387,7 @@ fn clear_manager_flag_if_unchanged(
 ) -> Result<()> {
     let mut unchanged = Vec::new();
     let mut dismissal = None;
-    for (host, (node, _)) in snapshot.0.iter().filter(|(_, (node, _))| node.manager) {
+    for (host, node) in manager_nodes(snapshot) {
         let key = keys::node_enrolment_key(host);
         let Some(pair) = admin.kv.get(&key)? else {
             return Ok(());

@@ -1,4 +1,9 @@
 //! Updates the host's copies of an external etcd's TLS files when the originals are renewed.
+//!
+//! The *originals* are the CA, key and certificate files that were passed to `netpipe fabric init`.
+//! Each host connects with its own *copies*, which are in its state directory. The host's
+//! *controller*, the daemon that keeps it in its cluster, calls
+//! `copy_renewed_client_certs_if_accepted` to refresh them.
 
 use std::io::read_to_string;
 use std::os::unix::fs::MetadataExt as _;
@@ -8,78 +13,141 @@ use std::time::{Duration, Instant};
 use netpipe_base::Result;
 use netpipe_context::SharedStoreConfig;
 use netpipe_context::records::ELECTION_TIMEOUT;
-use netpipe_context::records::membership::{FabricFileName, FabricMembership};
+use netpipe_context::records::membership::{
+    FabricFileName, FabricMembership, OriginalTlsFilePaths,
+};
 use netpipe_registry::fabric;
 
 /// The delay before retrying files that etcd rejected. An attempt blocks the controller for
 /// seconds.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
+/// The bit of a file's mode that lets every user write to it.
+const WORLD_WRITABLE: u32 = 0o002;
+
+/// The last update that etcd rejected.
 pub(super) struct RejectedTlsFiles {
-    /// The rejected update: each of the fabric's TLS files that it would have changed, with the new
-    /// content.
-    changes: Vec<(FabricFileName, String)>,
+    renewals: Vec<Renewal>,
     /// When etcd rejected the files.
     at: Instant,
 }
 
-/// Copies the external etcd's renewed TLS files into the fabric's directory, but only if etcd
-/// accepts them. A renewed certificate's key may not be written yet, and on a host that has joined,
-/// the same path may hold an unrelated file.
+/// A copy whose original has changed, with the original's content.
+#[derive(PartialEq)]
+struct Renewal {
+    copy: FabricFileName,
+    text: String,
+}
+
+/// The changed files, and a way to try them before they are copied.
+struct PlannedUpdate {
+    renewals: Vec<Renewal>,
+    /// A client configuration that uses the original of each changed file.
+    trial_config: SharedStoreConfig,
+}
+
+/// A file's ctime. Later times compare as greater.
+#[derive(PartialEq, PartialOrd)]
+struct ChangeTime {
+    seconds: i64,
+    nanoseconds: i64,
+}
+
+/// Copies the renewed originals over this host's copies, but only if etcd accepts them.
+/// `last_rejected` is the caller's memory between calls, by which a retry is delayed.
+///
+/// Changed originals may be unusable for two reasons. A renewal may be half done, with a new
+/// certificate but the old key. And the paths come from the host that created the fabric, so on
+/// this host they may name unrelated files.
 pub(super) fn copy_renewed_client_certs_if_accepted(
     state_dir: &Path,
     membership: &FabricMembership,
-    rejected: &mut Option<RejectedTlsFiles>,
+    last_rejected: &mut Option<RejectedTlsFiles>,
 ) -> Result<()> {
     let Some(etcd) = &membership.etcd else {
         return Ok(());
     };
-    // Collect the changed files, and a client configuration that uses the originals.
-    let mut renewed = membership.shared_store_config(state_dir, FabricFileName::Certificate)?;
-    let tls = &mut renewed.access.tls;
-    let mut changes = Vec::new();
-    for (copy, source, path_to_try) in [
-        (FabricFileName::EtcdCa, &etcd.sources.ca, &mut tls.ca),
-        (FabricFileName::EtcdKey, &etcd.sources.key, &mut tls.key),
-        (
-            FabricFileName::EtcdCertificate,
-            &etcd.sources.certificate,
-            &mut tls.cert,
-        ),
-    ] {
-        // Copy only an original that is at least as new: the administrator may have edited the copy
-        // instead, for example to add the next CA.
-        let is_newer =
-            |path: &&Path| read_file_ctime(path) >= read_file_ctime(&copy.path(state_dir));
-        if let Some(text) = source
-            .as_deref()
-            .filter(is_newer)
-            .and_then(read_root_owned_file)
-            && copy.read_if_exists(state_dir)?.as_ref() != Some(&text)
-        {
-            path_to_try.clone_from(source);
-            changes.push((copy, text));
-        }
-    }
-
-    // Try the files against etcd before copying them.
-    let was_just_rejected = |previous: &RejectedTlsFiles| {
-        previous.changes == changes && previous.at.elapsed() < RETRY_AFTER
-    };
-    if changes.is_empty() || rejected.as_ref().is_some_and(was_just_rejected) {
+    let PlannedUpdate {
+        renewals,
+        trial_config,
+    } = plan_update(state_dir, membership, &etcd.sources)?;
+    if renewals.is_empty() || was_just_rejected(&renewals, last_rejected.as_ref()) {
         return Ok(());
     }
-    if !can_read_fabric_record(&renewed, membership) {
-        *rejected = Some(RejectedTlsFiles {
-            changes,
+
+    if !can_read_fabric_record(&trial_config, membership) {
+        *last_rejected = Some(RejectedTlsFiles {
+            renewals,
             at: Instant::now(),
         });
         return Ok(());
     }
-    for (copy, text) in changes {
+    for Renewal { copy, text } in renewals {
         copy.write(state_dir, text)?;
     }
     Ok(())
+}
+
+/// Compares the three originals with their copies.
+fn plan_update(
+    state_dir: &Path,
+    membership: &FabricMembership,
+    originals: &OriginalTlsFilePaths,
+) -> Result<PlannedUpdate> {
+    let mut trial_config =
+        membership.shared_store_config(state_dir, FabricFileName::Certificate)?;
+    let tls = &mut trial_config.access.tls;
+    let mut renewals = Vec::new();
+
+    if let Some(path) = &originals.ca
+        && let Some(renewal) = find_renewal(state_dir, FabricFileName::EtcdCa, path)?
+    {
+        tls.ca = Some(path.clone());
+        renewals.push(renewal);
+    }
+    if let Some(path) = &originals.key
+        && let Some(renewal) = find_renewal(state_dir, FabricFileName::EtcdKey, path)?
+    {
+        tls.key = Some(path.clone());
+        renewals.push(renewal);
+    }
+    if let Some(path) = &originals.certificate
+        && let Some(renewal) = find_renewal(state_dir, FabricFileName::EtcdCertificate, path)?
+    {
+        tls.cert = Some(path.clone());
+        renewals.push(renewal);
+    }
+    Ok(PlannedUpdate {
+        renewals,
+        trial_config,
+    })
+}
+
+/// Returns the new content for `copy`. `None` if its `original` is older, unreadable, untrusted or
+/// the same.
+fn find_renewal(
+    state_dir: &Path,
+    copy: FabricFileName,
+    original: &Path,
+) -> Result<Option<Renewal>> {
+    // Keep a copy that is newer: the administrator may have edited it, for example to add the next
+    // CA. A missing file has no time, and so counts as the older one.
+    if read_change_time(original) < read_change_time(&copy.path(state_dir)) {
+        return Ok(None);
+    }
+    let Some(text) = read_root_owned_file(original) else {
+        return Ok(None);
+    };
+
+    let has_changed = copy.read_if_exists(state_dir)?.as_ref() != Some(&text);
+    Ok(has_changed.then_some(Renewal { copy, text }))
+}
+
+/// Returns whether etcd has rejected the same `renewals` less than `RETRY_AFTER` ago.
+fn was_just_rejected(renewals: &[Renewal], last_rejected: Option<&RejectedTlsFiles>) -> bool {
+    last_rejected.is_some_and(|rejected| {
+        rejected.renewals == renewals && rejected.at.elapsed() < RETRY_AFTER
+    })
 }
 
 /// Reads a file only if root owns it and it is not world-writable. The path comes from another
@@ -90,7 +158,7 @@ fn read_root_owned_file(path: &Path) -> Option<String> {
     }
     let file = std::fs::File::open(path).ok()?;
     let metadata = file.metadata().ok()?;
-    let is_trusted = metadata.uid() == 0 && metadata.mode() & 0o002 == 0;
+    let is_trusted = metadata.uid() == 0 && metadata.mode() & WORLD_WRITABLE == 0;
     if is_trusted {
         read_to_string(file).ok()
     } else {
@@ -98,17 +166,21 @@ fn read_root_owned_file(path: &Path) -> Option<String> {
     }
 }
 
-fn read_file_ctime(path: &Path) -> Option<(i64, i64)> {
-    path.metadata()
-        .ok()
-        .map(|metadata| (metadata.ctime(), metadata.ctime_nsec()))
+fn read_change_time(path: &Path) -> Option<ChangeTime> {
+    let metadata = path.metadata().ok()?;
+    Some(ChangeTime {
+        seconds: metadata.ctime(),
+        nanoseconds: metadata.ctime_nsec(),
+    })
 }
 
-fn can_read_fabric_record(remote: &SharedStoreConfig, membership: &FabricMembership) -> bool {
-    let kv = remote.connect(&membership.name, Some(ELECTION_TIMEOUT));
-    let stored = kv
-        .and_then(|kv| fabric::read_fabric_record(&*kv))
-        .ok()
-        .flatten();
-    stored.is_some_and(|record| record.id == membership.fabric.id)
+/// Returns whether etcd accepts a client with `config`, and holds this host's fabric.
+fn can_read_fabric_record(config: &SharedStoreConfig, membership: &FabricMembership) -> bool {
+    let Ok(kv) = config.connect(&membership.name, Some(ELECTION_TIMEOUT)) else {
+        return false;
+    };
+    let Ok(Some(record)) = fabric::read_fabric_record(&*kv) else {
+        return false;
+    };
+    record.id == membership.fabric.id
 }

@@ -1,6 +1,6 @@
 //! Tracks how long new store members take to start, for the manager that assigns the roles. A
 //! *manager* is a host that runs a *member* of the fabric's store; a *dismissed* manager has lost
-//! that role. Does no I/O.
+//! that role. Does no I/O. Start at `MemberStartupTimers::update_and_classify`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,18 +15,18 @@ const START_TIMEOUT: Duration = Duration::from_mins(1);
 /// counts from when that member was first seen.
 const COOLDOWN: Duration = Duration::from_mins(10);
 
-/// The maximum number of doublings of the timeout after which a new store member counts as
-/// `Overdue`. The timeout doubles each time a host's member is overdue, because the store's
-/// snapshot may just be slow to arrive. The timeout for `Stuck` is fixed.
+/// How often a host's overdue timeout may double. See `MemberStartupTimers::overdue_timeout`.
 const MAX_TIMEOUT_DOUBLINGS: u32 = 6;
 
+/// How late a new store member is in starting, from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NewRaftMemberStartupLateness {
+pub enum StartupLateness {
     Fine,
-    /// The store member is late in starting, so another host should take its host's place.
+    /// The member has missed `START_TIMEOUT`, so another host should take its host's place.
     Stuck,
-    /// The store member is very late in starting. If no other host can take over, its host should
-    /// get a new member.
+    /// The member has also missed its host's overdue timeout. If no other host can take over, its
+    /// host should get a new member. For a host's first member the two timeouts are equal, so it
+    /// goes straight from `Fine` to `Overdue`.
     Overdue,
 }
 
@@ -35,14 +35,15 @@ pub enum NewRaftMemberStartupLateness {
 #[derive(Default)]
 pub struct MemberStartupTimers {
     /// When each host's store member was first seen as added but not yet started.
-    since: BTreeMap<HexBytes32, Instant>,
+    first_seen: BTreeMap<HexBytes32, Instant>,
     /// For each manager, how many of its members in a row were overdue.
     overdue_counts: BTreeMap<HexBytes32, u32>,
 }
 
 impl MemberStartupTimers {
+    /// Forgets the hosts that no longer exist.
     pub fn retain_hosts(&mut self, exists: impl Fn(HexBytes32) -> bool) {
-        self.since.retain(|host, _| exists(*host));
+        self.first_seen.retain(|host, _| exists(*host));
         self.overdue_counts.retain(|host, _| exists(*host));
     }
 
@@ -54,89 +55,150 @@ impl MemberStartupTimers {
         is_manager: bool,
         member: Option<&RaftMemberStatus>,
         now: Instant,
-    ) -> NewRaftMemberStartupLateness {
-        let overdue_count = self.overdue_counts.get(&host).copied().unwrap_or(0);
-        let overdue_timeout = START_TIMEOUT * (1 << overdue_count.min(MAX_TIMEOUT_DOUBLINGS));
-
-        if member.is_some_and(|member| !member.has_started) {
-            let waited = now - *self.since.entry(host).or_insert(now);
-            return if waited >= overdue_timeout {
-                NewRaftMemberStartupLateness::Overdue
-            } else if waited >= START_TIMEOUT {
-                NewRaftMemberStartupLateness::Stuck
-            } else {
-                NewRaftMemberStartupLateness::Fine
-            };
+    ) -> StartupLateness {
+        let is_starting = member.is_some_and(|member| !member.has_started);
+        if is_starting {
+            return self.classify_starting_member(host, now);
+        }
+        if !is_manager {
+            return self.classify_non_manager(host, now);
         }
 
-        // The member has started, or the host has no member.
-        let since = self.since.remove(&host);
-        if member.is_some() || !is_manager {
-            self.overdue_counts.remove(&host);
-        } else if since.is_some_and(|since| now - since >= overdue_timeout) {
-            self.overdue_counts.insert(host, overdue_count + 1);
+        if member.is_some() {
+            self.record_started_member(host);
+        } else {
+            self.record_missing_member(host, now);
         }
+        StartupLateness::Fine
+    }
 
-        // A dismissed manager still counts as stuck until its cooldown ends.
-        if !is_manager
-            && let Some(since) = since
-            && (START_TIMEOUT..COOLDOWN).contains(&(now - since))
+    /// Starts the host's timer if necessary, and compares it with the two timeouts.
+    fn classify_starting_member(&mut self, host: HexBytes32, now: Instant) -> StartupLateness {
+        let waited = now - *self.first_seen.entry(host).or_insert(now);
+        if waited >= self.overdue_timeout(host) {
+            StartupLateness::Overdue
+        } else if waited >= START_TIMEOUT {
+            StartupLateness::Stuck
+        } else {
+            StartupLateness::Fine
+        }
+    }
+
+    /// Returns `Stuck` for a dismissed manager whose member never started, until its cooldown ends.
+    fn classify_non_manager(&mut self, host: HexBytes32, now: Instant) -> StartupLateness {
+        self.overdue_counts.remove(&host);
+        if let Some(&first_seen) = self.first_seen.get(&host)
+            && (START_TIMEOUT..COOLDOWN).contains(&(now - first_seen))
         {
-            self.since.insert(host, since);
-            return NewRaftMemberStartupLateness::Stuck;
+            return StartupLateness::Stuck;
         }
-        NewRaftMemberStartupLateness::Fine
+        self.first_seen.remove(&host);
+        StartupLateness::Fine
+    }
+
+    /// Stops a manager's timer, and resets its overdue timeout.
+    fn record_started_member(&mut self, host: HexBytes32) {
+        self.first_seen.remove(&host);
+        self.overdue_counts.remove(&host);
+    }
+
+    /// Stops the timer of a manager that has no member. If its last member was removed while
+    /// overdue, the next one gets more time.
+    fn record_missing_member(&mut self, host: HexBytes32, now: Instant) {
+        if let Some(first_seen) = self.first_seen.remove(&host)
+            && now - first_seen >= self.overdue_timeout(host)
+        {
+            *self.overdue_counts.entry(host).or_default() += 1;
+        }
+    }
+
+    /// Returns the time after which the host's member is `Overdue`. It starts at `START_TIMEOUT`
+    /// and doubles with each overdue member, because the store's snapshot may just be slow to
+    /// arrive.
+    fn overdue_timeout(&self, host: HexBytes32) -> Duration {
+        let overdue_count = self.overdue_counts.get(&host).copied().unwrap_or(0);
+        START_TIMEOUT * (1 << overdue_count.min(MAX_TIMEOUT_DOUBLINGS))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::NewRaftMemberStartupLateness::{Fine, Overdue, Stuck};
+    use super::StartupLateness::{Fine, Overdue, Stuck};
     use super::*;
 
-    /// Each row has the time in seconds, the host's key, whether it is a manager, whether its
-    /// member has started (`None` if it has no member), and the expected state.
-    fn assert_startup_states(rows: &[(u64, u8, bool, Option<bool>, NewRaftMemberStartupLateness)]) {
+    /// A host as the acting manager sees it in one round.
+    #[derive(Clone, Copy)]
+    struct Host {
+        key: u8,
+        is_manager: bool,
+        /// `None` if the host has no member.
+        has_member_started: Option<bool>,
+    }
+
+    const NO_MEMBER: Host = Host {
+        key: 1,
+        is_manager: true,
+        has_member_started: None,
+    };
+    const STARTING: Host = Host {
+        has_member_started: Some(false),
+        ..NO_MEMBER
+    };
+    const STARTED: Host = Host {
+        has_member_started: Some(true),
+        ..NO_MEMBER
+    };
+    const DISMISSED: Host = Host {
+        is_manager: false,
+        ..NO_MEMBER
+    };
+    const OTHER_HOST: Host = Host {
+        key: 2,
+        ..DISMISSED
+    };
+
+    /// Each row has the time in seconds, the host at that time, and the expected lateness.
+    fn assert_startup_states(rows: &[(u64, Host, StartupLateness)]) {
         let mut timers = MemberStartupTimers::default();
         let begin = Instant::now();
-        for &(seconds, key, is_manager, has_started, expected) in rows {
-            let member = has_started.map(|has_started| RaftMemberStatus {
+        for &(seconds, host, expected) in rows {
+            let member = host.has_member_started.map(|has_started| RaftMemberStatus {
                 id: 1,
                 url: String::new(),
                 votes: false,
                 has_started,
             });
-            let host = HexBytes32::sha256(&[key]);
+            let key = HexBytes32::sha256(&[host.key]);
             let now = begin + Duration::from_secs(seconds);
-            let state = timers.update_and_classify(host, is_manager, member.as_ref(), now);
+            let state = timers.update_and_classify(key, host.is_manager, member.as_ref(), now);
             assert_eq!(state, expected, "after {seconds} s");
         }
     }
 
     #[test]
-    fn each_member_of_a_host_gets_twice_the_time_until_one_starts() {
+    fn the_overdue_timeout_doubles_after_an_overdue_member_and_resets_after_a_start() {
         assert_startup_states(&[
-            (0, 1, true, Some(false), Fine),
-            (60, 1, true, Some(false), Overdue),
-            (61, 1, true, None, Fine),
-            (62, 1, true, None, Fine),
-            (70, 1, true, Some(false), Fine),
-            (189, 1, true, Some(false), Stuck),
-            (190, 1, true, Some(false), Overdue),
-            (191, 1, true, Some(true), Fine),
-            (200, 1, true, Some(false), Fine),
-            (260, 1, true, Some(false), Overdue),
+            (0, STARTING, Fine),
+            (60, STARTING, Overdue),
+            (61, NO_MEMBER, Fine),
+            (62, NO_MEMBER, Fine),
+            (70, STARTING, Fine),
+            (189, STARTING, Stuck),
+            (190, STARTING, Overdue),
+            (191, STARTED, Fine),
+            (200, STARTING, Fine),
+            (260, STARTING, Overdue),
         ]);
     }
 
     #[test]
-    fn a_dismissed_host_is_skipped_for_a_while_and_its_successor_is_not() {
+    fn only_the_dismissed_host_counts_as_stuck_until_its_cooldown_ends() {
         assert_startup_states(&[
-            (0, 1, true, Some(false), Fine),
-            (61, 1, false, None, Stuck),
-            (62, 2, false, None, Fine),
-            (599, 1, false, None, Stuck),
-            (600, 1, false, None, Fine),
+            (0, STARTING, Fine),
+            (61, DISMISSED, Stuck),
+            (62, OTHER_HOST, Fine),
+            (599, DISMISSED, Stuck),
+            (600, DISMISSED, Fine),
         ]);
     }
 }

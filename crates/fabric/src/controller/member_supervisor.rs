@@ -1,12 +1,12 @@
 //! Keeps this host's store member running, and stops a member that lags or belongs to a superseded
-//! store.
+//! store. Start at `Controller::supervise_member`.
 //!
 //! The *store member* is the Raft server process that this host runs for the fabric's store, and a
 //! *voter* is a member with a vote. An *epoch* is one incarnation of the store: a recovery or a
 //! restore begins a new one, which *supersedes* the old store.
 
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use super::{Controller, FAILURE_RETRY_INTERVAL, MANAGER_ROUND_INTERVAL};
@@ -27,24 +27,35 @@ const LAG_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long after the last failure a host keeps reporting that its store member fails.
 const FAILURE_REPORT_DURATION: Duration = Duration::from_mins(1);
 
+/// For how long after a crash the managers may still replace the member because of it.
+const RECENT_CRASH_DURATION: Duration = FAILURE_REPORT_DURATION.saturating_mul(10);
+
 /// The number of consecutive failed exits after which the member should be replaced.
 const MAX_FAILED_EXITS: usize = 3;
 
 /// What the controller knows about the health of the local store member.
 #[derive(Default)]
 pub(super) struct LocalMemberHealth {
-    /// The number of consecutive failed exits of the member, and the time of its last exit.
-    exits: Option<(usize, Instant)>,
-    /// When the member last exited with a failure.
-    crashed: Option<Instant>,
-    /// When the wait for the next read probe began, or `None` right after a probe.
-    checked: Option<Instant>,
+    /// The member's exits since it last ran for `MIN_STABLE_UPTIME`.
+    exits: Option<RecentExits>,
+    /// When the member last exited with a failure. Unlike `exits`, a stable run does not reset it.
+    last_crash: Option<Instant>,
+    /// The start of the pause before the next read probe. `None` if no pause has begun yet.
+    probe_pause_start: Option<Instant>,
     /// Since when only other voters have answered the read probes.
     lags_since: Option<Instant>,
     /// Whether the member was stopped because it lags. Its clients then move to the other voters.
     is_stopped_for_lag: bool,
     /// Whether the member was restarted as the only voter, as [`FabricFileName::Recover`] requests.
     is_recovering: bool,
+}
+
+#[derive(Clone, Copy)]
+struct RecentExits {
+    /// How many of the exits were failures.
+    failures: usize,
+    /// The time of the last exit, whether or not it was a failure.
+    last_at: Instant,
 }
 
 /// Which voters respond to a linearizable read.
@@ -59,19 +70,36 @@ enum RespondingVoters {
 impl LocalMemberHealth {
     /// Returns whether the managers should replace this host's store member.
     pub fn needs_replacement(&self) -> bool {
-        let keeps_exiting = |(count, last): (usize, Instant)| {
-            count >= MAX_FAILED_EXITS && last.elapsed() < FAILURE_REPORT_DURATION
-        };
-        self.is_stopped_for_lag || self.exits.is_some_and(keeps_exiting)
+        let keeps_exiting = self.exits.is_some_and(|exits| {
+            exits.failures >= MAX_FAILED_EXITS && exits.last_at.elapsed() < FAILURE_REPORT_DURATION
+        });
+        self.is_stopped_for_lag || keeps_exiting
     }
 
     /// Returns whether the member crashed or lagged so recently that the managers may have replaced
     /// it for that reason.
     pub(super) fn has_failed_recently(&self) -> bool {
-        self.is_stopped_for_lag
-            || self
-                .crashed
-                .is_some_and(|at| at.elapsed() < 10 * FAILURE_REPORT_DURATION)
+        let has_crashed_recently = self
+            .last_crash
+            .is_some_and(|at| at.elapsed() < RECENT_CRASH_DURATION);
+        self.is_stopped_for_lag || has_crashed_recently
+    }
+
+    fn record_exit(&mut self, status: ExitStatus) {
+        let mut failures = self.exits.map_or(0, |exits| exits.failures);
+        if !status.success() {
+            self.last_crash = Some(Instant::now());
+            failures += 1;
+        }
+        self.exits = Some(RecentExits {
+            failures,
+            last_at: Instant::now(),
+        });
+    }
+
+    fn clear_lag(&mut self) {
+        self.lags_since = None;
+        self.is_stopped_for_lag = false;
     }
 
     /// Records the result of a read probe. The member does not count as lagging while no voter
@@ -109,15 +137,8 @@ impl Controller {
             self.replace_superseded_member(membership)?;
         }
 
-        // Restart the member when a recovery is requested. Dropping `self.member` stops its
-        // process.
-        let is_recovery_requested = FabricFileName::Recover.path(&self.state_dir).exists();
-        if is_recovery_requested && !self.health.is_recovering {
-            self.member = None;
-            self.health = LocalMemberHealth::default();
-        }
-        self.health.is_recovering = is_recovery_requested;
-        if !is_recovery_requested {
+        self.stop_member_if_recovery_is_new();
+        if !self.health.is_recovering {
             self.update_lag_state(membership);
         }
 
@@ -129,47 +150,57 @@ impl Controller {
             ));
         }
 
-        // Check whether the store member's process has exited. It is restarted no sooner than
-        // `FAILURE_RETRY_INTERVAL` after its last start.
-        if let Some((member, started)) = &mut self.member {
-            let exit_status = member
-                .0
-                .try_wait()
-                .or_fail_with(|| "cannot monitor the store member".into())?;
-            match exit_status {
-                None if started.elapsed() < MIN_STABLE_UPTIME => return Ok(()),
-                None => {
-                    self.health.exits = None;
-                    return Ok(());
-                }
-                Some(status) if !status.success() && started.elapsed() < FAILURE_RETRY_INTERVAL => {
-                    return Err(Error::failed(format!(
-                        "the store member has exited: {status}"
-                    )));
-                }
-                // The member exits with 0 both after its removal and on a signal, so wait until the
-                // store shows whether it was removed.
-                Some(status) if status.success() && started.elapsed() < FAILURE_RETRY_INTERVAL => {
-                    return Ok(());
-                }
-                Some(status) => {
-                    let mut failed_exits = self.health.exits.map_or(0, |(count, _)| count);
-                    if !status.success() {
-                        self.health.crashed = Some(Instant::now());
-                        failed_exits += 1;
-                    }
-                    self.health.exits = Some((failed_exits, Instant::now()));
-                    self.member = None;
-                }
-            }
+        self.reap_exited_member()?;
+        if self.member.is_none() && member_process::has_raft_member_data(&self.state_dir) {
+            // A member with data already knows its peers.
+            let no_peer_urls: &[String] = &[];
+            self.start_member(membership, no_peer_urls)?;
         }
+        Ok(())
+    }
 
-        // A member with data knows its peers, so it needs no peer URLs.
-        if member_process::has_raft_member_data(&self.state_dir) {
-            self.start_member(membership, &[])
-        } else {
-            Ok(())
+    /// Records whether a recovery is requested. A new request stops the member, so that it is
+    /// restarted as the only voter.
+    fn stop_member_if_recovery_is_new(&mut self) {
+        let is_recovery_requested = FabricFileName::Recover.path(&self.state_dir).exists();
+        if is_recovery_requested && !self.health.is_recovering {
+            // Dropping the member stops its process.
+            self.member = None;
+            self.health = LocalMemberHealth::default();
         }
+        self.health.is_recovering = is_recovery_requested;
+    }
+
+    /// Clears `self.member` if its process has exited and may be restarted, which is no sooner than
+    /// `FAILURE_RETRY_INTERVAL` after its start. Until then, a failed exit is returned as an error.
+    fn reap_exited_member(&mut self) -> Result<()> {
+        let Some((MemberProcess(child), started)) = &mut self.member else {
+            return Ok(());
+        };
+        let exit_status = child
+            .try_wait()
+            .or_fail_with(|| "cannot monitor the store member".into())?;
+        let time_since_start = started.elapsed();
+
+        let Some(status) = exit_status else {
+            if time_since_start >= MIN_STABLE_UPTIME {
+                self.health.exits = None;
+            }
+            return Ok(());
+        };
+        if time_since_start >= FAILURE_RETRY_INTERVAL {
+            self.health.record_exit(status);
+            self.member = None;
+            return Ok(());
+        }
+        if !status.success() {
+            return Err(Error::failed(format!(
+                "the store member has exited: {status}"
+            )));
+        }
+        // The member exits with 0 both after its removal and on a signal, so wait until the store
+        // shows whether it was removed.
+        Ok(())
     }
 
     /// Probes the voters at most once per `MANAGER_ROUND_INTERVAL`, and records whether this member
@@ -179,15 +210,15 @@ impl Controller {
         let is_voter_among_others =
             membership.votes && membership.other_manager_addresses().next().is_some();
         if !is_voter_among_others {
-            health.record_read_probe(RespondingVoters::Own, Instant::now());
+            health.clear_lag();
             return;
         }
 
-        let last_check = *health.checked.get_or_insert_with(Instant::now);
-        if last_check.elapsed() >= MANAGER_ROUND_INTERVAL {
+        let pause_start = *health.probe_pause_start.get_or_insert_with(Instant::now);
+        if pause_start.elapsed() >= MANAGER_ROUND_INTERVAL {
             let responding = probe_own_then_other_voters(&self.state_dir, membership);
             health.record_read_probe(responding, Instant::now());
-            health.checked = None;
+            health.probe_pause_start = None;
         }
     }
 
@@ -195,10 +226,15 @@ impl Controller {
     /// prepared on this host. Each step can be repeated after a crash.
     fn replace_superseded_member(&mut self, membership: &mut FabricMembership) -> Result<()> {
         let state_dir = self.state_dir.clone();
-        if !membership.votes || FabricFileName::RestoredMember.path(&state_dir).exists() {
+        // Of the hosts with a superseded member, only the one that ran `fabric restore` votes. If
+        // its prepared data is gone, an earlier attempt has installed it, so it must stay.
+        let is_restoring_host = membership.votes;
+        let is_already_installed =
+            is_restoring_host && !FabricFileName::RestoredMember.path(&state_dir).exists();
+        if !is_already_installed {
             self.stop_and_archive_member("the fabric has a newer store")?;
         }
-        if membership.votes {
+        if is_restoring_host {
             member_process::install_restored_data(&state_dir)?;
         }
 
@@ -232,41 +268,39 @@ impl Controller {
         &mut self,
         membership: &mut FabricMembership,
     ) -> Result<bool> {
-        let state_dir = self.state_dir.clone();
-        let has_key = FabricFileName::CaKey.path(&state_dir).exists();
-        let id = match member_process::read_member_id(&state_dir) {
-            Some(id) if has_key => id,
-            _ => return Ok(false),
+        let has_ca_key = FabricFileName::CaKey.path(&self.state_dir).exists();
+        let Some(id) = member_process::read_member_id(&self.state_dir) else {
+            return Ok(false);
         };
+        if !has_ca_key {
+            return Ok(false);
+        }
 
         let admin = self.open_admin(membership)?;
-        let is_sole_member = admin
-            .list_members()?
-            .iter()
-            .map(|member| member.id)
-            .eq([id]);
+        let members = admin.list_members()?;
+        let is_sole_member = members.len() == 1 && members[0].id == id;
         if !is_sole_member {
             return Ok(false);
         }
 
-        let stored_generation = admin.read_fabric_record()?.generation;
-        self.update_membership(membership, |stored| {
-            stored.fabric.generation = stored.fabric.generation.max(stored_generation);
-            stored.fabric.begin_epoch(stored.address, unix_now_secs());
-            stored.votes = true;
-        })?;
-
-        admin.update_record(&keys::fabric_settings_key(), |fabric: &mut FabricRecord| {
-            fabric.clone_from(&membership.fabric);
-        })?;
-        admin.update_record(
-            &keys::node_enrolment_key(&membership.name),
-            |node: &mut NodeRecord| {
-                (node.manager, node.member) = (true, Some(id));
-            },
-        )?;
-        FabricFileName::Recover.remove(&state_dir)?;
+        self.save_new_epoch_locally(&admin, membership)?;
+        publish_epoch_and_own_role(&admin, membership, id)?;
+        FabricFileName::Recover.remove(&self.state_dir)?;
         Ok(true)
+    }
+
+    /// Begins an epoch in the membership file that is later than both the file's and the store's.
+    fn save_new_epoch_locally(
+        &self,
+        admin: &FabricAdminClient,
+        membership: &mut FabricMembership,
+    ) -> Result<()> {
+        let generation_in_store = admin.read_fabric_record()?.generation;
+        self.update_membership(membership, |local| {
+            local.fabric.generation = local.fabric.generation.max(generation_in_store);
+            local.fabric.begin_epoch(local.address, unix_now_secs());
+            local.votes = true;
+        })
     }
 
     pub(super) fn is_recovering(&self) -> bool {
@@ -276,7 +310,8 @@ impl Controller {
     fn start_member(&mut self, membership: &FabricMembership, peer_urls: &[String]) -> Result<()> {
         let member =
             MemberProcess::start(&self.state_dir, membership, peer_urls, Stdio::inherit())?;
-        let pid = member.0.id();
+        let MemberProcess(child) = &member;
+        let pid = child.id();
         let pidfd = watch::open_pidfd(pid);
 
         // Watch the process in a thread, and wake the controller once a restart is due.
@@ -312,6 +347,23 @@ impl Controller {
             None => Ok(()),
         }
     }
+}
+
+/// Writes this host's fabric record to the store, and records the host as a manager that runs the
+/// member `id`.
+fn publish_epoch_and_own_role(
+    admin: &FabricAdminClient,
+    membership: &FabricMembership,
+    id: u64,
+) -> Result<()> {
+    admin.update_record(&keys::fabric_settings_key(), |fabric: &mut FabricRecord| {
+        fabric.clone_from(&membership.fabric);
+    })?;
+    let node_key = keys::node_enrolment_key(&membership.name);
+    admin.update_record(&node_key, |node: &mut NodeRecord| {
+        node.manager = true;
+        node.member = Some(id);
+    })
 }
 
 #[cfg(test)]

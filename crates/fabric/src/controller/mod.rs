@@ -122,7 +122,7 @@ struct Controller {
     daily_backups: DailyBackupScheduler,
     removal_poller: RemovalAndCaPoller,
     nat_prober: nat_reachability::NatPeerProber,
-    timers: acting_manager::HostOutageAndStartupTimers,
+    acting_manager: acting_manager::ActingManager,
 }
 
 /// Runs the controller until a signal arrives, or the host is no longer in a fabric. Returns at
@@ -172,7 +172,7 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
         store_locator: MovedStoreAddressPoller::default(),
         daily_backups: DailyBackupScheduler::default(),
         nat_prober: nat_reachability::NatPeerProber::default(),
-        timers: acting_manager::HostOutageAndStartupTimers::default(),
+        acting_manager: acting_manager::ActingManager::default(),
     };
     // Before starting a store member, check whether the fabric has moved on to a newer store.
     if member_process::has_raft_member_data(&controller.state_dir) {
@@ -695,13 +695,16 @@ impl Controller {
         if let Some(live) = self.hosts_with_live_agents(local_host)? {
             self.ask_absent_hosts_for_newer_store(membership, &live);
             if acting_manager::is_acting_manager(local_host, &self.hosts, &live) {
-                return self
-                    .timers
-                    .run_next_step(admin, &self.state_dir, local_host, &live);
+                return self.acting_manager.run_next_step(
+                    admin,
+                    &self.state_dir,
+                    local_host,
+                    &live,
+                );
             }
         }
 
-        self.timers.reset_unreachable_timers();
+        self.acting_manager.reset_unreachable_timers();
         Ok(false)
     }
 
