@@ -1,10 +1,19 @@
-//! Runs the Docker driver's background work, and postpones it while the engine or the store is
-//! unavailable. Each `pub(super)` function that returns a `WorkOutcome` does the work of one
-//! `WorkKey`.
+//! The background work that the agent, netpipe's daemon, does as Docker's network driver.
 //!
-//! A mirror is a Docker network that the agent creates for a netpipe network. A declared network is
-//! a Docker network with the `tenant` option. A hung, or silent, engine accepts connections but
-//! does not respond. `flush_context` logs a context's warnings, and passes its result through.
+//! Docker's calls to the driver are not enough to keep netpipe's records right. A cleanup may fail
+//! when Docker asks for it, and containers may be removed while the agent misses the events. So the
+//! agent compares its records with Docker afterwards, and frees the links and addresses that no
+//! container has. It also maintains *mirrors*, the Docker networks that it creates for netpipe's
+//! networks, and follows *declared* networks, which the user creates in Docker with the `tenant`
+//! option.
+//!
+//! Much of the code is about when not to do this. Querying a stopped Docker would make systemd
+//! start it. An engine may be *hung*, or *silent*: it accepts connections but does not respond. The
+//! store may be unreachable, or the user may have paused the agent. The work is then postponed, and
+//! an outage is reported once, under its own `WorkKey`.
+//!
+//! Each `pub(super)` function that returns a `WorkOutcome` does the work of one `WorkKey`.
+//! `flush_context` logs a context's warnings, and passes its result through.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -109,6 +118,7 @@ pub(super) fn probe_and_resync_engine(
     if is_running {
         probe_and_mark_hung_engine(shared, socket)?;
     }
+    // The engine was hung and no longer is, so catch up on the checks that were skipped meanwhile.
     let was_silent = lock_ignoring_poison(&shared.memory.silent_engines).remove(socket);
     if was_silent {
         shared.inbox.add(WorkKey::All, Duration::ZERO);
@@ -287,6 +297,7 @@ pub(super) fn free_removed_container_ips(
     if shared.probe_engine_or_queue_recheck(socket) {
         let ctx = shared.open_write_context(Some(socket))?;
         let reservations = address_owner::list_reservations_of_container(&ctx, container)?;
+        // Soon after a reboot, a removed container keeps its addresses for a while longer.
         if !reservations.is_empty()
             && let Some(remaining) = remaining_boot_address_grace(shared)
         {

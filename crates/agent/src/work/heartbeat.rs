@@ -1,10 +1,14 @@
-//! Maintains the lease in a shared store through which other hosts see this agent and its announced
-//! services. The agent's key exists under that lease while the agent runs. Start at
+//! Shows the other hosts of a shared store that this host's agent, netpipe's daemon, is alive.
+//!
+//! A host that crashes cannot say so. The agent therefore writes its key, and the services that it
+//! announces, under a *lease* of the store that lasts 10 seconds, and renews the lease every 3
+//! seconds. When the renewals stop, the store deletes those keys by itself. Start at
 //! `AgentLivenessLease::renew`.
 //!
-//! A fabric is a group of hosts with one store. After that store was restored from a backup, each
-//! host republishes its records. The removal fence keeps a host that was removed from the fabric
-//! from writing.
+//! In some situations the key must not be written. After the store of a *fabric*, a group of hosts,
+//! was restored from a backup, each host first has to publish its records again. An agent from
+//! another boot may hold the key. And a host that was removed from the fabric may not write at all,
+//! which the *removal fence* around its connection enforces.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -84,6 +88,8 @@ impl AgentLivenessLease {
             .records
             .shared_store_config()
             .filter(|_| !ctx.records.is_host_removed());
+        // The store is local, or this host was removed from its fabric, so there is nobody to show
+        // the key to.
         let Some(remote) = remote.cloned() else {
             *lock_ignoring_poison(&self.0) = LeaseSession::default();
             return Some(WorkOutcome::Done);

@@ -1,11 +1,20 @@
-//! Decides when the agent has the reconciler repair or prune an object, and when it waits instead.
-//! Start at `reconcile_one_object`.
+//! Decides what the agent, netpipe's daemon, does when an object on the host may no longer match
+//! its record.
 //!
-//! An object is something recorded, such as an attachment, a bridge or a router. To repair it is to
-//! make the host match its record. To prune it is to release it because it is no longer needed, as
-//! when its container is gone. If an attachment is a veth pair between two containers, `peer_view`
-//! is the record as seen from the other end. A record has a `sandbox` if an engine's plugin call
-//! created it.
+//! An *object* is something that netpipe has recorded, such as a bridge, a router, or an
+//! *attachment*, which is an interface that it gave to a container. If the container has restarted
+//! and lost the interface, the agent *repairs* the attachment, by making the host match the record.
+//! If the container was removed, the agent *prunes* the attachment, which releases it. What needs a
+//! person's decision is just reported.
+//!
+//! Acting at once would often be wrong. The difference may be a `netpipe` command that is half
+//! done, Docker may be removing the link itself, or a removed container may be recreated a moment
+//! later. So a first comparison uses cached records. If it finds something, the agent waits for
+//! grace periods, running commands and pauses to end, compares again, and acts if the same action
+//! is still called for. Start at `reconcile_one_object`.
+//!
+//! For a veth pair between two containers, `peer_view` is the record as seen from the other end. A
+//! record has a `sandbox` if an engine's plugin call created it.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -92,6 +101,8 @@ fn compare_to_depth_and_repair_one(
         let may_query_engines = engines
             .iter()
             .all(|socket| shared.probe_engine_or_queue_recheck(socket));
+        // An engine is unavailable, so the comparison has to wait. A dead container must still stop
+        // getting its service's traffic.
         if !may_query_engines {
             mark_dead_backend_stopped(shared, &reader, record)?;
             return Ok(WorkOutcome::Done);
@@ -106,6 +117,8 @@ fn compare_to_depth_and_repair_one(
         return Ok(WorkOutcome::Done);
     };
 
+    // The container's state is unknown. If a hung engine is the cause, the engine is reported
+    // instead of this object.
     if diff.remedy == Some(DriftRemedy::Unknown) && report_hung_engine(shared, &engines) {
         return Ok(WorkOutcome::Done);
     }
@@ -229,6 +242,8 @@ fn action_for_stopped_container(record: &AttachmentRecord) -> Option<ReconcileAc
     needs_cleanup.then_some(ReconcileAction::Prune)
 }
 
+/// Chooses the action for an attachment whose container or namespace no longer exists. `None` means
+/// that the record stays.
 fn action_for_gone_target(record: &AttachmentRecord, boot_id: &str) -> Option<ReconcileAction> {
     // Keep a record from an earlier boot: an engine that connects its containers through a plugin or
     // hook requests the same addresses after a reboot. Docker's endpoints are the exception.
@@ -322,6 +337,8 @@ fn mark_dead_backend_stopped(
     Ok(())
 }
 
+/// Compares the object with the host, and returns the action with the difference. Returns `None` if
+/// nothing should be done for now.
 fn diff_and_choose_action(
     ctx: &Context,
     object: &dyn ReconciledObject,
@@ -461,6 +478,7 @@ fn recheck_then_repair_or_prune(
     };
     let diff = match diff_and_choose_action(ctx, &*object, depth)? {
         Some((action, diff)) if action == planned_action => diff,
+        // The situation has changed since the first comparison, so start over.
         Some(_) => return Ok(WorkOutcome::Again(EVENT_COALESCE_DELAY)),
         None => return Ok(WorkOutcome::Done),
     };
@@ -473,6 +491,8 @@ fn recheck_then_repair_or_prune(
     let differences = diff.lines.join("; ");
     match planned_action {
         ReconcileAction::Report => Ok(WorkOutcome::Failed(differences)),
+        // The other end's namespace has just lost its name. Pruning would take a working link from
+        // a running container.
         ReconcileAction::PruneAfterGrace if has_live_peer_in_unnamed_netns(ctx, &*object)? => {
             Ok(WorkOutcome::Failed(differences))
         }

@@ -1,6 +1,12 @@
-//! Binds the host's published ports, and triggers the reconciler when a fabric-wide port must be
-//! opened or closed. A fabric is a group of hosts joined by tunnels. A fabric-wide port is
-//! published on each of them, and leads to the backends (containers) of a service.
+//! The work that the agent, netpipe's daemon, does for published ports.
+//!
+//! A port such as `8080:80` is forwarded by firewall rules, which do not stop another program from
+//! binding port 8080. So the agent binds a socket to each published port, to reserve it.
+//!
+//! A *fabric* is a group of hosts joined by tunnels. A *fabric-wide* port is published on each of
+//! them, and leads to the containers of a service, its *backends*. On some hosts, a local process
+//! may occupy that port. The agent then keeps checking, and queues an update of the NAT rules once
+//! the port is free.
 
 use std::time::Duration;
 
