@@ -1,10 +1,16 @@
-//! This host's containers as DNS clients. A container is identified by the cookie of its network
-//! namespace, so containers that share a namespace count as one. Its attachments, also called links
-//! here, may belong to several tenants and engines.
+//! What the DNS server knows about a container on this host that sends it a query.
 //!
-//! An *upstream* is a DNS server to which queries are forwarded from inside the container's
-//! namespace. A *foreign* subnet is one of the container's networks that netpipe does not manage.
-//! Start at `ContainerDnsAttachments`.
+//! The right answer depends on who asks. Suppose that `web` is in netpipe's network `shop`, and
+//! also in an ordinary Docker network. It should resolve the names of `shop`, and still those that
+//! only Docker's own DNS server knows. So the server keeps each container's *attachments*, its
+//! interfaces in netpipe's networks, which are also called links here. It also keeps the
+//! container's *upstreams*: Docker's server, or those from `--dns`, which have to be queried from
+//! inside the container's network namespace. The subnets of the networks that are not netpipe's are
+//! called *foreign*.
+//!
+//! A container is identified by the cookie of its network namespace, so containers that share a
+//! namespace count as one. Its attachments may belong to several tenants and engines. Start at
+//! `ContainerDnsAttachments`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -136,8 +142,9 @@ impl DnsAttachment {
     }
 
     /// Creates the attachment for an endpoint that Docker has just moved into a sandbox, and whose
-    /// record does not name the container yet. `dns` is `None` if the container's DNS settings are
-    /// unknown.
+    /// record does not name the container yet.
+    ///
+    /// `dns` is `None` if the container's DNS settings are unknown.
     pub(super) fn from_joined_endpoint(
         record: &AttachmentRecord,
         upstreams: ServersQueriedInsideNetns,
@@ -153,8 +160,8 @@ impl DnsAttachment {
         }
     }
 
-    /// Returns whether the attachment has no tenant, and either uses DHCP or has only gateways that
-    /// are not this host.
+    /// Returns whether the attachment seems to be in a LAN that something else serves: it has no
+    /// tenant, and either uses DHCP or has only gateways that are not this host.
     pub(super) fn has_external_router_or_dhcp(
         &self,
         host_addresses: &[(IfName, IpNetwork)],
@@ -273,6 +280,8 @@ impl ContainerDnsAttachments {
             .links
             .iter()
             .filter(|link| link.tenant.as_ref() != tenant);
+        // If an engine has connected the container to another tenant too, the engine's DNS server
+        // knows names of that tenant, and would reveal them.
         self.hides_engine =
             others.any(|link| link.tenant.is_some() && link.engine_network_name.is_some());
         self.links.retain(|link| link.tenant.as_ref() == tenant);
@@ -290,8 +299,10 @@ impl ContainerDnsAttachments {
     }
 
     /// Returns the container's own DNS servers, or its engine's, with the namespace from which to
-    /// query them. Returns `None` if there are none, or if they are the engine's and would reveal
-    /// another tenant's names.
+    /// query them.
+    ///
+    /// Returns `None` if there are none, or if they are the engine's and would reveal another
+    /// tenant's names.
     pub fn netns_upstreams(&self) -> Option<ServersQueriedInsideNetns> {
         let upstreams = self.links.iter().find_map(|link| link.netns_upstreams())?;
         // The container's own `--dns` servers reveal nothing, unless Docker's server relays to
@@ -304,8 +315,10 @@ impl ContainerDnsAttachments {
     }
 
     /// Returns the subnets of the container's networks that are not netpipe's, and whose names
-    /// Docker's DNS server may know. Docker tells a driver nothing about other networks, so this
-    /// looks for interfaces whose IPv4 addresses netpipe does not know.
+    /// Docker's DNS server may know.
+    ///
+    /// Docker tells a driver nothing about other networks, so this looks for interfaces whose IPv4
+    /// addresses netpipe does not know.
     pub(super) fn read_foreign_docker_subnets(&self) -> Vec<IpNetwork> {
         self.read_foreign_subnets_in_netns(
             self.netns_upstreams()
@@ -386,8 +399,10 @@ impl ContainerDnsAttachments {
     }
 
     /// Returns Docker's embedded DNS server as the container's upstream, if netpipe should replace
-    /// that server in the container's namespace. `is_needed` overrides the setting
-    /// `netpipe.dns=false`; it is true for a container with an outbound access list.
+    /// that server in the container's namespace.
+    ///
+    /// `is_needed` overrides the setting `netpipe.dns=false`. It is true for a container with an
+    /// outbound access list.
     pub fn docker_upstream_to_replace(&self, is_needed: bool) -> Option<ServersQueriedInsideNetns> {
         self.links
             .iter()
@@ -396,9 +411,11 @@ impl ContainerDnsAttachments {
             .find(ServersQueriedInsideNetns::uses_docker_dns)
     }
 
-    /// Returns the locator of the container's resolv.conf, if netpipe lists its own DNS server in
-    /// that file. The file is written after the attachment's record, so the result of
-    /// [`Self::docker_upstream_to_replace`] may still change then.
+    /// Returns the locator of the container's `resolv.conf`, if netpipe lists its own DNS server in
+    /// that file.
+    ///
+    /// The file is written after the attachment's record, so the result of
+    /// `docker_upstream_to_replace` may still change then.
     pub fn managed_resolv_conf(&self) -> Option<&EngineDnsServerLocator> {
         self.links.iter().find_map(|link| match &link.forward {
             Some(ForwardingTarget::ResolvConf(locator)) => Some(locator),

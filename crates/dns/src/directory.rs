@@ -1,4 +1,9 @@
 //! Keeps a separate table of DNS names for each tenant, and one for the networks without a tenant.
+//!
+//! Tenants are isolated groups of networks. Two of them may each have a `db`, even at the same
+//! address, and neither may learn of the other's. So a query is answered from the table of its
+//! client's tenant. The tables are built from the records of networks, services and attachments,
+//! and can be updated one record at a time as containers come and go.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -59,9 +64,11 @@ impl NameTablesByTenant {
             .chain(self.tenants.values())
     }
 
-    /// Returns whether the DNS server has yet to receive the records that describe `client`. That
-    /// is the case if the tenant is unknown, or if `client` is in a routed network but matches no
-    /// local attachment: only a local container can send from such an address.
+    /// Returns whether the DNS server has yet to receive the records that describe `client`, as for
+    /// a container that has just started.
+    ///
+    /// That is the case if the tenant is unknown, or if `client` is in a routed network but matches
+    /// no local attachment: only a local container can send from such an address.
     pub fn is_client_record_missing(&self, tenant: Option<&TenantName>, client: IpAddr) -> bool {
         self.names_for_tenant(tenant).is_none_or(|names| {
             let network = names.network_containing(client);

@@ -1,6 +1,12 @@
-//! State files in which the Docker driver records each endpoint, for its own later calls and for
-//! the DNS server. An attachment's record names its container only once the container runs, which
-//! is too late for the container's first DNS query.
+//! Files through which netpipe's Docker driver tells the DNS server about a container that is just
+//! starting.
+//!
+//! With `docker run --network shop`, the program may look up a name in its first millisecond. An
+//! attachment's record names its container only once the container runs, which is too late for that
+//! query. So while Docker connects the container, the driver writes a file for the *endpoint*,
+//! Docker's term for the container's interface. The file gets the path of the network namespace
+//! (Docker's *sandbox*) first, and then the attachment and the DNS settings. The driver also reads
+//! these files in its own later calls.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,10 @@
-//! Decides which hosts count as dead, from the store keys that their agents hold under a lease.
+//! Decides which of the hosts that share a store count as dead.
+//!
+//! Each host's agent (netpipe's daemon) keeps a key in the store under a lease, so the key of `h2`
+//! disappears when `h2` loses power. But it also disappears when that agent merely restarts, so a
+//! host gets a grace period. And when the store itself has trouble, all leases may expire together.
+//! So missing keys prove nothing unless this host's own key is there, and has been for a whole
+//! grace period.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

@@ -1,4 +1,9 @@
-//! Reads and caches the names in the host's /etc/hosts, see hosts(5).
+//! Reads and caches the names in the host's `/etc/hosts`, see hosts(5).
+//!
+//! A container has an `/etc/hosts` of its own, so it would not know a name such as `nas` that the
+//! administrator has entered on the host. netpipe's DNS server therefore answers from the host's
+//! file too. Lines such as `127.0.0.1 localhost` are skipped, because in a container that address
+//! would mean the container itself.
 
 use std::collections::HashMap;
 use std::fs::{self, File};

@@ -1,5 +1,11 @@
-//! Tracks the endpoints that Docker has moved into containers, as the DNS server learns them from
-//! the driver's state files.
+//! Tracks the containers that Docker is just starting, so that the DNS server can answer their very
+//! first query.
+//!
+//! The server normally learns of a container from its attachment's record, but that record names
+//! the container only once it runs. Before that, netpipe's Docker driver writes a state file for
+//! each *endpoint*, Docker's term for a container's interface, that has *joined* a container. This
+//! module keeps those endpoints in memory, adds them to what the records say, and tells the server
+//! which container has changed. A container is identified by the cookie of its network namespace.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -81,8 +87,10 @@ pub struct JoinedDockerEndpoints(Arc<Mutex<JoinedEndpointsState>>);
 
 impl JoinedDockerEndpoints {
     /// Updates an endpoint from its state `file`, where `None` removes it. Returns the netns cookie
-    /// of the endpoint's container if the endpoint is joined. The DNS server is told only about the
-    /// removal of the earlier state, so the caller must announce the returned container.
+    /// of the endpoint's container if the endpoint is joined.
+    ///
+    /// The DNS server is told only about the removal of the earlier state, so the caller must
+    /// announce the returned container.
     pub(crate) fn update_endpoint(
         &self,
         endpoint: &str,
@@ -114,9 +122,10 @@ impl JoinedDockerEndpoints {
         Some(state.endpoints.get(endpoint)?.cookie)
     }
 
-    /// Returns the netns cookie of the stopped container that `record` belongs to. Prefers the
-    /// cookie that Docker's driver reported, because the record lacks it if Docker had not yet
-    /// reported the container's start.
+    /// Returns the netns cookie of the stopped container that `record` belongs to.
+    ///
+    /// Prefers the cookie that Docker's driver reported, because the record lacks it if Docker had
+    /// not yet reported the container's start.
     pub(super) fn last_known_netns_cookie(&self, record: &AttachmentRecord) -> u64 {
         // For a Docker network, `engine_network.container` holds the endpoint's ID.
         let engine_network = record.engine_network.as_ref();

@@ -1,5 +1,10 @@
-//! Parses and builds the framing of DNS messages (RFC 1035 section 4.1). Record data is never
-//! changed, so unknown record types pass through like any other.
+//! Parses and builds the framing of DNS messages (RFC 1035 section 4.1).
+//!
+//! netpipe's DNS server forwards most queries, and has little reason to look inside the responses.
+//! It must check that a response belongs to its query, judge whether another server should be
+//! asked, and cut the response to the size that the client accepts. So a `DnsMessage` merely notes
+//! where each record begins and ends in the original bytes. Record data is never changed, so
+//! unknown record types pass through like any other.
 
 use std::ops::Range;
 
@@ -363,11 +368,12 @@ impl<'m> DnsMessage<'m> {
         self.u16_at(self.qname_end() + size_of::<u16>())
     }
 
-    /// Returns what this response says about its question, as a pair of names and record data. The
-    /// response may lead from the question's name through CNAME records to a final name. That name
-    /// may have MX, SRV, SVCB or HTTPS records, which name target hosts. The names are those of the
-    /// CNAME chain and the targets. The data is that of the records of type `kind` for the final
-    /// name and for the targets.
+    /// Returns the names and the record data with which this response answers its question.
+    ///
+    /// The response may lead from the question's name through CNAME records to a final name. That
+    /// name may have MX, SRV, SVCB or HTTPS records, which name target hosts. The returned names
+    /// are those of the CNAME chain and the targets. The data is that of the records of type `kind`
+    /// for the final name and for the targets.
     ///
     /// Records of other names are ignored: a server may send them too, and they must not unblock
     /// any address.
@@ -587,9 +593,11 @@ impl<'m> DnsMessage<'m> {
         }
     }
 
-    /// Adapts a response to this query's client: sets the query's ID and its spelling of the name,
-    /// and truncates to the size that the client accepts. Returns `None` if `answer` is not for the
-    /// same question.
+    /// Adapts a response to this query's client. Returns `None` if `answer` is not for the same
+    /// question.
+    ///
+    /// Sets the query's ID and its spelling of the name, and truncates to the size that the client
+    /// accepts.
     pub fn adapt_response_to_query(&self, answer: &[u8], by_tcp: bool) -> Option<Vec<u8>> {
         let answer = DnsMessage::parse(answer).filter(|answer| answer.has_same_question(self))?;
         let max_size = match (by_tcp, self.opt_record_without_options()) {
@@ -610,9 +618,11 @@ impl<'m> DnsMessage<'m> {
         Some(bytes)
     }
 
-    /// Returns a copy with as many answer and authority records as fit in `max_size`. Some clients
-    /// use a truncated response instead of retrying over TCP, such as musl before 1.2.4. Additional
-    /// records other than OPT are dropped, which does not count as truncation (RFC 2181 section 9).
+    /// Returns a copy with as many answer and authority records as fit in `max_size`.
+    ///
+    /// Some clients use a truncated response instead of retrying over TCP, such as musl before
+    /// 1.2.4. Additional records other than OPT are dropped, which does not count as truncation
+    /// (RFC 2181 section 9).
     fn truncated_copy(&self, max_size: usize) -> Vec<u8> {
         let opt = self.opt_record_without_options();
         let room = max_size - opt.map_or(0, |opt| opt.len());

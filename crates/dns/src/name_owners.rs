@@ -1,6 +1,14 @@
-//! Remembers which owners have had each name, so that a name does not resolve to another project's
-//! container while its own container is stopped. An owner is a Compose project, or else a single
-//! container, identified by its host and name.
+//! Remembers who has had each DNS name, so that the name does not lead to a stranger while its
+//! container is stopped.
+//!
+//! Suppose that the Compose projects `staging` and `production` each have a `db`, in two networks
+//! of one tenant. A name that the client's own network lacks is looked up in the tenant's other
+//! networks. So when the `db` of `staging` stops and its record goes, its clients would silently
+//! connect to the production database.
+//!
+//! To prevent that, a history keeps the *owners* that each name has had in each network. An owner
+//! is a Compose project, or else a single container, identified by its host and name. The history
+//! is saved in a file. It is bounded, and the lines of owners without containers are evicted first.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -89,9 +97,10 @@ impl NameOwnerHistory {
         lock_ignoring_poison(&self.0).attached = MultiMap::default();
     }
 
-    /// Records the owner of an attachment's names. A container's own name is only recorded when the
-    /// attachment is removed, because there are many such names, and they are only needed after the
-    /// container stops.
+    /// Records the owner of an attachment's names.
+    ///
+    /// A container's own name is only recorded when the attachment is removed, because there are
+    /// many such names, and they are only needed after the container stops.
     pub fn record_attachment_names(&self, edit: MapEditKind, record: &AttachmentRecord) {
         let Some(network) = &record.network else {
             return;
@@ -122,8 +131,9 @@ impl NameOwnerHistory {
     }
 
     /// Records that a Compose project has a service of this name, whose container may not have
-    /// started yet. Also protects the project's history entries from eviction for
-    /// `PROJECT_CLAIM_TTL`.
+    /// started yet.
+    ///
+    /// Also protects the project's history entries from eviction for `PROJECT_CLAIM_TTL`.
     pub fn record_compose_service(&self, project: &str, service: &str) {
         let name = service.to_ascii_lowercase();
         let mut state = lock_ignoring_poison(&self.0);

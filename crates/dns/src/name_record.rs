@@ -1,4 +1,9 @@
 //! The record that maps one DNS name to one address.
+//!
+//! A container `shop-db-1` with the alias `db`, and with an IPv4 and an IPv6 address, has a record
+//! for each pair of name and address. `netpipe dns` lists these records. The fields that are not
+//! serialized help the server to choose among several records of one name, depending on which
+//! client asks.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,6 +1,16 @@
-//! The names and addresses of attached containers, indexed by name and by address. Start at
-//! `NameTable::find`. The table also knows this host's attachments as DNS clients. A segment is a
-//! layer 2 network, and a service is a load-balanced name for several containers.
+//! The DNS names of one tenant's containers, indexed by name and by address.
+//!
+//! A lookup is more than a map access, because a name can have several addresses and not all of
+//! them are of use to the client. Suppose that `web` is in the networks `front` and `back` of a
+//! *tenant*, an isolated group of networks. A client in `back` gets only the address in `back`. A
+//! client in a third network gets the address of the interface that has the default route of `web`,
+//! because the tenant's router would drop a reply that leaves through the other one. `web.front`
+//! selects a network explicitly. And a *service*, a load-balanced address for several containers,
+//! takes precedence over containers of the same name. Start at `NameTable::find`.
+//!
+//! The table also knows this host's attachments as DNS clients, so that a query's source address
+//! leads to its container. Outside tenants, that takes care: two layer 2 *segments*, such as two
+//! VLANs of a bridge, may use the same addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
@@ -215,6 +225,8 @@ impl NameTable {
     ) {
         let mut original_name = attachment.target_dns_name();
         let mut names = attachment.dns_names();
+        // `netpipe attach host` has connected this host itself. Its own containers find it under
+        // the names that Docker and Podman use for the host.
         if attachment.is_host_target() && attachment.owner.host == host {
             original_name = Some(DOCKER_HOST_DNS_NAME);
             names.extend([DOCKER_HOST_DNS_NAME, PODMAN_HOST_DNS_NAME].map(String::from));
@@ -331,9 +343,11 @@ impl NameTable {
             && client_segment.is_different_segment(segment, is_segment_on_this_host)
     }
 
-    /// Returns the record for a reverse lookup of `address`. Skips records that are in the client's
-    /// subnet but on another segment. Among the rest, prefers a container's own name to an alias,
-    /// and then the first by host and name. Looks for a service if no container has the address.
+    /// Returns the record for a reverse lookup of `address`. Looks for a service if no container
+    /// has the address.
+    ///
+    /// Skips records that are in the client's subnet but on another segment. Among the rest,
+    /// prefers a container's own name to an alias, and then the first by host and name.
     pub fn reverse_lookup(
         &self,
         address: IpAddr,
@@ -349,9 +363,10 @@ impl NameTable {
             .min_by_key(|record| (record.alias_of.is_some(), &record.host, &record.name))
     }
 
-    /// Returns the local attachment that has `address`. Outside a tenant, only a container that
-    /// reaches a DNS server on its own bridge counts: on a bridge without an address, or in a VLAN,
-    /// another container may have the same address.
+    /// Returns the local attachment that has `address`.
+    ///
+    /// Outside a tenant, only a container that reaches a DNS server on its own bridge counts: on a
+    /// bridge without an address, or in a VLAN, another container may have the same address.
     fn local_client_by_address(&self, address: IpAddr) -> Option<&LocalClient> {
         let reaches_server = |client: &LocalClient| {
             self.servers
@@ -446,6 +461,8 @@ impl NameTable {
                 .collect();
         }
 
+        // The table knows no network with the client's subnet, as outside tenants. So a network
+        // counts as the client's if the name has an address there that lies in that subnet.
         let in_subnet = records
             .clone()
             .filter(|record| client_subnet.contains(record.address));
@@ -456,8 +473,10 @@ impl NameTable {
     }
 
     /// Returns the records of a name, or `None` if it is unknown. A service takes precedence over
-    /// containers. If a container's name has an address in the client's network, returns only that
-    /// network's records: another network may be unreachable, or belong to another project.
+    /// containers.
+    ///
+    /// If a container's name has an address in the client's network, returns only that network's
+    /// records: another network may be unreachable, or belong to another project.
     pub fn find(&self, name: &str, client_subnet: Option<IpNetwork>) -> Option<Vec<&NameRecord>> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         if let Some(service) = self.find_service_records(&name) {
@@ -505,9 +524,10 @@ impl NameTable {
             .collect()
     }
 
-    /// Returns the addresses at which a tenant's container can answer clients in `client_network`:
-    /// its addresses in that network, or else those of the interface with its default route. The
-    /// router drops a reply that leaves through another interface.
+    /// Returns the addresses at which a tenant's container can answer clients in `client_network`.
+    ///
+    /// Those are its addresses in that network, or else those of the interface with its default
+    /// route. The router drops a reply that leaves through another interface.
     fn reachable_container_addresses(
         &self,
         container: ContainerHash,
@@ -538,6 +558,7 @@ impl NameTable {
         });
         let best = best.map(|record| record.interface);
 
+        // An interface has a record for each of its names, so keep one record per address.
         records.retain(|record| Some(record.interface) == best);
         records.sort_by_key(|record| record.address);
         records.dedup_by_key(|record| record.address);

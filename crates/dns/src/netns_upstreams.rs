@@ -1,5 +1,12 @@
-//! The upstream DNS servers that are queried from inside a container's namespace: its engine's
-//! server, or its `--dns` servers. netpipe forwards unknown names to them.
+//! The DNS servers that netpipe has to query from inside a container's network namespace.
+//!
+//! When netpipe's server does not know a name, it forwards the query to an *upstream*. Docker's own
+//! server, which knows the containers of Docker's networks, listens at `127.0.0.11` inside each
+//! container, so it can only be reached from there. Podman's server, and those that the user has
+//! given with `--dns`, are queried from the container too.
+//!
+//! A namespace is found by a path such as `/proc/1234/ns/net`, which may later lead somewhere else.
+//! So the namespace's cookie is checked each time it is entered.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -39,9 +46,10 @@ pub struct ServersQueriedInsideNetns {
 }
 
 impl ServersQueriedInsideNetns {
-    /// Returns the upstream servers for an attachment, if its record names a namespace. In a Docker
-    /// container that is Docker's DNS server, which forwards to the container's `--dns` servers
-    /// itself. Any other container needs `--dns` servers, or the result is `None`.
+    /// Returns the upstream servers for an attachment, if its record names a namespace.
+    ///
+    /// In a Docker container that is Docker's DNS server, which forwards to the container's `--dns`
+    /// servers itself. Any other container needs `--dns` servers, or the result is `None`.
     pub(super) fn from_record(record: &AttachmentRecord) -> Option<Self> {
         let dns = record.dns.as_deref();
         let cookie = record.netns_cookie;
@@ -71,8 +79,9 @@ impl ServersQueriedInsideNetns {
         Self::new(path, cookie, vec![DOCKER_DNS_IP])
     }
 
-    /// Creates an upstream that queries the host's DNS servers from inside a tenant's router. The
-    /// queries then leave through the link or source address that the tenant's outbound traffic
+    /// Creates an upstream that queries the host's DNS servers from inside a tenant's router.
+    ///
+    /// The queries then leave through the link or source address that the tenant's outbound traffic
     /// must use.
     pub fn for_tenant_router(path: PathBuf, cookie: u64) -> Self {
         let no_servers_of_its_own = Vec::new();
@@ -80,8 +89,10 @@ impl ServersQueriedInsideNetns {
     }
 
     /// Finds out how to reach Docker's DNS server. Returns its `[UDP, TCP]` ports, which change
-    /// when Docker restarts. Returns `None` if the server must be queried on port 53 instead;
-    /// Docker's NAT rules for that port are then restored if necessary.
+    /// when Docker restarts.
+    ///
+    /// Returns `None` if the server must be queried on port 53 instead. Docker's NAT rules for that
+    /// port are then restored if necessary.
     pub(super) fn repair_nat_or_get_docker_ports(&self) -> Option<[u16; 2]> {
         self.ports
             .get_or_compute(|| self.run_in_netns(docker::restore_nat_or_find_dns_ports)?)
@@ -117,9 +128,10 @@ pub fn find_podman_dns_server(conf: &ResolvConf) -> Option<IpAddr> {
         .copied()
 }
 
-/// Returns whether Docker's DNS server listens in the namespace of process `pid`. Only a socket on
-/// 127.0.0.11 counts: a server on the wildcard address may be the container's own, which could
-/// query netpipe in turn.
+/// Returns whether Docker's DNS server listens in the namespace of process `pid`.
+///
+/// Only a socket on `127.0.0.11` counts: a server on the wildcard address may be the container's
+/// own, which could query netpipe in turn.
 fn is_docker_dns_listening(pid: u32) -> bool {
     let file = File::open(format!("/proc/{pid}/net/udp"));
     let sockets =

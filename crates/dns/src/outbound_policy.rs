@@ -1,5 +1,14 @@
-//! Decides which external names a container's outbound access lists allow it to resolve. Start at
-//! `OutboundDnsPolicy`. An attachment, also called a link, is one of the container's interfaces.
+//! Decides which external names a container may resolve, given its outbound access lists.
+//!
+//! A container with the label `netpipe.out: api.example.com:443` may connect to that server and
+//! nowhere else. If it could still look up any name, it could leak data in the queries themselves.
+//! So `api.example.com` resolves, and `evil.example` does not. With `lan` in the list, a name also
+//! resolves if all its addresses turn out to be in the LAN.
+//!
+//! A container may have several interfaces, called attachments or links, each with its own list or
+//! none. A name resolves if any link that leads outside allows it. The policy also notes whether
+//! the container's tenant has an *exit*, a fixed link or address for its outbound traffic, which
+//! the queries have to take too. Start at `OutboundDnsPolicy`.
 
 use std::net::IpAddr;
 
@@ -87,9 +96,11 @@ impl OutboundDnsPolicy {
         }
     }
 
-    /// Returns the verdict for the lower-case `name`. Every name is allowed if an attachment
-    /// without a list reaches the outside. The lists of internal attachments only count if no other
-    /// attachment has a list, so they never allow a name that another list blocks.
+    /// Returns the verdict for the lower-case `name`.
+    ///
+    /// Every name is allowed if an attachment without a list reaches the outside. The lists of
+    /// internal attachments only count if no other attachment has a list, so they never allow a
+    /// name that another list blocks.
     pub fn verdict_for_name(&self, name: &str) -> NamePolicyVerdict {
         if self.has_open_link {
             return NamePolicyVerdict::Yes;
@@ -120,8 +131,9 @@ impl OutboundDnsPolicy {
     }
 
     /// Returns whether Docker's DNS server is blocked in the container, even for netpipe's
-    /// forwarded queries. That server would bypass the tenant's exit, and resolve names that a list
-    /// refuses.
+    /// forwarded queries.
+    ///
+    /// That server would bypass the tenant's exit, and resolve names that a list refuses.
     pub fn blocks_docker_dns(&self) -> bool {
         self.exit_tenant.is_some()
             || self

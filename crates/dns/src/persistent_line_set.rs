@@ -1,4 +1,9 @@
 //! A bounded set of lines that is kept in a file, so that it survives a restart of the DNS server.
+//!
+//! The server remembers names that containers have had, and a busy host may see new ones all the
+//! time. A new line is simply appended to the file. Evicting an old line changes only the set in
+//! memory, and the file is rewritten once most of its lines are evicted. The file is plain text, so
+//! that an administrator can delete a line, and damage costs only the lines that it touches.
 
 use std::fs;
 use std::io::Write as _;

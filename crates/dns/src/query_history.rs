@@ -1,6 +1,14 @@
-//! A bounded history of the names that one attachment has looked up, from which netpipe reports and
-//! suggests entries for outbound access lists. An *expansion* is a name to which a resolver has
-//! appended one of its search domains.
+//! A bounded history of the names that one container's interface has looked up.
+//!
+//! `netpipe denied` uses it to show which names an outbound access list has refused, and to suggest
+//! entries for that list. Names make better entries than addresses, so the history also notes which
+//! name each answered address came from.
+//!
+//! Resolvers make that noisy. With the search domain `corp.lan`, a lookup of `a.test` may also
+//! produce a query for `a.test.corp.lan`, an *expansion* that nobody wants in a list. Such pairs
+//! arrive close together, so each query is compared with the recent ones, and only the short name
+//! is kept. The exception is a refused name without a dot, such as `nas`. There the list needs the
+//! expansion, `nas.corp.lan`.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -53,9 +61,11 @@ fn parse_as_access_list_domain(name: &str) -> Option<DnsAlias> {
     (is_name && !name.ends_with(".arpa")).then_some(alias)
 }
 
-/// Returns whether `long` is `short` with a search domain appended. The container's own search list
-/// is unknown, so any suffix counts. If `short` has no dot, only the host's search domains count,
-/// because a name such as `api` may be the start of an unrelated name.
+/// Returns whether `long` is `short` with a search domain appended.
+///
+/// The container's own search list is unknown, so any suffix counts. If `short` has no dot, only
+/// the host's search domains count, because a name such as `api` may be the start of an unrelated
+/// name.
 fn is_search_domain_expansion(
     long: &str,
     short: &str,
@@ -73,9 +83,10 @@ fn is_search_domain_expansion(
 }
 
 impl DnsQueryHistory {
-    /// Records a query for the lower-case `name`. Resolvers try their search domains before or
-    /// after the name itself, and those expanded names are left out, because nobody wants them in
-    /// an access list.
+    /// Records a query for the lower-case `name`.
+    ///
+    /// Resolvers try their search domains before or after the name itself, and those expanded names
+    /// are left out, because nobody wants them in an access list.
     pub fn record_query(
         &mut self,
         name: &str,
@@ -103,9 +114,10 @@ impl DnsQueryHistory {
         });
     }
 
-    /// Finds the recent queries that are expansions of `query`, or of which it is one. Normally only
-    /// the short name stays recorded. But if a refused name has no dot, such as `nas`, the expansion
-    /// is kept, because the access list needs `nas.example.com`.
+    /// Finds the recent queries that are expansions of `query`, or of which it is one.
+    ///
+    /// Normally only the short name stays recorded. But if a refused name has no dot, such as
+    /// `nas`, the expansion is kept, because the access list needs `nas.example.com`.
     ///
     /// Returns whether `query` is itself an expansion that must not be recorded.
     fn match_with_recent_queries(
@@ -133,6 +145,7 @@ impl DnsQueryHistory {
             } else if query_is_expansion {
                 is_needless_expansion = true;
             } else {
+                // The resolver tried the expansion first, so it may have been recorded already.
                 self.refused.remove(&expanded_name);
             }
         }
@@ -147,9 +160,10 @@ impl DnsQueryHistory {
         }
     }
 
-    /// Records the addresses and targets in the response for `name`. A target's addresses are also
-    /// credited to the originally queried name, without which the client would not have found the
-    /// target.
+    /// Records the addresses and targets in the response for `name`.
+    ///
+    /// A target's addresses are also credited to the originally queried name, without which the
+    /// client would not have found the target.
     pub fn record_response(&mut self, name: &str, targets: &[String], addresses: &[IpAddr]) {
         let Some(domain) = parse_as_access_list_domain(strip_srv_prefix(name)) else {
             return;

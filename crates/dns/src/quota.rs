@@ -1,10 +1,12 @@
 //! A quota of permits, for example for connections, that no client can use up at the expense of
 //! others.
 //!
-//! A new request always gets a permit. If its client is at the per-client limit, that client's
-//! oldest permit is evicted. If all permits are taken, the oldest permit of the client with the
-//! most permits is evicted. A client that holds idle permits, under one identity or many, therefore
-//! blocks no other client.
+//! All containers on a host share one DNS server. If that server simply refused TCP connections
+//! above a limit, one container could open that many, leave them idle, and lock everyone else out.
+//! So a new request always gets a permit, and an old one is evicted to make room. If the client is
+//! at the per-client limit, it loses its own oldest permit. If all permits are taken, the client
+//! with the most permits loses its oldest. A client that holds idle permits, under one identity or
+//! many, therefore blocks no other client.
 
 use netpipe_base::lock_ignoring_poison;
 use std::cmp::Reverse;

@@ -1,9 +1,13 @@
-//! The names that must not be forwarded to public DNS servers, even though netpipe has no address
-//! for them now. These names are called *reserved*. They are the names that netpipe has answered
-//! before, and in a tenant also `tasks.SERVICE`, the name of a service's backends.
+//! Keeps containers' names from being forwarded to public DNS servers while netpipe has no address
+//! for them.
 //!
-//! `tasks.app` and `db.shop` are in public top-level domains, and their clients keep querying after
-//! a container has stopped.
+//! The container `db` in the network `shop` is also called `db.shop`, and `.shop` is a public
+//! top-level domain. When the container stops, its clients keep asking. If those queries were
+//! forwarded, whoever owns the public `db.shop` would get the clients' connections.
+//!
+//! So a name that netpipe has answered once is *reserved*, and is remembered in a file. In a
+//! tenant, names such as `tasks.app`, which lists the containers behind the service `app`, are
+//! reserved even before their first answer.
 
 use std::path::PathBuf;
 
@@ -63,8 +67,9 @@ impl NeverForwardedNames {
         }
     }
 
-    /// Records a name that a client has resolved, both as it was queried and as `NAME.NETWORK`. An
-    /// alias with a dot, such as `example.com`, is not recorded, so that it is public again once
+    /// Records a name that a client has resolved, both as it was queried and as `NAME.NETWORK`.
+    ///
+    /// An alias with a dot, such as `example.com`, is not recorded, so that it is public again once
     /// its container is removed.
     pub fn record_answered_name(&mut self, view: &NamesVisibleToClient<'_>, name: &str) {
         let name = strip_netpipe_domain(name).unwrap_or(name);

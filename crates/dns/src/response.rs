@@ -1,12 +1,17 @@
-//! Builds the responses that the DNS server gives from its own names, and decides which queries to
-//! forward. Start at `answer_from_local_names`. The other response builders follow it, and then the
-//! functions that inspect queries and responses.
+//! Answers a DNS query from netpipe's own names, or decides that it has to be forwarded.
 //!
-//! The server answers each of its names both *bare* (`db`) and in *netpipe's domain*
-//! (`db.netpipe.internal`), from which it forwards nothing. Docker's DNS server may know the same
-//! bare names. A *tenant* is an isolated group of networks with its own names. `tasks.SERVICE`
-//! resolves to the containers behind a load-balanced service. The *probe* is the query by which
-//! netpipe recognises its own server.
+//! Suppose that a container asks for `db`. If netpipe knows no such name, the query is forwarded.
+//! If it does, that is not always the end, because the container may also be in an ordinary Docker
+//! network with a `db` of its own. So the result, an `AnswerOrForwardDecision`, can also be an
+//! answer that is sent only if Docker's DNS server has no better one. Which names a client sees at
+//! all depends on its *tenant*, an isolated group of networks.
+//!
+//! Each name is served both *bare* (`db`) and in *netpipe's domain* (`db.netpipe.internal`), from
+//! which nothing is forwarded. `tasks.api` resolves to the containers behind the load-balanced
+//! service `api`. The *probe* is a special query by which netpipe recognises its own server.
+//!
+//! Start at `answer_from_local_names`. The other response builders follow it, and then the
+//! functions that inspect queries and responses.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -149,8 +154,8 @@ fn answer_name_in_netpipe_domain(
     let Some(found) = find_local_records(view, bare_name, client) else {
         return answer_no_such_name(query);
     };
-    // After "no such name", the client tries the bare name, which is looked up in Docker's server
-    // first.
+    // Docker may know this name too, and would win. So deny it in netpipe's domain: the client then
+    // tries the bare name, for which Docker's server is asked first.
     if found.yields_to_docker(view) {
         return answer_no_such_name(query);
     }
@@ -319,9 +324,10 @@ fn find_shuffled_address_records(
     })
 }
 
-/// Builds the response from the host's /etc/hosts, or returns `None` to forward the query. As in
-/// libc, a name in that file has no other addresses of either family, but its other record types
-/// come from the DNS servers.
+/// Builds the response from the host's `/etc/hosts`, or returns `None` to forward the query.
+///
+/// As in libc, a name in that file has no other addresses of either family, but its other record
+/// types come from the DNS servers.
 pub fn build_hosts_file_response(
     hosts: &HostsFileCache,
     query: &DnsMessage<'_>,
@@ -344,8 +350,10 @@ pub fn build_hosts_file_response(
 }
 
 /// Builds the response for a name that an outbound access list does not allow: NXDOMAIN, or an
-/// empty NOERROR if the name `may_exist`. REFUSED is not used: musl ignores it until its timeout,
-/// and both glibc and musl stop trying their search list after it.
+/// empty NOERROR if the name `may_exist`.
+///
+/// REFUSED is not used: musl ignores it until its timeout, and both glibc and musl stop trying
+/// their search list after it.
 pub fn build_blocked_name_response(query: &DnsMessage<'_>, may_exist: bool) -> Vec<u8> {
     let code = if may_exist {
         rcode::NOERROR

@@ -1,9 +1,11 @@
 //! Distinguishes layer 2 segments that use the same subnet, so that a DNS client is not given an
 //! address that it cannot reach.
 //!
-//! The name of the netpipe network is not enough for that. Docker requests a network's subnet
-//! before it tells netpipe the link, so two VLANs with the same subnet may share one netpipe
-//! network.
+//! Suppose that VLAN 10 and VLAN 20 of `br0` both use `10.0.0.0/24`, and that `db` is in VLAN 20. A
+//! client in VLAN 10 would take the address of `db` for a neighbour's, and reach nobody or the
+//! wrong container. The name of the netpipe network does not always reveal that. Docker requests a
+//! network's subnet before it tells netpipe the link, so two VLANs with the same subnet may share
+//! one netpipe network.
 
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::segment::Segment;

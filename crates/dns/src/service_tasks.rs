@@ -1,8 +1,13 @@
-//! Resolves `tasks.NAME` to the addresses of a service's healthy backends, for proxies that balance
-//! the load themselves. The answer leaves out the backends on `ExcludedBackendHosts`.
+//! Resolves `tasks.NAME` to the addresses of the healthy containers behind a service.
 //!
-//! A backend is a container that serves the service. A fabric is a set of hosts whose networks are
-//! joined by tunnels.
+//! The name `api` resolves to the single address of the service `api`, and the kernel balances each
+//! new connection across the service's containers, its *backends*. A reverse proxy keeps its
+//! connections open, so it does better by balancing the requests itself. It asks for `tasks.api`,
+//! and gets each backend's own address.
+//!
+//! The answer leaves out the backends on hosts that are drained for maintenance or unreachable. If
+//! this host is in no *fabric*, a set of hosts whose networks are joined by tunnels, it leaves out
+//! all other hosts.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -1,6 +1,9 @@
-//! The DNS names of one tenant's services, which take precedence over the names of its containers.
+//! The DNS names of one tenant's services.
 //!
-//! A service has its own address, and its backends are the containers that answer there.
+//! Containers with the label `netpipe.service: api` are the *backends* of the service `api`, which
+//! has an address of its own. The name `api` resolves to that address, and takes precedence over
+//! any container or alias called `api`. This table also keeps the addresses of the healthy
+//! backends, which are the answer to `tasks.api`.
 
 use std::net::IpAddr;
 

@@ -1,10 +1,17 @@
-//! Resolves names from the point of view of one client, which sees only the names of its own
-//! networks and tenants. Start at `NamesVisibleToClient::find`.
+//! Resolves names from the point of view of one client, because the same name can mean different
+//! containers to different clients.
 //!
-//! A *tenant* is an isolated group of networks that reach each other. Each tenant has a name table,
-//! and the networks without a tenant share one. An *attachment* is a container's connection to one
-//! network. The *engine* runs the container, and may have a DNS server of its own, as Docker does.
-//! A *foreign* network is a Docker network that is not netpipe's.
+//! Suppose that `web` is in the networks `front` and `back`, and asks for `db`. Its own networks
+//! are searched first, in the order that Docker would use, and the first that has a `db` wins.
+//! Failing that, the networks to which it can be routed are searched, such as the other networks of
+//! its *tenant*, an isolated group of networks. There, a name that its own network or Compose
+//! project has had before does not lead to another owner's container, so a stopped `db` is not
+//! replaced by a stranger's. Other tenants' names stay invisible.
+//!
+//! The *engine* that runs the container may have a DNS server of its own, as Docker does, which
+//! knows the *foreign* networks, those that are not netpipe's. So a match also says whether that
+//! server might know a closer container. An *attachment* is a container's connection to one
+//! network. Start at `NamesVisibleToClient::find`.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -174,8 +181,9 @@ impl<'v> NamesVisibleToClient<'v> {
         })
     }
 
-    /// Returns whether the engine's DNS server may know a closer container called `name`. A
-    /// tenant's networks all reach each other, so in a tenant that is only possible if the client
+    /// Returns whether the engine's DNS server may know a closer container called `name`.
+    ///
+    /// A tenant's networks all reach each other, so in a tenant that is only possible if the client
     /// is also in a foreign network.
     fn engine_may_know_closer_container(&self, scope: &NetworkScope<'v>, name: &str) -> bool {
         if !scope.names.has_container_name(name) {
@@ -189,9 +197,10 @@ impl<'v> NamesVisibleToClient<'v> {
     }
 
     /// Chooses the first candidate that is certainly reachable, or else the first candidate, and
-    /// removes its records on dead hosts. If all its hosts seem dead, keeps the records anyway:
-    /// those containers may still answer, and the same name in a later network is a different
-    /// service.
+    /// removes its records on dead hosts.
+    ///
+    /// If all its hosts seem dead, keeps the records anyway: those containers may still answer, and
+    /// the same name in a later network is a different service.
     fn choose_best_live_match(
         &self,
         candidates: impl Iterator<Item = MatchingNameRecords<'v>>,
@@ -250,9 +259,10 @@ impl<'v> NamesVisibleToClient<'v> {
         !self.scopes.is_empty() && self.scopes.iter().all(|scope| scope.is_internal)
     }
 
-    /// Returns whether any of the client's networks has outbound access through this host. On other
-    /// networks a firewall may block the client's DNS, and the host's servers would bypass that
-    /// firewall.
+    /// Returns whether any of the client's networks has outbound access through this host.
+    ///
+    /// On other networks a firewall may block the client's DNS, and the host's servers would bypass
+    /// that firewall.
     pub fn may_use_host_resolvers(&self) -> bool {
         self.scopes
             .iter()

@@ -1,13 +1,19 @@
-//! Answers one query from netpipe's own names, the host's /etc/hosts, or upstream servers. Start at
-//! `DnsServer::answer_query`. It chooses a `QueryAction` under the lock of the names, and then
-//! carries the action out without that lock.
+//! Takes one DNS query from its arrival to its answer. Start at `DnsServer::answer_query`.
 //!
-//! - A *tenant* is an isolated group of networks with its own names. Its *exit*, if it has one, is
-//!   its own address or link for outbound traffic.
-//! - An *outbound list* limits the names and addresses that a container may reach.
-//! - A *reserved* name, such as that of a stopped container, must not reach public servers.
-//! - A *looped-back* query is one that netpipe has forwarded and then received again, because the
-//!   upstream server is netpipe itself or passes queries to it.
+//! The first question is who asks, because a client sees only the names of its own *tenant*, an
+//! isolated group of networks. Then the name is looked up. `db` may be one of netpipe's own names,
+//! and is answered, though Docker's server sometimes gets a say. `db.shop` may be *reserved*: its
+//! container has stopped, and a public server must not answer in its place. `example.com` is looked
+//! up in the host's `/etc/hosts`, or forwarded to upstream servers.
+//!
+//! Forwarding depends on the client too. An *outbound list*, such as
+//! `netpipe.out: api.example.com:443`, limits the names that a container may resolve. If the tenant
+//! has an *exit*, its own address or link for outbound traffic, the query has to leave that way.
+//! And an upstream server may be netpipe itself, or pass queries to it, so that a forwarded query
+//! comes in again, *looped back*.
+//!
+//! All these decisions are made under the lock of the names, and result in a `QueryAction`. The
+//! action, which may wait for other servers, is carried out without that lock.
 
 use std::net::IpAddr;
 
@@ -248,6 +254,7 @@ impl DnsServer {
         match decision {
             AnswerOrForwardDecision::Nothing => None,
             AnswerOrForwardDecision::Answer(answer) => Some(QueryAction::Send(answer)),
+            // Docker's server is blocked for this client, so it cannot override the local answer.
             AnswerOrForwardDecision::AfterDocker(answer)
             | AnswerOrForwardDecision::UnlessDocker(answer, _)
                 if policy.blocks_docker_dns() =>
@@ -334,6 +341,7 @@ impl DnsServer {
     }
 
     /// Restricts `route` to the servers that can be queried from inside a tenant that has an exit.
+    ///
     /// An engine's DNS server, or a server on the host, would pass the query on through the host's
     /// own route and bypass the exit.
     fn restrict_route_to_exit(

@@ -1,13 +1,16 @@
-//! The DNS server's sockets inside containers, where it replaces Docker's embedded server at
-//! 127.0.0.11. Start at `maintain_listeners`.
+//! Puts netpipe's DNS server in the place of Docker's, at `127.0.0.11` inside each container.
 //!
-//! Each socket identifies its container. It also keeps the container's namespace alive, so it is
-//! closed as soon as the container's process exits or its last link is removed. A container is
-//! known here by its *cookie*, the kernel's ID for its network namespace.
+//! A container from `docker run --network shop` sends its queries to Docker's embedded server,
+//! which knows nothing of the containers on other hosts. So netpipe enters the container's network
+//! namespace, binds sockets there, and adds an nftables table that *diverts* the queries to them.
+//! Whatever arrives on such a socket must come from that container, which is known here by its
+//! *cookie*, the kernel's ID for its namespace. A socket also keeps the namespace alive, so it is
+//! closed as soon as the container's process exits or its last link is removed.
 //!
-//! A container's *fallbacks* are the servers that it would use while netpipe's is down: Docker's
-//! embedded server, and the other servers in its resolv.conf. netpipe *blocks* the former with a
-//! firewall rule and *hides* the latter, and `server.fallbacks` tracks both across restarts.
+//! While netpipe's server is down, a container would turn to its *fallbacks*: Docker's server, and
+//! the other servers in its `resolv.conf`. Their "no such name" would be final, whereas a client
+//! retries after a timeout. So netpipe *blocks* the former with a firewall rule and *hides* the
+//! latter, and `server.fallbacks` tracks both across restarts. Start at `maintain_listeners`.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -189,6 +192,8 @@ async fn handle_notice(
     if reply.is_some() && find_upstream().is_none() {
         server.names.wait_for_latest_records().await;
     }
+    // Before the networks are loaded, it is too early to conclude that the container needs no
+    // listener.
     if !server.names.read_lock().has_networks && find_upstream().is_none() {
         return FollowUp::Postpone;
     }

@@ -1,10 +1,14 @@
-//! The Unix socket on which commands and the *agent*, netpipe's daemon, send control requests to
-//! the DNS server. Each connection carries one JSON request and at most one reply. Start at
-//! `handle_connection`.
+//! The Unix socket on which netpipe's commands and its daemon, the *agent*, talk to the DNS server.
 //!
-//! A *cookie* is the kernel's ID for a container's network namespace. An *endpoint* is a
-//! container's link in a Docker network that netpipe's driver provides. An *outbound list* limits
-//! the names and addresses that a container may reach.
+//! The server learns most things by following the records, but sometimes another process has to
+//! know that it has caught up. When Docker starts a container, for example, netpipe's driver
+//! announces the *endpoint* (the container's link), and learns from the reply whether the server
+//! now listens inside that container. Other requests fetch the names that containers have looked
+//! up, prepare for a new *outbound list* (which limits the names and addresses that a container may
+//! reach), or stop the server.
+//!
+//! Each connection carries one JSON request and at most one reply. A container is identified by its
+//! *cookie*, the kernel's ID for its network namespace. Start at `handle_connection`.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt as _;

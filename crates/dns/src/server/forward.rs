@@ -1,4 +1,5 @@
-//! Forwards DNS queries to upstream servers. Start at `DnsForwarder::forward`.
+//! Forwards the DNS queries that netpipe cannot answer itself, such as one for `example.com`, to
+//! upstream servers.
 //!
 //! There are two groups of upstream servers, which are tried in this order:
 //!
@@ -6,8 +7,19 @@
 //!   server of its container engine, usually Docker's, or its `--dns` servers.
 //! - The *host's servers* are those in the host's resolv.conf.
 //!
-//! A *tenant* is an isolated group of networks, with a network namespace as its router. A tenant's
-//! *exit* is a link or source address, such as a VPN, that its outbound traffic must use.
+//! A client waits no longer for netpipe than the host would wait for one server, so the servers
+//! cannot simply be asked one after the other. Each gets a head start of up to a second, and then
+//! the next is asked too. A later server's "no such name" is held back for a while, because a slow
+//! first server may be the only one that knows the name.
+//!
+//! An upstream server may pass the query straight back to netpipe. Each query is therefore sent
+//! with a new random ID. One that comes in with that ID and the same question has *looped back*,
+//! and does not go to the same servers again.
+//!
+//! A client may be in a *tenant*, an isolated group of networks with a network namespace as its
+//! router. If the tenant has an *exit*, a link such as a VPN or a source address that its outbound
+//! traffic must use, the host's servers are queried from that router. Start at
+//! `DnsForwarder::forward`.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -265,6 +277,8 @@ impl DnsForwarder {
         };
         let response = attempt.query_servers_staggered(&servers).await;
 
+        // Another DNS server, such as dnsmasq, may listen on the host's address on the client's
+        // bridge, and know names that the host's servers do not.
         let may_fall_back = selection.has_host_servers && route.quota_key != ClientQuotaKey::Host;
         if may_fall_back && let Some(bridge_address) = route.server {
             return attempt
@@ -379,8 +393,10 @@ impl ClientIdentity {
 }
 
 /// A query that is waiting for upstream servers. If the client repeats the query, the repeat waits
-/// for the same response. An attacker therefore has only one ID to guess (RFC 5452 section 5), and
-/// a forwarding loop through other servers ends here.
+/// for the same response.
+///
+/// An attacker therefore has only one ID to guess (RFC 5452 section 5), and a forwarding loop
+/// through other servers ends here.
 struct InFlightQuery {
     client: ClientIdentity,
     is_from_tenant: bool,
@@ -418,8 +434,10 @@ impl InFlightQuery {
 }
 
 /// Returns whether tenants cannot reach a DNS server, because it is link-local, as in some clouds,
-/// or on the host itself. Docker queries any non-loopback server from the container's namespace,
-/// where the router or the host drops those packets.
+/// or on the host itself.
+///
+/// Docker queries any non-loopback server from the container's namespace, where the router or the
+/// host drops those packets.
 fn is_unreachable_from_tenants(server: &SocketAddr) -> bool {
     let ip = server.ip();
     let is_link_local = match ip {
@@ -521,8 +539,10 @@ type ResponseFuture<'a> = Pin<Box<dyn Future<Output = Option<UpstreamResponse>> 
 
 impl ForwardingAttempt<'_> {
     /// Queries the first server, and the later servers once the first has failed or used up its
-    /// head start. The waits must overlap, because a client waits no longer for netpipe than the
-    /// host waits for one server. The future is boxed because the function is recursive.
+    /// head start.
+    ///
+    /// The waits must overlap, because a client waits no longer for netpipe than the host waits for
+    /// one server. The future is boxed because the function is recursive.
     fn query_servers_staggered<'a>(
         &'a self,
         servers: &'a [UpstreamServer<'a>],
@@ -613,8 +633,10 @@ impl ForwardingAttempt<'_> {
     }
 
     /// Falls back to another DNS server on port 53 of `bridge_address`, if the `response` of the
-    /// host's servers did not find the name. Without netpipe, the client would have queried that
-    /// server. The wait is short, because that server answers for its own names at once.
+    /// host's servers did not find the name.
+    ///
+    /// Without netpipe, the client would have queried that server. The wait is short, because that
+    /// server answers for its own names at once.
     async fn fall_back_to_colocated_server(
         &self,
         response: Option<UpstreamResponse>,

@@ -1,5 +1,9 @@
-//! The DNS server's sockets on the host. The server listens on a port of its own, to which nftables
-//! redirects the queries for port 53. If that redirect is not available, it listens on port 53
+//! The DNS server's sockets on the host, for the containers on bridges.
+//!
+//! If `br0` has the address `10.0.0.254`, its containers send their queries to port 53 there. But
+//! dnsmasq or Pi-hole may want that port too. So netpipe listens on a port of its own, and an
+//! nftables table redirects the queries of netpipe's containers to it. Other machines still reach
+//! whatever listens on port 53. If the redirect is not available, netpipe listens on port 53
 //! itself. Start at `HostListeners::set_listen_addresses`.
 //!
 //! The sockets are also kept in systemd's file descriptor store, from which a restarted server

@@ -1,7 +1,13 @@
-//! Keeps the DNS server's process alive for the watchdog, and decides when the process should exit.
+//! Decides when the DNS server's process should exit, and shows the watchdog that it is alive until
+//! then.
 //!
-//! The *agent* is netpipe's daemon on each host. The agent and the DNS server each hold a lock file
-//! with their PID in the host's state directory. In older releases, the agent serves DNS itself.
+//! The server has to outlive the *agent*, netpipe's daemon, because running containers still need
+//! their names. As a systemd service, it just keeps running. Otherwise nobody would stop it, so it
+//! exits once the host has neither an agent nor containers. It also exits if the state directory is
+//! removed, or if an agent of an older release runs, which serves DNS itself.
+//!
+//! The agent and the DNS server each hold a lock file with their PID in the state directory, which
+//! is how they find each other.
 
 use std::future::pending;
 use std::os::fd::{AsFd as _, OwnedFd};

@@ -1,5 +1,9 @@
-//! The DNS server's limits on queries and sockets, per client and in total, and the queue that
-//! enforces them for received datagrams. docs/dns.md states these numbers.
+//! The DNS server's limits on queries and sockets, and the queue that enforces them for received
+//! datagrams.
+//!
+//! One server answers all containers of a host, so a container that floods it must not take DNS
+//! away from the others. Each resource therefore has a limit per client as well as a total, and
+//! waiting datagrams are served a few per client in turn. `docs/dns.md` states these numbers.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -44,9 +48,10 @@ pub fn new_upstream_socket_quota() -> PerClientQuota<ClientQuotaKey> {
     )
 }
 
-/// Per-client queues of received datagrams, which are served in turn. The kernel's single socket
-/// buffer would drop every client's datagrams when one client fills it, so it is drained into these
-/// queues.
+/// Per-client queues of received datagrams, which are served in turn.
+///
+/// The kernel's single socket buffer would drop every client's datagrams when one client fills it,
+/// so it is drained into these queues.
 pub struct FairDatagramQueue<T> {
     by_client: HashMap<ClientQuotaKey, VecDeque<T>>,
     count: usize,

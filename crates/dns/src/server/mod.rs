@@ -1,8 +1,14 @@
-//! The DNS server. Start at `run_dns_server`.
+//! The process that answers containers' DNS queries. Start at `run_dns_server`.
 //!
-//! The server listens in three places: on the host's bridges (`host_listeners`), in tenants'
-//! routers (`router_listeners`), and inside Docker's containers (`container_listeners`). A *tenant*
-//! is an isolated group of networks, with a network namespace as its router.
+//! The server is separate from netpipe's daemon, and has its own cache of the records, so that
+//! names keep resolving while that daemon or the store is down. For the same reason, a server that
+//! restarts hands its sockets to its successor, and queries wait in the kernel meanwhile.
+//!
+//! It has to listen wherever containers expect a DNS server. For a container on a bridge, that is
+//! the bridge's address on the host (`host_listeners`). For a *tenant*, an isolated group of
+//! networks, it is the gateway inside the tenant's router namespace (`router_listeners`). And
+//! Docker's containers ask `127.0.0.11`, inside their own namespace (`container_listeners`). The
+//! other modules are:
 //!
 //! - `sockets`, `serve` and `limits` receive queries, and `answer` decides how to answer each.
 //! - `name_cache` has netpipe's own names, from the *store*, netpipe's key-value database.
@@ -471,6 +477,8 @@ impl DnsServer {
 
     /// Returns the addresses on which the server should listen on the host, each with its bridge.
     async fn read_bridge_addresses(&self) -> Result<Vec<(IfName, IpNetwork)>> {
+        // While the cache has no records yet, the store may be unreachable, so the addresses are
+        // read without waiting for it.
         let access_mode = if self.names.cache.has_initial_list() {
             StoreAccessMode::Read
         } else {

@@ -1,8 +1,13 @@
-//! The names that the DNS server resolves. Start at `NameCache::subscribe_to_records`.
+//! Keeps the DNS server's names in step with netpipe's records, even while the store is down.
 //!
-//! The names come from the records in the *store*, netpipe's key-value database. An *attachment*
-//! is a network interface that netpipe has given to a container, and a *tenant* is an isolated
-//! group of networks. The records are read from one of two sources:
+//! The names come from the records in the *store*, netpipe's key-value database: mainly those of
+//! *attachments*, the network interfaces that netpipe has given to containers. Asking the store for
+//! each query would be too slow, so the names are kept in memory, by *tenant* (an isolated group of
+//! networks), and are updated as records change. But a container may send its first query before
+//! the news of its own record has arrived. A query from an unknown client therefore waits briefly
+//! for newer records.
+//!
+//! Start at `NameCache::subscribe_to_records`. The records are read from one of two sources:
 //!
 //! - The *record cache* follows the store with a watch, and may lag behind it. A *sync* waits until
 //!   the cache has caught up.
@@ -329,6 +334,7 @@ impl CachedNamesAndAttachments {
     }
 
     /// Creates a state without records that remembers the former owners of names and addresses.
+    ///
     /// They are copied first, so that adding a record removes the last owner of an address that is
     /// in use again.
     fn new_with_owner_history(shared: &RwLock<Self>) -> Self {
@@ -564,8 +570,10 @@ impl NameCache {
     }
 
     /// Returns whether `client` is an address of the host or of an attachment. In a known tenant,
-    /// every client counts. If the address has no attachment, refreshes the names first, because
-    /// its record may be newer than the cache.
+    /// every client counts.
+    ///
+    /// If the address has no attachment, refreshes the names first, because its record may be newer
+    /// than the cache.
     pub async fn refresh_and_check_client_known(
         &self,
         tenant: Option<&TenantName>,
@@ -584,6 +592,8 @@ impl NameCache {
         if has_no_attachment {
             self.refresh().await;
         }
+        // In a tenant's routed network, only a local container can send from such an address, so
+        // its record is worth a longer wait.
         if tenant.is_some() && self.read_lock().is_client_record_missing(tenant, client) {
             self.wait_for_latest_records().await;
         }

@@ -1,9 +1,16 @@
-//! Records the DNS lookups of the containers that have an outbound access list, which limits the
-//! destinations that they may reach. Start at `DnsQueryHistories::update_client_histories`.
+//! Records what the containers with an outbound access list have looked up.
 //!
-//! There is one history for each *attachment*, a network interface that netpipe has given to a
-//! container. A *tenant* is an isolated group of networks, so tenants' addresses may overlap. A
-//! container is identified by its *netns cookie*, the kernel's ID for its network namespace.
+//! Such a list, like `netpipe.out: api.example.com:443`, limits the destinations that a container
+//! may reach. The history has two uses. `netpipe denied` shows the names that were refused. And
+//! when a list is changed to allow a name that the container has resolved already, the addresses
+//! from that earlier answer can be allowed at once.
+//!
+//! There is one history for each *attachment*, a network interface of a container, and it is found
+//! by the tenant (an isolated group of networks) and the addresses. It outlives its container, so
+//! that a short job can still be examined. But addresses are reused, and the next container must
+//! not be blamed for the lookups of the last. So each history notes its container's *netns cookie*,
+//! the kernel's ID for its network namespace. Start at
+//! `DnsQueryHistories::update_client_histories`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,11 +1,15 @@
-//! Keeps containers' resolv.conf files up to date with the host's address on a bridge. In a LAN,
-//! DHCP or an administrator may change that address at any time. Start at
-//! `ResolvConfUpdater::update_container_files`.
+//! Keeps containers' `resolv.conf` files up to date when the host's address on a bridge changes.
 //!
-//! A *listen address* is an address of the host on a bridge, at which netpipe's DNS server listens.
-//! *netpipe's entry* is the `nameserver` line that netpipe has added to a container's file. A
-//! container is identified by its *netns cookie*, the kernel's ID for its network namespace. The
-//! containers of a *tenant*, an isolated group of networks, query their router instead of the host.
+//! Suppose that `br0` is in a LAN, where the host has `192.0.2.10`. netpipe's DNS server listens
+//! there, on a *listen address*, and netpipe has added the line `nameserver 192.0.2.10`, its
+//! *entry*, to each container's file. If DHCP now gives the host `192.0.2.11`, those containers
+//! would lose their DNS. So the entries are rewritten. While the host has no address in the subnet
+//! at all, an entry is taken out and remembered, to be put back later.
+//!
+//! Podman writes the line itself, so in its files a former listen address is simply replaced. The
+//! containers of a *tenant*, an isolated group of networks, are not affected, because they query
+//! their router instead of the host. A container is identified by its *netns cookie*, the kernel's
+//! ID for its network namespace. Start at `ResolvConfUpdater::update_container_files`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -38,9 +42,11 @@ impl ResolvConfUpdater {
         self.last_addresses.as_deref() != Some(addresses)
     }
 
-    /// Updates the resolv.conf of each of `containers`, and returns the netns cookies of the
-    /// containers whose file lists netpipe again. Errors are ignored: a container may have been
-    /// removed, or may have taken over its resolv.conf.
+    /// Updates the `resolv.conf` of each of `containers`, and returns the netns cookies of the
+    /// containers whose file lists netpipe again.
+    ///
+    /// Errors are ignored: a container may have been removed, or may have taken over its
+    /// `resolv.conf`.
     pub(super) fn update_container_files(
         &mut self,
         addresses: &BridgeListenAddresses,
@@ -101,6 +107,8 @@ impl ResolvConfUpdater {
         let Some(entry) = conf.netpipe_server else {
             return;
         };
+        // Leave the entry alone if the server still listens at its address, or if that address is
+        // not one on a bridge's subnet, such as a tenant's gateway.
         if is_listen_address(addresses, entry.server)
             || !is_on_subnet_outside_tenants(container, entry.server)
         {

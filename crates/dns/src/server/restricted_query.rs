@@ -1,13 +1,17 @@
-//! Answers a query for an external name from a container that has an outbound access list. Start at
-//! `DnsServer::resolve_and_allow_ips`.
+//! Answers a query for an external name from a container whose outbound traffic is limited by an
+//! access list.
 //!
-//! An *outbound access list* names the domains and addresses that one *attachment*, a network
-//! interface of a container, may reach. The router of the attachment's network enforces the list
-//! with nftables sets, so the addresses in an answer must be added there. A list that is in *watch
-//! mode* logs names instead of refusing them.
+//! Suppose that a container has the label `netpipe.out: api.example.com:443`. A query for
+//! `evil.example` is refused without asking any server. A query for `api.example.com` is resolved,
+//! and the answer's addresses are added to an nftables set in the container's router, which
+//! enforces the list. Only then does the container get the answer, so its first packet already
+//! passes.
 //!
-//! A *referral* is a name to which an allowed name's answer has pointed, such as a CNAME's target.
-//! The container may resolve that name too.
+//! If that answer says that the name is a CNAME for `edge.cdn.example`, the container may go on to
+//! ask for that name. Such a *referral* is remembered, and is allowed too. With `lan` in the list,
+//! an unlisted name is resolved first, and refused unless its addresses are in the LAN. A list in
+//! *watch mode* logs names instead of refusing them. Each *attachment*, or network interface of the
+//! container, has a list of its own. Start at `DnsServer::resolve_and_allow_ips`.
 
 use std::net::IpAddr;
 
@@ -107,9 +111,10 @@ enum Refusal {
 }
 
 impl Refusal {
-    /// Chooses the refusal for a name that may only resolve to LAN addresses. Only A and PTR
-    /// queries get NXDOMAIN, because musl would apply an NXDOMAIN for another type to the name's
-    /// IPv4 address as well, which may be allowed.
+    /// Chooses the refusal for a name that may only resolve to LAN addresses.
+    ///
+    /// Only A and PTR queries get NXDOMAIN, because musl would apply an NXDOMAIN for another type
+    /// to the name's IPv4 address as well, which may be allowed.
     fn for_lan_only_name(query_kind: DnsQueryKind) -> Self {
         match query_kind {
             DnsQueryKind::Ipv4 | DnsQueryKind::Reverse(_) => Self::NoSuchName,
@@ -165,8 +170,9 @@ impl AnswerContents {
 
 impl DnsServer {
     /// Resolves the query if the outbound lists allow it, and adds the answer's addresses to the
-    /// router's allowed set before returning the answer. Returns `None` if no upstream server
-    /// responds, or if a router cannot be updated.
+    /// router's allowed set before returning the answer.
+    ///
+    /// Returns `None` if no upstream server responds, or if a router cannot be updated.
     pub(super) async fn resolve_and_allow_ips(
         &self,
         filtered: &OutboundFilteredQuery,
@@ -222,6 +228,8 @@ impl DnsServer {
                 .list
                 .domains()
                 .partition(|domain| domain_matches_query(domain, name));
+            // A domain that does not match the name may still have referred the client to it. The
+            // router's set has an entry for the name in that case.
             let possible_referrals = build_allowed_answer_set_elements(
                 others,
                 &attachment.clients,

@@ -1,12 +1,14 @@
-//! The DNS server's sockets in tenants' routers, on port 53 of each gateway. Start at
+//! The DNS server's sockets in tenants' routers, on port 53 of each gateway.
+//!
+//! A *tenant* is an isolated group of networks, whose gateways are in its *router*, a named network
+//! namespace. Two tenants may both have the gateway `10.1.0.1` and a client at `10.1.0.5`, so
+//! addresses do not tell who asks. The server therefore binds its sockets inside each router, and
+//! the socket on which a query arrives identifies the tenant.
+//!
+//! Other processes create and remove the routers, so the server watches `/run/netns` as well as the
+//! records. A socket keeps its namespace alive, so it is closed as soon as the router's name is
+//! removed. An event only causes work for the tenant that it concerns. Start at
 //! `maintain_listeners`.
-//!
-//! A *tenant* is an isolated group of networks. Its *router* on this host is a named network
-//! namespace, which has the gateway address of each of those networks.
-//!
-//! The socket on which a query arrives identifies the tenant. A socket also keeps the router's
-//! namespace alive, so it is closed as soon as the router's name is removed from /run/netns. An
-//! event only causes work for the tenant that it concerns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -34,9 +36,10 @@ use netpipe_sys::netns::Netns;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::watch;
 
-/// The delay before the first retry; later delays grow up to `MAX_RETRY_DELAY`. Retries are needed
-/// because a namespace is mounted a moment after its file is created, and inotify(7) does not
-/// report mounts.
+/// The delay before the first retry. Later delays grow up to `MAX_RETRY_DELAY`.
+///
+/// Retries are needed because a namespace is mounted a moment after its file is created, and
+/// inotify(7) does not report mounts.
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(2);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 

@@ -1,10 +1,14 @@
-//! Receives queries on a UDP socket and a TCP listener, and sends the responses. Start at
+//! Receives DNS queries over UDP and TCP, and sends the responses. Start at
 //! `DnsServer::spawn_listener`.
 //!
-//! A *listener* is such a pair of sockets on one address: on the host, in a container, or in the
-//! *router* (a network namespace) of a *tenant* (an isolated group of networks). Each query and
-//! each connection holds a *permit* from a per-client quota. A full quota *evicts* an old permit,
-//! which cancels that permit's work.
+//! A *listener* is a UDP socket and a TCP socket on one address: on the host, in a container, or in
+//! the network namespace (the *router*) of a tenant, an isolated group of networks. Each query is
+//! answered in a task of its own, so one that waits for a slow upstream server holds up no other.
+//!
+//! Many containers share the server, and any of them may flood it. So datagrams are moved quickly
+//! from the kernel's buffer into a queue per client, and the clients take turns. Each query and
+//! each connection also holds a *permit* from a per-client quota. A full quota *evicts* an old
+//! permit, which cancels that permit's work.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -85,9 +89,10 @@ impl ListenerNetnsAndAddress {
     }
 }
 
-/// Keeps a listener running until this handle is dropped. Dropping the handle also ends the
-/// listener's pending queries and connections, because each of their sockets would keep a deleted
-/// router alive.
+/// Keeps a listener running until this handle is dropped.
+///
+/// Dropping the handle also ends the listener's pending queries and connections, because each of
+/// their sockets would keep a deleted router alive.
 pub(super) struct ListenerHandle {
     _stored_fds: [StoredFdGuard; 2],
     pub(super) tasks: JoinSet<()>,
@@ -161,6 +166,7 @@ impl DnsServer {
             }
             yield_now().await;
         }
+        // Let the queries that have been read finish. Dropping the set would abort them.
         tasks.detach_all();
     }
 
@@ -354,8 +360,10 @@ impl DnsServer {
     }
 
     /// Returns a client's quota key, or `None` if the client is outside the bridge's subnet and the
-    /// tenant's subnets. Such a client gets no response, so that the server cannot be used to
-    /// reflect traffic at other hosts.
+    /// tenant's subnets.
+    ///
+    /// Such a client gets no response, so that the server cannot be used to reflect traffic at
+    /// other hosts.
     fn quota_key_if_client_allowed(
         &self,
         listener: &ListenerNetnsAndAddress,

@@ -1,5 +1,8 @@
-//! The UDP socket and the TCP socket on one listen address of the DNS server. They are kept in
-//! systemd's file descriptor store, so that a restarted server can take them over.
+//! The UDP socket and the TCP socket on one listen address of the DNS server.
+//!
+//! If the sockets closed whenever the server restarts, containers' queries would be refused in that
+//! moment. So a copy of each socket is kept, under a name, in systemd's file descriptor store.
+//! Queries then wait in the socket's buffer until the next server takes it over by that name.
 
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -23,8 +26,10 @@ pub(super) struct UdpAndTcpSockets {
 
 impl UdpAndTcpSockets {
     /// Takes over the sockets that the previous server has stored under `name`, or binds new
-    /// sockets in this thread's network namespace. The address need not be on any link: a command
-    /// may be about to add it, or may have just removed it.
+    /// sockets in this thread's network namespace.
+    ///
+    /// The address need not be on any link: a command may be about to add it, or may have just
+    /// removed it.
     pub(super) fn inherit_or_bind(name: &str, address: SocketAddr) -> io::Result<Self> {
         let name = name.replace(':', "-");
         let open = |letter, kind| {
@@ -60,8 +65,10 @@ pub(super) fn close_unused_inherited_sockets(prefix: &str) {
 }
 
 /// Closes a socket on a background thread after `delay`, because closing the netlink socket of an
-/// nftables table blocks for some milliseconds. With a delay, this process closes the socket after
-/// systemd has closed its copy, so that systemd does not block.
+/// nftables table blocks for some milliseconds.
+///
+/// With a delay, this process closes the socket after systemd has closed its copy, so that systemd
+/// does not block.
 pub(super) fn close_in_background(socket: Option<(OwnedFd, StoredFdGuard)>, delay: Duration) {
     if let Some((socket, _store_guard)) = socket {
         // The guard is dropped at the end of this block, without waiting for `delay`.

@@ -1,4 +1,12 @@
-//! Sends one query to one upstream DNS server.
+//! Sends one query to one upstream DNS server, on behalf of a container whose name netpipe does not
+//! know.
+//!
+//! The exchange goes much as in libc: UDP first, repeated as often as the host's `resolv.conf`
+//! says, and TCP if the response is truncated. A server that does not understand EDNS is asked
+//! again without it.
+//!
+//! The server may be reachable only from another network namespace, as Docker's is at `127.0.0.11`
+//! inside the container. The socket is then created in that namespace.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
