@@ -1,10 +1,18 @@
-//! Reconciles attachments with their DHCP leases, and the firewall rules that a bridge's
-//! attachments share. Start at `impl ReconciledObject for AttachmentObject`.
+//! What `netpipe check`, `netpipe gc` and the agent (netpipe's daemon) do about each attachment.
 //!
-//! An attachment is an interface that netpipe has given to a target: a container, process or
-//! namespace. Its peer is the other end of a veth pair between two targets. Drift is a difference
-//! between an object's record and the host. A record is unfinished while a command changes it, or
-//! after that command was killed. To prune an object is to remove it if it is abandoned.
+//! `netpipe attach web br0 10.0.0.5/24` gives a *target*, here the container `web`, an interface.
+//! That is an *attachment*, and netpipe keeps a record of it. Later the host may differ from the
+//! record, which is called *drift*, and the remedy depends on the cause. If `web` has restarted and
+//! lost the interface, a *repair* creates it again. If `web` is stopped, the user has to start it,
+//! and the record waits with its address. If `web` has been removed, the attachment is *pruned*,
+//! which frees the address.
+//!
+//! A record is *unfinished* while a command changes it, and stays so if that command is killed.
+//! Pruning then completes the change or rolls it back. If the attachment is a veth pair between two
+//! targets, the other end is its *peer*, and trouble at either end counts.
+//!
+//! The firewall rules that all attachments of a bridge share are here too, as one object for each
+//! bridge. Start at `impl ReconciledObject for AttachmentObject`.
 
 use std::collections::BTreeSet;
 
@@ -155,6 +163,7 @@ impl ReconciledObject for AttachmentObject {
 
 /// Chooses the remedy by the first item of `drift`. Returns `None` if nothing needs doing.
 fn choose_remedy(record: &AttachmentRecord, drift: &[Drift]) -> Option<DriftRemedy> {
+    // The host matches the record, but a command may still have left the record unfinished.
     let Some(first_item) = drift.first() else {
         return record.is_unfinished().then_some(DriftRemedy::Repair);
     };

@@ -1,9 +1,12 @@
-//! Reconciles the settings that netpipe's bridges need regardless of their records: multicast
-//! snooping off, and no connection tracking of their VLANs. The "notrack table" is the nftables
-//! table that exempts those VLANs from tracking.
+//! Checks and repairs two settings that netpipe's bridges need, whatever their records say.
 //!
-//! Start at `compare_with_host`, which reports drift: the ways in which the host differs from these
-//! settings.
+//! Multicast snooping has to be off, because it can cut ports off. And the traffic in a bridge's
+//! VLANs must be exempt from the host's connection tracking, which is the job of an nftables table,
+//! the *notrack table*.
+//!
+//! Releases up to 0.5.0 did neither, so a freshly upgraded host lacks both through no fault of its
+//! own. `LegacyDefaults` says whether that counts as *drift*, a difference that has to be repaired.
+//! Start at `compare_with_host`.
 
 use serde_json::{Value, json};
 
@@ -35,6 +38,7 @@ pub(super) enum LegacyDefaults {
 
 impl SnoopingAndConntrackObject {
     /// Creates the object through which the agent, netpipe's daemon, repairs bridge settings.
+    ///
     /// Returns `None` unless the host has a bridge that filters VLANs or whose multicast snooping
     /// must be turned off.
     pub fn new_if_needed(ctx: &Context) -> Result<Option<Self>> {

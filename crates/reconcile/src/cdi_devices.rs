@@ -1,5 +1,9 @@
-//! Reconciles the CDI (Container Device Interface) spec file, which has one device for each
-//! network, and the files of Podman's networks.
+//! Checks and repairs the files through which container engines learn of netpipe's networks.
+//!
+//! One is the spec file for CDI, the Container Device Interface, which has a device for each
+//! network. The others are the files of Podman's networks. All are generated from the networks'
+//! records, so they go out of date if someone deletes one, or if another host that shares the store
+//! adds a network. `netpipe check` reports that, and a repair writes them again.
 
 use std::path::PathBuf;
 

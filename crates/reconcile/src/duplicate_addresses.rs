@@ -1,5 +1,8 @@
-//! Reports an address that two owners have on the same segment. Only the user can choose which
-//! owner gives it up.
+//! Makes `netpipe check` report an address that has two owners on the same layer 2 segment.
+//!
+//! If the records show two containers on `br0` with `10.0.0.5`, taking the address from either
+//! would break that container. Only the user can choose, so the report names both owners, and a
+//! repair just fails.
 
 use serde_json::{Value, json};
 

@@ -1,8 +1,13 @@
-//! Reconciles the fabric-wide ports: their claims in the store, and their conflicts on this host.
-//! Their nftables rules are reconciled with NAT and the routers.
+//! Checks, repairs and cleans up the ports that are published on every host of a fabric.
 //!
-//! A fabric is a group of hosts joined by tunnels and a shared database, the store. A fabric-wide
-//! port is published on every host, and its claim is the entry in the store that reserves it.
+//! A *fabric* is a group of hosts joined by tunnels and a shared database, the store. With the
+//! label `netpipe.publish: fabric:443:8000`, a container becomes a *backend* of port 443 on all of
+//! them, and a *claim* in the store reserves that port for its service.
+//!
+//! Three things can go wrong. The store may have lost the claim, which a repair writes again. A
+//! program on this host may be using the port, which only the user can change. And a claim may have
+//! outlived its last backend, in which case it is removed. The ports' nftables rules are not
+//! handled here, but with NAT and the routers.
 
 use serde_json::{Value, json};
 

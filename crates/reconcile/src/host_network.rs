@@ -1,6 +1,14 @@
-//! Reconciles the host's own network: bridges, tunnels, NIC ports and direct routes. To reconcile
-//! is to compare an object with its record, and to repair the differences. A direct route leads to
-//! the containers on another host, without a tunnel.
+//! Lets `netpipe check`, `netpipe gc` and the agent (netpipe's daemon) look after the host's own
+//! network.
+//!
+//! A command such as `netpipe bridge add br0` leaves a record. If the bridge later disappears, as
+//! at a reboot, comparing the host with the record shows that, and a repair creates it again. The
+//! same goes for tunnels, for NICs that are ports of a bridge, and for *direct routes*, which lead
+//! to the containers on another host without a tunnel.
+//!
+//! The real work is done in other crates. This file implements the trait `ReconciledObject` for
+//! each kind of record, and lists the *watch keys*: the links and routes whose changes make the
+//! agent look at the object again.
 
 use serde_json::{Value, json};
 

@@ -1,13 +1,16 @@
-//! The kinds of reconciled objects, and the order in which they are repaired. Start at
+//! The kinds of things that netpipe checks and repairs, and the order in which it does so. Start at
 //! `ObjectKind`.
 //!
-//! A reconciled object is something that netpipe compares with its record in the store, and
-//! repairs. To prune an object is to remove it if it is abandoned. An orphan has no record, but has
-//! netpipe's owner mark: a text in the kernel, such as a link's alias.
+//! After a reboot, netpipe's records remain, but the kernel has nothing of what they describe. Each
+//! such *reconciled object* is compared with its record, and repaired. The order matters: a bridge
+//! and its tunnel have to exist before the *attachments*, the interfaces that netpipe gives to
+//! containers and other *targets*. Likewise, the host's NAT rules come before the router of a
+//! *tenant*, an isolated group of networks. A *fabric*, a group of hosts that share tunnels and a
+//! store, adds objects of its own.
 //!
-//! An attachment is an interface that netpipe has given to a target, such as a container. A tenant
-//! is an isolated group of networks with its own router. A fabric is a group of hosts that share
-//! tunnels and a store.
+//! `netpipe gc` goes through the kinds backwards. It *prunes* the objects that are abandoned, such
+//! as the attachment of a removed container. It also removes *orphans*, which have no record but
+//! carry netpipe's *owner mark*, a text in the kernel such as a link's alias.
 
 use crate::bridge_defaults::SnoopingAndConntrackObject;
 use crate::object::{PruneReport, ReconciledObject, ReconciledObjects, box_as_reconciled_objects};
@@ -162,8 +165,10 @@ impl ObjectKind {
     }
 
     /// Removes the objects of this kind that have netpipe's owner mark but no record, or that
-    /// nothing needs. `Bridge` also covers attachments' links, firewall rules and addresses.
-    /// Objects that containers still use are only removed with `force`.
+    /// nothing needs.
+    ///
+    /// `Bridge` also covers attachments' links, firewall rules and addresses. Objects that
+    /// containers still use are only removed with `force`.
     pub(super) fn remove_orphans(
         self,
         ctx: &Context,

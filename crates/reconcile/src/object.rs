@@ -1,5 +1,12 @@
-//! The `ReconciledObject` trait, through which `check`, `gc` and the agent (netpipe's daemon)
-//! handle every kind of recorded object. An object has drifted if the host differs from its record.
+//! The `ReconciledObject` trait, through which `netpipe check`, `netpipe gc` and the agent
+//! (netpipe's daemon) handle every kind of recorded object alike.
+//!
+//! Suppose that someone deletes the tunnel `vx0` by hand. The host now differs from the tunnel's
+//! record, which is called *drift*. `netpipe check` calls `compare_with_host`, and prints the
+//! resulting `ObjectDiff` with a hint. With `--repair`, it calls `repair`. The agent does both
+//! unasked, because the object's `watch_keys` have told it to look whenever that link changes.
+//! `netpipe gc` calls `prune`, which removes an object that is abandoned, such as the attachment of
+//! a container that no longer exists.
 
 use std::path::PathBuf;
 

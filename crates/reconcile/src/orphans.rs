@@ -1,15 +1,17 @@
-//! Removes orphans: links, bridges, firewall rules and addresses that have netpipe's owner mark but
-//! no record. Start at `remove_orphan_links`. The records are checked again under the lock that
-//! `attach` holds, so that nothing is removed while an `attach` is creating it.
+//! The part of `netpipe gc` that removes *orphans*: links, bridges, firewall rules and addresses
+//! that netpipe has created, but that no record accounts for.
 //!
-//! - An attachment is an interface that netpipe has given to a target, such as a container.
-//! - The owner mark is a text by which netpipe recognises its objects. A link has it as its alias.
-//!   An attachment's mark is `netpipe:STORE/HOST/TARGET/IFNAME`, and `owner` in this file is its
-//!   `TARGET/IFNAME` part. A NIC that was moved into a target has ` was NAME` appended.
-//! - A stray link is an attachment's link that has no record, but is still in use in a live
-//!   namespace.
-//! - An automatic bridge or VLAN is one that netpipe created because an attachment needed it.
-//! - A shim is the link through which the host reaches its containers on a NIC.
+//! netpipe recognises its own links by the *owner mark* in their alias. The link of an
+//! *attachment*, an interface that netpipe has given to a target such as a container, has the mark
+//! `netpipe:STORE/HOST/TARGET/IFNAME`, and `owner` in this file is the `TARGET/IFNAME` part. A NIC
+//! that was moved into a target has ` was NAME` appended, so that it can get its name back. Other
+//! marks identify an *automatic* bridge or VLAN, which netpipe created because an attachment needed
+//! it, and a *shim*, the link through which the host reaches its containers on a NIC.
+//!
+//! A missing record does not prove that a link is garbage. A `netpipe attach` may be creating it at
+//! this moment, so the records are checked again under the lock that `attach` holds. Or the record
+//! may be lost while the container still runs. Such a *stray* link, whose other end is in a live
+//! namespace, is kept unless the user passes `--force`. Start at `remove_orphan_links`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashSet};
@@ -82,6 +84,7 @@ pub fn remove_orphan_links(ctx: &Context, force: bool, report: &mut PruneReport)
 }
 
 /// Sorts children before their parents, because a bridge or VLAN that is in use is not deleted.
+///
 /// Bridges come last. Otherwise newer links come first, because a link on a VLAN is newer than the
 /// VLAN.
 fn sort_children_first(mut links: Vec<Link>) -> Vec<Link> {
@@ -124,9 +127,10 @@ impl CandidateKind<'_> {
     }
 }
 
-/// Tells from a link's owner mark whether the link may be an orphan. It matches only this host's
-/// and this store's marks. Links of other hosts in this namespace, and of other stores on this
-/// host, are left to their own `gc`.
+/// Tells from a link's owner mark whether the link may be an orphan.
+///
+/// It matches only this host's and this store's marks. Links of other hosts in this namespace, and
+/// of other stores on this host, are left to their own `gc`.
 struct LinkClassifier {
     recorded_links: RecordedLinks,
     /// `netpipe:STORE/HOST/`, with which the marks of this host's attachments and tunnels start.
@@ -409,6 +413,7 @@ impl<'a> OrphanCandidate<'a> {
 
         let parent = find_parent_link(netlink, self.name)?;
         let _lock = self.lock_parent(parent.as_ref())?;
+        // Check again under the lock, because a container may have been attached in the meantime.
         if is_shim_needed(self.ctx, self.name)? {
             return Ok(false);
         }

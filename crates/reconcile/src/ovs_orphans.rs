@@ -1,6 +1,10 @@
-//! Cleans up Open vSwitch: removes orphans, which are ports and bridges that have netpipe's owner
-//! mark but no record, and warns about other tools' ports whose containers no longer exist. An
-//! owner mark is the text by which netpipe recognises an object as its own.
+//! The part of `netpipe gc` that cleans up Open vSwitch.
+//!
+//! A port's row in the Open vSwitch database outlives the port's link, so it can be left behind
+//! when a container is gone. netpipe recognises its own ports and bridges by an *owner mark*, a
+//! text that it has given them. It removes such a port if no record accounts for it, and then any
+//! unused bridge that it had created automatically. A leftover port of another tool is not removed,
+//! but the user gets a warning with the command that removes it.
 
 use std::collections::BTreeSet;
 
@@ -67,6 +71,7 @@ fn remove_orphans_in_ovsdb(
                 );
                 continue;
             };
+            // A mark with another prefix is not that of an attachment of this host and store.
             let Some(owner) = mark.strip_prefix(&mark_prefix) else {
                 continue;
             };

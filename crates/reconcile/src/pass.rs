@@ -1,10 +1,17 @@
-//! Runs one pass over a host's objects. Start at `check_or_repair_scope` for `check` and
-//! `check --repair`, and at `prune_objects_and_remove_orphans` for `gc`.
+//! Runs one pass over everything that netpipe has recorded on this host, for `netpipe check` and
+//! `netpipe gc`.
 //!
-//! An object is something that netpipe has recorded, such as a bridge or a tunnel. Drift is a
-//! difference between its record and the host. To prune an object is to remove it if it is
-//! abandoned. An attachment is an interface that netpipe has given to a target, such as a
-//! container. A tenant is an isolated group of networks with its own router.
+//! `netpipe check` compares each *object*, such as a bridge or a tunnel, with its record, and
+//! reports the differences, called *drift*. With `--repair`, it also removes them. The objects are
+//! taken in the order in which they depend on each other, so a bridge comes before the
+//! *attachments* on it, the interfaces that netpipe has given to containers and other *targets*. A
+//! pass can be limited to one target, and then covers just its attachments, their bridges, NAT, and
+//! the routers of their tenants (isolated groups of networks). Start at `check_or_repair_scope`.
+//!
+//! `netpipe gc` goes through the objects in the opposite order, and *prunes* those that are
+//! abandoned, such as the attachment of a removed container. Start at
+//! `prune_objects_and_remove_orphans`. In both passes, one object's failure does not stop the
+//! others.
 
 use std::collections::HashSet;
 
@@ -44,8 +51,10 @@ pub struct ObjectReconcileOutcome {
 
 impl ObjectReconcileOutcome {
     /// Returns whether the object is the attachment of a Docker container that is just starting or
-    /// stopping. Docker deletes the attachment when it stops a container. So if the container is
-    /// not running or the record is unfinished, Docker is still working on it.
+    /// stopping.
+    ///
+    /// Docker deletes the attachment when it stops a container. So if the container is not running
+    /// or the record is unfinished, Docker is still working on it.
     pub fn is_docker_starting_or_stopping(&self) -> bool {
         let is_absent = matches!(
             self.diff.remedy,
@@ -311,6 +320,8 @@ fn repair_ports_and_bridges_again(
         {
             let result = outcome.object.repair(ctx, &diff);
             outcome.repair = Some(propagate_interrupt(result)?);
+            // The first comparison found nothing wrong with this bridge, so report the drift that
+            // has appeared since.
             if outcome.diff.remedy.is_none() {
                 outcome.diff = diff;
             }

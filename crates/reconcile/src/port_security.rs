@@ -1,4 +1,9 @@
-//! Checks and repairs the nftables tables for port security, separately from their attachments.
+//! Checks and repairs the nftables tables that enforce `--port-security` on containers' ports.
+//!
+//! A firewall reload can delete all these tables at once, and leave the ports unprotected. They are
+//! therefore restored separately from the rest of their attachments, straight from the records,
+//! without asking a container engine or entering a container. `netpipe gc` also removes the tables
+//! of ports that no longer exist.
 
 use serde_json::{Value, json};
 
@@ -17,12 +22,16 @@ use netpipe_sys::firewall::PortIngressTable;
 /// restored from these records, without querying an engine or entering a container.
 pub(super) struct PortSecurityAttachments(pub Vec<AttachmentRecord>);
 
+/// Describes the problem if the attachment's port on the host lacks its current rules, and returns
+/// `None` otherwise.
 fn describe_outdated_port_rules(
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<Option<String>> {
     let (name, mac) = record.host_end()?;
     let link = links::find(&mut ctx.open_host_netlink()?, name)?;
+    // A link of that name that has neither the recorded MAC nor the owner mark is not the
+    // attachment's port.
     let link =
         link.filter(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&record.owner_mark())));
     Ok(find_port_with_outdated_rules(record, link.as_ref())?

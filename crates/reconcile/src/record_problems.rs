@@ -1,14 +1,20 @@
-//! Finds and repairs cases where the records are wrong instead of the host. Start at
-//! `list_store_inconsistencies`. Each kind of problem is a `ReconciledObject`:
+//! The part of `netpipe check` that handles cases where netpipe's records are wrong instead of the
+//! host.
 //!
-//! - `StoreMissingChanges`: the store has lost changes.
-//! - `StrayLink` and `UnrecordedTunnel`: a link has netpipe's alias, but no record.
-//! - `DisputedAddress`: an address has several owners, or is used by an "unlisted owner": an
-//!   attachment (an interface that netpipe gave to a container) that its record does not list.
+//! Usually a repair changes the host to match the records. But the store that holds the records can
+//! lose changes, for example when it is restored from a backup. A container may then have a link
+//! with netpipe's alias and no record (`StrayLink`), and so may a tunnel (`UnrecordedTunnel`). The
+//! repair writes the missing record.
 //!
-//! The first recorded owner of an address keeps it, and the later owners are its rivals. Only the
-//! repair of a disputed address in a fabric, a group of hosts that share a store, touches a link
-//! that is in use.
+//! Addresses can be disputed too (`DisputedAddress`). Suppose that `web` has `10.0.0.5`, the store
+//! forgets this, and `db` is given the same address. While the address's record does not name the
+//! *attachment* of `web`, the interface that netpipe gave it, that attachment is an *unlisted
+//! owner*. Once the record names both, the first owner keeps the address, and the later owners are
+//! its *rivals*. In a *fabric*, a group of hosts that share a store, the repair disconnects an
+//! attachment that loses its address. No other repair here touches a link that is in use, so
+//! elsewhere the user must choose between two containers.
+//!
+//! Start at `list_store_inconsistencies`. Each kind of problem is a `ReconciledObject`.
 
 use std::collections::BTreeSet;
 
@@ -148,6 +154,8 @@ impl ReconciledObject for StrayLink {
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
         let is_on_host = self.cookie.is_none();
+        // Docker may have moved a stopped container's link back to the host. Such a link is deleted
+        // instead of recorded.
         if is_on_host && stray_links::delete_link_returned_by_docker(ctx, self.link.name.parse()?)?
         {
             return Ok(());

@@ -1,5 +1,16 @@
-//! Checks and repairs the host's NAT, a fabric's hub and the tenants' routers. Their desired state
-//! is derived from the records of networks and hosts.
+//! Connects the host's NAT, the tenants' routers and a fabric's hub to `netpipe check` and
+//! `netpipe gc`.
+//!
+//! A *tenant* is an isolated group of networks, and its router is a network namespace. A *fabric*
+//! is a group of hosts that share their networks, and its *hub* is the namespace through which this
+//! host reaches the others. The host is a *member* when it is itself attached to a tenant's
+//! network.
+//!
+//! Unlike a bridge or a tunnel, these components are not compared with a record of their own. Their
+//! desired state is derived from the records of networks and hosts. The crate `netpipe_tenants`
+//! plans the changes that lead to that state, and calls making them *converging*. This file reports
+//! that plan as the difference, and converges to repair it. It also lists each component's *watch
+//! keys*, the things whose change is a reason to check the component again.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -25,6 +36,8 @@ use netpipe_tenants::{ConvergeComponentId, ConvergeScope, access, host_member, l
 /// any fabric-wide ports are listed too.
 pub(super) fn list_nat_and_host_member_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let is_needed = lookup::read_managed_networks(ctx)?.nat_config().is_needed();
+    // Even if no network needs NAT, a plan that is not empty shows that there are leftovers to
+    // remove.
     let has_nat = is_needed
         || !netpipe_tenants::plan_component_convergence(ctx, &ConvergeComponentId::Nat)?.is_empty();
     let is_member = !host_member::compare::list_host_attachments(ctx)?.is_empty()
@@ -129,6 +142,8 @@ impl ReconciledObject for ConvergeComponentId {
     }
 }
 
+/// Returns what to watch for the hub. `cookie` identifies the hub's namespace, and is `None` if
+/// that could not be read.
 fn hub_watch_keys(ctx: &Context, cookie: Option<u64>) -> Vec<WatchKey> {
     let mut keys = Vec::new();
     if let Ok(name) = ctx.store_id().map(names::fabric_hub_netns_name) {
@@ -167,6 +182,8 @@ fn nat_watch_keys(ctx: &Context) -> Vec<WatchKey> {
     keys
 }
 
+/// Returns what to watch for a tenant's router. `cookie` identifies the router's namespace, and is
+/// `None` if that could not be read.
 fn router_watch_keys(ctx: &Context, tenant: &TenantName, cookie: Option<u64>) -> Vec<WatchKey> {
     let mut keys = netns_file_watch_keys(ctx, tenant);
     if let Some(cookie) = cookie {

@@ -1,4 +1,12 @@
-//! Finds services that a backend has but the store lacks, and removes services without backends.
+//! Keeps the records of services consistent with their backends, for `netpipe check` and
+//! `netpipe gc`.
+//!
+//! After `netpipe attach web net:shop --service api`, the interface of `web` is a *backend* of the
+//! *service* `api`, a name with virtual addresses that its backends share. The service has a record
+//! in the store, and each backend's record repeats the service's addresses. So if the store has
+//! lost the service, `check` notices, and a repair restores it from the backend's record. In the
+//! opposite case, where a service has no backend left, `gc` removes the service and frees its
+//! addresses.
 
 use serde_json::{Value, json};
 
@@ -23,6 +31,8 @@ struct MissingService {
     service: ServiceNameAndVips,
 }
 
+/// Lists a problem for each service of this host's backends that the store lacks, or has with other
+/// addresses.
 pub(super) fn list_backend_services_not_in_store(ctx: &Context) -> Result<ReconciledObjects> {
     let registry = ctx.registry()?;
     let mut backends = registry.find_attachments(&[AttachmentFilter::Services])?;
