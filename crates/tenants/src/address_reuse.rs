@@ -1,11 +1,15 @@
-//! Blocks traffic between a reused address and the hosts that still associate the address with its
-//! previous owner.
+//! Keeps a new container from being mistaken for the container that had its address before.
 //!
-//! A fabric is a group of hosts that share a store of records. A lagging host is a host of the
-//! fabric that has not yet applied the address's release from the store. Such a host would apply
-//! the old container's access rules to the new container, and send the old container's clients to
-//! the new container. So this host's router drops all packets between the address and the lagging
-//! host until that host has caught up. The blocklist file on this host lists these blocks.
+//! Suppose that the hosts `h1` and `h2` form a *fabric*, a group of hosts that share a store of
+//! records, and that `h2` loses its connection to the store. On `h1`, the user removes the
+//! container `api`, and `docker run` gives its address `10.1.0.5` to `guest`. `h2` still knows that
+//! address as `api`, so it would admit `guest` to its database, and send it the clients of `api`.
+//! Such a host is *lagging*: it has not yet applied the *release* of the address.
+//!
+//! Waiting for `h2` would let one dead machine use up a subnet. So `guest` starts at once, and its
+//! router on `h1` drops all packets between `10.1.0.5` and `h2`. Each host reports the store
+//! revision that it has applied, and the block is lifted when `h2` reaches the revision of the
+//! release. The blocks are saved in a file on this host, the *blocklist*.
 //!
 //! Start at `block_for_lagging_hosts`; `unblock_caught_up_hosts` lifts the blocks.
 //! docs/design/access.md explains the design.
@@ -65,6 +69,7 @@ pub(crate) fn block_for_lagging_hosts(
     ctx: &Context,
     records: &[&AttachmentRecord],
 ) -> Result<bool> {
+    // A host outside a fabric has no other hosts that could be out of date.
     if ctx.fabric_overlay().is_none() {
         return Ok(false);
     }
@@ -90,6 +95,7 @@ fn prepare_new_addresses<'r>(
     ctx: &Context,
     record: &'r AttachmentRecord,
 ) -> Result<Vec<Block<'r>>> {
+    // When an attachment replaces an earlier one, the addresses that both have do not change hands.
     let kept_addresses = match &record.replaces {
         Some(replaced) => Vec::from_iter(replaced.tenant_addresses()),
         None => Vec::new(),
@@ -103,6 +109,8 @@ fn prepare_new_addresses<'r>(
         let Some(release) = find_release(ctx, record, tenant, ip)? else {
             continue;
         };
+        // The previous owner is back, as after `docker restart`, so what other hosts believe about
+        // the address is still right.
         if release.was_by(record) {
             continue;
         }
@@ -125,7 +133,10 @@ fn prepare_new_addresses<'r>(
     Ok(blocks)
 }
 
-/// Updates the services in this host's routers if it has not applied another host's `release`.
+/// Updates the services in this host's routers if this host is itself lagging behind another host's
+/// `release`.
+///
+/// A service here could otherwise still send the previous owner's clients to the address.
 fn update_services_if_this_host_lags(
     ctx: &Context,
     progress: &AppliedRevisionsByHost,
@@ -189,7 +200,8 @@ fn find_release(
     Ok(is_store_restored.then_some(by_unknown_owners))
 }
 
-/// Returns the attachment that had `ip` in the network of `record` before the store outage.
+/// Returns the attachment that had `ip` in the network of `record` before the store outage, or
+/// `None` if there was none or its records are unreadable.
 fn read_pre_outage_owner(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -208,8 +220,8 @@ fn read_pre_outage_value(ctx: &Context, key: &[u8]) -> Option<Vec<u8>> {
     ctx.records.read_pre_outage_values(key).ok()?.remove(key)
 }
 
-/// Returns whether `host` has yet to apply the changes to other hosts' containers, the network
-/// members, up to the store revision `revision`.
+/// Returns whether `host` has yet to learn how the containers of other hosts have changed, up to
+/// the store revision `revision`.
 fn is_behind(progress: &AppliedRevisionsByHost, host: &str, revision: Revision) -> bool {
     progress.revisions_of_host(host).members < revision
 }
@@ -333,6 +345,8 @@ pub(crate) fn unblock_ip_traffic_if_same_owner(
         if release.was_by(record) {
             regained_addresses.push((tenant, ip));
         } else {
+            // The container's names show that it is a new owner, so its blocks stay. The warning
+            // that was held back while the names were unknown is due now.
             let progress = AppliedRevisionsByHost::read(ctx.records.kv()?)?;
             let lagging_hosts = hosts_behind_revision(ctx, &progress, release.revision)?;
             warn_of_blocked_agentless_hosts(ctx, ip, &progress, &lagging_hosts);
@@ -370,6 +384,8 @@ pub fn unblock_caught_up_hosts(ctx: &Context) -> Result<bool> {
         let progress = AppliedRevisionsByHost::read(ctx.records.kv()?)?;
         for (tenant, addresses) in blocklist {
             for (ip, hosts) in addresses {
+                // Without a record of the release, as in a restored store, a host stays blocked
+                // until it has reported any progress at all.
                 let revision = registry
                     .freed_address_record(tenant, *ip)?
                     .map_or(FIRST_REVISION, |(_, revision)| revision);
@@ -391,6 +407,8 @@ fn edit_blocklist_file_and_sync_routers(
     let before = read_reused_ip_blocklist_file(ctx)?;
     let mut blocklist = before.clone();
     edit(&mut blocklist)?;
+    // Drop the addresses that have no blocked host left, and then the tenants that have no address
+    // left.
     blocklist.retain(|_, addresses| {
         addresses.retain(|_, hosts| !hosts.is_empty());
         !addresses.is_empty()
@@ -406,6 +424,8 @@ fn edit_blocklist_file_and_sync_routers(
         return Ok(false);
     }
 
+    // A router's table is planned as a whole, so the published ports are needed too, although they
+    // have not changed.
     let managed_networks = lookup::read_managed_networks(ctx)?;
     let forwards =
         managed_networks.build_port_forwards(&ctx.registry()?.attachments_publishing_ports()?);

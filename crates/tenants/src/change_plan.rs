@@ -1,8 +1,17 @@
-//! Lists the differences between the kernel and the desired state, and runs the steps that remove
-//! each difference.
+//! The list of differences between the kernel and netpipe's records, with the steps that remove
+//! each one.
 //!
-//! A `ConvergePlan` is a list of `PlannedChange`s, one for each difference. Start at
-//! `ConvergePlan::apply`. A router is a tenant's network namespace.
+//! Suppose that someone deletes a route in a tenant's *router*, the network namespace that is the
+//! gateway of the tenant's containers. Comparing the router with the records then yields a
+//! `ConvergePlan` with one `PlannedChange`, which has a sentence for the user and a step that adds
+//! the route. `netpipe check` reports the sentences, and a repair runs the steps.
+//!
+//! A change may have an error instead of steps, because it could not be planned. Such an error does
+//! not hold up the other changes. If it concerns a network that the caller is not working on, it
+//! can be reduced to a warning.
+//!
+//! Start at `ConvergePlan::apply`, which also saves on disk what a later command needs to clean up
+//! after a crash.
 
 use std::collections::BTreeSet;
 
@@ -26,9 +35,9 @@ pub(crate) type NetworksWithFatalErrors<'a> = Option<&'a [NetworkName]>;
 #[derive(Debug, Default)]
 pub struct ConvergePlan {
     pub(crate) changes: Vec<PlannedChange>,
-    /// The contents of NAT's undo state file, which records what NAT has changed on the host's
-    /// other links, before and after this plan is applied. `None` means that there is no state
-    /// file.
+    /// What NAT's undo state file contains before and after this plan is applied. That file lists
+    /// what NAT has changed on the host's other links, so that it can be taken back. `None` means
+    /// that there is no such file.
     pub(crate) nat_undo_states: [Option<NatUndoState>; 2],
 }
 
@@ -197,10 +206,14 @@ impl PlannedChange {
     }
 }
 
-/// Writes the connections that `changes` make stale to the journal, and then runs the changes in
-/// order, stopping at the first failed step. If a change could not be planned, its error is
-/// returned after the other changes have run, or is only a warning if the change is for a network
-/// that is not in `fatal_networks`.
+/// Runs `changes` in order, stopping at the first failed step.
+///
+/// The kernel keeps translating a tracked connection after its NAT rule has changed. So the
+/// connections that have to be deleted are first written to a journal, from which another process
+/// can finish the job after a crash.
+///
+/// If a change could not be planned, its error is returned after the other changes have run. The
+/// error is only a warning if the change is for a network that is not in `fatal_networks`.
 fn apply_with_flow_cleanup_journal(
     ctx: &Context,
     changes: Vec<PlannedChange>,
@@ -214,6 +227,7 @@ fn apply_with_flow_cleanup_journal(
     let journal_entry = FlowJournalEntry::write_for_steps(ctx, steps);
 
     let outcome = run_steps_of_changes(ctx, changes, fatal_networks);
+    // A change has failed, but the steps before it may have made connections stale already.
     if outcome.is_err()
         && let Some(journal_entry) = journal_entry
     {
@@ -246,6 +260,7 @@ fn run_steps_of_changes(
 
 /// Returns whether a failure to plan a change to `network` is an error rather than a warning.
 fn is_fatal(network: Option<&NetworkName>, fatal_networks: NetworksWithFatalErrors<'_>) -> bool {
+    // A change that belongs to no network, such as one to a router itself, has to succeed.
     let Some(network) = network else {
         return true;
     };
@@ -281,6 +296,8 @@ pub(crate) fn find_sysctls_already_set(
 /// exists. The kernel deletes the port together with the container's namespace, and no lock
 /// prevents that.
 fn is_for_vanished_container_port(steps: &[Step]) -> bool {
+    // A change to a container's port consists of a single step in a router, which adds or deletes
+    // one object.
     let [Step::Router(HostOrRouterNetns::Router(router), step)] = steps else {
         return false;
     };
@@ -288,6 +305,7 @@ fn is_for_vanished_container_port(steps: &[Step]) -> bool {
         return false;
     };
 
+    // The router's own links are told from containers' ports by their names.
     let link = item.link_name();
     let Some(port) = link.filter(|link| !names::is_uplink_vlan_tunnel_or_bridge(link.as_str()))
     else {

@@ -1,16 +1,19 @@
-//! Limits the rate of tenants' new TCP connections. A closed connection no longer counts towards
-//! the router's [connection limit](crate::router::connection_limit), but stays in the host's
-//! conntrack table for two minutes.
+//! Keeps one tenant from filling the host's conntrack table with short TCP connections.
 //!
-//! Each tenant has a guaranteed rate, which the host measures on the tenant's uplink (the veth pair
-//! from the tenant's router to the host). The rate follows from the tenant's *burst*: the number of
-//! connections that it may open at once, or within two minutes. The burst is the tenant's
-//! guaranteed share of the conntrack table, or its connection limit if that is larger.
+//! A tenant, an isolated group of networks, has a limit on its open connections. But a closed
+//! connection stays in the host's conntrack table for two more minutes, so a container that
+//! connects and closes in a loop could fill the table without reaching that limit. The nftables
+//! rules built here therefore limit the rate of new connections. They measure it on the tenant's
+//! *uplink*, the veth pair from the tenant's router to the host.
 //!
-//! Connections above the rate use the *shared quota*, a part of the conntrack table that all
-//! tenants share, so a tenant is slowed down only when that part is full. A connection with the
-//! same addresses and ports as an earlier connection reuses the earlier entry, both in the table
-//! and in the shared quota. Start at `build_chains_and_sets`.
+//! Suppose that the table has 262,144 entries. Each tenant may then open an eighth of that, 32,768
+//! connections, at once or within two minutes. That number is its *burst*. If the tenant's
+//! connection limit is larger, the limit is its burst instead.
+//!
+//! Connections above the rate use the *shared quota*, a part of the table that all tenants share,
+//! so a tenant is slowed down only when that part is full. A connection with the same addresses and
+//! ports as an earlier one reuses the earlier entry, both in the table and in the quota. Start at
+//! `build_chains_and_sets`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -83,7 +86,8 @@ impl ConntrackSizeAndTenantShares {
             rule!("only TCP" => NftExpr::NotProtocol(L4Protocol::Tcp as u8), return_verdict()),
         ];
 
-        // A tenant with a larger limit gets two rules of its own.
+        // A tenant with a larger limit gets two rules of its own. The second keeps its connections
+        // from also being measured against the default rate.
         for (uplink, &burst) in &self.larger_limits {
             let from_uplink = || match_ifname(Source, uplink.as_str());
             let over_rate = NftExpr::OverRateLimit {
@@ -158,6 +162,7 @@ fn drops_by_tenant_uplink_set() -> NftSet {
 /// Returns the number of dropped connections, by uplink, for each tenant that has recently hit a
 /// connection limit.
 pub fn read_drops_by_uplink() -> KernelResult<BTreeMap<String, u64>> {
+    // The host has no NAT table, and so no counters.
     let Some(mut table) = OpenNftTable::open(NAT_TABLE)? else {
         return Ok(BTreeMap::new());
     };

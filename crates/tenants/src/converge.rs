@@ -1,17 +1,26 @@
-//! Brings the hub, the host's NAT and the tenants' routers to the state that the records describe.
+//! Makes the host's NAT and the tenants' routers match netpipe's records, which is called
+//! *converging*.
 //!
-//! The hub is the namespace through which a fabric's hosts reach each other. A router is a tenant's
-//! network namespace, and an uplink is a router's veth pair to the host. Drift is a difference
-//! between the kernel and the records. Start at [`plan_component_convergence`] and [`converge`].
-//! Functions here that converge something return whether anything changed.
+//! A command first writes down what should exist. `netpipe network add shop`, for example, records
+//! a network in the tenant `shop`. It then calls `converge`, which compares the kernel with the
+//! records, and removes each difference, or *drift*. On a single host, that creates the tenant's
+//! *router*, a network namespace, and its *uplink*, a veth pair to the host, as well as the host's
+//! NAT rules. In a *fabric*, a group of hosts that share their networks, there is also the *hub*,
+//! the namespace through which the hosts reach each other.
 //!
-//! Locks are taken in the order links, routes, services. The hub's rules are installed before any
-//! tunnel, and before NAT, which would otherwise let a container send with this host's address.
-//! NAT's rules block uplinks from the host's services, so they are installed before the first
-//! uplink and removed after the last.
+//! Comparing everything at each container's start would be slow, so the caller says in a
+//! `ConvergeScope` what has happened, and only the affected parts are compared. The functions here
+//! that converge something return whether anything changed. Start at `converge`, or at
+//! `plan_component_convergence`, which just lists the differences.
+//!
+//! The order matters. The hub's rules are installed before any tunnel, and before NAT, which would
+//! otherwise let a container send with this host's address. NAT's rules keep the uplinks away from
+//! the host's services, so they are installed before the first uplink and removed after the last.
+//! Locks are taken in the order links, routes, services.
 //!
 //! This module keeps no record of its progress, so each comparison also finishes the work of a
-//! crashed command. Only the deletion of stale connections needs a [journal](flow_cleanup_journal).
+//! crashed command. Only the deletion of stale connections needs a journal, which is in
+//! `flow_cleanup_journal`.
 
 use std::collections::BTreeSet;
 use std::slice::from_ref;
@@ -144,6 +153,9 @@ pub fn plan_convergence_to_depth(
         ConvergeComponentId::Hub => hub::compare::plan_fabric_hub_netns_changes(ctx)?.into(),
         ConvergeComponentId::Nat => {
             let mut plan = plan_full_nat_changes(ctx, &read_networks()?)?;
+            // No comparison of tables shows the stale connections that a killed command has left.
+            // This change reports them, and needs no steps, because `converge` deletes them before
+            // anything else.
             if flow_cleanup_journal::has_entries_of_dead_processes(ctx) {
                 let description =
                     "an interrupted command has left connections with their old translation";
@@ -220,6 +232,8 @@ fn remove_leftovers(ctx: &Context) -> Result<bool> {
     Ok(routers_changed || routing_changed)
 }
 
+/// Handles a change of an attachment's owner or names. Access lists refer to containers by name,
+/// and the names may show that a blocked address is back with its previous owner.
 fn converge_after_rename(
     ctx: &Context,
     before: &AttachmentRecord,
@@ -232,13 +246,17 @@ fn converge_after_rename(
 
 fn remove_nat_if_unused(ctx: &Context) -> Result<bool> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
+    // Either a network still needs NAT, or none does and NAT is already gone from the kernel.
     if managed_networks.nat_config().is_needed() || !has_nat_drift(ctx, &managed_networks)? {
         return Ok(false);
     }
     converge_gateway(ctx, GatewayUpdate::NAT_ONLY)
 }
 
+/// Updates whatever is derived from the host's own addresses and routes.
 fn converge_after_host_routing_change(ctx: &Context) -> Result<bool> {
+    // NAT's undo state file shows that NAT is set up on this host. In a fabric, converging NAT
+    // covers the hub too.
     if nat_undo::state_file_exists(ctx) {
         let nat_changed = converge_host_nat(ctx, NO_NETWORK_FATAL)?;
         let sets_changed = access::converge_host_address_sets(ctx)?;
@@ -364,6 +382,8 @@ fn converge_host_member_if_affected(ctx: &Context, records: &[&AttachmentRecord]
     Ok(member_changed || dnat_changed)
 }
 
+/// Updates the routers' translations that let containers reach the host's own ports, for example at
+/// Docker's `host-gateway` address.
 fn converge_docker_host_gateway_dnat(
     ctx: &Context,
     changed_records: &[&AttachmentRecord],
@@ -373,6 +393,8 @@ fn converge_docker_host_gateway_dnat(
         .apply(ctx, ALL_NETWORKS_FATAL)
 }
 
+/// Converges the router of each of `tenants`. A failure is only a warning, so that one broken
+/// router does not hold up the others, but an interruption ends the loop.
 fn converge_tenant_routers_or_warn(ctx: &Context, tenants: BTreeSet<TenantName>) -> Result<bool> {
     let mut changed = false;
     for tenant in tenants {
@@ -391,6 +413,7 @@ fn converge_tenant_routers_or_warn(ctx: &Context, tenants: BTreeSet<TenantName>)
 /// and `force` is set.
 fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> Result<bool> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
+    // The tenant has no networks left.
     if !managed_networks.tenants.contains_key(tenant) {
         let policy = if force {
             RouterCreateOrRemovePolicy::Force
@@ -406,6 +429,7 @@ fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> R
         );
     }
 
+    // The tenant has networks, but in a fabric this host may still have no need for its router.
     if !lookup::is_router_unused(ctx, &managed_networks, tenant)? {
         return Ok(false);
     }
@@ -493,6 +517,8 @@ fn read_candidate_networks(
 
 /// Returns whether `request` attaches to the candidate `spec`, and netpipe provides its gateway.
 fn is_requested_managed_network(request: &AttachRequest, spec: &NetworkSpec) -> bool {
+    // A request reaches a network through the network's bridge and VLAN. A routed network has no
+    // bridge, so the request has to name it.
     let is_on_link = spec.bridge.as_ref() == Some(&request.link.name) && spec.vlan == request.vlan;
     let is_named_routed_network = spec.is_routed() && request.network.is_some();
     spec.is_managed() && (is_on_link || is_named_routed_network)
@@ -518,6 +544,8 @@ fn converge_router_and_nat_for_attachment(
     let Some(name) = record.network.as_ref() else {
         return Ok(false);
     };
+    // Without a tenant, the gateway could only be the host's NAT, and the missing state file shows
+    // that NAT is not set up.
     if tenant.is_none() && !nat_undo::state_file_exists(ctx) {
         return Ok(false);
     }
@@ -544,7 +572,9 @@ fn converge_router_and_nat_for_attachment(
     Ok(gateway_changed || attachment_changed)
 }
 
-/// Returns whether this process is the agent, and the router has its links and its nftables table.
+/// Returns whether the repair of an attachment can do without a full comparison of its router.
+///
+/// That is so in the agent, netpipe's daemon, if the router has its links and its nftables table.
 /// Other events make the agent check routers in full.
 fn can_skip_router_repair(ctx: &Context, tenant: Option<&TenantName>) -> Result<bool> {
     // Only the agent has a record cache.
@@ -601,6 +631,8 @@ fn converge_changed_networks(
         )?;
     }
 
+    // If the host is itself connected to a tenant, its routes and filter rules follow the tenant's
+    // networks.
     let affects_tenant = before
         .iter()
         .chain(after)
@@ -663,6 +695,8 @@ fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
     // Plan the routers' changes.
     let mut changes = Vec::new();
     for tenant in tenants.into_iter().flatten() {
+        // A port that is published on every host of a fabric needs extra rules, with which the
+        // router answers through the host that the client has connected to.
         if records.iter().any(|record| record.has_fabric_ports()) {
             changes.extend(fabric_ports::plan_ingress_setup_or_teardown(
                 ctx,
@@ -743,6 +777,8 @@ fn converge_gateway(ctx: &Context, update: GatewayUpdate<'_>) -> Result<bool> {
         policy,
     } = update;
     let (mut managed_networks, _locks) = lock_and_read_networks(ctx, tenant, removed_networks)?;
+    // `range_changed` says that the uplinks have got another range of private addresses, which
+    // NAT's rules contain.
     let range_changed = uplink_addressing::choose_and_store_range(ctx, &mut managed_networks)?;
 
     let new_networks = fatal_networks.unwrap_or_default();
@@ -818,6 +854,7 @@ fn converge_host_nat(ctx: &Context, fatal_networks: NetworksWithFatalErrors<'_>)
     uplink_addressing::release_range_if_unused(ctx, &managed_networks)?;
     drop(locks);
 
+    // The uplinks have got another range of private addresses, which each router has to adopt.
     if range_changed {
         converge_tenant_routers_or_warn(ctx, lookup::list_tenants_with_router(ctx)?)?;
     }
@@ -831,6 +868,8 @@ fn lock_and_read_networks(
     tenant: Option<&TenantName>,
     removed_networks: &[NamedNetworkSpec],
 ) -> Result<(ManagedNetworks, Vec<FileLock>)> {
+    // The networks are read twice: here to learn which links to lock, and again at the end, because
+    // they may have changed during the wait for the locks.
     let managed_networks = lookup::read_managed_networks(ctx)?;
     let number = tenant.and_then(|name| managed_networks.tenants.get(name));
     let uplink = number.copied().map(names::host_uplink_ifname);
@@ -878,8 +917,9 @@ fn apply_tenant_router_changes(
     let creates_access_table = changes.iter().any(PlannedChange::creates_access_table);
     let apply_result = converge_hub_then_apply_changes(ctx, changes, fatal_networks);
 
-    // If the changes create an access list table, converge that table a second time, even if one of
-    // the changes has failed.
+    // A container that starts while the access list table is missing takes no lock, so its names
+    // may have been recorded after the table was planned. A second comparison finds them. It runs
+    // even if one of the changes has failed.
     let reconverge_result = if creates_access_table {
         access::reconverge_new_access_table(ctx, tenant)
     } else {

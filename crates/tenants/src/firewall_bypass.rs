@@ -1,10 +1,16 @@
-//! Finds a firewall rule that would protect a published port on Docker's bridge, but does not match
-//! a tenant's published port.
+//! Finds a firewall rule that would protect a published port on Docker's bridge, but misses the
+//! same port in a tenant.
 //!
-//! For a Docker container, the host forwards a connection to the container's own address and port.
-//! A tenant is an isolated group of networks behind its own router, whose uplink is a veth pair to
-//! the host. For a tenant's container, the host sees only the router's uplink address and the
-//! published port, because tenants' addresses may overlap.
+//! Suppose that a container runs with `-p 8080:80`, and the administrator has a forwarding rule
+//! that drops outside traffic to port 80. With Docker's bridge that works, because the host
+//! translates the destination to `172.17.0.2:80` before the rule sees it. A *tenant*, however, is
+//! an isolated group of networks behind its own router, and tenants' addresses may overlap. So the
+//! host just forwards the connection over the router's *uplink*, a veth pair, and sees the router's
+//! address and port 8080. The rule no longer matches, and the port is open.
+//!
+//! To detect that, the host's firewall is simulated for two connections: the real one, and a
+//! *direct* one to the container's own address and port. A rule that may drop the direct connection
+//! but not the real one is bypassed.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -37,6 +43,7 @@ pub(crate) fn find_chain_with_bypassed_rule(
     flow: &SimulatedFlow,
     router_forward: &PortForward,
 ) -> Result<Option<String>> {
+    // Leave the client's address open, so that a rule counts whichever clients it is meant for.
     let flow = SimulatedFlow {
         has_any_source: true,
         ..flow.clone()

@@ -1,9 +1,18 @@
-//! Finds what the host's firewall must allow for the outbound traffic and published ports of
-//! managed networks, whose gateway netpipe provides.
+//! Finds out whether the host's firewall lets through a network's outbound traffic and its
+//! published ports.
 //!
-//! Each `check_*` function runs sample flows through a simulation of the firewall, and adds its
-//! findings to a collector. A finding is advice about one rule that blocks a flow. The host sees a
-//! tenant's traffic on the uplink, the veth pair to the tenant's router.
+//! Suppose that a user runs `netpipe network add shop` on a host whose firewall drops forwarded
+//! packets. netpipe sets up the gateway and NAT, but the containers would still reach nothing. So
+//! netpipe makes up a typical connection, a *sample flow*, and runs it through a simulation of the
+//! firewall. Each rule that blocks the flow yields a *finding*, which is advice for the user. The
+//! `check_*` functions add their findings to a collector.
+//!
+//! A sample flow has to look the way in which the host sees it. The containers of a *tenant*, an
+//! isolated group of networks, are behind a router. Their packets arrive on the *uplink*, the veth
+//! pair to that router, from one address that stands for the whole tenant. The packets of a bridge
+//! with `--nat` arrive on that bridge with the containers' own addresses. Both kinds are called
+//! *managed* networks, because netpipe provides their gateway. A flow to a published port is an
+//! outbound flow turned around.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -114,6 +123,7 @@ pub fn check_ports_published_on_all_hosts(
     open_ports: &BTreeSet<PortForward>,
 ) -> Result<()> {
     for (name, spec) in &managed_networks.networks {
+        // A network without a tenant has no router to which such a port could lead.
         let Some(tenant_number) = managed_networks.tenant_number_of(spec) else {
             continue;
         };
@@ -265,6 +275,7 @@ fn check_port_forwards(
             continue;
         };
         let mut findings = collector.find_blocking_rules(&flow)?;
+        // Nothing blocks the port. The opposite mistake remains: a rule that was meant to block it.
         if findings.is_empty() {
             findings.extend(find_bypassed_rule(collector, &flow, forwards, forward)?);
         }
@@ -315,7 +326,8 @@ fn find_bypassed_rule(
         .map(|chain| FirewallBlockerAdvice::from_bypassed_rule(flow, &chain, host_forward.port)))
 }
 
-/// Returns the DNAT entry by which a router passes the connections of `host_forward` on.
+/// Returns the DNAT entry by which a tenant's router passes the connections of `host_forward` on,
+/// or `None` if no router has one.
 fn find_router_forward<'f>(
     forwards: &'f PortForwardMaps,
     host_forward: &PortForward,

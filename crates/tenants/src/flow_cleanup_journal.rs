@@ -1,9 +1,15 @@
-//! A journal of the tracked connections that a change is about to make stale.
+//! A journal of the tracked connections that a change is about to make stale, in case the change is
+//! interrupted.
 //!
-//! Once an nftables table has changed, no comparison with the records reveals that conntrack
-//! entries still follow the old rules. So a process writes a journal entry before the change, keeps
-//! the entry's file locked, and removes the file after deleting the flows. An unlocked entry
-//! belongs to a killed process, and the next change or the agent finishes its cleanup.
+//! Suppose that a container with `-p 5353:53/udp` is removed. Deleting the port from the nftables
+//! table is not enough: conntrack keeps translating the flows that it already knows, so those have
+//! to be deleted too. If netpipe is killed between the two steps, the table looks right, and no
+//! comparison with the records reveals the flows.
+//!
+//! So a process writes a journal entry before the change, keeps the entry's file locked, and
+//! removes the file after deleting the flows. The kernel releases the lock when a process dies, so
+//! an unlocked entry belongs to a killed process. The next change, or the agent (netpipe's daemon),
+//! finishes its cleanup.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -55,6 +61,8 @@ impl FlowJournalEntry {
             .ok()
     }
 
+    /// Writes `cleanups` to a new file in `directory`. The file gets its extension, and so becomes
+    /// visible to readers, only once it is locked and complete.
     fn create_locked_file(directory: &Path, cleanups: Vec<ConntrackCleanup>) -> io::Result<Self> {
         static FILE_NAME_COUNTER: AtomicU64 = AtomicU64::new(0);
         let count = FILE_NAME_COUNTER.fetch_add(1, Ordering::Relaxed);
@@ -109,6 +117,7 @@ fn delete_stale_flows(ctx: &Context, cleanups: &[ConntrackCleanup]) -> Result<()
 fn read_entries_of_dead_processes(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let read_if_abandoned = |path: PathBuf| {
         let mut file = File::open(&path).ok()?;
+        // A file that cannot be locked belongs to a writer that is still at work.
         file.try_lock_shared().ok()?;
         let mut text = Vec::new();
         file.read_to_end(&mut text).ok()?;

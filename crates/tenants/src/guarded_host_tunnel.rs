@@ -1,9 +1,14 @@
-//! Adds, changes and removes a host tunnel together with the nftables rules that stop containers
-//! from sending packets into it. The rules are needed only on a host with NAT, which gives
-//! containers' packets the host's address.
+//! Adds, changes and removes a tunnel of `netpipe tunnel`, together with the nftables rules that
+//! keep containers out of it.
+//!
+//! Suppose that this host has a VXLAN tunnel to the peer `192.0.2.2`, and also provides NAT for
+//! containers. A container could build a VXLAN packet itself and send it to the peer's tunnel port.
+//! NAT would give it this host's address, so the peer would take it for genuine tunnel traffic. A
+//! host with NAT therefore drops containers' packets to the tunnel port of each peer.
 //!
 //! Each public function wraps one operation of `tunnel`. The rules are written after the tunnel's
-//! record and before its link. If writing the rules fails, the operation fails and is rolled back.
+//! record and before its link, so the new link is protected from the start. If writing the rules
+//! fails, the operation fails and is rolled back.
 
 use std::net::IpAddr;
 

@@ -1,8 +1,14 @@
-//! Plans patches for a router's access list table and service table, which are too large to be
-//! replaced on each change.
+//! Plans small edits, called *patches*, to the two large nftables tables of a router: that of the
+//! access lists and that of the services.
 //!
-//! A router is a tenant's network namespace. A patch changes only the chains and set elements that
-//! differ. `plan_full_sync` compares a whole table, and `plan_patch` only the part that was read.
+//! A router is the network namespace that connects a tenant's containers. Most of netpipe's tables
+//! are simply replaced when a rule differs. These two grow with the containers, however, and are
+//! too large to be replaced whenever one of them starts or stops. So a patch changes only the
+//! chains and set elements that differ.
+//!
+//! When a container starts, the caller reads just the part of the table that concerns it, and
+//! passes that to `plan_patch`. A full comparison, as in `netpipe check`, uses `plan_full_sync`,
+//! which also replaces a table whose fixed part, its *layout*, is damaged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -98,6 +104,7 @@ impl PatchableNftTableDefinition {
         let layout = (self.layout)(store);
         let (condition, mut snapshot) = self.read_whole_table(table, &layout)?;
 
+        // No record needs the table, so a table that exists is left over.
         let Some(desired) = build_desired(&mut snapshot)? else {
             return Ok(match condition {
                 TableCondition::Missing => None,

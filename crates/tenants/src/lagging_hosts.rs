@@ -1,8 +1,14 @@
-//! Detects routers that have not yet applied a change: checks this host's routers, and warns about
-//! other hosts that lag behind.
+//! Finds out whether a change to the records has reached the routers, on this host and on the
+//! others.
 //!
-//! A router is a tenant's network namespace. In a fabric, hosts share a store of records, and each
-//! host's agent (netpipe's daemon) applies the records to that host's routers.
+//! In a *fabric*, several hosts share a store of records. Each host has its own *router*, a network
+//! namespace, for each tenant that it serves, and its agent (netpipe's daemon) applies the records
+//! to those routers. So a change does not take effect everywhere at once.
+//!
+//! Suppose that a user on `h1` closes a network with `netpipe network add shop --in none` while the
+//! agent of `h2` is stopped. The containers on `h2` then remain reachable, which the user needs to
+//! know. `wait_and_warn_of_lagging_hosts` waits briefly, and names such hosts. The two public
+//! functions answer the opposite question: whether this host's own routers have caught up.
 
 use std::collections::BTreeSet;
 

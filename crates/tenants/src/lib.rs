@@ -1,13 +1,19 @@
 //! Configures tenants' networks and routers, and the host's NAT. This crate must not know about
 //! containers' links or container engines.
 //!
-//! A tenant is a set of networks that share a router, which is a network namespace. To converge is
-//! to make the kernel match the records.
+//! A *tenant* is an isolated group of networks. `netpipe network add shop`, for example, creates
+//! the network `shop` in a tenant of the same name. The tenant's containers are plugged into its
+//! *router*, a network namespace that is their gateway. The router reaches the outside through a
+//! veth pair to the host, where NAT applies. Tenants cannot reach each other, and may use the same
+//! subnets.
+//!
+//! A command first writes records of what should exist, and then *converges*: it compares the
+//! kernel with the records, and removes the differences. The same code therefore creates, checks
+//! and repairs.
 //!
 //! The larger subjects each have a folder. Typically, `validate` checks a request, `desired`
 //! computes the desired kernel state from the records, and the other files compare the kernel with
-//! the desired state. [`converge`] applies the differences. docs/design/routers.md explains the
-//! design.
+//! that state. `docs/design/routers.md` explains the design.
 //!
 //! Start reading at `converge::converge`.
 

@@ -1,6 +1,15 @@
-//! Finds this host's managed networks, routers and hub. A managed network is one whose gateway
-//! netpipe provides, a router is a tenant's network namespace, and the hub is the namespace through
-//! which a fabric's hosts reach each other. Changes no network configuration, and takes no lock.
+//! Answers questions about this host's tenants: which networks they have, which routers exist, and
+//! which are needed. Changes no network configuration, and takes no lock.
+//!
+//! After `netpipe network add shop --tenant acme`, the store has the record of a *managed network*,
+//! which is one whose gateway netpipe provides. That gateway is the *router* of `acme`, a network
+//! namespace whose name starts with `netpipe-acme-` and ends with the store's ID. Routers are
+//! therefore found by listing the named namespaces.
+//!
+//! A single host keeps a router for each tenant. In a *fabric*, a group of hosts that share the
+//! store, each host knows all tenants, but needs routers only for those that it serves.
+//! `host_needs_router_for_networks` has that rule. A host of a fabric also has the *hub*, the
+//! namespace through which the hosts reach each other.
 
 use std::collections::BTreeSet;
 
@@ -105,10 +114,11 @@ pub fn host_needs_tenant_router(ctx: &Context, tenant: &TenantName) -> Result<bo
         || host_needs_router_for_networks(ctx, &read_managed_networks(ctx)?, tenant)?)
 }
 
-/// Returns whether this host needs the tenant's router. Returns `true` outside a fabric, and for a
-/// tenant without networks. Otherwise, a host needs the router only if it runs the tenant's
-/// containers, if the tenant has fabric-wide ports, or if a user-created bridge may have the
-/// tenant's machines behind it.
+/// Returns whether this host needs the tenant's router.
+///
+/// The result is `true` outside a fabric, and for a tenant without networks. Otherwise, a host
+/// needs the router only if it runs the tenant's containers, if the tenant publishes a port on all
+/// hosts, or if a user-created bridge may have the tenant's machines behind it.
 pub(crate) fn host_needs_router_for_networks(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -134,12 +144,17 @@ pub(crate) fn host_needs_router_for_networks(
         }
     }
 
+    // Containers in routed networks are on no bridge. They are recorded under the name of the
+    // router's uplink, its veth pair to the host.
     Ok(registry.link_is_used(&names::host_uplink_ifname(*number))?
         || port_claims::read_fabric_port_claims(ctx)?.has_tenant(tenant))
 }
 
 /// Fails if the router still has containers of a removed tenant, and a new tenant of the same name
 /// is about to use the router.
+///
+/// A router's namespace is named after its tenant, so the old containers would otherwise end up
+/// among the new tenant's.
 pub(crate) fn reject_reuse_of_removed_tenants_router(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -152,6 +167,7 @@ pub(crate) fn reject_reuse_of_removed_tenants_router(
         return Ok(());
     };
     let former_number = names::vni_to_tenant_number(vni);
+    // The router was created for the tenant's current number, so it is not a leftover.
     if managed_networks.tenants.get(tenant) == Some(&former_number) {
         return Ok(());
     }
@@ -225,6 +241,8 @@ pub fn require_router_attach_point(
         ctx.fabric_overlay(),
     )
     .ok_or_else(not_routed)?;
+    // Unless the attach point comes with an MTU, containers get that of the host's way out, if it
+    // is smaller than usual.
     let mtu = attach_point
         .mtu
         .or_else(|| host_route_mtu_if_below_1500(ctx));

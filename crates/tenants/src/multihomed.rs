@@ -1,15 +1,19 @@
-//! Builds the routes for a container that is attached to a managed network, whose gateway netpipe
-//! provides, and to other networks too.
+//! Builds the extra routes for a container that is in several networks, so that its replies leave
+//! through the right link.
 //!
-//! A tenant's router drops replies that arrive through the wrong link. Three kinds of route keep
-//! packets on the right link:
+//! Suppose that `web` publishes a port through its link in the tenant network `shop`, but its
+//! default route leads through another link. A client's packet arrives through `shop`, and the
+//! reply follows the default route. Only the router of `shop` can translate the reply's source
+//! address back, so the client gets no usable answer. Three kinds of route prevent such trouble:
 //!
-//! - A *reply table* is a separate routing table for replies. A link with published ports gets one
-//!   if a container engine made it, because engines connect networks one at a time. So does a
-//!   service backend, because its clients may be in the subnet of a link that is added later.
+//! - A *reply table* is a separate routing table that sends the packets from a link's addresses to
+//!   that link's gateway. A link with published ports gets one if a container engine made it,
+//!   because engines connect networks one at a time. So does a *backend*, one of the containers
+//!   among which a service's connections are balanced, because its clients may be in the subnet of
+//!   a link that is added later.
 //! - A *service route* leads a backend to the address of its own service.
 //! - A *backup default route* has a high metric. A later link gets one if an earlier link publishes
-//!   ports without a reply table.
+//!   ports without a reply table, so that the earlier link keeps the default route.
 
 use std::net::IpAddr;
 
@@ -61,6 +65,8 @@ pub fn add_reply_routes_to_request(request: &mut AttachRequest, network: &Networ
         return;
     }
 
+    // An automatic address has not been chosen yet. Its subnet stands in for it, which is enough to
+    // find the gateway.
     let static_addresses = request.static_addresses().map(|address| address.ip);
     let auto_subnets: &[IpNetwork] = if request.wants_auto_address() {
         &network.subnets
@@ -131,6 +137,8 @@ pub fn add_service_routes_to_record(
     service_ips: &[IpAddr],
     other_attachments: &[AttachmentRecord],
 ) {
+    // The container's earlier links may have routes to the same service addresses. The new routes
+    // get a lower metric than any of them, so that they take precedence.
     let lowest_metric = other_attachments
         .iter()
         .flat_map(|other| &other.routes)
@@ -165,9 +173,11 @@ fn find_address_of_same_family(addresses: &[IpNetwork], ip: IpAddr) -> Option<Ip
         .find(|address| address.is_ipv4() == ip.is_ipv4())
 }
 
-/// Replaces the routes in `new_record` that netpipe derived from the subnets and gateways of
-/// `old_network` with those derived from `new_network`. `old_record` is the attachment's record
-/// before the change.
+/// Updates the routes in `new_record` after its network's subnets or gateways have changed from
+/// `old_network` to `new_network`.
+///
+/// The routes that netpipe derived are recognised by deriving them again from `old_record`, the
+/// attachment's record before the change.
 pub(crate) fn update_derived_routes_in_record(
     new_record: &mut AttachmentRecord,
     old_record: &AttachmentRecord,
@@ -210,6 +220,8 @@ fn replace_routes_in_place(routes: &mut Vec<RouteSpec>, old: &[RouteSpec], new: 
     }
 }
 
+/// Replaces the record's routes to the IPv6 subnets of `old` by those of `new`, as far as the
+/// attachment has an address in them.
 fn replace_ipv6_subnet_routes(record: &mut AttachmentRecord, old: &NetworkSpec, new: &NetworkSpec) {
     let old_routes = managed_network::ipv6_subnet_routes_via_gateway(old);
     let mut new_routes = managed_network::ipv6_subnet_routes_via_gateway(new);
@@ -284,6 +296,7 @@ pub fn port_publishers_without_reply_table(
 /// Returns whether the default routes that `request` inherits from its network need a higher
 /// metric, because published ports in `records` depend on the current default route.
 pub fn needs_backup_route_metric(request: &AttachRequest, records: &[AttachmentRecord]) -> bool {
+    // A user who asks for a default route or names a gateway gets exactly that.
     let requests_default_route = request.default_route
         || !request.gateways.is_empty()
         || request

@@ -1,10 +1,20 @@
-//! Compares the links, addresses, routes and sysctls in a router's or the hub's namespace with the
-//! desired state. A router is a tenant's namespace, and the hub is the namespace through which a
-//! fabric's hosts reach each other.
+//! Compares the links, addresses, routes and sysctls in one of netpipe's own network namespaces
+//! with the desired state.
 //!
-//! Both sides are sets of `NetnsConfigObject`, each of which is one fact, such as "this link is up"
-//! or "this route exists". Two objects with the same *replacement key*, such as two routes to one
-//! destination, cannot coexist: adding one replaces the other. Start at `NetnsDiff`.
+//! The namespace is a *router*, which connects a tenant's containers, or the *hub*, through which
+//! the hosts of a fabric reach each other. Both sides of the comparison are sets of
+//! `NetnsConfigObject`, each of which is one fact, such as "this link is up" or "this route
+//! exists". In principle, the plan adds the facts that are only desired, and deletes those that are
+//! only in the kernel.
+//!
+//! The rest of this file deals with the exceptions. Suppose that the container `10.1.0.5` has moved
+//! to another host. The old and the new route to it have the same *replacement key*, so adding one
+//! replaces the other, and nothing must be deleted. A tunnel with wrong settings is recreated, and
+//! thereby loses its addresses and routes, which have to be added again. And while the records of
+//! other hosts may be outdated, as during an outage of the store, the entries on tunnels are only
+//! added to, because removing one could end working connections.
+//!
+//! Start at `NetnsDiff`.
 
 use std::collections::BTreeSet;
 
@@ -169,6 +179,8 @@ impl NetnsDiff {
             }
 
             let change = PlannedChange::for_missing_object(&self.netns, object);
+            // The user is already told that the link is created anew, which explains everything
+            // that is missing on it.
             if is_on_any_link(object, &self.recreated_links) {
                 changes.push(change.without_description());
             } else {
@@ -211,6 +223,8 @@ impl NetnsDiff {
     }
 }
 
+/// Returns whether `address` is worth comparing. The kernel adds loopback and IPv6 link-local
+/// addresses by itself.
 pub(crate) fn is_not_loopback_or_link_local6(address: &InterfaceAddress) -> bool {
     !address.is_ipv6_link_local() && !address.ip.ip().is_loopback()
 }

@@ -1,9 +1,13 @@
-//! Building blocks for the rules of all of netpipe's nftables tables.
+//! Small building blocks for the rules of netpipe's nftables tables.
 //!
-//! A rule's comment is part of the kernel state that is compared, so rewording a comment makes each
-//! upgraded host replace the table.
+//! netpipe describes its tables as Rust values. For example,
+//! `rule!("answers" => NftExpr::Established, Accept)` is a rule with the comment `answers` that
+//! accepts the packets of established connections. The priorities below decide in which order
+//! netpipe's chains and those of other programs see a packet.
 //!
-//! An `accept` ends only its own chain, so drops in other tables still apply.
+//! Two things are easy to overlook. A rule's comment is part of the kernel state that is compared,
+//! so rewording one makes each upgraded host replace the table. And an `accept` ends only its own
+//! chain, so drops in other tables still apply.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 

@@ -1,5 +1,13 @@
 //! Compares an nftables table in the kernel with the desired table, and plans the change that
-//! removes the difference. Start at `plan_table_change`. A router is a tenant's network namespace.
+//! removes the difference.
+//!
+//! The table is on the host or in a *router*, the network namespace that connects a tenant's
+//! containers. If the table is missing or its rules differ, it is written as a whole. Most changes
+//! are smaller, though. When a container starts with `-p 8080:80`, the rules stay the same, and a
+//! map just lacks an element, which is then added in place.
+//!
+//! Each change comes with a description, which `netpipe check` shows to the user. Start at
+//! `plan_table_change`.
 
 use std::collections::BTreeSet;
 
@@ -47,6 +55,8 @@ pub(crate) fn plan_rules_only_table_change(
         None => None,
     };
 
+    // A kernel may lack the families `arp` and `bridge`. A table of such a family is left out,
+    // instead of being reported as missing forever.
     let router_lacks_table = open_netns.is_some() && existing.is_none();
     if router_lacks_table && family != NftFamily::Inet && !family.is_supported() {
         return Ok(None);

@@ -1,10 +1,17 @@
-//! Tracks who uses a network, bridge or tunnel, all of which are called objects here. Commands,
-//! topologies (files that declare a host's network), Compose services and Docker networks can all
-//! claim the same object, which is kept until its last user has released it.
+//! Decides when a shared network, bridge or tunnel (an *object*, in this file) may be removed.
 //!
-//! An object that a command has claimed is *permanent*: it is kept until a command removes it. An
-//! object is *inherited* once its creator no longer needs it, and then its last user removes it.
-//! Start at `claim_for_topology_or_command` and `release_and_delete_if_last_user`.
+//! Suppose that the Compose projects `shop` and `blog` both declare the bridge `br0`. `shop` starts
+//! first and creates it. `docker compose down` in `shop` must not take it away from `blog`, yet it
+//! should not stay forever either. So each user has a *claim* on the object. When the creator
+//! leaves early, the object is marked as *inherited*, and whoever leaves last removes it.
+//!
+//! Users can be Compose services, Docker networks, *topologies* (the files of `netpipe apply`) and
+//! plain commands. A command such as `netpipe bridge add br0` never leaves, so its claim makes the
+//! object *permanent*: it stays until another command removes it.
+//!
+//! Other hosts can use the same network, and a local lock does not stop them. A record is therefore
+//! written only if it is unchanged since it was read, and otherwise the attempt is repeated. Start
+//! at `claim_for_topology_or_command` and `release_and_delete_if_last_user`.
 
 pub use crate::object_usage::ownership::{
     NetworkBridgeOrTunnelName, ObjectUsage, ObjectUser, RecordedObjectUsers,
@@ -48,12 +55,14 @@ pub fn claim_for_topology_or_command(
             continue;
         };
         let usage = usage_reader.read_usage_for_record(object, Some(&record))?;
+        // The claim would change nothing, as when the same file is applied a second time.
         if usage.users_after_claim(topology) == usage.recorded {
             continue;
         }
 
-        // Claim the tunnel's bridge first: a retry after a crash skips a tunnel that is already
-        // claimed.
+        // Whoever uses a tunnel also uses its bridge. The bridge is claimed first: after a crash
+        // between the two, a retry would skip a tunnel that is already claimed, and never get to
+        // its bridge.
         if let NetworkBridgeOrTunnelRecord::Tunnel(tunnel) = &record
             && let Some(bridge) = &tunnel.bridge
         {
@@ -188,6 +197,8 @@ fn attempt_removal(
     record: Option<&NetworkBridgeOrTunnelRecord>,
     usage_reader: &ObjectUsageReader<'_>,
 ) -> Result<ReleaseAttempt> {
+    // A network without a record is already gone. A bridge or tunnel may still be in the kernel, so
+    // those go on to be deleted.
     if record.is_none() && matches!(object, NetworkBridgeOrTunnelName::Network(_)) {
         return Ok(ReleaseAttempt::NothingRemoved);
     }

@@ -1,4 +1,9 @@
 //! The kernel state and the records of one tenant's router, read together for a comparison.
+//!
+//! A router is the network namespace that connects a tenant's containers. Comparing its access
+//! lists or its services takes the same input: the links and routes that it has now, and the
+//! records of the containers that should be plugged into it. A *routed attachment* is such a
+//! container's own veth pair to the router, as opposed to a port on a bridge.
 
 use crate::managed_network::{ManagedNetworks, TenantNameAndManagedNetworks};
 use netpipe_base::Result;

@@ -1,9 +1,15 @@
-//! Compares a router's whole access list table with the records of all hosts. A router is a
-//! tenant's network namespace. Start at `plan_access_table_change`.
+//! Compares a router's whole table of access lists with the records of all hosts.
 //!
-//! The table's *skeleton* is its base chain and its sets without elements. The *base ruleset* is
-//! the further chains and elements that belong to no single attachment. It includes the `lan` and
-//! `host` sets, which hold the subnets of the host's LANs and the host's own addresses.
+//! A label such as `netpipe.in: 5432 from api` gives a container an *access list*, which says who
+//! may connect to it. The lists are enforced by an nftables table in the tenant's *router*, the
+//! network namespace that connects its containers. When one container starts or stops, only its own
+//! entries are patched. This module does the slower comparison of everything, which is needed by
+//! `netpipe check`, for the first list of a tenant, and when the table is damaged.
+//!
+//! There is also a quick test, which reads only the *base ruleset*: the chains and elements that
+//! belong to no single container. Among them are the sets behind the keywords `lan` and `host`,
+//! with the host's subnets and its own addresses. The table's *skeleton* is smaller still: its base
+//! chain, and its sets without elements. Start at `plan_access_table_change`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -41,6 +47,8 @@ pub(crate) fn plan_access_table_change(
         Some(table) => {
             full_comparison || !is_base_ruleset_intact(ctx, table, managed_networks, tenant)?
         }
+        // A tenant without access lists has no table, so a missing table matters only if some list
+        // needs it.
         None => has_access_lists(managed_networks, tenant, router.routed_attachments),
     };
     if !needs_comparison {
@@ -92,6 +100,8 @@ pub(super) fn is_base_ruleset_intact(
     Ok(patch.is_empty() && !table.is_dormant)
 }
 
+/// Gathers everything from which the router's table is computed. In a fabric, that includes the
+/// names of other hosts' containers, because a list here may admit them.
 fn read_access_table_inputs<'f>(
     ctx: &Context,
     router: &RouterSnapshot<'f>,

@@ -1,8 +1,15 @@
-//! Updates the chains and set elements of individual addresses in a router's access list table. The
-//! cost does not grow with the size of the table, unless the table is missing or damaged.
+//! Updates a router's table of access lists when a single container starts, stops or is renamed.
 //!
-//! The table records each address's *ownership*: the attachment (a container's interface) that owns
-//! the address, and the names by which access lists may refer to that owner.
+//! Suppose that `db` has the list `5432 from api`, and that `api` starts with the address
+//! `10.1.0.5`. The rules of `db` need no change, because they look the client up in a set of names.
+//! So it is enough to add that `10.1.0.5` is called `api`, and the chains of any lists that `api`
+//! has itself. Only the entries of that address are read and patched, so the cost does not grow
+//! with the table, unless the table is missing or damaged.
+//!
+//! Addresses are reused, and the cleanup after `api` may run when `guest` already has `10.1.0.5`.
+//! So the table also records each address's *ownership*: the attachment (a container's interface)
+//! that has the address, and its names. A late removal leaves another owner's entries alone.
+//!
 //! `converge_attachment_access_lists` handles this host's attachments, and
 //! `apply_remote_container_name_changes` those of other hosts.
 
@@ -39,6 +46,8 @@ pub(crate) fn converge_attachment_access_lists(
 ) -> Result<bool> {
     let mut changed = false;
     for (tenant, records) in group_attachments_by_tenant(records) {
+        // If the router has a table, even a container without lists gets entries, because other
+        // containers' lists may name it.
         if router_has_access_table(ctx, tenant)? || needs_access_table(ctx, &records, are_new)? {
             let _lock = ctx.lock_routes()?;
             changed |= patch_table_for_attachments(ctx, tenant, &records)?;
@@ -270,11 +279,14 @@ fn has_passed_to_other_owner(
 ) -> Result<bool> {
     let is_table_owner =
         |record: &&AttachmentRecord| table_owner.matches_attachment(&record.owner, ON_THIS_HOST);
+    // The table names one of the attachments that are being updated, so the entries are theirs.
     if former_records.iter().any(is_table_owner) {
         return Ok(false);
     }
     match current_record {
         Some(record) => store_confirms_ip_has_other_owner(ctx, record, ip, table_owner),
+        // No current record lists the address, and the table names somebody else: a new container
+        // has it already.
         None => Ok(true),
     }
 }
@@ -329,6 +341,7 @@ pub fn attachment_has_access_list_drift(ctx: &Context, record: &AttachmentRecord
         return Ok(false);
     };
     let store = ctx.store_id()?;
+    // A missing table is a fault only if the attachment has lists of its own.
     let Some(mut table) = ACCESS_TABLE.open_for_tenant(ctx, tenant)? else {
         let are_new = false;
         return needs_access_table(ctx, &[record], are_new);
@@ -448,6 +461,8 @@ fn replay_name_changes(table: &mut OpenNftTable, changes: &[MeshChange]) -> Resu
         if !replay.ownerships.contains_key(ip) {
             let in_table = read_nft_entries_for_ip(table, *ip)
                 .or_fail_with(ACCESS_TABLE.read_error_message())?;
+            // The address belongs to a container of this host. Another host's removal must not
+            // touch its names, and another host's claim to it is reported.
             if in_table.is_local_address() {
                 if matches!(change, MeshChange::Named(..)) {
                     replay.first_disputed_ip.get_or_insert(*ip);
@@ -501,6 +516,7 @@ impl AddressEntries {
     }
 }
 
+/// Reads the table's entries for `ip` by looking up single keys, without listing any set.
 fn read_nft_entries_for_ip(table: &mut OpenNftTable, ip: IpAddr) -> KernelResult<AddressEntries> {
     // The owner map stores an ownership in several elements, at consecutive positions from 0.
     let mut entries = NftTableSnapshot::default();

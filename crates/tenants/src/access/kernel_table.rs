@@ -1,9 +1,14 @@
-//! Opens a router's access list table, and reads and writes the parts that do not come from
-//! records: the host's own addresses, the resolved addresses, the log of denied flows, and
-//! counters.
+//! Opens a router's table of access lists, and handles the parts of it that do not come from
+//! records.
 //!
-//! A router is a tenant's network namespace. A resolved address comes from a DNS answer for a name
-//! in an access list; messages call it "learnt".
+//! A router is the network namespace that connects a tenant's containers, and its nftables table
+//! enforces labels such as `netpipe.out: api.stripe.com:443`. nftables knows no DNS names. So when
+//! the container looks that name up, netpipe's DNS server adds the addresses of the answer to a set
+//! in the table. These are the *resolved addresses*, which messages call "learnt".
+//!
+//! Information also flows the other way: the rules log and count the packets that no list allows,
+//! and `netpipe denied` reads that log. Finally, the keywords `lan` and `host` depend on the host's
+//! current addresses, which are read here too.
 
 use ipnetwork::IpNetwork;
 

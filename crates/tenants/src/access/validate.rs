@@ -1,4 +1,9 @@
 //! Checks whether access lists can be enforced, before they are set.
+//!
+//! A user who passes `--in '5432 from api'` relies on all other clients being kept out, so a list
+//! must not be accepted and then ignored. That could happen on a link that is not in a tenant's
+//! routed network, or with an older release of netpipe, either in this host's agent (netpipe's
+//! daemon) or on another host of the fabric.
 
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, agent};
@@ -42,6 +47,8 @@ pub(crate) fn validate_network_default_lists(
     before: Option<&NetworkSpec>,
     spec: &NetworkSpec,
 ) -> Result<()> {
+    // A network's default lists have to hold on every host. So all hosts must support them when the
+    // network first gets one.
     if spec.has_access_lists() && !before.is_some_and(NetworkSpec::has_access_lists_or_exit) {
         FabricHosts::require_access_list_support(&find_hosts_on_older_release(ctx)?, name)?;
     }

@@ -1,6 +1,16 @@
-//! Removes the objects of a Compose service. An object is a bridge, a network or a tunnel, and a
-//! claim is the entry in a service's record which says that the service uses the object. Start at
-//! `delete_unused_objects_and_record`.
+//! Handles `docker compose down` for a service whose provider is netpipe.
+//!
+//! Such a service has declared a bridge, a network or a tunnel (its *objects*), and its record has
+//! a *claim* on each of them. The claim also says whether the object was created for the service.
+//! Going down means giving up the claims, and removing what nobody else needs.
+//!
+//! Suppose that the bridge `br0` was created for the service. If another service uses `br0` too,
+//! the bridge stays, and that *heir* counts as its creator from now on. If no other user is left
+//! but a container is still attached, the bridge cannot be removed yet. The claim and the record
+//! then stay, so that a later detach or `netpipe gc` can try again. And if the user has meanwhile
+//! replaced `br0` by a bridge of their own, the service no longer counts as the creator.
+//!
+//! Start at `delete_unused_objects_and_record`.
 
 use ipnetwork::IpNetwork;
 
@@ -75,9 +85,11 @@ pub(super) fn delete_unused_objects_and_record(
     Ok(outcome)
 }
 
-/// Releases the objects for which `is_dropped` is true. Returns the record without those objects,
-/// and a description of each removed object. Fails with a conflict if an object that should be
-/// removed is still in use.
+/// Releases the objects for which `is_dropped` is true, because the user has removed them from the
+/// service's options.
+///
+/// Returns the record without those objects, and a description of each removed object. Fails with a
+/// conflict if an object that should be removed is still in use.
 pub(super) fn delete_objects_no_longer_declared(
     ctx: &Context,
     record: &ComposeServiceRecord,
@@ -360,6 +372,8 @@ fn release_bridge_and_delete_if_unused(
     // the deletion of its record.
     let lock = ctx.lock_bridge(name)?;
     let existing = super::find_claimed_bridge(ctx, claim)?;
+    // The bridge is gone already, as after a reboot, and nobody else needs it. Only its record is
+    // left to delete.
     if existing.is_none() && usage.is_removed_when_released_by(&record.into(), claim.created) {
         return bridge_record::delete(ctx, name).map(|_| ClaimFate::Dropped);
     }

@@ -1,12 +1,19 @@
-//! Changes a Compose service from its recorded options to edited ones.
+//! Handles a `docker compose up` after the user has changed the options of a service whose provider
+//! is netpipe.
 //!
-//! The service's record holds both the old and the new options until the edit is complete. After a
-//! failure or a crash, the edit is undone by running it in the opposite direction. Start at
+//! Such a service declares a bridge, a network or a tunnel (its *objects*), and its record has a
+//! *claim* on each. Suppose that the user removes the tunnel from the file, and gives the bridge
+//! another address. This *edit* releases the tunnel, changes the bridge in place, and finally
+//! creates any object that is new.
+//!
+//! An object may have other users. A *sibling*, which is another service of the same project, is no
+//! obstacle as long as its options agree with the old or the new ones. But an object that another
+//! project or a command uses is not changed, and the edit fails unless the object fits the new
+//! options already.
+//!
+//! The record holds both the old and the new options until the edit is complete. After a failure or
+//! a crash, the edit is undone by running it in the opposite direction. Start at
 //! `apply_changed_options_or_roll_back`; `ServiceEdit::apply` does the work.
-//!
-//! An *object* is a bridge, a network or a tunnel, and a *claim* is the record's entry for an
-//! object that the service uses. A *leaving* service is being taken down. A *sibling* is another
-//! service of the same project. An `auto` address is one that netpipe chooses.
 
 use std::net::IpAddr;
 
@@ -76,6 +83,8 @@ pub(super) fn apply_changed_options_or_roll_back(
 
     let mut record = existing.clone();
     record.edit = Some(declared.raw_options.clone());
+    // The service was taken down, but its record has stayed because an object was in use. It now
+    // starts again like a new service.
     if existing.leaving {
         record.leaving = false;
         record.state = RecordState::Pending;
@@ -148,8 +157,8 @@ impl ServiceEdit<'_> {
         Ok(reread.unwrap_or(record))
     }
 
-    /// Changes the objects whose options differ and that no other user protects. Returns their
-    /// descriptions.
+    /// Changes the objects whose options differ, unless another user is in the way. Returns a
+    /// description of each changed object.
     fn change_kept_objects(&self, record: &ComposeServiceRecord) -> Result<Vec<String>> {
         // Reverse the order of removal, so that the bridge changes first. The network and the
         // tunnel depend on it.
@@ -212,9 +221,12 @@ impl ServiceEdit<'_> {
         }
     }
 
-    /// Returns the users of `object` that prevent this edit from changing it. Siblings count only
-    /// if their options conflict with the edit. An object that outlives its last user belongs to
-    /// the command that added it, so that command is then the only user returned.
+    /// Returns the users of `object` that prevent this edit from changing it. An empty list means
+    /// that the edit may go ahead.
+    ///
+    /// Other services of the same project count only if their options conflict with the edit. An
+    /// object that outlives its last user belongs to the command that added it, so that command is
+    /// then the only user returned.
     fn find_blocking_users(
         &self,
         record: &ComposeServiceRecord,
@@ -256,6 +268,8 @@ impl ServiceEdit<'_> {
         let removable = super::list_objects_down_would_remove(self.ctx, record)?;
         for (object, _) in network_objects_of_compose_service(record) {
             if self.would_release_object(record, &object) {
+                // Attached containers are an obstacle only if the released object would really be
+                // removed, and not just left to its other users.
                 if removable.contains(&object) {
                     self.require_no_attachments(record, &object)?;
                 }
@@ -507,8 +521,10 @@ impl ServiceEdit<'_> {
     }
 }
 
-/// Returns a service's recorded options, with the addresses that `auto` has chosen, and without the
-/// objects that `down` has already removed.
+/// Returns a service's recorded options in a form that can restore the service.
+///
+/// Each `auto` address is replaced by the address that netpipe has chosen for it, and the objects
+/// that `down` has already removed are left out.
 fn read_recorded_service_options(
     ctx: &Context,
     updater: &dyn OptionParserAndNetworkUpdater,
@@ -555,6 +571,7 @@ fn fill_in_auto_addresses(
         return Ok(());
     };
     let mut reservations = ctx.registry()?.compose_reservations(record, name)?;
+    // A reservation that an option names by its address cannot be the choice of an `auto`.
     reservations.retain(|(ip, _)| options.addresses.iter().all(|fixed| fixed.ip != Some(*ip)));
 
     for address in &mut options.addresses {

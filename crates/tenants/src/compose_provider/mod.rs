@@ -1,18 +1,21 @@
-//! netpipe as a Compose provider. For `up`, `ensure_service_network_objects` creates a bridge, a
-//! network, a tunnel and reserved addresses. For `down`, `remove_service_network_objects` removes
-//! them.
+//! Lets a Compose file declare host networking, which comes and goes with the project.
 //!
-//! Services may share a bridge, a network or a tunnel. Each service's record lists the objects that
-//! the service uses (its claims), and which of them were created for it. A service that goes down
-//! transfers the objects created for it to another user, and the last user removes them. If an
-//! object is still in use at that point, usually by attachments, the record stays as `leaving`
-//! until the last detach or `gc` removes the object and the record.
+//! A Compose service can name netpipe as its *provider*. Compose then starts no container for it,
+//! but runs netpipe with the service's options. At `docker compose up`,
+//! `ensure_service_network_objects` creates the declared bridge, network and tunnel (the
+//! *objects*), and reserves addresses. At `docker compose down`, `remove_service_network_objects`
+//! removes them.
 //!
-//! A record is *unfinished* while its service is leaving, or has not come up completely. An *edit*
-//! is an `up` that changes a running service's options; the record's `edit` holds the new options
-//! until it ends.
+//! Suppose that the projects `shop` and `blog` both declare the bridge `br0`, and `shop` comes up
+//! first. Each service's record has a *claim* on `br0`, and the claim of `shop` says that the
+//! bridge was created for it. When `shop` goes down, that role passes to `blog`, whose `down` then
+//! removes the bridge. If containers are still attached at that point, the record stays, marked as
+//! `leaving`, until the last detach or `netpipe gc` finishes the job. For users other than this
+//! host's services, see `object_claims`.
 //!
-//! Objects may also have users other than this host's services: see [`crate::object_claims`].
+//! A command can be killed at any point. A record is *unfinished* while its service is leaving, or
+//! has not come up completely. An `up` that changes a running service's options is an *edit*, and
+//! the record's `edit` holds the new options until it ends.
 //!
 //! One lock per host, the claims lock, covers every change that this module makes, so services that
 //! Compose starts in parallel see each other's complete records.
@@ -82,6 +85,7 @@ fn clean_up_interrupted_command(
     declared: &DeclaredNetworkResources,
 ) -> Result<Option<ComposeServiceRecord>> {
     let latest_options = record.edit.as_ref().unwrap_or(&record.raw_options);
+    // The user asks for the same options again, so this `up` simply completes whatever is missing.
     if *latest_options == declared.raw_options {
         return Ok(Some(record));
     }
@@ -118,6 +122,8 @@ pub fn undo_interrupted_edit(
     let _lock = lock_all_claims_on_host(ctx)?;
     let record =
         find_service_or_reject_other_netns(ctx, &listed_record.project, &listed_record.service)?;
+    // Under the lock, the edit may turn out to have ended. An unfinished service has no working
+    // state to return to, and is taken down instead.
     let Some(record) = record.filter(|record| record.edit.is_some() && !record.is_unfinished())
     else {
         return Ok(false);
@@ -252,6 +258,8 @@ pub fn delete_stopped_service_leftovers(
     else {
         return Ok(false);
     };
+    // Leave the service alone if it has come up since it was listed, or if its objects are in
+    // another network namespace of this host.
     if !record.is_unfinished() || ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? {
         return Ok(false);
     }
@@ -295,6 +303,7 @@ pub(super) struct ObservedBridge {
     pub ports: Vec<String>,
 }
 
+/// Looks up the bridge that `claim` names. Returns `None` if it does not exist.
 pub(super) fn find_claimed_bridge(
     ctx: &Context,
     claim: &BridgeClaim,
@@ -342,8 +351,11 @@ pub(super) fn is_ifname_used_on_host(ctx: &Context, name: &IfName) -> Result<boo
     Ok(links::find(&mut ctx.open_host_netlink()?, name)?.is_some())
 }
 
-/// Returns whether the existing bridge was created for this service. A bridge's owner mark does not
-/// name the service, so the interface index and the boot ID decide.
+/// Returns whether the existing bridge is the very one that was created for this service.
+///
+/// The user may have deleted that bridge and created another with the same name. The mark that
+/// netpipe puts on a bridge does not name the service, so the interface index and the boot ID
+/// decide.
 pub(super) fn is_bridge_created_by_service(
     ctx: &Context,
     record: &ComposeServiceRecord,

@@ -1,9 +1,18 @@
-//! Creates the objects of a Compose service: its bridge, network, tunnel and reserved addresses. A
-//! claim is the entry in a service's record which says that the service uses an object, and whether
-//! the object was created for the service.
+//! Handles `docker compose up` for a service whose provider is netpipe, by creating what the
+//! service declares.
 //!
-//! Start at `create_missing_network_objects`. It first records the claims, then creates the
-//! objects, and finally commits the record together with the reserved addresses.
+//! Suppose that the service declares the bridge `br0`, a network on it, and one `auto` address,
+//! which is an address that netpipe chooses. The work has three stages:
+//!
+//! 1. The service's record is written, with a *claim* on the bridge and one on the network. Each
+//!    claim says whether the object is created for this service. So if netpipe is killed later, the
+//!    record tells what has to be cleaned up.
+//! 2. The missing objects are created.
+//! 3. One transaction marks the record as active, and reserves the address.
+//!
+//! Compose also runs `up` for a service that is up already. That run keeps the existing objects and
+//! reserved addresses, and creates only what is missing. If `up` fails, a new service is taken down
+//! again, while a running one keeps its objects. Start at `create_missing_network_objects`.
 
 use std::net::IpAddr;
 
@@ -172,6 +181,8 @@ fn restore_bridge_and_build_record(
     }
     if let Some((name, spec)) = &declared.network {
         let claim = existing.and_then(|existing| existing.network.as_ref());
+        // The network counts as created for this service if this `up` is about to create it, or if
+        // an earlier one did.
         let created =
             network::find(ctx, name)?.is_none() || claim.is_some_and(|claim| claim.created);
         record.network = Some(NetworkClaim {
@@ -226,6 +237,8 @@ fn build_bridge_claim(
     declared_bridge: &ProviderBridge,
 ) -> Result<BridgeClaim> {
     let name = &declared_bridge.link.name;
+    // If the options do not name the kind of bridge and the name exists on the host, the existing
+    // link decides.
     let ovs = match declared_bridge.link.kind {
         None if super::is_ifname_used_on_host(ctx, name)? => ovs_bridge::exists(ctx, name)?,
         _ => declared_bridge.is_ovs(),
@@ -248,8 +261,10 @@ fn build_bridge_claim(
 }
 
 /// Returns whether an existing bridge was created for the service `existing`, or was created
-/// automatically. The latter becomes permanent, as with `netpipe bridge add`, and then counts as
-/// created by the service.
+/// automatically for an attachment.
+///
+/// An automatic bridge becomes permanent, as with `netpipe bridge add`, and then counts as created
+/// by the service.
 fn counts_as_created_by_service(
     ctx: &Context,
     existing: Option<&ComposeServiceRecord>,
@@ -526,6 +541,8 @@ impl AddressSelection {
             chosen.addresses.push((request.label.clone(), ip));
         }
 
+        // The reservations that no request has matched belong to addresses that the user has
+        // removed from the options.
         for Reservation { ip, .. } in unmatched.reservations {
             // An address whose label changed is overwritten, not freed.
             let is_reserved_anew = chosen.to_reserve.iter().any(|(key, _)| key.ip == ip);
@@ -571,8 +588,8 @@ impl ExistingReservations {
         })
     }
 
-    /// Removes the reservation that satisfies a request, and returns its address. `requested_ip` is
-    /// `None` for `auto`.
+    /// Removes the reservation that satisfies a request, and returns its address, or `None` if the
+    /// request needs a new reservation. `requested_ip` is `None` for `auto`.
     fn take_matching(
         &mut self,
         requested_ip: Option<IpAddr>,

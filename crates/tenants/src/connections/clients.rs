@@ -1,11 +1,16 @@
-//! Finds the clients that still have connections to the containers of a drained host, whose
-//! containers are being taken out of service. A backend is a container to which a service balances
-//! connections.
+//! Decides which connections `netpipe host drain` has to wait for, before the host's containers can
+//! be taken out of service.
 //!
-//! A proxy, here, is a client that uses discovery (netpipe's list of the containers that can serve
-//! it). It sends no further requests to a drained container, but keeps its idle connections for
-//! minutes. Only the container's own sockets distinguish an idle connection from one with a pending
-//! request, so this module reads the sockets too. Start at `count_connections_blocking_host_drain`.
+//! For a *backend*, a container to which a service balances connections, the router's conntrack
+//! table already has the number of open connections. But waiting for all of them can take too long.
+//! Suppose that Traefik finds its servers through *discovery*, netpipe's list of the containers
+//! that can serve it. Such a client, called a *proxy* here, sends no further requests to a drained
+//! container, yet keeps its idle connections open for a long time.
+//!
+//! A router cannot tell such a connection from one with a pending request, but the container's own
+//! socket can. So this module enters each container's network namespace and lists its sockets, and
+//! leaves the idle connections of proxies out of the count. Other clients may use an idle
+//! connection again, so theirs still count. Start at `count_connections_blocking_host_drain`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -191,6 +196,8 @@ fn select_drain_relevant_connections(
 
     let mut connections = Vec::new();
     for socket in sockets {
+        // Skip a connection that has arrived through another network, or that the container has
+        // opened to itself.
         let is_inbound = has_address(server, socket.server) && !has_address(server, socket.client);
         if !is_inbound {
             continue;

@@ -1,9 +1,15 @@
-//! Reports the open connections and port conflicts of a host's services. Only the host's own kernel
-//! has this information, so other hosts query it through the store: start at
-//! `ask_hosts_to_count_or_close_flows`.
+//! Reports how many connections a host's containers have, and lets one host ask the others for
+//! their reports.
 //!
-//! A backend is a container to which a service balances connections. A drained host is one whose
-//! containers are being taken out of service.
+//! `netpipe host drain h2` takes the containers of `h2` out of service, and then waits for their
+//! open connections to end. `netpipe service list` shows the connections of each *backend*, a
+//! container to which a service balances connections. Either command may run on `h1`, but only the
+//! kernel of `h2` knows these numbers.
+//!
+//! So `h1` writes a query into the store that the hosts share, and the agent (netpipe's daemon) on
+//! `h2` writes a report back. The report also lists the ports that should be open on all hosts but
+//! are taken on `h2`. A query can ask a drained host to close its connections first. Start at
+//! `ask_hosts_to_count_or_close_flows`.
 
 mod clients;
 

@@ -1,6 +1,13 @@
-//! Begins and ends the drain of a host. While a host is drained, services send no new connections
-//! to its containers. This host's routers are updated at once, and other hosts' routers by their
-//! agents.
+//! Begins and ends the *drain* of a host, during which services send no new connections to the
+//! host's containers.
+//!
+//! An administrator runs `netpipe host drain h2` before maintenance, and
+//! `netpipe host drain h2 --undo` afterwards. A host also drains itself when it shuts down. That
+//! kind of drain carries the ID of the current boot, so that it ends with the next one.
+//!
+//! A drain is a single record in the store. The command that writes it updates the routers of its
+//! own host at once, and restores the record if that fails. The other hosts' agents (netpipe's
+//! daemons) see the record, and update their routers.
 
 mod wait;
 
@@ -119,6 +126,8 @@ fn write_drain_record(
             .as_ref()
             .and_then(|entry| decode(key, &entry.value).ok());
         let after = update(before.as_ref());
+        // A record that cannot be decoded looks like no record, but still has to be replaced or
+        // deleted.
         let is_unreadable = entry.is_some() && before.is_none();
         if after == before && !is_unreadable {
             return Ok(None);

@@ -1,6 +1,15 @@
-//! Works out how draining a host affects its services, and waits for the host's connections to
-//! close. A backend is a container behind a service's address. Discovery is netpipe's list of
-//! containers for proxies, which connect to the containers directly.
+//! The part of `netpipe host drain h2` that warns of the consequences, and then waits until nobody
+//! uses the containers of `h2` any more.
+//!
+//! Clients reach those containers in two ways. A *service* has one address, whose connections are
+//! balanced across containers called *backends*. A reverse proxy may instead read *discovery*,
+//! netpipe's list of containers, and connect to them directly. A drain takes the host's containers
+//! out of both. If `h2` has the last healthy backend of `api`, the service then refuses new
+//! connections, so the user is warned.
+//!
+//! Connections that are open already go on. The command asks the drained host for their number
+//! twice a second, until none is left or the time is up. Proxies need a moment to notice the drain,
+//! so the command waits a few seconds even if nothing is open.
 //!
 //! Start at `HostDrainImpactOnServices::read` and `DrainWaitOptions::wait_until_drained`.
 
@@ -190,9 +199,10 @@ fn format_truncated_list(items: impl ExactSizeIterator<Item = String>) -> String
     join_with_commas(items.take(MAX_NAMES_IN_MESSAGE).chain(more))
 }
 
-/// The connection counts of a drained host's backends that still have connections. The inner value
-/// is `None` if the counts are unknown, because the host's agent does not respond. A host that is
-/// known to be unreachable counts as having no connections.
+/// The connection counts of a drained host's backends that still have connections.
+///
+/// The inner value is `None` if the counts are unknown, because the host's agent does not respond.
+/// A host that is known to be unreachable counts as having no connections.
 #[derive(Debug)]
 pub struct ConnectionsLeftOnDrainedHost(pub Option<Vec<BackendConnectionCounts>>);
 
@@ -424,6 +434,8 @@ fn query_remaining_connections(
         });
     };
 
+    // Prefer the host's own list of the connections that matter, which leaves out the idle ones of
+    // proxies. A host that cannot list sockets sends just its tracked connections.
     let mut counts = report.awaited.unwrap_or(report.connections);
     counts.retain(|backend| backend.open > 0 && backends.contains(&backend.owner));
     Ok(ConnectionsLeftOnDrainedHost(Some(counts)))

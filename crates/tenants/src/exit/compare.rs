@@ -1,6 +1,15 @@
-//! Compares the host's nftables table, routing rules and routes for the tenants' exits with the
-//! desired state. An exit is the source address or the link that all of a tenant's outbound traffic
-//! must use. Start at `plan_exit_changes`.
+//! Compares what the host has set up for the tenants' exits with what the exits need.
+//!
+//! A tenant is an isolated group of networks, and its *exit* is the link or source address that all
+//! its outbound traffic must use. After `netpipe tenant set private --exit wg0`, for example, the
+//! host needs an nftables table that marks the tenant's packets and drops those that would leave
+//! another way, a routing table with a default route through `wg0`, and routing rules that lead the
+//! marked packets to that table.
+//!
+//! All of that depends on the host's current links, addresses and routes, which a VPN client may
+//! change at any time. So each comparison first reads them and *resolves* the exits again. The host
+//! recognises a tenant's packets by its *uplink*, the veth pair from the tenant's router. Start at
+//! `plan_exit_changes`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -134,6 +143,7 @@ pub(crate) fn read_host_routing_state(
         .routes
         .into_iter()
         .partition(|route| exit::desired::is_exit_routing_table(route.table));
+    // Without exits there is nothing to resolve, but leftover routes may still have to be deleted.
     if managed_networks.exits.is_empty() {
         return Ok((HostRoutingState::default(), exit_routes));
     }
@@ -221,8 +231,10 @@ fn routing_step_to_planned_change(
 }
 
 /// Plans to delete the outbound connections of each tenant whose uplink appears in the `changed`
-/// set elements. Those connections would keep their old source address, so the exit table would
-/// drop a UDP flow for as long as its client keeps sending.
+/// set elements. Returns `None` if there is no such tenant.
+///
+/// Those connections would keep their old source address, so the exit table would drop a UDP flow
+/// for as long as its client keeps sending.
 fn plan_stale_flow_deletion(
     managed_networks: &ManagedNetworks,
     exits: &[ResolvedExit],

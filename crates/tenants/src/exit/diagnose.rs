@@ -1,5 +1,13 @@
-//! Explains why a tenant's exit (the address or link for its outbound traffic) does not work on
-//! this host. The faults are in the host's configuration, which no repair changes.
+//! Explains why a tenant's exit does not work on this host.
+//!
+//! An *exit* is the link or address that all outbound traffic of a tenant must use. After
+//! `netpipe tenant set private --exit wg0`, nothing leaves the tenant while `wg0` is down. That is
+//! intended, but from inside a container it just looks like a broken network. The cause is in the
+//! host's configuration, which no repair by netpipe changes, so each `ExitFault` comes with a hint
+//! for the user.
+//!
+//! A working exit can also break DNS: if the host's DNS server is in the LAN, queries that go into
+//! a VPN do not reach it. That case is reported separately.
 
 use std::net::SocketAddr;
 
@@ -148,6 +156,7 @@ fn exit_may_reach(state: &HostRoutingState, exit: &ResolvedExit, server: &Socket
     if exit.egress_path.is_err() || exit.address.is_ipv6() != server.is_ipv6() {
         return false;
     }
+    // The exit only sets the source address, so the packets follow the host's own routes.
     let Some(egress) = exit.required_egress_link() else {
         return true;
     };

@@ -1,7 +1,13 @@
-//! Validates a tenant's exit (the address or link for its outbound traffic), and keeps the exit
-//! identical in the records of all the tenant's networks.
+//! Checks a tenant's new exit, and keeps the exit identical in the records of all the tenant's
+//! networks.
 //!
-//! A tenant has no record of its own, so each of its networks stores the exit. Start at
+//! An *exit* is the link or address that all outbound traffic of a tenant must use, as in
+//! `netpipe network add private --exit wg0`. A typo such as `wg1` would cut the tenant off, so a
+//! host on its own rejects an exit that it lacks, and suggests what it has. With several hosts, the
+//! exit may be meant for the others, so a missing one only causes a warning.
+//!
+//! A tenant has no record of its own, so each of its networks stores the exit. A network that joins
+//! the tenant inherits it, and a change has to be written to all of them. Start at
 //! `validate_network_exit`.
 
 use std::collections::BTreeSet;
@@ -46,9 +52,10 @@ pub(crate) fn validate_network_exit(
     require_host_has_exit_link_or_ip(ctx, exit)
 }
 
-/// Rejects a tenant's exit (the link or source address for its outbound traffic) if this host lacks
-/// that link or address. Skips this check if the store is shared with other hosts, since the exit
-/// may be meant for them. Always rejects a link that leads into a tenant.
+/// Rejects an exit if this host lacks its link or address, or if its link leads into a tenant.
+///
+/// A missing link or address is accepted if the store is shared with other hosts, since the exit
+/// may be meant for them.
 pub fn require_host_has_exit_link_or_ip(ctx: &Context, exit: &TenantExitSelector) -> Result<()> {
     if let Some(name) = exit
         .link()

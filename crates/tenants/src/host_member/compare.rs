@@ -1,6 +1,14 @@
-//! Compares the nftables table and the routes that the host needs as a member of tenants' networks
-//! with the desired state. Here a `member` is an attachment whose target is the host itself. Start
-//! at `converge_host_member`.
+//! Keeps the host's filter rules and routes in step with its own connections to tenants.
+//!
+//! A tenant's networks are normally unreachable from the host, except at published ports.
+//! `netpipe attach host net:shop` changes that by giving the host a link into `shop`, as if it were
+//! a container. Such an attachment is called a `member` here.
+//!
+//! The host then needs two more things. One is an nftables table that keeps others from using that
+//! link. The other is a route to each further subnet of the tenant. Tenants may choose their
+//! subnets freely, though, and a route to a tenant's `192.168.1.0/24` could cut the host off from
+//! its own LAN or DNS server. So a subnet gets no route if it overlaps anything that the host uses
+//! already. Start at `converge_host_member`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -229,6 +237,7 @@ fn plan_host_routes_to_tenant_subnets(
 ) -> Result<Vec<PlannedChange>> {
     let mut host = ctx.open_host_netlink()?;
     let name = &member.owner.ifname;
+    // A link that is missing or down cannot have routes.
     let Some(link) = links::find(&mut host, name)?.filter(|link| link.up) else {
         return Ok(Vec::new());
     };

@@ -1,8 +1,14 @@
-//! Computes what the host needs as a member of tenants' networks: an nftables table that protects
-//! its links, and routes to a tenant's other networks.
+//! Computes the nftables table and the routes that the host needs after
+//! `netpipe attach host net:shop`.
 //!
-//! The tenant's router sends only packets for the host's own member addresses to the host's link,
-//! and applies the host's inbound access list.
+//! That command makes the host a *member* of a tenant's network, with a link and an address, like a
+//! container. Unlike a container, the host has other links and forwards packets, so it could become
+//! a way into the tenant for outsiders. The table therefore forbids forwarding through the link,
+//! and accepts new connections to its address only from the tenant and from the host itself. The
+//! routes lead to the tenant's other networks.
+//!
+//! The rest is up to the tenant's router. It sends only packets for the host's member addresses to
+//! the link, and applies the host's inbound access list.
 
 use ipnetwork::IpNetwork;
 
@@ -71,6 +77,8 @@ impl ManagedNetworks {
                 .addresses
                 .iter()
                 .find(|address| address.is_ipv4() == subnet.is_ipv4())?;
+            // The member has an address in this subnet, so the link's own route leads there
+            // already.
             let is_connected =
                 allocation::first_overlapping_subnets(&[*subnet], &member.addresses).is_some();
             if is_connected {

@@ -1,7 +1,15 @@
-//! Builds a router's DNAT table for connections from containers to the host. Containers expect the
-//! host at Docker's `host-gateway` address from /etc/hosts, or at their default gateway. For the
-//! ports that the host's inbound list opens, the table redirects both addresses to the host's
-//! address in the tenant's network, where that list applies.
+//! Lets a tenant's containers reach the host at the addresses where they expect it, such as
+//! `host.docker.internal`.
+//!
+//! Suppose that the user runs `netpipe attach host net:shop --in '11434 from
+//! webui'`. The host gets an address in `shop`, say `10.1.0.3`, and opens port 11434 there. But
+//! programs look for the host elsewhere: at their default gateway, or at Docker's `host-gateway`
+//! address from `/etc/hosts`, usually `172.17.0.1`. So a DNAT table in the tenant's router
+//! redirects the open ports at those addresses to `10.1.0.3`, where the host's inbound list applies
+//! as usual.
+//!
+//! Two kinds of port are left alone. Port 53 of the gateway is netpipe's DNS server. And a port
+//! that netpipe or a container engine publishes has to keep leading to its container.
 //!
 //! A `member` is the attachment that connects the host itself to the tenant's network. Start at
 //! `plan_router_dnat_table_change`.
@@ -172,6 +180,7 @@ fn allowed_inbound_port_ranges(member: &AttachmentRecord) -> Vec<OpenPortRange> 
         last,
     };
 
+    // A list in watch mode denies nothing, and an entry without ports allows every port.
     let opens_all_ports = list.watch || list.entries.iter().any(|entry| entry.ports.is_empty());
     if opens_all_ports {
         return Vec::from(PortProtocol::ALL.map(|protocol| open_range(protocol, 1, u16::MAX)));

@@ -1,9 +1,16 @@
-//! Compares the hub namespace with the desired state. The hub holds the tunnels between a fabric's
-//! hosts. Also compares the host's nftables rules that protect those tunnels.
+//! Compares this host's *hub* with the desired state, along with the host's nftables rules that
+//! protect the hub's tunnels.
 //!
-//! The hub is read and changed through the same `Router*` types as a tenant's router namespace. The
-//! TTL of the hub's ping replies tells other hosts whether this host is *ready*: whether they may
-//! trust what its records say about the health of its containers.
+//! Hosts that share their tenants form a *fabric*. Each has a hub, a network namespace with the
+//! link on which the hosts ping each other, and with the GRE or WireGuard tunnels if the fabric
+//! uses those. When a host joins, the hubs get what they need to reach it. When this host leaves,
+//! its hub is removed. The hub is read and changed through the same `Router*` types as a tenant's
+//! router namespace.
+//!
+//! The pings carry one more piece of information. After a power cut, this host's records still call
+//! its containers healthy, although they are not running. Until that is corrected, the hub answers
+//! with a special TTL. It tells the other hosts that this one is not *ready*, so they do not trust
+//! those records.
 
 use super::desired::DesiredHub;
 use super::wireguard_sync;
@@ -64,6 +71,8 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
         &mesh_snapshot.mesh.hosts,
         are_host_records_current,
     )?);
+    // Outdated records may lack a host that has joined since, so tunnels are only deleted if the
+    // records are current.
     if are_host_records_current {
         changes.extend(plan_extra_tunnel_deletion(
             &name,

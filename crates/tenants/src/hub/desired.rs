@@ -1,12 +1,16 @@
-//! Computes the desired state of the hub: a namespace with the link on which hosts probe each
-//! other, and with the GRE or WireGuard links that carry VXLAN.
+//! Computes what this host's *hub* should contain: the network namespace through which it reaches
+//! the other hosts of its fabric.
 //!
-//! With GRE or WireGuard, the routers' VXLAN packets leave from the hub. The GRE or WireGuard
-//! links, called *outer tunnels*, are the hub's only way out, so no fault can send VXLAN outside
-//! them.
+//! A tenant's packets travel between hosts in VXLAN. With plain VXLAN, the hub has just one tunnel,
+//! on which the hosts ping each other to see who is alive. If the fabric uses GRE or WireGuard, the
+//! VXLAN packets are wrapped once more, and leave from the hub. Each host then has an inner address
+//! that is derived from its number, such as `100.64.0.2` for host 2, and the hub has a route to it
+//! through an *outer tunnel*. These tunnels are the hub's only way out, so no fault can send VXLAN
+//! outside them.
 //!
-//! Each host has a `node` record with its number, and a `vtep` record with its tunnel endpoint. A
-//! *relay* is a host that forwards WireGuard traffic between two hosts behind NAT.
+//! The input is two records for each host: `node` has its number, and `vtep` has its tunnel
+//! endpoint. Two hosts that are both behind NAT may need a *relay*, a third host that forwards
+//! their WireGuard traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -97,6 +101,7 @@ pub fn build_desired_hub_netns_config(
     hub
 }
 
+/// Adds one GRE link for each other host, and the route to that host's inner address.
 fn add_desired_gre_tunnels(
     overlay: &LocalOverlayConfig,
     hub: &mut DesiredHub,
@@ -170,6 +175,8 @@ fn add_routes_to_wireguard_peers(
             continue;
         };
 
+        // Collect the hosts that packets to this peer pass, because the smallest MTU among them
+        // limits the route.
         let mut path = vec![vtep];
         if let Some(local_host) = local_host
             && let Some((_, relay_vtep)) =
@@ -196,10 +203,11 @@ fn add_routes_to_wireguard_peers(
     }
 }
 
-/// Returns the route to `host` through the GRE or WireGuard link. If a host on `path` has a smaller
-/// MTU than this host, the route's MTU is lowered to match. WireGuard pads a packet to a multiple
-/// of 16 bytes, but not beyond the MTU of its route (`calculate_skb_padding` in
-/// drivers/net/wireguard/send.c).
+/// Returns the route to `host` through the GRE or WireGuard link.
+///
+/// If a host on `path` has a smaller MTU than this host, the route's MTU is lowered to match.
+/// WireGuard pads a packet to a multiple of 16 bytes, but not beyond the MTU of its route
+/// (`calculate_skb_padding` in `drivers/net/wireguard/send.c`).
 fn route_to_host_via_outer_tunnel<'v>(
     overlay: &LocalOverlayConfig,
     host: u16,

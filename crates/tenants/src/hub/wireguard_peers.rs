@@ -1,11 +1,18 @@
-//! Computes the peers of the hub's WireGuard link, and the path between two hosts that are both
-//! behind NAT. That path is either direct, or through a relay: a host that is not behind NAT. The
-//! hub is the namespace with the fabric's tunnels. A host's `node` record has its number, and its
-//! `vtep` record has its tunnel endpoint and key. Start at `build_desired_peers`.
+//! Computes this host's WireGuard peers, in a fabric (a group of hosts) whose tunnels use
+//! WireGuard.
 //!
-//! WireGuard accepts a source address from one peer only, so both hosts must choose the same path.
-//! Both compute the path from the same two records, in which each host lists the hosts that answer
-//! its pings.
+//! Each other host becomes one peer, built from its two records: `node` has its number, and `vtep`
+//! has its endpoint and key. That is simple as long as one of two hosts is not behind NAT, because
+//! the other can connect to it.
+//!
+//! Suppose, however, that `h2` and `h3` are both behind NAT. If they share a LAN, they can use
+//! their LAN addresses. Otherwise they need a *relay*, a host such as `h1` that is not behind NAT
+//! and forwards between them. On `h2`, the tunnel address of `h3` is then among the allowed IPs of
+//! the peer `h1`.
+//!
+//! WireGuard accepts a source address from one peer only, so `h2` and `h3` must choose the same
+//! path. Each of them pings the candidates, and lists in its record who answers. Both then compute
+//! the path from the same two records. Start at `build_desired_peers`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -1,7 +1,15 @@
-//! Compares the hub's WireGuard link with the desired state, and keeps the link's key consistent
-//! between the kernel, the state directory and the store. The hub is the namespace with the
-//! fabric's tunnels, and a host's `vtep` record publishes its endpoint and key. Start at
-//! `plan_wireguard_change`.
+//! Compares this host's WireGuard link with the desired peers, and keeps the three copies of its
+//! key consistent.
+//!
+//! The link is in the *hub*, the network namespace with the tunnels to the other hosts of the
+//! fabric. Its private key is in the kernel and in a file in the state directory, and the other
+//! hosts read the public key from this host's `vtep` record in the store. Suppose that someone
+//! deletes the file. If the kernel still has the key that the others know, the file is restored
+//! from there. If not, a new key is generated and published.
+//!
+//! Not every difference in the peers is a fault. The kernel follows a peer that sends from a new
+//! address, so another endpoint is accepted as long as the peer answers pings there. And while the
+//! hosts' records may be outdated, peers are only added. Start at `plan_wireguard_change`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
@@ -27,8 +35,11 @@ use netpipe_sys::wireguard::{self, KernelWireguardPeer, WireguardDevice};
 /// The maximum number of peers that are pinged concurrently.
 const MAX_CONCURRENT_PINGS: usize = 64;
 
-/// Plans the changes to the WireGuard link's key, port and peers. `netns` is the hub's namespace,
-/// or `None` if the link does not exist yet or is about to be recreated.
+/// Plans the changes to the WireGuard link's key, port and peers, or returns `None` if all are
+/// right.
+///
+/// `netns` is the hub's namespace, or `None` if the link does not exist yet or is about to be
+/// recreated.
 pub(crate) fn plan_wireguard_change(
     ctx: &Context,
     overlay: &LocalOverlayConfig,
@@ -265,6 +276,8 @@ pub(crate) fn repair_private_key_file(ctx: &Context) -> Result<()> {
         return Ok(());
     }
 
+    // The file is lost, or the file and the kernel have different keys. Prefer the key that the
+    // other hosts know.
     let hosts = mesh::read_hosts_and_container_locations(ctx, &[])?
         .mesh
         .hosts;

@@ -1,7 +1,15 @@
-//! Reserves addresses for a container whose link is created by its engine, or is created later. A
-//! segment is a layer 2 network. Several networks may share one, and each records its addresses in
-//! its own address space. To *reclaim* an address is to take it back from an owner that is gone. To
-//! *probe* is to ask the segment whether another machine uses the address.
+//! Reserves addresses for a container whose link is created by its engine, or is created later.
+//!
+//! It is not enough that the network's own records show an address as free. Suppose that the
+//! networks `lan` and `lab` are both on the bridge `br0`. Each records its addresses separately, in
+//! its own *address space*, but they share one layer 2 *segment*, so `10.0.0.5` has to be free in
+//! both. And if the bridge leads to a real LAN, a machine that netpipe knows nothing about may be
+//! using the address.
+//!
+//! So a request checks all address spaces of the segment, and *reclaims* an address whose owner is
+//! gone. It then writes the reservation, and finally *probes* the segment, which means asking
+//! whether another machine has the address. If an address that netpipe has chosen turns out to be
+//! taken, another one is tried.
 
 use std::net::IpAddr;
 
@@ -158,6 +166,8 @@ impl<'a> ContainerAddressRequest<'a> {
         self.probe_for_duplicates(&mut host, &query)
     }
 
+    /// Fails if another machine on the segment uses one of the addresses in `query`. Does nothing
+    /// if the host has no link there, or if no unknown machine can be on that link.
     fn probe_for_duplicates(
         &self,
         host: &mut NetlinkSocket,

@@ -1,9 +1,14 @@
-//! Manages the tenant networks that Docker has *declared*. The options of a Docker network can
-//! describe a netpipe network, which netpipe then creates. Such a network is removed with the last
-//! Docker network that uses it. Start at `create_or_join_network`.
+//! Creates and removes the tenant networks that users *declare* through Docker, without
+//! `netpipe network add`.
 //!
-//! The network's `users` name the records of those Docker networks. A user counts only while its
-//! record exists, so removing a host only needs to delete the host's records.
+//! `docker network create -d netpipe -o tenant=acme vault` creates a Docker network, whose options
+//! describe a netpipe network. If `vault` does not exist yet, netpipe creates it. If the same
+//! command then runs on a second host, that host's Docker network joins `vault`, provided that its
+//! options match. The netpipe network is removed with the last Docker network that uses it.
+//!
+//! To know when that is, the network's `users` name the records of those Docker networks. A user
+//! counts only while its record exists, so removing a host only needs to delete the host's records.
+//! Start at `create_or_join_network`.
 
 use super::{network, network_records};
 use crate::object_usage::ownership::NetworkBridgeOrTunnelName;
@@ -19,8 +24,10 @@ use netpipe_spec::{
 };
 
 /// Creates the netpipe network that a Docker network's options declare, or checks that the existing
-/// network matches, and returns its spec. Records the Docker network as a user, unless the network
-/// was created outside Docker. If the options declare nothing, the network must already exist.
+/// network matches, and returns its spec.
+///
+/// Records the Docker network as a user, unless the network was created outside Docker. If the
+/// options declare nothing, the network must already exist.
 ///
 /// # Errors
 /// Returns a conflict if the existing network differs from the declaration.
@@ -44,7 +51,8 @@ pub fn create_or_join_network(
             }
             Some(before) => {
                 require_network_matches_request(name, &before.spec, &request)?;
-                // Once the declared lists and exit have been applied, `network add` may change them.
+                // Compare the lists and the exit only until this declaration has been applied once.
+                // After that, the user may have changed them with `netpipe network add`.
                 if !declaration.has_had_lists {
                     reject_mismatched_access_lists(name, &before.spec, &declaration.lists)?;
                     reject_mismatched_exit(name, &before.spec, declaration.exit.as_ref())?;
@@ -192,9 +200,11 @@ fn has_existing_user(ctx: &Context, record: &NetworkRecord) -> Result<bool> {
     Ok(false)
 }
 
-/// Returns the unused networks among those that go with their last user. These are the networks
-/// that Docker has declared, and the `inherited` ones, whose creator no longer needs them. An
-/// unused network has no users left, and no addresses except those of services.
+/// Returns the unused networks among those that go with their last user.
+///
+/// These are the networks that Docker has declared, and the `inherited` ones, whose creator no
+/// longer needs them. An unused network has no users left, and no addresses except those of
+/// services.
 pub fn find_unused_networks(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRecord)>> {
     let registry = ctx.registry()?;
     let mut unused = Vec::new();
@@ -240,6 +250,7 @@ pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
     for network in find_unused_networks(ctx)? {
         match network_records::delete_if_unchanged(ctx, network) {
             Ok(()) => setup::sync_cdi_and_podman_networks_or_warn(ctx),
+            // The network has come into use again since it was found, so it stays.
             Err(error) if error.kind() == ErrorKind::Conflict => {}
             Err(error) => return Err(error),
         }

@@ -1,9 +1,14 @@
-//! Releases the addresses that Docker's stopped containers keep in a managed network, on any host.
-//! As with Docker's own networks, these addresses do not prevent the network's removal, which also
-//! removes the Docker network. Services without backends are removed with the network too.
+//! Frees the addresses that would needlessly block the removal or the change of a network.
 //!
-//! A reservation's *note* is the text that says for whom the address is reserved. Start at
-//! `with_reservation_rollback`.
+//! A network cannot be removed while addresses are taken in it. But after `docker stop web`, the
+//! container's address stays reserved for it, and a service keeps its address when its last backend
+//! is gone. Docker's own networks can be removed despite stopped containers, so
+//! `netpipe network del shop` should work too. It therefore frees such *idle* addresses first, for
+//! all hosts, and removes the services that have no backends.
+//!
+//! Each reservation has a *note* that says for whom it was made, which is how the idle ones are
+//! recognised. The change may still fail afterwards, so everything that is freed goes into an undo
+//! log. Start at `with_reservation_rollback`.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -51,8 +56,9 @@ pub(super) fn with_reservation_rollback<T>(
 
 impl ReleasedReservationsUndoLog<'_> {
     /// Frees the addresses that a change removes from the networks `names`, provided that all of
-    /// them belong to stopped containers or to services. If any of them has another owner, frees
-    /// nothing, and the registry later rejects the change.
+    /// them belong to stopped containers or to services.
+    ///
+    /// If any of them has another owner, frees nothing, and the registry later rejects the change.
     ///
     /// # Errors
     /// Returns a conflict if a running Docker container, or a service with backends, has one of the

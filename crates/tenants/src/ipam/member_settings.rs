@@ -1,11 +1,18 @@
-//! Computes the new record of a network member (an attachment) after its network has changed.
-//! Settings that the attachment inherited follow the network, while its own settings, which the
-//! user specified, stay. Does no I/O. Start at `build_updated_attachment_record`.
+//! Works out how an attached container has to change when its network changes. Does no I/O.
 //!
-//! A parameter called `inherited` holds both: the network's `settings` as the attachment last saw
-//! them, and `own_*` fields that say what the user specified. `auto` is the request that netpipe
-//! choose an address. An *old* attachment is from a release up to 0.5.0, and records no such
-//! settings. For those attachments, the network's record keeps its `original` settings.
+//! Suppose that `web` was attached with `auto`, which asks netpipe to choose the address, and got
+//! `10.0.0.2/24` with the gateway `10.0.0.1`. The user now runs `netpipe network add` with
+//! `--exact`, to widen the subnet to `/23` and move the gateway. `web` has only *inherited* its
+//! prefix length and its gateway, so both follow the network. Had the user given `web` a gateway
+//! with `--gateway`, that would be its *own* setting, and would stay.
+//!
+//! To tell the two apart, the record of such a *member* of the network keeps a value that is passed
+//! around as `inherited`. Its `settings` are the network's as the attachment last saw them, and its
+//! `own_*` fields say what the user specified. An *old* attachment, from a release up to 0.5.0,
+//! lacks that value. For those, the network's record keeps its `original` settings, and whatever
+//! equals them counts as inherited.
+//!
+//! Start at `build_updated_attachment_record`.
 
 use std::net::IpAddr;
 
@@ -36,6 +43,8 @@ pub fn build_updated_attachment_record(
         }
         replace_inherited_gateways_in_record(&mut updated, record, inherited, network);
 
+        // Some routes, such as those for the replies of published ports, are derived from the
+        // addresses and gateways, and have to follow them.
         if updated.addresses != record.addresses
             || find_obsolete_gateway(record, &inherited.settings, network).is_some()
         {
@@ -98,8 +107,9 @@ pub fn find_inherited_settings(
 }
 
 /// Returns the network settings that attachments from releases up to 0.5.0 must be assumed to have
-/// inherited. Call this before the network changes. Returns `None` if `members` has no such
-/// attachment.
+/// inherited.
+///
+/// Call this before the network changes. Returns `None` if `members` has no such attachment.
 pub(super) fn settings_inherited_by_old_attachments(
     network: &NetworkRecord,
     members: &[AttachmentRecord],
@@ -113,6 +123,8 @@ pub(super) fn settings_inherited_by_old_attachments(
     let Some(original) = network.original.as_deref() else {
         return Some(current);
     };
+    // The network has been changed before. If an old attachment has not followed that change yet,
+    // the settings from before it still have to be remembered.
     let is_outdated =
         |member: &AttachmentRecord| still_has_settings(member, original, &network.spec);
     if old_members.into_iter().any(is_outdated) {
@@ -295,6 +307,8 @@ fn resize_record_prefixes_to_new_subnets(
         let is_automatic = record.auto && !inherited.own_addresses.contains(&ip);
         let old_subnet = find_containing_subnet(&inherited.settings.subnets, ip);
 
+        // Resize only an address that has had the prefix length of its old subnet, and that still
+        // lies in one of the network's subnets.
         if (is_automatic || network.is_routed())
             && old_subnet.is_some_and(|old| old.prefix() == address.prefix())
             && let Some(subnet) = find_containing_subnet(&network.subnets, ip)
@@ -334,6 +348,8 @@ fn replace_inherited_gateways_in_record(
         return;
     }
 
+    // Drop the inherited gateways. Then add the network's, but only for an IP family in which the
+    // attachment has no gateway left.
     let gateways = &mut updated.gateways;
     gateways.retain(|ip| inherited.own_gateways.contains(ip) || !old_gateways.contains(ip));
     for gateway in new_gateways {

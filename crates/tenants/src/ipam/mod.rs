@@ -1,5 +1,10 @@
-//! IP address management. The functions in this file are for container engines that create the
-//! links themselves. Such addresses are stored as reservations, whose `note` field names the owner.
+//! IP address management: networks, their subnets, and who has which address.
+//!
+//! The functions in this file serve container engines that create a container's link themselves,
+//! and ask netpipe only for the address. There is no netpipe attachment to own such an address. So
+//! it is stored as a *reservation*, whose `note` field names this host and the owner. When the
+//! engine asks again for the same owner, the note leads to the same address, and a release finds
+//! the address by its note too.
 
 pub mod container_addresses;
 pub mod docker_declared;
@@ -42,9 +47,11 @@ pub fn get_network_spec_or_fail(ctx: &Context, name: &NetworkName) -> Result<Net
     })
 }
 
-/// Returns the addresses that `owner` has reserved in a network. If there are none, reserves the
-/// `requested` addresses. Without a request, reserves the addresses that `owner` had before a store
-/// outage, or else one address from each subnet of `spec`. The network need not be registered.
+/// Returns the addresses that `owner` has reserved in a network, and reserves some if there are
+/// none. The network need not be registered.
+///
+/// The new addresses are the `requested` ones. Without a request, they are those that `owner` had
+/// before a store outage, or else one address from each subnet of `spec`.
 pub fn get_or_reserve_addresses(
     ctx: &Context,
     name: &NetworkName,

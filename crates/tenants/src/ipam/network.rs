@@ -1,10 +1,17 @@
-//! Registers, deletes and looks up networks (`add`, `delete`, `find`), resolves the `LINK` argument
-//! of a command (`resolve_attach_link_arg`), and reserves addresses (`reserve_address`).
+//! The operations behind `netpipe network` and `netpipe ip`: registering, deleting and finding
+//! networks, and reserving addresses in them.
 //!
-//! A segment is a layer 2 network, on which an address has one owner even if several networks share
-//! the segment. Each network records its addresses in an address space of the same name. To reclaim
-//! an address is to free it because its recorded owner no longer exists. CDI is the Container
-//! Device Interface, through whose files engines can attach containers to a network.
+//! A network can be a mere record. After `netpipe network add lan --bridge br0 --subnet
+//! 10.0.0.0/24`, a container can be attached to `net:lan`, which `resolve_attach_link_arg` turns into the bridge `br0`. With `--tenant` or `--nat`,
+//! the network is *managed*: netpipe also provides its gateway, so `add` and `delete` change the
+//! host too. Repeating a command is safe, and finishes the work of one that was killed. Container
+//! engines learn of the networks through generated files, such as those of the Container Device
+//! Interface (CDI), which are updated after a change.
+//!
+//! Each network records its addresses in an *address space* of the same name. But if `lan` and
+//! `lab` are both on `br0`, they share one layer 2 *segment*, on which `10.0.0.5` can have just one
+//! owner. So a check for a free address covers all address spaces of the segment. It also
+//! *reclaims* an address whose recorded owner no longer exists.
 
 use std::net::IpAddr;
 
@@ -27,8 +34,10 @@ use netpipe_spec::{
 };
 
 /// Registers a network, creates its gateway if it is a managed network, and returns whether the
-/// network is new. Repeating the same definition succeeds, even if the repeat omits the network's
-/// access lists and exit.
+/// network is new.
+///
+/// Repeating the same definition succeeds, even if the repeat omits the network's access lists and
+/// exit.
 pub fn add(ctx: &Context, name: &NetworkName, request: impl Into<NetworkRequest>) -> Result<bool> {
     let engine_users = [];
     add_on_behalf_of_engine(ctx, name, request, &engine_users)
@@ -78,6 +87,8 @@ pub fn add_on_behalf_of_engine(
             requested,
         } => {
             let spec = require_same_definition(ctx, name, *existing, *requested)?;
+            // Docker may have created the network. Now that the user has asked for it too, it must
+            // outlive Docker's networks.
             if is_added_by_user {
                 network_records::mark_network_permanent(ctx, name)?;
             }
@@ -124,6 +135,8 @@ fn require_same_definition(
     existing: NetworkSpec,
     mut spec: NetworkSpec,
 ) -> Result<NetworkSpec> {
+    // `netpipe network add shop` creates a tenant `shop`, but the same command with `--subnet` asks
+    // for a network without a tenant. That is easy to miss, so it gets its own hint.
     let is_named_after_tenant = existing
         .tenant
         .as_ref()
@@ -233,8 +246,9 @@ fn require_no_members(ctx: &Context, name: &NetworkName, feature: &str) -> Resul
 }
 
 /// Rejects port security for a segment on which some of this host's attachments would remain
-/// without it. The members of the `changing` network are exempt, because they will get port
-/// security.
+/// without it.
+///
+/// The members of the `changing` network are exempt, because they will get port security.
 pub(super) fn require_port_security_on_segment(
     ctx: &Context,
     spec: &NetworkSpec,
@@ -385,6 +399,7 @@ pub fn resolve_attach_link_arg(ctx: &Context, arg: LinkArg) -> Result<ResolvedAt
 
     match arg {
         LinkArg::Link(mut link) => {
+            // For a dummy or a veth, the name does not refer to an existing link of the host.
             if !matches!(link.kind, Some(LinkKind::Dummy | LinkKind::Veth)) {
                 link.name = ctx.canonical_link_name(&link.name)?;
             }
@@ -451,9 +466,12 @@ fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedA
     })
 }
 
-/// Chooses the network for an attach request that names no network: the network named after the
-/// request's link and VLANs, or else the network registered for that link and VLAN. If there is
-/// neither, returns the name derived from the link, although no such network is registered.
+/// Chooses the network for an attach request that names none, such as
+/// `netpipe attach web br0 auto`.
+///
+/// That is the network named after the request's link and VLANs, or else the network registered for
+/// that link and VLAN. If there is neither, returns the name derived from the link, although no
+/// such network is registered.
 pub fn choose_network_name_by_link_and_vlan(
     networks: &[(NetworkName, NetworkSpec)],
     request: &AttachRequest,
@@ -585,9 +603,10 @@ pub(super) fn write_address_reservation(
     .into())
 }
 
-/// Ends an address's reservation, and returns whether it was reserved. A reserved address that an
-/// attachment uses is only freed with that attachment. Fails if the address is not a reservation,
-/// but belongs to an attachment, a service or a link of the host.
+/// Ends an address's reservation, and returns whether it was reserved.
+///
+/// A reserved address that an attachment uses is only freed with that attachment. Fails if the
+/// address is not a reservation, but belongs to an attachment, a service or a link of the host.
 pub fn release_reserved_address(ctx: &Context, name: &NetworkName, ip: IpAddr) -> Result<bool> {
     let registry = ctx.registry()?;
     // The inner error says that the address belongs to an attachment or a service.
@@ -604,9 +623,10 @@ pub fn release_reserved_address(ctx: &Context, name: &NetworkName, ip: IpAddr) -
     }
 }
 
-/// Lists the allocated addresses of one network, or of all networks. The host's own address on a
-/// link is listed under the network on that link whose subnet contains the address. If there is no
-/// such network, it is listed under the link's name.
+/// Lists the allocated addresses of one network, or of all networks.
+///
+/// The host's own address on a link is listed under the network on that link whose subnet contains
+/// the address. If there is no such network, it is listed under the link's name.
 pub fn list_allocated_addresses(
     ctx: &Context,
     name: Option<&NetworkName>,

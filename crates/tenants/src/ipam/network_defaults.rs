@@ -1,6 +1,13 @@
-//! Changes a registered network's default access lists or its tenant's exit, or adds IPv6 to it,
-//! while its containers keep running. An exit is the link or source address that all of a tenant's
-//! outbound traffic must use.
+//! Changes the few settings of an existing network that a repeated `netpipe network add` may change
+//! without `--exact`.
+//!
+//! These are the default access lists, as in `netpipe network add shop --in none`, the addition of
+//! IPv6, and the tenant's *exit*, the link or source address that all its outbound traffic must
+//! use.
+//!
+//! Leaving an option out does not remove the setting, so that a repeated command cannot open a
+//! network by accident. The user gets a warning instead, which says what the network keeps and how
+//! to remove it.
 
 use super::{network_records, network_update, resolve_request};
 use crate::exit;
@@ -15,8 +22,10 @@ use netpipe_spec::{
 };
 
 /// Sets a network's default access lists and its tenant's exit, all or nothing, provided that the
-/// network's record still equals `before`. With `ipv6`, adds a free IPv6 subnet unless the network
-/// has one. Returns whether the network has changed.
+/// network's record still equals `before`.
+///
+/// With `ipv6`, adds a free IPv6 subnet unless the network has one. Returns whether the network has
+/// changed.
 ///
 /// `update_members` must update this host's attachments to match the stored network. After a
 /// failure it runs again, with the old network restored.

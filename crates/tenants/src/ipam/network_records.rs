@@ -1,10 +1,16 @@
-//! Writes and deletes network records, and converges the host (makes its kernel match the records)
-//! for managed networks, whose gateway netpipe provides. If converging fails after a user's change,
-//! the earlier records are restored and the host is converged again. Start at
-//! `store_network_and_converge_host`.
+//! Writes and deletes the records of networks, and makes the host follow them.
+//!
+//! `netpipe network add shop` has to choose a free subnet, and a number for the new tenant. Another
+//! host that shares the store may be doing the same. So the record is written only if no network
+//! has changed since those choices, and otherwise they are made again. If netpipe provides the
+//! network's gateway (a *managed* network), the host is then *converged*: its kernel is made to
+//! match the records. If that fails, the earlier records are put back, and the host is converged
+//! once more.
 //!
 //! A tenant has no record of its own. Each of its networks stores the tenant's number, in the field
-//! `router`, and the tenant's *exit*: the link or address for its outbound traffic.
+//! `router`, and the tenant's *exit*, the link or address for its outbound traffic. So a new exit
+//! for one network is written to its *siblings*, the tenant's other networks, in the same
+//! transaction. Start at `store_network_and_converge_host`.
 
 use super::{idle_reservations, resolve_request};
 use crate::{ConvergeScope, exit};
@@ -99,6 +105,8 @@ pub(super) fn store_network_and_converge_host(
         let stored = registry.network_record(name)?;
         if !is_record_unchanged(stored.as_ref(), before, &spec) {
             return match stored {
+                // The caller wanted to create the network. Whether the existing one is as good is
+                // for the caller to decide.
                 Some(stored) if before.is_none() => Ok(NetworkWriteOutcome::AlreadyExists {
                     existing: Box::new(stored.spec),
                     requested: Box::new(spec),
@@ -148,9 +156,10 @@ pub(super) fn store_network_and_converge_host(
     Err(Error::failed("other processes keep changing the networks").with_hint("try again"))
 }
 
-/// Returns whether the `stored` record is still the one that the caller has read, `before`. It may
-/// already have the exit of `requested`, because a change to another network of the tenant sets
-/// that exit too.
+/// Returns whether the `stored` record is still the one that the caller has read, `before`.
+///
+/// The stored record may already have the exit of `requested`, because a change to another network
+/// of the tenant sets that exit too.
 fn is_record_unchanged(
     stored: Option<&NetworkRecord>,
     before: Option<&NetworkRecord>,
@@ -215,7 +224,11 @@ struct TenantNumbering {
     used_numbers_to_store: Option<UsedOrRetiredTenantNumbers>,
 }
 
-/// Chooses a tenant's number. In a fabric, first recycles the numbers of removed tenants.
+/// Chooses a tenant's number.
+///
+/// In a fabric, the number identifies the tenant's packets between hosts, and a host that is cut
+/// off from the store may still have a removed tenant. So the store lists the used numbers, and
+/// those of removed tenants are recycled only after a waiting period.
 fn choose_tenant_number(
     ctx: &Context,
     tenant: Option<&TenantName>,
@@ -270,9 +283,10 @@ fn do_all_hosts_run_agents(kv: &dyn Kv) -> Result<bool> {
     Ok(hosts.keys().all(|name| agents.contains_key(name)))
 }
 
-/// Deletes all of `networks` or none. Fails if an address is in use in any of them. In managed
-/// networks, first releases the addresses of stopped Docker containers and of services without
-/// backends.
+/// Deletes all of `networks` or none. Fails if an address is in use in any of them.
+///
+/// In managed networks, first releases the addresses of stopped Docker containers and of services
+/// without backends.
 pub(super) fn delete_networks(ctx: &Context, networks: &[NamedNetworkRecord]) -> Result<()> {
     if networks.iter().any(|(_, record)| record.spec.is_managed()) {
         require_net_admin()?;

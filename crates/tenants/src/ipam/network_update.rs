@@ -1,9 +1,15 @@
-//! Changes a registered network, unless one of its members (attachments) cannot be updated to
-//! match. Start at `replace_network_and_update_members`.
+//! Changes a network that may have containers in it, as `netpipe network add` does with `--exact`.
 //!
-//! `before` and `after` are the network's records, and `old` and `new` its specs. A *legacy* member
-//! is from a release that did not record which settings a member inherits. For such members, the
-//! field `original` of the network's record keeps the settings from before the change.
+//! Suppose that the user shrinks `10.0.0.0/23` to `10.0.0.0/24`. A container at `10.0.0.5` can
+//! follow, but one at `10.0.1.7` cannot, because attachments are not renumbered. So before anything
+//! is written, the new record of each *member* (an attachment in the network, on any host) is
+//! computed, and the change is refused if one of them is stuck. Docker adds obstacles of its own:
+//! it cannot change its copy of a network, and a stopped container may insist on its `--ip`.
+//!
+//! Throughout, `before` and `after` are the network's records, and `old` and `new` its specs. A
+//! *legacy* member is from a release that did not record which of its settings came from the
+//! network. For such members, the field `original` of the network's record keeps the settings from
+//! before the change. Start at `replace_network_and_update_members`.
 
 use std::net::IpAddr;
 
@@ -134,6 +140,8 @@ fn affects_unaddressed_members(before: &NetworkRecord, new: &NetworkSpec) -> boo
             || settings.vlan != new.vlan
             || settings.port_security != new.port_security
     };
+    // Besides this change, an earlier one counts too, because legacy members may still have the
+    // `original` settings.
     !old.is_routed()
         && (disruptive_setting_change_name(old, new).is_some()
             || changes_ports(&old.into())
@@ -153,6 +161,7 @@ pub fn reclaim_and_check_new_gateway_ips(
 }
 
 /// Returns whether changing a network from `old` to `new` may require changing its attachments.
+///
 /// Changes to the ranges or access lists do not, and neither does a further subnet of an existing
 /// IP family.
 pub fn change_affects_attachments(old: &NetworkSpec, new: &NetworkSpec) -> bool {
@@ -212,6 +221,8 @@ fn validate_bridge_change(
     {
         network::reject_non_bridge_link(ctx, name, bridge)?;
     }
+    // The segment has been checked already if the network had port security before, and stays where
+    // it is.
     if !old.port_security || changes_bridge_or_vlan(old, new) {
         network::require_port_security_on_segment(ctx, new, Some(name))?;
     }
@@ -284,6 +295,8 @@ fn add_blocked_change_hints(
     new: &NetworkSpec,
     others: &[BlockingMember],
 ) -> Error {
+    // The user may have simply forgotten `--tenant`, which `--exact` takes as a request to remove
+    // the tenant.
     if let (Some(tenant), None) = (&old.tenant, &new.tenant) {
         error = error.replace_hints(format!(
             "to keep the tenant, specify it: --tenant {tenant}; to remove it, detach all \
@@ -341,9 +354,11 @@ fn reject_loss_of_docker_static_ips(
     ))
 }
 
-/// Rejects a change that would leave a Docker network out of date. Docker cannot change a network,
-/// so new containers would get the old subnet and gateway. The Docker networks that the agent
-/// maintains for managed networks are exempt, because the agent recreates them.
+/// Rejects a change that would leave a Docker network out of date.
+///
+/// Docker cannot change a network, so new containers would get the old subnet and gateway. The
+/// Docker networks that the agent maintains for managed networks are exempt, because the agent
+/// recreates them.
 fn reject_change_to_docker_network(
     ctx: &Context,
     name: &NetworkName,
@@ -406,8 +421,10 @@ fn uses_network(docker: &DockerNetworkRecord, name: &NetworkName, spec: &Network
 }
 
 /// Rejects removing a subnet from which a Docker network of another driver takes addresses through
-/// netpipe's IPAM. Such a Docker network has no record, so it is recognised by the gateway address
-/// that it excludes.
+/// netpipe's IPAM.
+///
+/// Such a Docker network has no record, so it is recognised by the gateway address that it
+/// excludes.
 fn reject_subnet_change_of_docker_pool(
     name: &NetworkName,
     before: &NetworkRecord,

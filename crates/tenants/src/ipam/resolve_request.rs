@@ -1,6 +1,14 @@
-//! Completes a requested network with free subnets, gateways and a VLAN, and checks it for
-//! conflicts with the host. Start at `complete_network_spec`. A managed network is one whose
-//! gateway netpipe provides.
+//! Fills in what the user has left open in `netpipe network add`, and checks the result for
+//! conflicts.
+//!
+//! `netpipe network add shop` names no subnet and no gateway, and `--vlan auto` names no VLAN. The
+//! subnet and the gateway are chosen only for a *managed* network, one whose gateway netpipe
+//! provides. The subnet must not hide anything that the containers will want to reach, so it avoids
+//! the other networks, the host's addresses, routes and DNS servers, and the LANs of the other
+//! hosts of a fabric.
+//!
+//! The same command must give the same result when it is repeated. So if the network exists
+//! already, its subnet, gateway and VLAN are chosen again. Start at `complete_network_spec`.
 
 use ipnetwork::IpNetwork;
 
@@ -27,9 +35,10 @@ const MIN_NON_DEFAULT_PREFIX_LEN: u8 = 8;
 /// The VLAN IDs that `auto` chooses from. VLAN 1 is the default VLAN of every bridge.
 const AUTO_VLAN_IDS: std::ops::RangeInclusive<u16> = 2..=4094;
 
-/// Resolves a request to a complete network spec, given all registered `networks`. An existing
-/// network of the same name supplies what the request leaves open, so that repeating a request
-/// gives the same spec. Changes nothing.
+/// Resolves a request to a complete network spec, given all registered `networks`. Changes nothing.
+///
+/// An existing network of the same name supplies what the request leaves open, so that repeating a
+/// request gives the same spec.
 pub fn complete_network_spec(
     ctx: &Context,
     name: &NetworkName,
@@ -228,6 +237,8 @@ fn carry_over_gateways_on_subnet_resize(
         .subnets
         .iter()
         .all(|subnet| spec.subnets.contains(subnet));
+    // There is no gateway to preserve if no subnet is replaced, if the request leaves the subnets
+    // open, or if nobody has an address in the network.
     if keeps_all_subnets
         || spec.subnets.is_empty()
         || ctx.registry()?.used_addresses(Some(name))?.is_empty()
@@ -306,6 +317,8 @@ impl HostAddressUsage {
             }
         }
 
+        // The host may be connected to a tenant itself. That address does not count, because
+        // tenants may use the same subnets.
         if spec.tenant.is_some() {
             links::filter_out_host_ips_in_tenants(host, &mut usage.addresses)?;
         }
@@ -322,8 +335,9 @@ impl HostAddressUsage {
     }
 
     /// Finds a subnet that overlaps neither `taken` nor any destination that the host reaches, so
-    /// that containers can still reach those destinations. Reads all routing tables, because VPNs
-    /// keep their routes outside the main table.
+    /// that containers can still reach those destinations.
+    ///
+    /// Reads all routing tables, because VPNs keep their routes outside the main table.
     fn find_free_subnet(
         &self,
         host: &mut NetlinkSocket,
@@ -371,6 +385,8 @@ impl HostAddressUsage {
     /// take the machines in that subnet for members of their own network, and could not reach them.
     fn reject_overlapping_subnet(&self, host: &mut NetlinkSocket, subnet: IpNetwork) -> Result<()> {
         for address in &self.addresses {
+            // The bridge of a NAT network may already have an address in the subnet. That is no
+            // conflict, because it can serve as the gateway.
             if !self.is_bridge_address_in_subnet(address, subnet)
                 && netpipe_spec::subnets_overlap(address.ip, subnet)
             {

@@ -1,5 +1,9 @@
-//! Lists, changes and removes tenants. A tenant consists of the networks that name it, and its
-//! router.
+//! The operations behind `netpipe tenant`: listing, changing and removing tenants.
+//!
+//! A tenant is an isolated group of networks with a common *router*, a network namespace. It has no
+//! record of its own. The tenant `acme` exists as long as some network was added with
+//! `--tenant acme`. So a setting such as `netpipe tenant set acme --max-connections 50000` is
+//! written into each of its networks, and `netpipe tenant del acme` deletes those networks.
 
 use std::collections::BTreeMap;
 
@@ -112,6 +116,7 @@ pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<TenantExitSelecto
             &|_| Ok(()),
         )
         .map(drop),
+        // A tenant without networks does not exist, so the lookup produces the error for that.
         None => require_local_overview(ctx, name).map(drop),
     }
 }

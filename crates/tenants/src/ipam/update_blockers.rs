@@ -1,8 +1,14 @@
-//! Finds and explains why a member (an attachment) cannot be updated to match a change of its
-//! network. Start at `why_member_blocks_update`.
+//! Explains why an attached container stands in the way of a change to its network.
 //!
-//! `old` and `new` are the network's specs before and after the change. `member` and `updated` are
-//! the attachment's records before and after it.
+//! `netpipe network add` with `--exact` can change a network while containers, its *members*, are
+//! attached. Often they can follow. But suppose that `web` has `10.0.0.127/24`, and the subnet is
+//! to shrink to `10.0.0.0/25`, in which that is the broadcast address. Or suppose that the gateway
+//! moves, while the user has given `web` a route through the old one. The change is then refused,
+//! with a sentence that names the container and the obstacle.
+//!
+//! Throughout, `old` and `new` are the network's specs before and after the change, and `member`
+//! and `updated` are the attachment's records before and after it. Start at
+//! `why_member_blocks_update`.
 
 use std::net::IpAddr;
 
@@ -59,7 +65,8 @@ pub(super) fn why_member_blocks_update(
     port_security_check.err().map(|error| error.to_string())
 }
 
-/// Returns the reason if the member's link is not where the network moves to.
+/// Returns the reason if the network moves to another bridge or VLAN, or gets its first bridge, and
+/// the member would not be there.
 fn why_link_blocks_update(
     member: &AttachmentRecord,
     old: &NetworkSpec,
@@ -125,9 +132,11 @@ fn find_lost_next_hop(
         })
 }
 
-/// Returns the reason to reject an update, phrased as the end of a sentence, if its addresses would
-/// newly overlap the subnet of another interface of the same container. The container could then
-/// not be attached again at its next start.
+/// Returns the reason to reject an update if its addresses would newly overlap the subnet of
+/// another interface of the same container.
+///
+/// The container could then not be attached again at its next start. The reason is phrased as the
+/// end of a sentence.
 pub(super) fn find_overlap_with_other_interface(
     ctx: &Context,
     member: &AttachmentRecord,
@@ -178,6 +187,8 @@ fn why_address_blocks_update(
     if !is_assignable_address(new, ip) {
         return Some(format!("{ip} would not be a host address of {subnet}"));
     }
+    // The address still fits. That leaves a container that its engine has connected, because the
+    // engine cannot adopt the new subnet or gateway.
     let engine = &member.engine_network.as_ref()?.name;
     Some(format!(
         "its {engine} cannot change the subnet or gateway of a running container"

@@ -1,6 +1,14 @@
-//! Managed networks: the networks whose gateway netpipe provides, which are tenants' networks and
-//! networks with NAT. `ManagedNetworks` gathers their records, from which the routers and the
-//! host's NAT are computed. A router is a tenant's network namespace.
+//! Gathers the records of the *managed* networks, those whose gateway netpipe provides.
+//!
+//! There are two kinds. A network that was added with `--tenant acme` has its gateway in the
+//! *router* of `acme`, a network namespace. A network that was added with `--nat` has its gateway
+//! on a bridge of the host, like Docker's own networks. Any other network just describes addresses
+//! on some link, and is left out here.
+//!
+//! `ManagedNetworks` holds these networks together with the few facts about the host that matter
+//! for them. It is the main input from which the routers and the host's NAT are computed. A tenant
+//! has no record of its own, so its number, its connection limit and its exit are collected from
+//! its networks.
 
 pub mod nat;
 

@@ -1,5 +1,11 @@
-//! Computes the host's NAT configuration, for all routers' uplinks and for the bridges on which the
-//! host is the gateway.
+//! Computes which subnets the host has to masquerade, and which gateways it has to provide.
+//!
+//! Containers' packets reach the host in two ways. After `netpipe network add lan --bridge br0
+//! --subnet 10.0.0.0/24 --nat`, the host itself is the gateway on `br0`, and masquerades that
+//! subnet. A tenant's containers are behind a router instead, a network namespace that has already
+//! translated their addresses. Their packets arrive on the router's *uplink*, a veth pair, from an
+//! address range that all tenants share. So one entry per IP family, with a name pattern that
+//! matches all uplinks, covers every tenant.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -102,6 +108,8 @@ impl ManagedNetworks {
 }
 
 impl HostNatConfig {
+    /// Returns whether the host needs a NAT table: to masquerade something, or to exempt a tenant's
+    /// bridged frames from conntrack.
     pub fn is_needed(&self) -> bool {
         !self.sources.is_empty() || !self.bridged.is_empty()
     }

@@ -1,8 +1,14 @@
-//! Stores which reused addresses this host blocks from which other hosts, and builds the routers'
-//! nftables rules that enforce the blocks.
+//! Stores which reused addresses are cut off from which other hosts, and builds the nftables rules
+//! that enforce that.
 //!
-//! A reused address has passed to a new container. A host that has not learnt of that yet would
-//! give the new container the old one's access, so it is blocked: see the module `address_reuse`.
+//! Suppose that `10.1.0.5` passes from the container `api` to `guest`, while the host `h2` cannot
+//! reach the store. `h2` would give `guest` the access that `api` had. So this host's router drops
+//! the packets between that address and `h2`, until `h2` has caught up. The module `address_reuse`
+//! decides when.
+//!
+//! A packet between hosts carries the containers' addresses, not the hosts'. So the rules recognise
+//! the other host by the source MAC of an arriving frame, and by the next hop of a leaving packet.
+//! Both are derived from the host's number.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -48,9 +54,10 @@ pub(crate) fn read_reused_ip_blocklist_file(ctx: &Context) -> Result<BlockedHost
     Ok(unsaved.or(saved).unwrap_or_default())
 }
 
-/// Writes the blocklist if it has changed or has not reached the disk yet. If the write fails, as
-/// on a full disk, the blocklist is kept in /run instead, because an engine does not retry a failed
-/// container start.
+/// Writes the blocklist if it has changed or has not reached the disk yet.
+///
+/// If the write fails, as on a full disk, the blocklist is kept in `/run` instead, because an
+/// engine does not retry a failed container start.
 pub(crate) fn write_reused_ip_blocklist_file(
     ctx: &Context,
     blocklist: &BlockedHostsByReusedIp,

@@ -1,11 +1,18 @@
-//! Reads the mesh: the hosts of a fabric, and the containers and services on the other hosts. Start
-//! at `read_hosts_and_container_locations`.
+//! Reads the *mesh*: what this host needs to know about the other hosts of its fabric, and about
+//! their containers and services.
 //!
-//! The mesh has three sources: the store, the agent's *cache* of the store in memory, and the copy
-//! that the agent has *saved* in the state directory. The last two serve during a store outage.
+//! Hosts in a *fabric* share their tenants. If `db` runs on `h2` with the address `10.1.0.7`, the
+//! tenant's router on `h1` needs a route to that address through `h2`, and its access lists need to
+//! know the name `db`. Normally all that is read from the store that the hosts share.
 //!
-//! After the store is restored from a backup, each host republishes its own records. Until it has,
-//! the host is "awaited", and this host's saved copy of its records stays in the mesh.
+//! But containers must stay connected when the store fails. During an outage, the mesh comes from
+//! the *cache* that the agent (netpipe's daemon) keeps in memory, or else from the copy that the
+//! agent has *saved* in the state directory. Such a mesh is marked as not current, so that callers
+//! add to the kernel's state but remove nothing.
+//!
+//! A store that is restored from a backup lacks the newer containers, until each host has written
+//! its own records again. Until then that host is *awaited*, and what this host has saved about it
+//! stays in the mesh. Start at `read_hosts_and_container_locations`.
 
 pub mod blocked_addresses;
 pub mod member;
@@ -57,8 +64,10 @@ pub(crate) fn read_hosts_and_container_names(ctx: &Context) -> Result<MeshSnapsh
 }
 
 /// Returns the fabric's hosts, the services, and the services' backends on other hosts. Also works
-/// on a host that is in no fabric. If the store lacks this host, as after a wipe, takes the
-/// services from the copy in the state directory.
+/// on a host that is in no fabric.
+///
+/// If the store lacks this host, as after a wipe, takes the services from the copy in the state
+/// directory.
 pub fn read_with_services(ctx: &Context) -> Result<MeshSnapshot> {
     let mut snapshot = read_from_store_or_cache(ctx, MeshPart::Services)?;
     if ctx.fabric_overlay().is_none() {
@@ -453,8 +462,9 @@ pub fn read_cached_attachments_if_discovery_used(state_dir: &Path) -> SavedRemot
 }
 
 /// Saves the mesh and the other hosts' attachments in the state directory, unless the host is in no
-/// fabric. They are needed after a store restore, and if the host boots while the store is
-/// unreachable.
+/// fabric.
+///
+/// They are needed after a store restore, and if the host boots while the store is unreachable.
 pub fn write_mesh_and_attachment_caches(
     state_dir: &Path,
     mesh: &MeshStateFileContents,

@@ -1,4 +1,10 @@
-//! The hosts of a fabric and their containers, in the form that this host's routers need.
+//! What this host's routers need to know about the rest of the *fabric*, the group of hosts that
+//! share their tenants.
+//!
+//! Suppose that `db` starts on the host `h2` with the address `10.1.0.7`. The tenant's router on
+//! this host then needs a route to that address through `h2`, and needs the name `db` for its
+//! access lists. A `Mesh` is the whole of that knowledge, and a `MeshChange` is one such piece of
+//! news.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,9 +1,14 @@
-//! Reads and changes the store's record of fabric-wide ports, which every host opens. A claim is an
-//! entry of that record, and assigns a port to a service.
+//! Decides which service gets a port that is published on every host of a fabric.
+//!
+//! With the label `netpipe.publish: fabric:443:8000`, port 443 of all hosts leads to the *backends*
+//! (the containers) of one service. Two services on different hosts may ask for that port at the
+//! same moment. So the store has a single record of all such ports, which is changed by
+//! compare-and-swap. An entry of it, such as "443/tcp belongs to `api`", is a *claim*.
 //!
 //! A port is claimed after its backend's record is written. So a claim without a backend record is
-//! stale, and any host may remove it. If a live claim is removed by mistake, the backend's host
-//! claims the port again.
+//! stale, and any host may remove it or take it over. If a live claim is removed by mistake, the
+//! backend's host claims the port again. Each host also saves the claims in a file, so that the
+//! ports stay open while the store is unreachable or has lost records.
 
 use super::restore_pending::HostsPendingRepublish;
 use netpipe_base::{Error, ErrorKind, Result, unix_now_secs};

@@ -1,10 +1,15 @@
-//! Tracks the hosts that have not republished their records since a store restore, with their state
-//! from before the restore. Such a host is called *pending* or *awaited*. The mesh is a fabric's
-//! hosts with their containers and service backends.
+//! Keeps other hosts' containers reachable after the store has been restored from a backup.
 //!
-//! A restored store lacks the containers and hosts that were added after the backup. Their routes
-//! and tunnels are kept until the store is complete again. An agent registers as running only after
-//! its host has republished its records.
+//! Suppose that `db` started on `h2` after the backup was made. The restored store knows nothing of
+//! it, so this host would delete its route to `db`, and break working connections. `h2` will write
+//! its records into the store again, but that takes a moment, or longer if its agent (netpipe's
+//! daemon) is down.
+//!
+//! This host has its own saved copy of the *mesh*: the fabric's hosts with their containers and
+//! service backends. So for each host that has not republished its records, called *pending* or
+//! *awaited*, the saved data is merged into what the store says. An agent registers as running only
+//! after its host has republished, which is the sign to stop waiting. The wait also ends if the
+//! host is removed or replaced, or stays missing from the store for too long.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -61,6 +66,7 @@ pub struct HostsPendingRepublish {
 
 impl HostsPendingRepublish {
     /// Returns the hosts that have yet to republish their records after the restore `restored`.
+    ///
     /// Reads them from their state file if it is for this restore, and otherwise derives them from
     /// the agent's saved copy of the fabric's state.
     pub fn read(state_dir: &Path, restored: &RestoreRecord) -> Self {
@@ -102,8 +108,9 @@ impl HostsPendingRepublish {
     }
 
     /// Stops waiting for the hosts that have republished their records, were removed or replaced,
-    /// or have been missing from the store for too long. `stored` are the hosts in the store, and
-    /// `now` is in seconds since the Unix epoch.
+    /// or have been missing from the store for too long.
+    ///
+    /// `stored` are the hosts in the store, and `now` is in seconds since the Unix epoch.
     pub fn drop_resolved_hosts(
         &mut self,
         stored: &FabricHosts,
@@ -117,6 +124,7 @@ impl HostsPendingRepublish {
         let is_recent = now < self.restored.saturating_add(LOSS_RECOVERY_PERIOD_SECS);
         let is_still_pending = |name: &str, before: &NodeRecord| {
             if let Some((node, _)) = stored.get(name) {
+                // Another key means that a different machine now has this name.
                 let is_same_host = node.key == before.key;
                 return is_same_host && !has_republished(name);
             }

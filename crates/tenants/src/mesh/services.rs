@@ -1,4 +1,10 @@
-//! The services and their backends, in the form that every host's routers need.
+//! The services and their backends, reduced to what every host's routers need.
+//!
+//! A *service* gives replicas one address. Three containers with the label `netpipe.service: api`
+//! are the *backends* of `api`, and may run on three hosts. The router on the client's host picks
+//! one of them for each connection, so every host has to know the healthy backends of all others,
+//! and which hosts are *drained*, or taken out of service. These types are saved to disk, so that
+//! services also work after a boot without the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,11 +1,16 @@
-//! Compares the host's NAT with the desired state: the nftables table, the accept rules in
-//! iptables' FORWARD chain, the forwarding sysctls, the tenants' exits, and the gateway addresses
-//! on bridges. Start at `plan_nat_changes`.
+//! Compares the host's NAT setup with what the networks need, and plans the changes.
 //!
-//! The *undo state* is a file that lists the addresses and sysctls that NAT has changed on the
-//! host, so that they can be restored. An *exit* is the link or address for a tenant's outbound
-//! traffic. The *tunnel guard* is the part of the table that keeps containers' packets out of the
-//! host's tunnels.
+//! The first `netpipe network add shop` has to change the host itself. It needs an nftables table,
+//! accept rules in iptables' FORWARD chain, and forwarding sysctls. A network with `--nat` also
+//! needs its gateway address on a bridge, and a tenant with an *exit* (a fixed link or address for
+//! its outbound traffic) needs routing rules. When the last network goes, all that should disappear
+//! again, but a sysctl that the administrator had turned on must stay on. So a file, the *undo
+//! state*, lists the addresses and sysctls that netpipe itself has changed.
+//!
+//! There are two depths. The quick comparison reads no attachments or tunnels, and only tells
+//! whether something is wrong. The full one also covers the published ports, and the *tunnel
+//! guard*, the set elements that keep containers' packets out of the host's tunnels. Start at
+//! `plan_nat_changes`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,9 +40,11 @@ use netpipe_sys::firewall::{NftTable, NftTableDiff, NftTableSnapshot, SetElement
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{addr, sysctl};
 
-/// Plans the changes to the host's NAT. Without `full_comparison`, reads no attachments or tunnels,
-/// and the plan only shows whether any change is needed. Unneeded NAT is kept as long as a router
-/// exists whose tenant has no network records.
+/// Plans the changes to the host's NAT.
+///
+/// Without `full_comparison`, reads no attachments or tunnels, and the plan only shows whether any
+/// change is needed. Unneeded NAT is kept as long as a router exists whose tenant has no network
+/// records.
 pub(crate) fn plan_nat_changes(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -89,6 +96,8 @@ impl<'a> NatComparison<'a> {
             let verb = "has tenants or NAT on this host, in";
             return Err(nft_diff::table_owned_by_other_store_error(NAT_TABLE, verb));
         }
+        // A router without networks may mean that netpipe was given the wrong store. Its containers
+        // may still depend on NAT, so nothing is removed.
         if !nat.is_needed() && has_router_without_networks(ctx, managed_networks)? {
             return Ok(None);
         }
@@ -121,6 +130,7 @@ impl<'a> NatComparison<'a> {
         let mut sysctls = self.list_required_sysctls(host, &forwards)?;
         let exits = self.plan_exits()?;
         sysctls.extend(exits.sysctls);
+        // A bridge whose setup could not be planned may not exist, so its sysctls are left out.
         sysctls.retain(|_, link| !gateways.failed_bridges.contains(link));
         changes.extend(self.plan_forwarding(host, &sysctls, &mut undo_state)?);
         changes.extend(self.plan_bridges_iptables_and_range(host)?);
@@ -270,10 +280,11 @@ fn is_route_localnet_sysctl(key: &str) -> bool {
     key.ends_with("/route_localnet")
 }
 
-/// Returns the `route_localnet` sysctl of each bridge that leads to a port published on 127.0.0.1
-/// or on all addresses. The bridge needs the sysctl to accept replies. While it is set, only an
-/// nftables rule protects the host's loopback from the bridge, so it is set only as long as such a
-/// port exists.
+/// Returns the `route_localnet` sysctl of each bridge that leads to a port published on `127.0.0.1`
+/// or on all addresses.
+///
+/// The bridge needs the sysctl to accept replies. While it is set, only an nftables rule protects
+/// the host's loopback from the bridge, so it is set only as long as such a port exists.
 fn required_route_localnet_sysctls(
     nat: &HostNatConfig,
     forwards: &BTreeSet<PortForward>,
@@ -337,6 +348,7 @@ pub(crate) fn plan_published_port_changes(
     if !nat.is_needed() {
         return Ok(ConvergePlan::default());
     }
+    // Without an undo state, NAT has not been set up, and that is a job for the full comparison.
     let Some(mut undo_state) = old_undo_state.clone() else {
         return Ok(ConvergePlan::default());
     };

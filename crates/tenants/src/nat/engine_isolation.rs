@@ -1,7 +1,16 @@
-//! Keeps netpipe's containers out of the networks of Docker, Podman and CNI. Those engines may rely
-//! on the drop policy of iptables' FORWARD chain, which netpipe's accept rules bypass, or may have
-//! no rules at all. Their bridges can have any name, so a bridge is recognised as an engine's by
-//! its name, its ports, the engine's firewall rules or the engine's files. Start at
+//! Keeps netpipe's containers out of the networks of Docker, Podman and CNI.
+//!
+//! A tenant's container should not be able to connect to `172.17.0.2` on Docker's bridge. But an
+//! engine may rely on the drop policy of iptables' FORWARD chain for that, which netpipe's accept
+//! rules bypass, or may have no rules at all. So netpipe drops such packets itself.
+//!
+//! The hard part is to tell which bridges are the engines', because they can have any name. The
+//! clues are the engine's firewall rules, the bridge's name, the names of its ports, and Podman's
+//! files. Docker 28 and later protects its own bridges, and is called *guarded* here.
+//!
+//! Normally the result is a list of blocked bridges. With an *unguarded* Docker, a new Docker
+//! network would be open until that list is next updated. So on such a host the list is turned
+//! around, and names the bridges that are allowed. Start at
 //! `EngineBridgeFilter::from_host_bridges`.
 
 use std::cell::LazyCell;
@@ -156,6 +165,8 @@ impl HostBridge {
         self.owner.is_none() && self.has_subnets && !self.is_shared
     }
 
+    /// Returns whether containers may connect into the bridge: it is shared, or has subnets and
+    /// belongs to no engine, or Docker guards it itself.
     fn belongs_on_allowlist(&self) -> bool {
         self.is_shared
             || match self.owner {
@@ -240,9 +251,11 @@ impl HostSubnets {
     }
 }
 
-/// Returns the source addresses in the firewall's rules, if CNI's `firewall` plugin is active in the
-/// IP family of `sample_ip`. That plugin has rules for individual containers, so the firewall must
-/// be simulated with those containers' addresses.
+/// Returns the source addresses in the firewall's rules, if CNI's `firewall` plugin is active in
+/// the IP family of `sample_ip`.
+///
+/// That plugin has rules for individual containers, so the firewall must be simulated with those
+/// containers' addresses.
 fn list_cni_container_ips(
     simulator: &mut FirewallSimulator,
     sample_ip: IpAddr,

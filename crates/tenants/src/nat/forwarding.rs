@@ -1,13 +1,15 @@
 //! Enables IP forwarding on the host while NAT needs it, and disables it afterwards.
 //!
-//! netpipe leaves the global IPv4 forwarding sysctl to the container engines, because Docker sets
-//! the FORWARD policy to DROP only if it finds that sysctl off. So forwarding is enabled on
-//! individual links, and the host's NAT table stops those links from routing other traffic. IPv6
-//! forwarding is enabled globally on kernels that cannot enable it per link.
+//! The obvious way would be to set `net.ipv4.ip_forward`. But Docker sets the FORWARD policy to
+//! DROP only if it finds that sysctl off, so netpipe leaves it to the container engines. Instead,
+//! forwarding is enabled on individual links, such as `eth0`, where the replies arrive. The host's
+//! NAT table then stops those links from routing other traffic. For IPv6, older kernels have no
+//! such setting for a link, so there forwarding is enabled globally.
 //!
-//! A *direct route* is a route between hosts that netpipe has added, and needs the same sysctls.
-//! The *undo state* records what NAT has changed: the per-link sysctls in `enabled_sysctls`, and in
-//! `ipv6` the values from before global IPv6 forwarding was turned on.
+//! netpipe turns off only what it has turned on. The *undo state* remembers that: the links'
+//! sysctls in `enabled_sysctls`, and in `ipv6` the values from before global IPv6 forwarding was
+//! turned on. A *direct route*, which is a route between hosts that netpipe has added, needs the
+//! same sysctls, so they stay on until neither needs them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,9 +44,11 @@ fn supports_per_link_forwarding(ipv6: bool) -> bool {
     sysctl::get(&link_sysctl_key(ipv6, DEFAULT_CONF_INTERFACE)).is_some()
 }
 
-/// Returns the links on which replies and clients' packets arrive: links with an address of the IP
-/// family, and links of default routes, whose address may be on `lo`. Gateway addresses that
-/// netpipe added are ignored, because they may be about to be removed.
+/// Returns the links on which replies and clients' packets arrive.
+///
+/// Those are the links with an address of the IP family, and the links of default routes, whose
+/// address may be on `lo`. Gateway addresses that netpipe added are ignored, because they may be
+/// about to be removed.
 fn list_links_needing_forwarding(
     host: &mut NetlinkSocket,
     ipv6: bool,
@@ -90,6 +94,8 @@ pub(crate) fn required_forwarding_sysctls(
             continue;
         }
         let is_globally_on = !is_sysctl_off(global_sysctl_key(ipv6));
+        // IPv6 needs no sysctls on links if it is forwarded globally already, or if this kernel has
+        // only the global one, which `plan_global_ipv6_forwarding` sets.
         if ipv6 && (is_globally_on || !supports_per_link_forwarding(IPV6)) {
             continue;
         }
@@ -128,8 +134,9 @@ fn plan_sysctl_disable(key: &str) -> PlannedChange {
 }
 
 /// Plans to turn on the `needed` sysctls, and to turn off those that netpipe turned on earlier and
-/// that neither NAT nor a direct route needs. Only sysctls for which `may_turn_off` is true are
-/// turned off. Updates `undo_state` to match.
+/// that neither NAT nor a direct route needs.
+///
+/// Only sysctls for which `may_turn_off` is true are turned off. Updates `undo_state` to match.
 pub(crate) fn plan_sysctl_changes(
     ctx: &Context,
     needed: &BTreeMap<String, IfName>,
@@ -155,6 +162,8 @@ pub(crate) fn plan_sysctl_changes(
         may_turn_off(key) && !needed.contains_key(key) && !route_sysctls.contains_key(key)
     };
     for (key, _) in undo_state.enabled_sysctls.extract_if(.., is_obsolete) {
+        // If another program, such as Docker, has turned forwarding on globally since, it relies on
+        // this link too.
         if !is_forced_by_global_forwarding(&key)
             && sysctl::get(&key).is_some_and(|value| value != "0")
         {
@@ -180,8 +189,10 @@ fn is_forced_by_global_forwarding(key: &str) -> bool {
 }
 
 /// Plans to turn forwarding back on for the tenants' uplinks, which lose it when the global sysctl
-/// is turned off. This is part of the NAT plan because comparing all routers at each change of the
-/// host's routing would be too expensive.
+/// is turned off.
+///
+/// This is part of the NAT plan because comparing all routers at each change of the host's routing
+/// would be too expensive.
 pub(crate) fn plan_forwarding_on_tenant_uplinks(
     managed_networks: &ManagedNetworks,
 ) -> Vec<PlannedChange> {
@@ -234,9 +245,10 @@ pub(crate) fn find_links_forwarding_only_for_nat(
     Ok(nat_only)
 }
 
-/// Returns whether the global IPv6 forwarding sysctl is on only because netpipe set it. Another
-/// program that sets the sysctl also turns on the default for new links, which netpipe leaves
-/// unchanged.
+/// Returns whether the global IPv6 forwarding sysctl is on only because netpipe set it.
+///
+/// Another program that sets the sysctl also turns on the default for new links, which netpipe
+/// leaves unchanged.
 fn is_ipv6_forwarding_set_by_netpipe(undo_state: &NatUndoState) -> bool {
     let default = format!("net/ipv6/conf/{DEFAULT_CONF_INTERFACE}/forwarding");
     let has_saved = |key: &str| undo_state.ipv6.iter().any(|saved| saved.key == key);

@@ -1,7 +1,14 @@
-//! Builds the host's nftables table for NAT and published ports. Start at `build_nft_table`.
+//! Builds the host's nftables table `netpipe-nat`, which connects containers to the outside. Start
+//! at `build_nft_table`.
 //!
-//! Containers reach the host through an *uplink*, the veth pair from a tenant's router, or through
-//! the bridge of a NAT network. The table's base chains, in the order in which they see a packet:
+//! Suppose that `web` runs in a tenant with `-p 8080:80`. Its packets reach the host through an
+//! *uplink*, the veth pair from the tenant's router. (In a network with `--nat`, they would come
+//! from a bridge.) The table masquerades what `web` sends out, and translates port 8080 towards the
+//! router. Other ways are closed: `web` cannot reach the host's own services or Docker's
+//! containers, and nobody can route into the tenant. And where forwarding is on only for NAT, the
+//! table keeps the host from becoming a router for anyone else.
+//!
+//! The base chains, in the order in which they see a packet:
 //!
 //! | Chain | Job |
 //! |---|---|
@@ -290,6 +297,8 @@ impl HostNatConfig {
         rules
     }
 
+    /// Builds the rules that accept IPv6 from the links of containers, whether netpipe's or an
+    /// engine's, and from the links of direct routes to other hosts.
     fn build_container_ipv6_rules(&self, direct_route_links: &BTreeSet<IfName>) -> Vec<NftRule> {
         self.uplink_and_bridge_names()
             .into_iter()
@@ -407,6 +416,8 @@ fn build_engine_isolation_rules(link: &str, engine_chain: &'static str) -> Vec<N
     let from = || match_ifname(Source, link);
     let mut rules = Vec::new();
     for pattern in ENGINE_BRIDGE_PATTERNS {
+        // netpipe's own bridge may have a name such as `docker1`. The pattern would then block the
+        // traffic within that bridge too.
         let matches_link_itself = link.starts_with(pattern.trim_end_matches('*'));
         if !matches_link_itself {
             let to_engine = match_ifname(Destination, pattern);

@@ -1,5 +1,10 @@
-//! Stops containers from injecting packets into the tunnels of `netpipe tunnel`. NAT gives a
-//! container's packets the host's address, which the tunnel's remote end trusts.
+//! Stops containers from injecting packets into the tunnels of `netpipe tunnel`.
+//!
+//! Suppose that this host has a VXLAN tunnel to `192.0.2.2`. Any container could build a VXLAN
+//! packet and send it to the tunnel's UDP port there. NAT would give the packet this host's
+//! address, which the remote end trusts, so the container's frame would appear inside the tunnel's
+//! network. The chain built here drops such packets, and all GRE from containers if the host has a
+//! GRE tunnel.
 //!
 //! The tunnels are stored as set elements, so adding a tunnel does not replace the table.
 
@@ -90,6 +95,7 @@ pub(crate) fn build_drop_from_containers_chain() -> NftChain {
 /// Returns the set elements for a tunnel. `peers` are its remote ends in addition to the one in
 /// `encap`.
 pub fn build_set_elements(encap: &TunnelEncapParams, peers: &[IpAddr]) -> Vec<SetElement> {
+    // A tunnel without a UDP port is a GRE tunnel.
     let Some(port) = encap.port.or(encap.kind.default_udp_port()) else {
         let gre = NftValue::Protocol(libc::IPPROTO_GRE as u8);
         return vec![SetElement::new(TUNNEL_PROTOCOLS_SET, &[gre], &[])];

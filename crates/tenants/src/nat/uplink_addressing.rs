@@ -1,6 +1,16 @@
-//! Chooses the [range](TenantSnatRange) of source addresses that tenants' packets have on the host,
-//! and moves existing tenants to it. Until a range is chosen, the packets have the link-local
-//! address of the router's uplink, its veth pair to the host. Start at `choose_and_store_range`.
+//! Chooses the range of source addresses that tenants' packets have when they reach the host.
+//!
+//! Two tenants may both use `10.1.0.0/24`, so each tenant's router translates its containers'
+//! addresses to one address that stands for the tenant. Until a range is chosen, that is the
+//! link-local address of the router's *uplink*, its veth pair to the host. A private range is
+//! better, because the host's firewall rules for private addresses then apply to tenants too. So
+//! when a tenant first needs IPv4 access to the outside, netpipe picks a private range that the
+//! host does not use, and saves it.
+//!
+//! A host may already have tenants on the link-local addresses, and its administrator may have
+//! written rules for those. Moving the tenants would then cut them off, or let them past a rule
+//! that is meant to block them. Such a host keeps the link-local range. Start at
+//! `choose_and_store_range`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -99,9 +109,8 @@ pub fn list_host_route_destinations(ctx: &Context) -> Result<Vec<IpNetwork>> {
         .collect())
 }
 
-/// Chooses an unused private range for the tenants' source addresses. Keeps the link-local range
-/// instead if the administrator's rules depend on it, because with other addresses, tenants would
-/// lose their outbound access or escape a rule that is meant to block them.
+/// Chooses an unused private range for the tenants' source addresses, or the link-local range if
+/// the administrator's rules depend on that.
 fn choose_tenant_snat_range(
     ctx: &Context,
     managed_networks: &mut ManagedNetworks,
@@ -173,8 +182,10 @@ fn list_subnets_used_on_host(
 }
 
 /// Returns whether an administrator's firewall or routing rule mentions the link-local range of the
-/// tenants' uplinks. A rule for all link-local sources counts only if the host already had
-/// netpipe's NAT, because such rules are often just meant to stop forged packets from outside.
+/// tenants' uplinks.
+///
+/// A rule for all link-local sources counts only if the host already had netpipe's NAT, because
+/// such rules are often just meant to stop forged packets from outside.
 fn admin_rules_use_link_local_range(ctx: &Context) -> Result<bool> {
     let range = names::uplink_supernet(IpFamily::V4);
     let had_nat = has_used_nat(ctx);

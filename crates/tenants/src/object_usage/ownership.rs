@@ -1,9 +1,13 @@
-//! The users of one network, bridge or tunnel, and what happens when a user is added or removed.
-//! Does no I/O.
+//! The rules for who keeps a shared network, bridge or tunnel (an *object*) alive. Does no I/O.
 //!
-//! Such an object is *permanent* if a command has claimed it. It is *inherited* once its creator
-//! has released it: whoever uses it last then removes it. A *topology* is a file that declares
-//! objects.
+//! Suppose that a Docker network creates the bridge `br0`, and a *topology*, a file for
+//! `netpipe apply`, then declares the same bridge. Both are now its users. When the Docker network
+//! is removed, the bridge has to stay, and becomes *inherited*: its creator has let go, so whoever
+//! uses it last removes it. Here the topology is the only user left, so it also becomes the owner.
+//!
+//! Had somebody run `netpipe bridge add br0` in between, the bridge would be *permanent*, and stay
+//! until a command removes it. An object that a command has created in the first place, or that is
+//! not netpipe's at all, outlives its users anyway, and records none.
 
 use std::fmt;
 

@@ -1,6 +1,15 @@
-//! Finds the users of a network, bridge or tunnel in the store's records. Start at
-//! `ObjectUsageReader::read_usage`. An *inherited* object is removed by its last user, whoever
-//! created it.
+//! Finds out who uses a network, bridge or tunnel (an *object*), so that it is not removed too
+//! early.
+//!
+//! No single record has the answer. The record of the bridge `br0` lists the topologies (files for
+//! `netpipe apply`) that declare it, and says whether a command has made it permanent. But a
+//! Compose service or a Docker network notes what it uses in its own record, so those records have
+//! to be searched. For a network, that includes the records of all hosts, whereas bridges and
+//! tunnels belong to one host.
+//!
+//! A user that is just being removed no longer counts. An unreadable record that mentions the
+//! object's name does count, to be safe. An *inherited* object is one that its last user removes,
+//! whoever created it. Start at `ObjectUsageReader::read_usage`.
 
 use super::ownership::{NetworkBridgeOrTunnelName, ObjectUsage, ObjectUser, RecordedObjectUsers};
 use netpipe_base::Result;
@@ -283,6 +292,8 @@ fn links_of_docker_network(
 ) -> Result<Vec<NetworkBridgeOrTunnelName>> {
     let bridge = match docker.link_arg() {
         Ok(LinkArg::Link(link)) => Some(link.name),
+        // A Docker network that refers to a plain registered network, one without netpipe's
+        // gateway, uses that network's bridge.
         Ok(LinkArg::Network(name)) if docker.declaration.is_none() => {
             let network = ctx.registry()?.network(&name)?;
             network

@@ -1,8 +1,15 @@
 //! Computes the DNAT map elements for published ports.
 //!
-//! Tenants' addresses may overlap, so the host translates a port to the address of the uplink (the
-//! veth pair to a tenant's router), and the router translates it again to the container. Start at
-//! `build_port_forwards`.
+//! Suppose that `web` has the address `10.1.0.5` in a tenant, and runs with `-p 8080:80`. The host
+//! cannot translate port 8080 straight to `10.1.0.5`, because another tenant may use that address
+//! too. So there are two steps. The host translates to the address that stands for the tenant,
+//! still with port 8080, and sends the packet over the *uplink*, the veth pair to the tenant's
+//! router. The router then translates port 8080 to `10.1.0.5:80`. In a network without a tenant,
+//! the first step leads directly to the container.
+//!
+//! The router sees only the port number, not the host's address to which the client connected. So
+//! if one tenant publishes both `127.0.0.1:8080` and `192.0.2.1:8080`, the second gets another
+//! number on the uplink. Start at `build_port_forwards`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -29,9 +36,10 @@ pub struct PortForwardMaps {
 }
 
 impl ManagedNetworks {
-    /// Groups the attachments by the host ports that they publish. Leaves out detaching
-    /// attachments, and networks without outbound access. If an inconsistent store has given a port
-    /// to two attachments, the first keeps it.
+    /// Groups the attachments by the host ports that they publish.
+    ///
+    /// Leaves out detaching attachments, and networks without outbound access. If an inconsistent
+    /// store has given a port to two attachments, the first keeps it.
     fn publishers_by_host_port<'u>(
         &'u self,
         attachments: &'u [AttachmentRecord],
@@ -62,6 +70,8 @@ impl ManagedNetworks {
                     service,
                     forwards: Vec::new(),
                 });
+                // Several containers may share a port only if they are backends of the same
+                // service.
                 let is_same_service = service.is_some()
                     && (publishers.tenant, publishers.service) == (tenant, service);
                 if publishers.forwards.is_empty() || is_same_service {

@@ -1,9 +1,14 @@
-//! Works out which fabric-wide ports this host opens and which it leaves to a local program or
-//! container that already uses them: start at `LocalFabricPorts::new`. A fabric-wide port is
-//! published on every host of the fabric, and leads to a service.
+//! Works out which of the fabric-wide ports this host can open.
 //!
-//! Also plans the *ingress table* of a tenant's router, which passes the clients of such ports
-//! between the hosts: see the module `ingress`.
+//! With the label `netpipe.publish: fabric:443:8000`, port 443 of every host in the fabric should
+//! lead to one service. But no host knows the others' sockets, so on this host a web server may be
+//! listening on 443 already. The local program then keeps the port, and the conflict is reported.
+//! So does a container that publishes the port on this host only. If the service had the port
+//! first, however, a socket that is bound later does not take it away. Start at
+//! `LocalFabricPorts::new`.
+//!
+//! This module also plans the *ingress table* of a tenant's router, which lets a client that has
+//! connected to one host be served by a container on another: see the module `ingress`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -92,6 +97,8 @@ impl LocalFabricPorts {
     ) -> Result<Self> {
         let mut claims = port_claims::read_fabric_port_claims(ctx)?;
         let mut local_ports = Self::default();
+        // A backend on this host may have a port that the store does not list yet, as during an
+        // outage.
         claims.add_unclaimed(FabricPortClaims::from_backends(published));
         if claims.is_empty() {
             return Ok(local_ports);
@@ -226,9 +233,10 @@ pub fn find_ports_taken_on_this_host(ctx: &Context) -> Result<Vec<FabricPortConf
     Ok(conflicts)
 }
 
-/// Plans the change to a router's ingress table, which serves the fabric-wide ports. `hosts` is
-/// `None` if the tenant has no fabric-wide port, and `netns` is `None` if the router does not exist
-/// yet.
+/// Plans the change to a router's ingress table, which serves the fabric-wide ports.
+///
+/// `hosts` is `None` if the tenant has no fabric-wide port, and `netns` is `None` if the router
+/// does not exist yet.
 pub(crate) fn plan_ingress_table_change(
     ctx: &Context,
     tenant: TenantNameAndManagedNetworks<'_>,

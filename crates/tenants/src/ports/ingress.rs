@@ -1,9 +1,14 @@
-//! Builds the rules and routes for fabric-wide ports in a tenant's router. The ingress host is the
-//! one at which a client's connection arrives. Its router sends the connection to a backend on any
-//! host, keeping the client's address. The backend's router records the ingress host in the
-//! connmark, and sends the replies back through that host.
+//! Builds the rules and routes with which a tenant's routers serve a port that is published on
+//! every host.
 //!
-//! The chains of `build_ingress_table` do this in the backend's router:
+//! Suppose that a client connects to port 443 of `h1`, the *ingress host*, whose router picks a
+//! *backend* (a container of the service) on `h2`. The backend should see the client's real
+//! address, so only the destination is translated. That leaves the router on `h2` with two
+//! problems. An external source address arrives from another host, which normally counts as forged.
+//! And the replies must go back through `h1`, which alone can undo the translation, instead of
+//! straight to the client.
+//!
+//! The chains of `build_ingress_table` solve both in the backend's router:
 //!
 //! 1. `source` recognises an external client's packet from another host, and sets its fwmark.
 //!    `zones` then puts it into the conntrack zone of the ingress host.
@@ -62,9 +67,10 @@ fn match_overlay_link(side: PacketSide) -> NftExpr {
     match_ifname(side, names::routed_vxlan_ifname().as_str())
 }
 
-/// Builds the rule that exempts packets marked by the nftables table [`TABLE_NAME`] from the
-/// router's source address check. The mark cannot be forged, because the kernel clears marks when a
-/// packet enters a namespace.
+/// Builds the rule that exempts packets marked by the nftables table `TABLE_NAME` from the router's
+/// source address check.
+///
+/// The mark cannot be forged, because the kernel clears marks when a packet enters a namespace.
 pub(crate) fn source_check_exemption_rule() -> NftRule {
     rule!("clients at other hosts' ports" => match_overlay_link(Source), NftExpr::Mark(FwmarkExpr::Is(PUBLISHED_PORT_CONNMARK)), Accept)
 }
@@ -274,10 +280,11 @@ fn build_ingress_connmark_chain(overlay: &LocalOverlayConfig, hosts: &FabricHost
     regular_chain("senders", rules)
 }
 
-/// Builds the chain that gives each ingress host's clients a separate conntrack zone. A client may
-/// use the same source port towards two hosts, so that both connections have the same addresses and
-/// ports at one backend. Separate zones keep them apart, and the kernel gives the second connection
-/// another port.
+/// Builds the chain that gives each ingress host's clients a separate conntrack zone.
+///
+/// A client may use the same source port towards two hosts, so that both connections have the same
+/// addresses and ports at one backend. Separate zones keep them apart, and the kernel gives the
+/// second connection another port.
 fn build_conntrack_zone_chain(overlay: &LocalOverlayConfig, hosts: &FabricHosts) -> NftChain {
     let zone = |number| {
         let from = NftExpr::Mark(FwmarkExpr::SentFrom(names::host_overlay_mac(number)));
@@ -287,9 +294,10 @@ fn build_conntrack_zone_chain(overlay: &LocalOverlayConfig, hosts: &FabricHosts)
     regular_chain("zones", rules.collect())
 }
 
-/// Builds the SNAT rules for this host's own clients of a backend on another host. The host's
-/// loopback and its containers have the same source addresses on every host, so a backend could not
-/// otherwise distinguish their connections.
+/// Builds the SNAT rules for this host's own clients of a backend on another host.
+///
+/// The host's loopback and its containers have the same source addresses on every host, so a
+/// backend could not otherwise distinguish their connections.
 fn build_local_client_snat_rules(overlay: &LocalOverlayConfig) -> Vec<NftRule> {
     let snat_rule = |family, translation| {
         let to_other_host = match_overlay_link(Destination);

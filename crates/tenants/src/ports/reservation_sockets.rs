@@ -1,5 +1,13 @@
-//! The sockets that the agent binds to published ports. They carry no traffic, and only stop other
-//! programs from binding those ports. Start at `sync_sockets_with_published_ports`.
+//! Binds a socket to each published port, just to keep other programs off it.
+//!
+//! A port such as `-p 8080:80` works through DNAT, so as far as sockets go, 8080 is still free. A
+//! program could bind it without an error, and would then wait in vain for connections. So the
+//! agent, netpipe's daemon, holds a socket for each published port. These sockets carry no traffic.
+//!
+//! Restarting the agent should not open a gap, so on its way out it hands the sockets to systemd's
+//! file descriptor store, from which the next agent takes them. Both the number of sockets and the
+//! number handed over are limited, and single ports are preferred to large ranges. Start at
+//! `sync_sockets_with_published_ports`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -1,11 +1,19 @@
-//! Compares a tenant's router, which is a network namespace, with the desired state, and plans the
-//! changes. Start at `plan_router_changes`.
+//! Compares a tenant's router with the desired state, and plans how to create, repair or remove it.
 //!
-//! The router's uplink is its veth pair to the host, a VLAN link is a veth pair into a VLAN of a
-//! host bridge, and a port is the router's end of a container's veth pair. The desired state has
-//! two parts: `inside` for the router's namespace, and `outside` for the uplink's end on the host.
-//! Adding an object replaces any other with the same *replacement key*, such as a route to the same
+//! The *router* is the network namespace that serves as the gateway of a tenant's networks. Its
+//! *uplink* is a veth pair to the host. A *port* is the router's end of a container's veth pair,
+//! and a *VLAN link* is a veth pair into a VLAN of a host bridge. The desired state has two parts:
+//! `inside` for the namespace, and `outside` for the uplink's end on the host. In both, adding an
+//! object replaces any other with the same *replacement key*, such as a route to the same
 //! destination.
+//!
+//! One comparison serves every purpose. For `netpipe network add shop`, everything is missing, and
+//! the plan creates the router. For `netpipe check`, the plan is the list of faults. After the
+//! tenant's last network is deleted, the plan removes the router.
+//!
+//! The order of a plan matters. The access lists come before anything that forwards packets. The
+//! main nftables table comes last, so that its existence shows that the router is complete, even
+//! after a crash. Start at `plan_router_changes`.
 
 use std::collections::BTreeSet;
 
@@ -80,9 +88,10 @@ impl RouterCreateOrRemovePolicy {
     }
 }
 
-/// Plans the changes that a tenant's router needs, in order. `removed_networks` are deleted
-/// networks whose VLAN links may still exist. If the tenant has no networks, plans the router's
-/// removal.
+/// Plans the changes that a tenant's router needs, in order. If the tenant has no networks, plans
+/// the router's removal.
+///
+/// `removed_networks` are deleted networks whose VLAN links may still exist.
 pub(crate) fn plan_router_changes(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -94,6 +103,8 @@ pub(crate) fn plan_router_changes(
     let name = names::router_netns_name(tenant, store);
     let mark = names::router_owner_mark(tenant, store);
     let mut handle = RouterNetnsHandle::open(&name)?;
+    // In a fabric, a host has routers only for the tenants that it serves, so a missing router is
+    // not necessarily a fault.
     if handle.is_none()
         && !policy.creates_unneeded_router()
         && !lookup::host_needs_router_for_networks(ctx, managed_networks, tenant)?
@@ -214,9 +225,11 @@ fn plan_extra_link_deletion(
     surplus.into_iter().map(plan_deletion).collect()
 }
 
-/// Plans the removal of a router. The veth pairs are deleted before the namespace, because an open
-/// socket in the namespace would keep them alive. Unless `force` is set, a router that has
-/// containers yields only a change that holds an error.
+/// Plans the removal of a router. Unless `force` is set, a router that has containers yields only a
+/// change that holds an error.
+///
+/// The veth pairs are deleted before the namespace, because an open socket in the namespace would
+/// keep them alive.
 fn plan_router_removal(
     name: String,
     router_state: &RouterNetlinkDump,
@@ -463,6 +476,8 @@ fn plan_small_nft_tables(
         )?);
     }
 
+    // A router that still has a tunnel may be left from a fabric, and have an ingress table to
+    // delete.
     let has_tunnel = router_state
         .link_by_name(&names::routed_vxlan_ifname())
         .is_some();
@@ -490,8 +505,9 @@ fn plan_small_nft_tables(
     Ok(changes.into_iter().flatten().collect())
 }
 
-/// Leaves out the router's VXLAN sender checks while an agent of release 0.2 or earlier runs. That
-/// agent restores a host table that marks no packets as verified, so the checks would drop
+/// Leaves out the router's VXLAN sender checks while an agent of release 0.2 or earlier runs.
+///
+/// That agent restores a host table that marks no packets as verified, so the checks would drop
 /// everything.
 fn adapt_rules_to_outdated_agent(ctx: &Context, router: &mut DesiredRouter) {
     if !router.tunnels.is_empty() && agent::is_agent_0_2_or_older_running(&ctx.state_dir) {
@@ -638,9 +654,10 @@ fn plan_surplus_deletion(
     changes
 }
 
-/// Returns all of the host's attachments that publish ports. Returns an empty list without reading
-/// them if no attachment uses the router's uplink or bridges, which keeps creating a tenant fast.
-/// `number` is the tenant's number.
+/// Returns all of the host's attachments that publish ports. `number` is the tenant's number.
+///
+/// Returns an empty list without reading them if no attachment uses the router's uplink or bridges,
+/// which keeps creating a tenant fast.
 fn read_port_publishing_attachments(
     ctx: &Context,
     number: Option<&u16>,
@@ -699,9 +716,11 @@ pub(crate) fn router_has_links_and_nft_table(
     Ok(table.is_some_and(|table| table.diff_against_desired(&desired.table).is_none()))
 }
 
-/// Returns whether the router's link `index` is in the desired state. A container's port must have
-/// exactly its desired addresses and routes. The loopback must have its service routes and no
-/// unexpected address. The cost does not grow with the number of other ports.
+/// Returns whether the router's link `index` is in the desired state. The cost does not grow with
+/// the number of other ports.
+///
+/// A container's port must have exactly its desired addresses and routes. The loopback must have
+/// its service routes and no unexpected address.
 pub fn is_container_veth_or_lo_in_sync(
     ctx: &Context,
     tenant: &TenantName,
@@ -737,6 +756,8 @@ pub fn is_container_veth_or_lo_in_sync(
     let desired = desired_container_veth_config(&managed_networks, &routed, &router_state);
     let diff = NetnsDiff::new(&name, desired, Some(&netns), &router_state)?;
     let are_remote_records_current = true;
+    // A link for which nothing is desired is no known container's port, and does not count as in
+    // sync.
     Ok(!diff.desired.is_empty()
         && diff
             .plan_remaining_changes(are_remote_records_current)

@@ -1,5 +1,13 @@
-//! Limits a tenant's outbound connections. Each connection takes an entry in the host's conntrack
-//! table, and one of the host's ports.
+//! Limits how many outbound connections a tenant may have open.
+//!
+//! Each connection takes an entry in the host's conntrack table, and one of the host's ports, so a
+//! single runaway container could starve all other tenants. The tenant's router therefore counts
+//! the connections, and drops new ones above the limit, which
+//! `netpipe tenant set acme --max-connections 50000` changes.
+//!
+//! The kernel walks a whole count for each new connection, so one large count would be slow. The
+//! connections are therefore dealt out in turn to many small groups, each with its share of the
+//! limit.
 
 use crate::connection_rate_limit;
 use crate::managed_network::ManagedNetworks;
@@ -76,9 +84,10 @@ pub(crate) fn remember_if_limit_was_hit(router: &Netns, number: u16) {
     }
 }
 
-/// Splits `limit` into a number of groups and the connections per group, rounding down. The number
-/// of groups is odd, so that a client that alternates between short and long connections does not
-/// leave half of the groups empty.
+/// Splits `limit` into a number of groups and the connections per group, rounding down.
+///
+/// The number of groups is odd, so that a client that alternates between short and long connections
+/// does not leave half of the groups empty.
 fn split_limit_into_buckets(limit: u32) -> (u32, u32) {
     let groups = (limit / CONNECTIONS_PER_BUCKET) | 1;
     (groups, limit / groups)

@@ -1,7 +1,16 @@
-//! Computes the desired state of a tenant's router: a network namespace with a port for each routed
-//! container, a link into each VLAN, and an uplink to the host. Start at `build_desired_router`.
+//! Computes what a tenant's *router* should look like: the network namespace that is the gateway of
+//! all the tenant's networks.
 //!
-//! Of a veth pair to the host, `inside` is the router's end and `outside` the host's end.
+//! Take a network with the subnet `10.1.0.0/24`. By default it is *routed*: it has no bridge, and
+//! each container has a veth pair of its own to the router. The gateway `10.1.0.1` is on the
+//! router's loopback, and a blackhole route covers the unused addresses. With `--layer2`, the
+//! router has a bridge with the gateway instead. With `--bridge` and `--vlan`, the router gets a
+//! veth pair into that VLAN of a host bridge.
+//!
+//! Unless all its networks are `--internal`, the router also has an *uplink*, a veth pair to the
+//! host with the default route. In a *fabric* of several hosts, VXLAN links join it to the same
+//! tenant's routers on the other hosts. Of a veth pair to the host, `inside` is the router's end
+//! and `outside` the host's end. Start at `build_desired_router`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

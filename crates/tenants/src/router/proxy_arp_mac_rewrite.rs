@@ -1,11 +1,12 @@
 //! Lets a router distinguish frames addressed to a container's neighbours, the other containers of
 //! its network, from frames addressed to the gateway.
 //!
-//! The router answers ARP for all containers with the port's MAC, which is also the gateway's MAC.
-//! Say that a container has a default route via a VPN container. Its frames would look like frames
-//! for the gateway, and the router would send them out through the host, past the VPN. So these
-//! nftables tables give neighbours a different MAC in ARP replies, and accept frames for that MAC
-//! only within the sender's network.
+//! In a routed network, each container has its own link to the router, which answers ARP for all
+//! other containers. It would do that with the port's MAC, which is also the gateway's MAC. Now say
+//! that a container has a default route via `10.1.0.9`, a VPN container. Its frames would look like
+//! frames for the gateway, and the router would send them out through the host, past the VPN. So
+//! these nftables tables give neighbours a different MAC in ARP replies, and accept frames for that
+//! MAC only within the sender's network.
 
 use std::net::IpAddr;
 
@@ -20,9 +21,10 @@ use netpipe_sys::firewall::{NfHook, NftFamily, NftTable};
 
 pub const NEIGHBOURS_NFT_TABLE: &str = "netpipe-neighbours";
 
-/// Builds two nftables tables, which must be installed in the returned order. The first accepts
-/// frames sent to `PROXY_ARP_MAC` within one network. The second puts that MAC into proxy ARP
-/// replies for every address except the gateway's.
+/// Builds two nftables tables, which must be installed in the returned order.
+///
+/// The first accepts frames sent to `PROXY_ARP_MAC` within one network. The second puts that MAC
+/// into proxy ARP replies for every address except the gateway's.
 pub(crate) fn build_nft_tables<'s>(
     store: StoreId,
     routed: impl Iterator<Item = &'s NetworkSpec>,

@@ -1,4 +1,14 @@
-//! Builds the main nftables table of a tenant's router.
+//! Builds the main nftables table of a tenant's *router*, the network namespace that is the gateway
+//! of the tenant's containers.
+//!
+//! The router's way to the outside is its *uplink*, a veth pair to the host. The table makes it
+//! behave much like a home router. Containers can connect to the outside, with their source address
+//! translated, and from the outside only replies and published ports get in.
+//!
+//! On top of that, a container cannot forge its source address, cannot reach link-local addresses
+//! or a cloud's metadata service, and cannot get out at all if its network was added with
+//! `--internal`. What containers may do among themselves is left to the access lists, which have a
+//! table of their own.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -32,9 +42,10 @@ const CLOUD_METADATA_ADDRESSES: [IpAddr; 5] = [
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe)),
 ];
 
-/// Builds the chain that drops packets to cloud metadata services. DNS is exempt, because Azure
-/// serves it at the same address. The verdict for DNS is `return` instead of `accept`, so that an
-/// internal network still blocks the queries.
+/// Builds the chain that drops packets to cloud metadata services.
+///
+/// DNS is exempt, because Azure serves it at the same address. The verdict for DNS is `return`
+/// instead of `accept`, so that an internal network still blocks the queries.
 fn build_cloud_metadata_drop_chain() -> NftChain {
     const DNS_PORT: u16 = 53;
     let dns = |protocol| {
@@ -178,9 +189,10 @@ fn build_forward_rules(
     rules
 }
 
-/// Builds the rules that deny outbound access to internal networks. They reject a packet, so that
-/// the client gets an error at once, as in Docker. The drop rules are for a kernel that cannot
-/// reject.
+/// Builds the rules that deny outbound access to internal networks.
+///
+/// They reject a packet, so that the client gets an error at once, as in Docker. The drop rules are
+/// for a kernel that cannot reject.
 fn build_internal_network_rules(inputs: &RouterTableInputs<'_>) -> Vec<NftRule> {
     let mut rules = Vec::new();
     for &subnet in inputs.internal {

@@ -1,4 +1,11 @@
-//! Plans the veth pairs between a router and the host.
+//! Plans a veth pair between the host and a *router*, the network namespace that is a tenant's
+//! gateway.
+//!
+//! The host's end has a fixed name, such as `npr1` for the uplink of tenant number 1, and a link of
+//! that name may exist already. If it leads to this router, it is kept. Otherwise it is either
+//! netpipe's own leftover, which is replaced, or somebody else's link, which must not be touched.
+//! The *owner mark* in the link's alias tells them apart. A crash can leave a link without its
+//! mark, and the link's MAC identifies it then.
 
 use super::desired::{DesiredRouter, RouterToHostVethPair};
 use netpipe_base::{Error, Result};
@@ -18,9 +25,8 @@ pub(crate) struct HostVethEndPlan {
     pub steps: Vec<Step>,
 }
 
-/// Plans a veth pair between the router and the host. Keeps a pair that is connected, and replaces
-/// a leftover host end of this store. Fails with a conflict if a foreign link has the host end's
-/// name.
+/// Plans a veth pair between the router and the host. Fails with a conflict if a foreign link has
+/// the host end's name.
 pub(crate) fn plan_veth_pair(
     host: &mut NetlinkSocket,
     router: &DesiredRouter,

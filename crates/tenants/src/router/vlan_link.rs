@@ -1,6 +1,14 @@
-//! Plans the bridges of managed networks, and the veth pairs that connect a router to their VLANs.
-//! A router is a tenant's network namespace. An `AttachPoint` is here a Linux or Open vSwitch
-//! bridge, which may not exist yet.
+//! Connects a tenant's router to a VLAN of a host bridge, and creates and deletes the bridges that
+//! networks need.
+//!
+//! After `netpipe network add office --tenant acme --bridge br0 --vlan
+//! 10`, the machines in VLAN 10 of `br0` should have the *router* of `acme`, a network namespace,
+//! as their gateway. So the router gets a veth pair whose host end is an untagged port of `br0` in
+//! VLAN 10. A new port of a Linux bridge starts in the default VLAN, so the link is brought up only
+//! after it has been moved.
+//!
+//! The bridge, called an `AttachPoint` here, can be a Linux or an Open vSwitch bridge. If it does
+//! not exist, it is created as an *automatic* bridge, which goes again when nothing uses it.
 
 use std::collections::BTreeSet;
 
@@ -31,8 +39,10 @@ use netpipe_sys::{bridge_vlan, firewall};
 pub(crate) type AlreadyPlannedBridges = BTreeSet<IfName>;
 
 /// Returns a network's bridge, and the steps that create it or bring it up, unless the bridge is
-/// already in `planned_bridges`. A missing bridge is created as an automatic bridge, as for an
-/// attachment, so it is removed once it has no port and no address.
+/// already in `planned_bridges`.
+///
+/// A missing bridge is created as an automatic bridge, as for an attachment, so it is removed once
+/// it has no port and no address.
 pub(crate) fn plan_bridge_setup(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -209,6 +219,7 @@ fn linux_bridge_port_steps(
 ) -> Result<PortSteps> {
     let port = &vlan_link.pair.outside;
     let mut steps = PortSteps::default();
+    // The link is a port of the right bridge already, so at most its VLANs are wrong.
     if let Some(host_end) = host_end
         && bridge_link.is_some_and(|link| host_end.master == Some(link.index))
     {
@@ -259,6 +270,8 @@ fn set_access_vlan_step(vlan_link: &RouterVlanLink, current: PortVlans) -> Optio
     }))
 }
 
+/// Returns the steps that make the link's host end a port of an Open vSwitch bridge, in the right
+/// VLAN. A port with other settings, or whose link is recreated, is deleted and added again.
 fn add_veth_to_ovs_vlan_steps(
     ctx: &Context,
     router: &DesiredRouter,

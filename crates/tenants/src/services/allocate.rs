@@ -1,6 +1,15 @@
-//! Finds or creates the services of a backend, and removes services without backends. A service is
-//! a set of virtual addresses whose connections a tenant's routers balance over its backends, which
-//! are attachments. Code that makes an attachment a backend must call [`ensure_backend_services`].
+//! Creates a service when its first container arrives, and removes services that have none left.
+//!
+//! A container with the label `netpipe.service: api` is a *backend* of the service `api`, whose
+//! address the tenant's routers balance across all its backends. No command creates the service.
+//! The first backend does, by reserving an address from the top of its network, such as
+//! `10.1.0.254` in `10.1.0.0/24`. Later backends, on any host, find that record and copy the
+//! address into their own.
+//!
+//! The service outlives its last backend, so that its address stays the same when the containers
+//! are recreated. It is removed later, for example by `netpipe gc`, or when the network is full and
+//! the address is needed. Code that makes an attachment a backend must call
+//! `ensure_backend_services`.
 
 use std::net::IpAddr;
 
@@ -49,9 +58,10 @@ impl CreatedServiceIds {
     }
 }
 
-/// Finds or creates each service of a backend, and fills in the services' addresses in `record`. If
-/// the store has lost a service, it is recreated with the addresses in `record`, provided that they
-/// are free. On failure, tries to remove the new services again.
+/// Finds or creates each service of a backend, and fills in the services' addresses in `record`.
+///
+/// If the store has lost a service, it is recreated with the addresses in `record`, provided that
+/// they are free. On failure, tries to remove the new services again.
 ///
 /// The caller writes the record, and then calls [`recreate_services_if_removed`].
 pub fn ensure_backend_services(
@@ -59,6 +69,8 @@ pub fn ensure_backend_services(
     record: &mut AttachmentRecord,
 ) -> Result<CreatedServiceIds> {
     let mut created = CreatedServiceIds::default();
+    // A service without addresses is one that the attachment is just joining, so check that it can
+    // be a backend at all.
     if record
         .services()
         .any(|service| service.addresses.is_empty())
@@ -311,9 +323,10 @@ fn find_attachment_network<'n>(
         .find(|(name, _)| record.network.as_ref() == Some(*name))
 }
 
-/// Chooses a service's addresses: one free address of each IP family, from the top of its subnet,
-/// far from the addresses that `auto` and most users choose. `lost_races` counts the earlier
-/// choices that another process took first.
+/// Chooses a service's addresses: one free address of each IP family, from the top of its subnet.
+///
+/// That is far from the addresses that `auto` and most users choose. `lost_races` counts the
+/// earlier choices that another process took first.
 fn choose_service_addresses(
     ctx: &Context,
     service: &ServiceName,

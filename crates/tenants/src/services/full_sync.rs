@@ -1,6 +1,15 @@
-//! Compares a router's whole service table with the records of all hosts. A frontend is a service
-//! address or a published port, whose connections the table balances over backends. The mesh is the
-//! store's view of the other hosts. Start at `plan_service_changes`.
+//! Compares a router's whole service table with the records of all hosts.
+//!
+//! The *router* is the network namespace that connects a tenant's containers. Its service table
+//! leads each *frontend*, such as the address `10.1.0.254` of the service `api` or a published
+//! port, to the healthy *backends*, the containers behind it on any host. One container's start
+//! only patches its own frontends. This module does the complete comparison, as after a host is
+//! drained or becomes unreachable, or for `netpipe check`.
+//!
+//! That needs the *mesh*, the store's view of the other hosts, which is expensive to read. So cheap
+//! tests come first, to see whether the tenant has services at all. If the mesh may be outdated, as
+//! during an outage of the store, the remote backends that are in the table already are kept. Start
+//! at `plan_service_changes`.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -48,9 +57,10 @@ pub(crate) fn plan_service_changes(
     plan_tenant_nft_table_and_routes(ctx, router, table, &empty_mesh_cache)
 }
 
-/// Checks cheaply whether the service table agrees with the router's links and routes. Returns true
-/// if exactly the table's IPv4 virtual IPs (service addresses) have service routes, and each active
-/// local backend among `attachments` still has its veth port in the router.
+/// Checks cheaply whether the service table agrees with the router's links and routes.
+///
+/// Returns true if exactly the table's IPv4 virtual IPs (service addresses) have service routes,
+/// and each active local backend among `attachments` still has its veth port in the router.
 pub fn vips_have_routes_and_backends_veths(
     netns: Option<&Netns>,
     router_state: &RouterNetlinkDump,

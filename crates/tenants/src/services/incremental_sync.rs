@@ -1,10 +1,14 @@
-//! Rewrites only the frontends whose backends have changed in a router's service table. A frontend
-//! is a service address or a published port. The cost does not grow with the number of other
-//! services.
+//! Updates a router's service table when a few containers change, without reading the rest of it.
+//!
+//! Suppose that one of the three *backends* (containers) of the service `api` fails its health
+//! check. It has to be taken out of each *frontend* that leads to it: the service's address, and
+//! any published port. Those frontends are read from the kernel, edited in memory, and written back
+//! as one patch, so the cost does not grow with the number of other services. If the table is
+//! missing, or the patch fails, the whole table is compared instead.
 //!
 //! `sync_services_of_local_attachments` handles this host's backends, and
-//! `apply_mesh_changes_to_frontends` those of other hosts. A *shared port* is published on this
-//! host only, by several backends of one service. The *hairpin set* holds the address of each
+//! `apply_mesh_changes_to_frontends` those of other hosts. A *shared port* is one that several
+//! backends of one service publish on this host only. The *hairpin set* holds the address of each
 //! active local backend, and so also shows whether an address is one.
 
 use std::cell::OnceCell;
@@ -43,6 +47,8 @@ pub(crate) fn sync_services_of_local_attachments(
             .iter()
             .any(|record| attachment_has_non_fabric_ports(record));
         let has_backend = tenant_records.iter().any(|record| record.backend.is_some());
+        // A container that is no backend can still matter: its published ports may shift the
+        // backends' ports to other numbers on the router's link to the host.
         let affects_table =
             has_backend || (has_ports && SERVICES_TABLE.open_for_tenant(ctx, tenant)?.is_some());
         if affects_table {
@@ -76,6 +82,8 @@ pub fn has_attachment_drift(ctx: &Context, record: &AttachmentRecord) -> Result<
     let Some(tenant) = &record.tenant else {
         return Ok(false);
     };
+    // The record is no backend's, so the only possible fault is that the table still treats it as
+    // one.
     if record.backend.is_none() {
         return is_backend_in_table(ctx, tenant, record);
     }
@@ -283,9 +291,10 @@ fn local_backend_ips(BackendsByFrontend(frontends): &BackendsByFrontend) -> BTre
     ips
 }
 
-/// Applies an incremental plan to a service table. If the plan fails, perhaps because another
-/// program has changed the table, or if it asks for a full comparison, converges the whole table
-/// instead. The caller must hold the services lock.
+/// Applies an incremental plan to a service table. The caller must hold the services lock.
+///
+/// If the plan fails, perhaps because another program has changed the table, or if it asks for a
+/// full comparison, converges the whole table instead.
 fn apply_or_resync_table(
     ctx: &Context,
     tenant: &TenantName,

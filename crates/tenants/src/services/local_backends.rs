@@ -1,5 +1,9 @@
-//! Adds this host's backends to a router's frontends, which are the service addresses and published
-//! ports that clients connect to.
+//! Adds this host's containers to the load balancing of a tenant's router.
+//!
+//! A container with the label `netpipe.service: api` is a *backend*, and clients reach it through
+//! *frontends*: the service's address, and its published ports. The backend is *eligible* for new
+//! connections while it is healthy, its link exists, and this host is not drained. A frontend is
+//! added even if none of its backends is eligible, so that its clients are refused.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +17,10 @@ use netpipe_spec::{BackendHealth, IfName};
 use netpipe_sys::firewall::IpFamily;
 
 /// Returns the name of a backend's link in the router, or `None` if the backend is unhealthy or
-/// detaching. The backend gets new connections if that link exists and the host is not drained.
-/// Pending records count too, so that a backend is already active when its attach completes.
+/// detaching.
+///
+/// The backend gets new connections if that link exists and the host is not drained. Pending
+/// records count too, so that a backend is already active when its attach completes.
 pub(super) fn router_port_if_healthy(record: &AttachmentRecord) -> Option<&IfName> {
     if record.backend.as_ref()?.health != BackendHealth::Healthy || record.detaching {
         return None;
@@ -46,9 +52,10 @@ pub(super) fn add_to_frontends(
     }
 }
 
-/// Adds the local backends to the frontends of the host ports that they share. `published` must
-/// list all of the host's attachments with published ports, because they determine each port's
-/// number on the uplink.
+/// Adds the local backends to the frontends of the host ports that they share.
+///
+/// `published` must list all of the host's attachments with published ports, because they determine
+/// each port's number on the uplink.
 pub(super) fn add_to_shared_port_frontends(
     frontends: &mut BackendsByFrontend,
     tenant: TenantNameAndManagedNetworks<'_>,

@@ -1,10 +1,14 @@
-//! Decides whether other hosts may trust the records of this host's service backends, and of its
-//! containers that are listed for discovery (netpipe's list of containers for proxies).
+//! Decides whether other hosts may send connections to this host's containers after a reboot.
 //!
-//! After a power cut, the store still lists those containers as healthy. Until the records are
-//! corrected, the hub (the namespace with the fabric's tunnels) signals "not ready" in each reply
-//! to another host's ping. That signal is kernel state, so it needs neither a running agent nor the
-//! store, and even a very quick reboot cannot go unnoticed.
+//! Suppose that this host loses power and boots again. The store still lists its containers as
+//! healthy, both as *backends* of services and in *discovery*, netpipe's list of containers for
+//! proxies. None of them runs yet, but the host answers pings, so the other hosts would send it
+//! their clients.
+//!
+//! Until the records are corrected, the host therefore signals "not ready" in each reply to another
+//! host's ping. The signal is kernel state of the *hub*, the namespace with the fabric's tunnels.
+//! So it needs neither a running agent nor the store, and even a very quick reboot cannot go
+//! unnoticed.
 
 use netpipe_base::Result;
 use netpipe_context::Context;

@@ -1,4 +1,9 @@
-//! Reads a router's service table, and turns its differences into planned changes.
+//! Reads a router's service table, and orders the changes to that table and to its routes.
+//!
+//! The table is in the *router*, the network namespace that connects a tenant's containers. It
+//! translates a service's address, such as `10.1.0.254`, to one of the containers behind the
+//! service. No link has that address, so the router also has a route to it through `lo`, which
+//! makes the router answer ARP for it. A route and its entry in the table come and go together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -47,8 +52,10 @@ pub(crate) fn existing_service_routes(
 }
 
 /// Returns the service table's `change` together with the route changes from `before` to `after`,
-/// in order. Routes are deleted before the table changes and added afterwards, because a route
-/// without its table entry leads nowhere.
+/// in order.
+///
+/// Routes are deleted before the table changes and added afterwards, because a route without its
+/// table entry leads nowhere.
 pub(super) fn plan_table_and_route_changes(
     change: Option<PlannedChange>,
     router: String,

@@ -1,5 +1,10 @@
-//! Compares the host's nftables table for the fabric with the desired table. The membership is this
-//! host's own record of its fabric, and a host's `vtep` record has its tunnel endpoint.
+//! Compares the host's nftables table `netpipe-fabric` with what the fabric needs.
+//!
+//! Hosts in a *fabric* exchange their tenants' packets through tunnels, and VXLAN or GRE would
+//! accept such packets from anyone. So the table admits them only from the fabric's hosts, and has
+//! to follow when a host joins or leaves. This file gathers the table's inputs: the hosts' tunnel
+//! endpoints from their `vtep` records in the store, the ports from the *membership* (this host's
+//! own record of its fabric), and the links that lead to the hosts.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -17,9 +22,10 @@ use netpipe_spec::IfName;
 use netpipe_store::KvClientConfig;
 use netpipe_sys::link;
 
-/// Plans the change to the nftables table that protects the fabric's traffic on this host. If
-/// `is_current` is false, `hosts` may be stale, so only the table's rules are updated and its sets
-/// stay unchanged.
+/// Plans the change to the nftables table that protects the fabric's traffic on this host.
+///
+/// If `is_current` is false, `hosts` may be stale, so only the table's rules are updated and its
+/// sets stay unchanged.
 pub(crate) fn plan_host_table_change(
     ctx: &Context,
     hosts: &FabricHosts,

@@ -1,8 +1,17 @@
-//! Builds the nftables rules that protect a fabric: only the fabric's hosts may send its tunnel
-//! packets, and no tenant may reach the services of any host.
+//! Builds the nftables rules that protect a *fabric*, a group of hosts that exchange their tenants'
+//! packets through tunnels.
 //!
-//! The rules recognise the fabric's packets by their VNI or GRE key, so other tunnels on the same
-//! port are not affected. Start at `build_host_nft_table`, whose chains are:
+//! VXLAN and GRE do not authenticate, so whoever can send a tunnel packet to a host could inject
+//! traffic into any tenant. The host's table therefore accepts such packets only from the fabric's
+//! hosts. That is not enough, though, because NAT gives a container's packets the address of its
+//! host, so containers must be kept from sending tunnel packets too. The rules recognise the
+//! fabric's packets by their VNI or GRE key, so other tunnels on the same port are not affected.
+//!
+//! NAT causes a second problem. A container on `h1` may use the published ports of `h2`, but not
+//! its SSH server, and `h2` cannot tell that container from `h1` itself. So `h1` gives its tenants'
+//! packets a special TTL, and `h2` drops those that are for its own services.
+//!
+//! Start at `build_host_nft_table`, whose chains are:
 //!
 //! | Chain | Job |
 //! |---|---|
@@ -243,8 +252,9 @@ fn rule_for_tunnel_packets(
 }
 
 /// Builds a router's rule that drops VXLAN packets which the host's table has not verified, for
-/// example while that table is missing. GRE needs no such rule, because each GRE link has a fixed
-/// remote host.
+/// example while that table is missing.
+///
+/// GRE needs no such rule, because each GRE link has a fixed remote host.
 pub(crate) fn build_unverified_vxlan_drop_rule(overlay: &LocalOverlayConfig) -> Option<NftRule> {
     let from = match_ifname(Source, TUNNEL_IFNAME_PATTERN);
     let unchecked = NftExpr::NotPriority(VERIFIED_SENDER_SKB_PRIORITY);
@@ -253,8 +263,10 @@ pub(crate) fn build_unverified_vxlan_drop_rule(overlay: &LocalOverlayConfig) -> 
 }
 
 /// Builds a router's bridge-family table, which drops VXLAN frames whose sender the host has not
-/// verified. If the fabric uses GRE or WireGuard, the table is empty, so that it replaces any table
-/// left from an earlier fabric.
+/// verified.
+///
+/// If the fabric uses GRE or WireGuard, the table is empty, so that it replaces any table left from
+/// an earlier fabric.
 pub(crate) fn build_unverified_vxlan_bridge_table(
     overlay: &LocalOverlayConfig,
     store: StoreId,
@@ -392,9 +404,11 @@ fn build_sender_elements(
         .collect()
 }
 
-/// Builds the chain for a tenant's packets to another fabric host. Only the receiving host knows
-/// which of its ports are published. So these rules mark the packets with a special TTL, and the
-/// receiver's `input` chain drops marked packets. Hosts of earlier releases ignore the mark.
+/// Builds the chain for a tenant's packets to another fabric host.
+///
+/// Only the receiving host knows which of its ports are published. So these rules mark the packets
+/// with a special TTL, and the receiver's `input` chain drops marked packets. Hosts of earlier
+/// releases ignore the mark.
 fn build_tenant_to_peer_host_chain(
     overlay: &LocalOverlayConfig,
     control_plane: &ControlPlanePortsAndLanLinks,

@@ -1,13 +1,19 @@
-//! Builds the parts of the access list table that belong to no attachment: the sets, the chains
-//! that dispatch a packet to its list, and the networks' default lists. Start at
-//! `build_base_ruleset`.
+//! Builds the part of a router's access list table that finds the right list for each packet.
 //!
-//! A packet enters the chain `forward`. Unless its connection is already allowed, it goes to
-//! `judge`, which sends it to the server's inbound list. If the server is outside the tenant,
-//! `judge` sends it to `leaving` instead, and from there to the client's outbound list.
+//! Suppose that `api` connects to `db`, whose *inbound list* is `5432 from api`. The packet enters
+//! the chain `forward` of the tenant's router. Unless its connection is already marked as allowed,
+//! it goes on to `judge`, which sends it to the list of `db`, or else to the default list of that
+//! container's network. If `db` runs on another host, the packet is accepted here, and judged
+//! there. If the server is outside the tenant, behind the router's *uplink* to the host, `judge`
+//! sends the packet to `leaving`, and from there to the client's *outbound list*.
 //!
-//! In a *simultaneous open*, containers on two hosts both send first. The *reverse check* then
-//! applies a list with client and server swapped: see the module `simultaneous_open`.
+//! Client and server are taken from conntrack, so both directions of a connection meet the same
+//! list. In conntrack expressions, `Source` means the client and `Destination` the server. That
+//! fails in a *simultaneous open*, where containers on two hosts both send first. The *reverse
+//! check* then applies a list with client and server swapped: see the module `simultaneous_open`.
+//!
+//! These chains, the sets and the networks' default lists belong to no single container, and are
+//! called the *base ruleset*. Start at `build_base_ruleset`.
 
 use ipnetwork::IpNetwork;
 
@@ -104,8 +110,10 @@ pub fn base_chain_and_set_count() -> usize {
 }
 
 /// Builds the chains and set elements that the access lists of all attachments share, except the
-/// chains that write the deny log. `kept_defaults` names networks' default lists whose chains
-/// already exist, so only the jumps to those chains are built.
+/// chains that write the deny log.
+///
+/// `kept_defaults` names the default lists of networks whose records are lost. Their chains stay in
+/// the kernel as they are, so only the jumps to them are built.
 pub fn build_base_ruleset(
     managed_networks: &ManagedNetworks,
     tenant: &TenantName,
@@ -258,8 +266,10 @@ fn drop_simultaneous_tcp_open(overlay_link: &str) -> NftRule {
     rule!("simultaneous open" => is_reply, from_other_host, tcp, syn, NftExpr::Drop)
 }
 
-/// Builds the rules that mark a connection whose client is behind the uplink. Replies set the mark
-/// too, because the connection may be older than the table.
+/// Builds the rules that mark a connection whose client is behind the uplink, and so has come
+/// through a published port. Entries such as `lan` test that mark.
+///
+/// Replies set the mark too, because the connection may be older than the table.
 fn mark_published_port_connections() -> [NftRule; 2] {
     [Source, Destination].map(|side| {
         let sent_by = NftExpr::Connection(ConntrackExpr::SentBy(side));

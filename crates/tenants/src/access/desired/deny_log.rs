@@ -1,8 +1,18 @@
-//! Builds the chains at the end of an access list, which log an unmatched packet and then drop it
-//! or, in watch mode, accept it.
+//! Builds the chains that handle a packet which no entry of an access list allows, and parses the
+//! log that they write.
 //!
-//! The deny log consists of nftables sets with one element per flow. The names and comments in the
-//! kernel say "note" for logging, and "pair" for a flow. Start at `build_unmatched_packet_chains`.
+//! Suppose that `db` has the list `5432 from api`, and `proxy` connects to it. The packet falls
+//! through to the end of the list, where it is counted, logged and dropped. If the list is in
+//! *watch mode*, the packet is logged and accepted instead. `netpipe denied` later shows the user a
+//! row for `proxy`, `db` and port 5432.
+//!
+//! No process has to listen for this. The *deny log* consists of nftables sets, to which the rules
+//! themselves add one element for each flow, with a packet counter and a timeout. New flows are
+//! logged at a limited rate for each container, so that a port scan of one container does not crowd
+//! out everything else.
+//!
+//! The names and comments in the kernel say "note" for logging, and "pair" for a flow. Start at
+//! `build_unmatched_packet_chains`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -88,6 +98,8 @@ impl DeniedFlowLogEntry {
             protocol,
             port: if let [Port(port)] = port { *port } else { 0 },
             packets: element.packets,
+            // Each packet resets the element's timeout, so the time that has run off is the time
+            // since the last packet.
             age: DENY_LOG_TIMEOUT.saturating_sub(element.expires_in),
         })
     }
@@ -283,6 +295,8 @@ pub(super) fn build_log_only_chains() -> BTreeMap<String, Vec<NftRule>> {
     for (action, family) in all_unmatched_packet_actions() {
         let name = format!("note-{}", action.chain_name(family));
         let mut rules = Vec::new();
+        // Clients at a published port are logged with another flag, and so get a logging rate of
+        // their own. Only inbound lists see such clients.
         if action.direction == AccessDirection::In {
             let outside_chain = format!("{name}-outside");
             chains.insert(
@@ -328,6 +342,7 @@ pub fn deny_log_sets() -> impl Iterator<Item = NftSet> {
     IpFamily::ALL.into_iter().flat_map(sets_of_family)
 }
 
+/// Returns the set in which the kernel tracks how quickly each container's list logs new flows.
 pub(super) fn log_rate_limit_set(family: IpFamily) -> NftSet {
     let key = [NftDataType::Number, NftDataType::Address(family)];
     NftSet::new_with_timeouts(

@@ -1,9 +1,18 @@
-//! Builds a router's complete access list table, and describes how the kernel's table differs from
-//! it. A router is a tenant's network namespace. Start at `build_desired_ruleset`.
+//! Builds the complete table of access lists for a tenant's router, and describes how the kernel's
+//! table differs from it.
 //!
-//! A patch deletes whatever the snapshot of the kernel's table has and the desired table lacks. So
-//! to keep an entry whose record is lost, the code *hides* the entry: it removes it from the
-//! snapshot.
+//! An access list, such as `5432 from api`, says who may connect to a container. The table is
+//! mostly a plain translation of the records: chains for each local container's lists, and the
+//! names of the containers on all hosts. Two situations take more care.
+//!
+//! First, two records may list `10.1.0.5`, because a removed container's record is still there when
+//! a new container gets the address. A `ClaimRank` decides whose lists apply.
+//!
+//! Second, a record may be lost or unreadable while its container still runs. Deleting that
+//! container's lists would leave it unprotected, and they cannot be rebuilt. A patch deletes
+//! whatever the snapshot of the kernel's table has and the desired table lacks. So the code *hides*
+//! such entries: it removes them from the snapshot, and the patch never learns of them. Start at
+//! `build_desired_ruleset`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -92,6 +101,7 @@ impl AccessTableInputs<'_> {
         let has_lists = has_access_lists(self.managed_networks, self.tenant, records);
         let keeps_chains = self.hide_chains_without_records(snapshot, &local);
         let kept_defaults = self.hide_lost_network_defaults(snapshot);
+        // No record has a list, and the kernel has no list that must outlive its lost record.
         if !has_lists && !keeps_chains && kept_defaults.is_empty() {
             return None;
         }
@@ -158,7 +168,8 @@ impl AccessTableInputs<'_> {
             return Some(rank);
         }
 
-        // An attachment that has lost its link keeps an address that no container uses.
+        // The attachment has lost its link. It keeps the address, unless it is being detached or
+        // another container, here or on another host, now uses the address.
         let is_in_use = self.remote_members.contains_key(&ip) || self.routes.contains_key(&ip);
         (!is_in_use && !record.detaching).then_some(rank)
     }
@@ -223,6 +234,8 @@ impl AccessTableInputs<'_> {
         local: &LocalAddresses<'_>,
     ) -> BTreeMap<IpAddr, AddressOwnerAndNames> {
         let mut ownerships = self.remote_ownerships(snapshot);
+        // The router leads these addresses to local containers, so they must not get the names of a
+        // container on another host.
         ownerships.retain(|ip, _| !local.unrecorded.contains(ip));
 
         let is_local = true;

@@ -1,4 +1,15 @@
-//! Defines the access list keywords `lan`, `internet` and `host` in terms of the host's addresses.
+//! Defines what the keywords `lan`, `internet` and `host` mean in an access list, such as
+//! `8080 from lan`.
+//!
+//! Suppose that the host has the address `203.0.113.7/24`. `lan` then covers `203.0.113.0/24` and
+//! the private ranges, `host` covers `203.0.113.7`, and `internet` covers what is outside `lan`.
+//! The addresses are kept in two nftables sets per IP family, so that no rule changes when the
+//! host's addresses do.
+//!
+//! There is one twist. A tenant's container that connects to a port published on the same host
+//! arrives with the address of an *uplink*, the veth pair between a tenant's router and the host.
+//! Such a client counts as `internet`, even though the IPv6 addresses of uplinks are in a private
+//! range.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -94,6 +105,8 @@ impl HostLanAddresses {
             InboundSource::Internet => !is_lan && client != HOST_LOOPBACK_SNAT_ADDRESS,
             InboundSource::Host => self.host_addresses().any(|host_ip| host_ip == client),
             InboundSource::Subnet(subnet) => subnet.contains(client),
+            // These sources mean the tenant's own containers, which do not arrive through the
+            // uplink.
             InboundSource::Network(_) | InboundSource::Name(_) => false,
         }
     }

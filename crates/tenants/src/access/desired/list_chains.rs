@@ -1,9 +1,17 @@
-//! Builds the chain that enforces the access list of one address or subnet, with rules for each
-//! list entry. Start at `add_desired_chains_for_attachment_ip` and `access_lists_to_nft_rules`.
+//! Translates one access list into the rules of an nftables chain.
 //!
-//! The "reverse check" runs a packet through a list with client and server swapped, for connections
-//! in which both ends may have sent first. Conntrack calls the client `Source` and the server
-//! `Destination`, so the reverse check finds each on the other side.
+//! Suppose that the container at `10.1.0.5` has the inbound list `5432 from api`. That becomes the
+//! chain `in-10.1.0.5`, with a rule that allows TCP port 5432 from containers named `api`, a rule
+//! that allows their pings, and a last rule that sends everything else off to be denied. A
+//! network's default list is translated in the same way, into one chain for each subnet.
+//!
+//! An inbound chain also starts with rules for the *reverse check*. When containers on two hosts
+//! send UDP to each other between the same ports, each router may take its own container for the
+//! client. The packet is then marked, and run through the list with client and server swapped.
+//! Conntrack calls the client `Source` and the server `Destination`, so the reverse check finds
+//! each on the other side.
+//!
+//! Start at `add_desired_chains_for_attachment_ip` and `access_lists_to_nft_rules`.
 
 use std::net::IpAddr;
 
@@ -75,7 +83,8 @@ pub fn add_desired_chains_for_attachment_ip(
         return;
     };
 
-    // Let a backend connect to itself through its service.
+    // A service may balance a connection back to the container that opened it. This element lets
+    // such a connection pass.
     let family = IpFamily::from_ip(ip);
     if record.backend.is_some() {
         let key = [ip; 2].map(NftValue::Address);
@@ -110,10 +119,13 @@ fn select_lists_needing_chains(
         .map(NetworkSpec::default_access_lists)
         .unwrap_or_default();
     let mut lists = record.own_access_lists().with_defaults(defaults);
+    // The network's default lists are selected by subnet, so they would miss this address. It gets
+    // chains for the defaults too.
     if is_outside_subnets {
         return lists;
     }
 
+    // Where the attachment has no list of its own, the chain of its subnet applies the default.
     if record.inbound.is_none() {
         lists.inbound = None;
     }
@@ -301,6 +313,8 @@ fn client_conditions(
         InboundSource::Subnet(subnet) => Vec::from_iter(subnet_match_exprs(family, side, *subnet)),
         InboundSource::Network(name) => {
             let spec = tenant.managed_networks.networks.get(name);
+            // A network of another tenant matches nobody, just like a missing one: its subnet may
+            // belong to quite different containers in this tenant.
             let spec = spec.filter(|spec| spec.tenant.as_ref() == Some(tenant.name));
             let subnets = spec.into_iter().flat_map(|spec| &spec.subnets);
             subnets
@@ -370,6 +384,7 @@ fn build_udp_simultaneous_open_rules(
     list: &InboundList,
     family: IpFamily,
 ) -> Vec<NftRule> {
+    // A list in watch mode denies nothing, so every packet passes the reverse check.
     if list.watch {
         return vec![build_reverse_accept_rule(&ALWAYS, &ALWAYS)];
     }
@@ -471,6 +486,7 @@ fn outbound_list_to_nft_rules(list: &OutboundList, family: IpFamily) -> Vec<NftR
                 continue;
             }
         };
+        // A subnet of the other IP family has no match, and needs no rule in this chain.
         if let Some(destination_match) = destination_match {
             rules.push(build_packet_accept_rule(
                 "entry",

@@ -1,9 +1,15 @@
-//! Stores the names by which access lists refer to a tenant's members, which are its containers and
-//! the connected host. The names are stored as hashes, in one nftables set per IP family.
+//! Stores in nftables the names by which access lists refer to a tenant's *members*: its
+//! containers, and the host if it is connected.
 //!
-//! The kernel cannot look up that set's elements by address. So the owner map, called `holders` in
-//! nftables, serves as an index: for each address, it has the owning attachment at position 0 and
-//! the names from position 1 on.
+//! The list `5432 from api` must follow `api` to whichever addresses it has. So its rule contains
+//! no address. It looks up the hash of `api`, joined with the client's address, in a set of names.
+//! When `api` starts at `10.1.0.5`, one element is added to that set, and no other container's
+//! chain changes.
+//!
+//! When the container goes, its elements have to be found again, but the kernel cannot search that
+//! set by address. So the *owner map*, called `holders` in nftables, serves as an index. Under the
+//! key `10.1.0.5` and position 0, it has a hash of the attachment that owns the address. From
+//! position 1 on, it has the hashes of the names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,9 +31,10 @@ const IS_LOCAL_BIT: u32 = 1;
 /// position.
 const OWNER_POSITION: u32 = 0;
 
-/// Identifies the attachment that owns an address. It is as large as a name's hash, so that it fits
-/// the owner map. Each field is therefore half of a hash: the first of the port's, and the second
-/// of the ID's.
+/// Identifies the attachment that owns an address.
+///
+/// The value must be as large as a name's hash, so that it fits the owner map. Each field is
+/// therefore half of a hash: the first half of the port's, and the second half of the ID's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AddressOwnerHash {
     /// The hash of the name of the attachment's port on the router, which survives a rename.

@@ -1,8 +1,15 @@
-//! Builds the nftables table that enforces a tenant's access lists in its router, as a pure
-//! function of the records.
+//! Builds the nftables table that enforces a tenant's access lists, as a pure function of the
+//! records.
 //!
-//! A container's address has an inbound and an outbound list, or else its network's default lists.
-//! In watch mode, a list only logs what it would deny. docs/design/access.md explains the design.
+//! An access list is a container's firewall. With the label `netpipe.in: 5432 from api`, only
+//! containers called `api` may connect, and only to port 5432. `netpipe.out` limits the connections
+//! that leave the tenant in the same way. A container without a list of its own gets its network's
+//! default, and a list in *watch mode* only logs what it would deny.
+//!
+//! The table is in the tenant's *router*, the network namespace through which the containers'
+//! packets pass. Each list becomes a chain, such as `in-10.1.0.5`, and a verdict map leads from the
+//! container's address to that chain. This file has the names and helpers that the submodules
+//! share. `docs/design/access.md` explains the design.
 
 mod base_ruleset;
 mod deny_log;

@@ -1,6 +1,15 @@
-//! Resolves a tenant's exit, which is the link or the addresses that the user chose for its
-//! outbound traffic, to a source address, a link and routes on this host. Each IP family is
-//! resolved separately. Start at `resolve_egress_path`.
+//! Works out what a tenant's exit means on this host: which source address its outbound packets
+//! get, and through which link they leave.
+//!
+//! The user names either a link or addresses. `--exit wg0` means that packets must leave through
+//! `wg0`, with one of that link's addresses as their source. The tenant gets a routing table of its
+//! own for that, whose routes are derived from those that the link has.
+//!
+//! `--exit 192.0.2.11` usually just sets the source, and leaves the routing to the host. But if
+//! that address is on a second internet link, such as `eth1` with its own default route, the
+//! packets have to leave there too, because the provider of the first link would drop them.
+//!
+//! Each IP family is resolved separately, and may be unavailable. Start at `resolve_egress_path`.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -186,8 +195,11 @@ impl HostRoutingState {
         up_link.or(candidates.first()).copied()
     }
 
-    /// Returns `link` as the required link if it is a secondary internet link. Packets with its
-    /// address must leave through it, because the primary link's provider would drop them.
+    /// Returns `link` as the required link if it is a secondary internet link, and `None` if the
+    /// host's own routes will do.
+    ///
+    /// A secondary link has a default route, but is not the one that the host uses. Packets with
+    /// its address must leave through it, because the primary link's provider would drop them.
     fn require_link_if_secondary(&self, link: &Link, ipv6: bool) -> Option<EgressLink> {
         let [ipv4_primary, ipv6_primary] = self.default_links;
         let primary_link = if ipv6 { ipv6_primary } else { ipv4_primary };

@@ -1,6 +1,14 @@
-//! Computes the host's configuration for the tenants' exits. An exit is the source address or the
-//! link that a tenant's outbound traffic must use. In each IP family, it resolves to an egress
-//! path, with routes, routing rules and nftables rules.
+//! Computes the routes and routing rules that send a tenant's outbound traffic through its *exit*.
+//!
+//! With `netpipe tenant set private --exit wg0`, everything from the tenant `private` has to leave
+//! through `wg0`, and the host's own traffic is unaffected. An exit can also be a source address.
+//! For each IP family, the user's choice is *resolved* against the host's links into a source
+//! address and, where needed, a required link.
+//!
+//! The host sees all packets of a tenant come from one address. If `private` has the tenant number
+//! 1, a routing rule sends the marked packets from that address to the routing table 7110001, whose
+//! default route leads through `wg0`. VPN programs add routing rules too, so the rule's priority is
+//! chosen to come before any that could take the packets.
 //!
 //! docs/design/routers.md explains why a missing piece never lets a packet bypass the exit.
 

@@ -1,6 +1,11 @@
-//! Builds the host's nftables table for tenants with an exit, which is the source address or link
-//! that all of a tenant's outbound traffic must use. The table marks the tenant's packets for the
-//! exit's routing table, translates their source, and drops those that would leave another way.
+//! Builds the host's nftables table that keeps a tenant's outbound traffic from leaving by any way
+//! but its *exit*.
+//!
+//! The exit is a link or a source address. With `--exit wg0`, for example, the user relies on
+//! nothing leaking to `eth0`, even when the VPN is down or someone changes the routes. So the table
+//! does more than mark the tenant's packets for the exit's routing table and translate their
+//! source. It also checks each packet on its way out, and drops those that are about to leave
+//! differently. Replies from the tenant's published ports are exempt.
 //!
 //! A packet arrives on the uplink, the veth pair from the tenant's router, and passes these chains:
 //!
@@ -138,6 +143,9 @@ fn build_fwmark_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
         let set_connmark = NftExpr::Connection(ConntrackExpr::AddBits(EXIT_FWMARK));
         rules.push(rule!("arrives by the exit" => from_exit_link, to_tenant, set_connmark, mark()));
     }
+    // Once the packets from the exit are marked, only those of tenants with an exit matter. Of those,
+    // replies from published ports and packets to published ports keep the host's ordinary routes,
+    // unless their connection uses the exit.
 
     rules.extend([
         build_non_exit_accept_rule(),

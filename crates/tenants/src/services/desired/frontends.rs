@@ -1,7 +1,9 @@
-//! Converts frontends and their backends to and from the set elements of the service table.
+//! Converts a router's load balancing to and from the set elements of its nftables table.
 //!
-//! A frontend is a service address or a published port. Its backends are numbered by *position*, and
-//! three maps describe it:
+//! A *frontend* is what clients connect to: a service's address, such as `10.1.0.254`, or a
+//! published port. Its *backends* are the containers that get the connections, say `10.1.0.5` and
+//! `10.1.0.6`. The kernel picks one by drawing a random *position*, here 0 or 1, so three maps
+//! describe a frontend:
 //!
 //! - frontend → number of backends
 //! - frontend and position → the backend's *target*, the address to which connections go
@@ -76,6 +78,8 @@ impl BackendsByFrontend {
         for (frontend, target) in targets {
             let backends = self.0.entry(frontend).or_default();
             let current_owner = backends.entry(target).or_insert(owner);
+            // The newcomer takes the address over, unless it is on another host and the current
+            // owner is on this one.
             if owner.is_local() || !current_owner.is_local() {
                 *current_owner = owner;
             }
@@ -112,8 +116,10 @@ impl BackendsByFrontend {
     }
 
     /// Builds the frontends' set elements, and the balancer chains, which choose among a given
-    /// number of backends. The chains in `snapshot` for other backend counts are kept, because an
-    /// update of one frontend cannot tell whether another frontend needs them.
+    /// number of backends.
+    ///
+    /// The chains in `snapshot` for other backend counts are kept, because an update of one
+    /// frontend cannot tell whether another frontend needs them.
     pub fn build_chains_and_elements(
         &self,
         snapshot: &NftTableSnapshot,
@@ -162,6 +168,8 @@ fn build_frontend_elements(
         let owner_hash = [owner.host, owner.attachment].map(NftValue::Number);
         elements.push(SetElement::new(owner_map.name, &owner_key, &owner_hash));
 
+        // A backend on this host may connect to its own service and be picked itself. The hairpin
+        // set lets the router recognise that.
         if owner.is_local() && !frontend.is_published_port() {
             let (hairpin_set, hairpin_key) = hairpin_set_and_key(target.ip());
             elements.push(SetElement::new(hairpin_set.name, &hairpin_key, &[]));

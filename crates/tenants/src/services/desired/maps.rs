@@ -1,4 +1,14 @@
-//! Defines the nftables maps of the service table, and their keys and values.
+//! Defines the nftables maps with which a tenant's router balances connections, and their keys and
+//! values.
+//!
+//! Suppose that the service `api` has the address `10.1.0.254` (a *frontend*), and the containers
+//! `10.1.0.5` and `10.1.0.6` (its *backends*). The map `count4` then leads from `10.1.0.254` to 2.
+//! The map `backends4` leads from that address and a *position*, 0 or 1, to a backend's address, so
+//! a rule just has to draw a random position. A third map, `holders4`, notes whose address that is,
+//! so that a late removal does not hit another container that has the address by now.
+//!
+//! Published ports can be frontends too. Each kind of frontend has its own three maps in each IP
+//! family.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

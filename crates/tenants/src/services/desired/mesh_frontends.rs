@@ -1,4 +1,9 @@
-//! Derives a router's frontends from the mesh's services and backends.
+//! Works out which of other hosts' containers a tenant's router balances connections to.
+//!
+//! A *frontend* is what clients connect to: the address of a service, or a port that the service
+//! publishes on all hosts. The *backends* are the containers behind it. If `api` has a replica on
+//! `h2`, the router on this host lists that replica too, unless `h2` is drained for maintenance or
+//! does not answer. The input is the *mesh*, this host's view of the others.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -44,8 +49,10 @@ impl MeshBackend {
 
 impl MeshServices {
     /// Returns a tenant's frontends with their backends on other hosts, except hosts that are
-    /// drained or `unreachable`. The result also includes the frontends in `kept`. Pass the
-    /// router's current frontends there if the store cannot say which backends were removed.
+    /// drained or `unreachable`.
+    ///
+    /// The result also includes the frontends in `kept`. Pass the router's current frontends there
+    /// if the store cannot say which backends were removed.
     pub fn frontends_with_remote_backends(
         &self,
         tenant: &TenantName,
@@ -54,6 +61,8 @@ impl MeshServices {
     ) -> BackendsByFrontend {
         let mut frontends = kept;
         let excluded_hosts = &self.drained | unreachable;
+        // Of what is kept, drop everything that is known without the store: the excluded hosts'
+        // backends, and this host's own backends and ports, which the caller adds afresh.
         frontends.remove_backends_if(|owner| {
             owner.is_local() || excluded_hosts.iter().any(|host| owner.is_on_host(host))
         });

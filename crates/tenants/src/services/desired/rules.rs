@@ -1,10 +1,15 @@
-//! Builds the chains of the service table. They are all NAT chains, so only the first packet of a
-//! connection passes through them. A hairpin is a connection that is balanced back to the backend
-//! that opened it.
+//! Builds the nftables chains with which a tenant's router balances connections across the
+//! containers of a service.
 //!
-//! A frontend is a service address or a published port. The chain `choose` puts the frontend's number
-//! of backends, N, into the packet's mark, and jumps to the balancer chain `one_of_N`. That chain
-//! picks a random position below N, and translates the packet to the backend at that position.
+//! Suppose that a client connects to `10.1.0.254`, the address of a service with three healthy
+//! containers. Such an address, or a published port, is a *frontend*, and the containers are its
+//! *backends*. The chain `choose` looks up the number of backends, puts it into the packet's mark,
+//! and jumps to the chain `one_of_3`. That chain draws a position below 3, and translates the
+//! destination to the backend at that position. `one_of_0` refuses the connection. All these are
+//! NAT chains, so only the first packet of a connection passes them.
+//!
+//! A backend may call its own service and draw itself. Such a *hairpin* gets the service's address
+//! as its source, because the backend would drop a packet from its own address.
 
 use super::TABLE_NAME;
 use super::maps::{FrontendKind, FrontendNftMaps, hairpin_set};
@@ -72,16 +77,19 @@ pub fn nft_maps_for_replica_host_ports() -> impl Iterator<Item = NftSet> {
     })
 }
 
-/// Returns the verdict map from a number of backends to its balancer chain. If each frontend mapped
-/// directly to a chain, the kernel would validate the jumps of all frontends whenever one changes
-/// (`nft_lookup_validate`).
+/// Returns the verdict map from a number of backends to its balancer chain.
+///
+/// If each frontend mapped directly to a chain, the kernel would validate the jumps of all
+/// frontends whenever one changes (`nft_lookup_validate`).
 fn backend_count_verdict_map() -> NftSet {
     NftSet::new("chains", &[NftDataType::Number], &[NftDataType::Verdict])
 }
 
 /// Matches the link through which a kind of frontend may be reached: a port through the uplink, and
-/// a service address through any other link. The router accepts every translated connection, so a
-/// service address would otherwise be open to the outside.
+/// a service address through any other link.
+///
+/// The router accepts every translated connection, so a service address would otherwise be open to
+/// the outside.
 fn match_iifname_for_frontend_kind(maps: FrontendNftMaps) -> NftExpr {
     if maps.is_keyed_by_port() {
         match_ifname(Source, ROUTER_UPLINK_IFNAME)
