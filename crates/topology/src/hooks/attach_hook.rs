@@ -1,14 +1,20 @@
-//! Applies an `attach` hook to one running target, replacing outdated links that conflict with the
-//! hook. Start reading at `LockedProjectHooks::attach_target`.
+//! Applies an `attach` hook of a Compose file to one running container, and replaces the old links
+//! that are in its way.
 //!
-//! A hook is a netpipe command that a Compose file runs for its project. netpipe records the hooks
-//! so that it can apply them to later containers too. `position` is always the hook's index in the
-//! project's record (`self.record`).
+//! A *hook* is a netpipe command under `post_start`, such as `netpipe attach web br0 10.0.0.5/24`.
+//! netpipe records a project's hooks, so that it can apply them to later containers too. Each
+//! recorded hook *claims* the links that it has produced, in its `links`.
 //!
-//! - A hook *claims* the links in its `links`. A claim is *stale* if the hook must be applied to
-//!   that link again.
-//! - A hook is *expired* once a later run of the project's hooks has replaced or omitted it.
-//! - A link is *outdated* if it belongs to the project, but no current hook claims it.
+//! The difficulty is that Compose does not say what the user has edited. If the address above
+//! becomes `10.0.0.6/24`, netpipe just sees a new hook, while `web` still has the link of the old
+//! one. That link is *outdated*: it belongs to the project, but no current hook claims it. A plain
+//! `attach` would conflict with it, so the new hook overwrites it, and the old hook is marked as
+//! *expired*. Two hooks may also describe the same link on purpose, and then the second one extends
+//! it. `choose_attach_mode` tells these cases apart.
+//!
+//! A claim is *stale* if its hook must be applied to the link again. `position` is the index of the
+//! hook in the project's record, `self.record`. Start reading at
+//! `LockedProjectHooks::attach_target`.
 
 use clap::{Args as _, FromArgMatches as _};
 
@@ -42,6 +48,7 @@ enum AttachMode<'r> {
 }
 
 impl LockedProjectHooks {
+    /// Turns a recorded hook's arguments into the request for one container of its service.
     pub fn build_request(&self, hook: &AttachHook, target: &Target) -> Result<AttachRequest> {
         let mut args = attach::resolve_link_arg_as_network(&self.ctx, parse_hook_args(hook)?)?;
 
@@ -58,6 +65,8 @@ impl LockedProjectHooks {
 
         let mut request = attach::build_request(&self.ctx, target.clone(), args)?;
         request.no_service = hook.no_service;
+        // The other end of a veth pair may be given as a Compose service, which has to be resolved
+        // to its container.
         if let Some(peer) = &mut request.peer {
             peer.target = self
                 .ctx
@@ -122,6 +131,8 @@ impl LockedProjectHooks {
         Ok(outcome)
     }
 
+    /// Notes which links the hook has changed or created, so that they can be rolled back if it
+    /// fails.
     fn remember_for_rollback(&mut self, outcome: &AttachOutcome) {
         if !matches!(
             outcome.change,
@@ -255,6 +266,7 @@ impl LockedProjectHooks {
         records: &'r [AttachmentRecord],
     ) -> AttachMode<'r> {
         let request = &request_with_network.request;
+        // Look for an existing link that already fits the request, or would fit after additions.
         let matching = find_matching_attachment(request, records)
             .filter(|(_, diff)| diff.conflicts.is_empty())
             .map(|(record, _)| record);
@@ -262,6 +274,8 @@ impl LockedProjectHooks {
         if let Some(mode) = self.choose_mode_for_claimed_link(position, records, matching) {
             return mode;
         }
+        // The fitting link is still wanted, by another hook or by someone outside the project, so
+        // its settings must stay.
         if let Some(record) = matching
             && !self.is_attachment_outdated(position, record)
         {
@@ -317,6 +331,7 @@ impl LockedProjectHooks {
         matching: Option<&'r AttachmentRecord>,
     ) -> Option<&'r AttachmentRecord> {
         let request = &request_with_network.request;
+        // A hook without `-i` does not take over a link to which the user gave a name of their own.
         let fits_name = |record: &&AttachmentRecord| match &request.ifname {
             Some(name) => *name == record.owner.ifname,
             None => !has_custom_ifname(record),
@@ -361,6 +376,8 @@ impl LockedProjectHooks {
                 continue;
             }
 
+            // If an outdated link merely publishes a port that the request needs, the link stays
+            // and loses that port.
             let kept_ports = request_with_network.list_nonconflicting_ports(&record);
             if request_with_network.is_blocked_by(&record) {
                 self.detach_conflicting_link(position, record.owner)?;
@@ -405,6 +422,7 @@ impl LockedProjectHooks {
     }
 }
 
+/// Parses a recorded hook's arguments as those of `netpipe attach`.
 pub(super) fn parse_hook_args(hook: &AttachHook) -> Result<AttachLinkArgs> {
     let command = clap::Command::new("attach")
         .no_binary_name(true)
@@ -465,6 +483,8 @@ fn restore_links_of_recreated_container(
     resolved_target: &ResolvedTarget,
 ) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
+    // A record that names another container ID was made for the predecessor. Links of the engine's
+    // own networks are left out.
     let is_inherited = |record: &AttachmentRecord| {
         record.container != resolved_target.container && record.engine_network.is_none()
     };

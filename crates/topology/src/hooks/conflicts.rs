@@ -1,8 +1,14 @@
-//! Decides whether an existing attachment conflicts with a hook's request. Does no I/O. Start
-//! reading at `is_blocked_by`.
+//! Decides whether an existing interface is in the way of a Compose hook.
 //!
-//! An attachment is an interface that netpipe put into a target, such as a container. A hook is a
-//! netpipe command that a Compose project runs for its containers.
+//! A *hook* is a netpipe command in a Compose file, such as `netpipe attach web br0 10.0.0.5/24`.
+//! After the user edits the file, the *attachments* of the old hooks, the interfaces that they put
+//! into containers, still exist. If `db` had `10.0.0.5` on `br0` until now, its attachment must go
+//! before the hook above can succeed. But an attachment with that address in another VLAN does no
+//! harm, and should keep its connections for now.
+//!
+//! The code here predicts such conflicts from the request and the attachment's record, without any
+//! I/O. The two can compete for an address or MAC on the same layer 2 *segment*, for a link name on
+//! the host, for a NIC, or for something inside one container. Start reading at `is_blocked_by`.
 
 use ipnetwork::IpNetwork;
 
@@ -124,6 +130,8 @@ impl AttachRequestWithNetwork {
         }
 
         let existing_addresses = record.static_and_leased_addresses();
+        // An `auto` address would come from a subnet in which the container already has an address,
+        // and the request does not allow that.
         let pool_overlaps = !request.same_subnet
             && self.pools.iter().any(|pool| {
                 existing_addresses
@@ -138,6 +146,7 @@ impl AttachRequestWithNetwork {
                 .iter()
                 .any(|route| route_key(route) == route_key(requested_route))
         });
+        // Some of the attachment's published ports conflict with those of the request.
         let is_port_taken = self.list_nonconflicting_ports(record) != record.publish;
 
         is_ifname_taken

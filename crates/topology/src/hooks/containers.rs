@@ -1,10 +1,16 @@
-//! Applies a hook to the containers of its Compose service, which are called replicas.
-//! `select_targets_and_trim_links` chooses the containers, and `apply_hook` handles one of them.
+//! Applies a Compose hook to the containers of the service that it names.
 //!
-//! A hook is a netpipe command that Compose runs in a project's sidecar container. `position` is
-//! its index in the project's record. A run is one start of the sidecar, and runs are numbered. A
-//! hook's link is stale if the hook must be applied to it again. A one-off container comes from
-//! `docker compose run`.
+//! A *hook* is a netpipe command that Compose runs in a helper container of the project, the
+//! *sidecar*. In the hook `netpipe attach web br0 auto`, `web` is a service, which may have several
+//! containers, its *replicas*. Each of them gets a link. With `10.0.0.5/24` in place of `auto`,
+//! just one container can have the hook. It then stays with the replica that has it already, and
+//! each other running replica is reported as an error. A *one-off* container, from
+//! `docker compose run`, gets such a hook only if the service has no regular container.
+//!
+//! `select_targets_and_trim_links` chooses the containers, and `apply_hook` handles one of them.
+//! `position` is the hook's index in the project's record. Each start of the sidecar runs the hooks
+//! again, and these *runs* are numbered. A hook's link is *stale* if the hook must be applied to it
+//! again.
 
 use super::attach_hook::parse_hook_args;
 use super::conflicts::describe_single_container_option;
@@ -201,6 +207,7 @@ impl LockedProjectHooks {
         position: usize,
         target: &Target,
     ) -> Result<Option<AttachOrShapeOutcome>> {
+        // A target outside the project is not watched for restarts, and gets a single attempt.
         let Some(id) = self
             .find_container(target)
             .map(|container| container.id.clone())
@@ -215,6 +222,7 @@ impl LockedProjectHooks {
                 return result;
             }
 
+            // If the container still has the same process, a restart did not cause the failure.
             let current_pid = self.find_container_pid(&id)?;
             if current_pid == pid {
                 return result;
@@ -243,6 +251,10 @@ impl LockedProjectHooks {
         Ok(pid.filter(|pid| !has_ended(pid)))
     }
 
+    /// Runs an `attach` or `shape` hook on the target, and records the resulting link in the hook.
+    ///
+    /// Returns `None` for a hook that concerns the host, and for a `shape` hook without a link to
+    /// shape.
     fn apply_hook_to_running_target(
         &mut self,
         position: usize,
@@ -311,6 +323,7 @@ impl LockedProjectHooks {
             return Ok(None);
         }
 
+        // Without `-i`, the hook applies to the target's only interface.
         let Some(name) = &hook.ifname else {
             return match interfaces.as_slice() {
                 [only] => Ok(Some(only.owner.ifname.clone())),

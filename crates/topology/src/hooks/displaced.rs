@@ -1,9 +1,15 @@
-//! Removes the host objects of outdated hooks that conflict with a new hook, and restores them if
-//! the new hook fails. An object that has been removed in this way is displaced. Start reading at
-//! `remove_conflicting_object`.
+//! Makes room on the host for an edited Compose hook, and puts the old object back if the hook
+//! fails.
 //!
-//! A hook is a netpipe command that a Compose file runs, and `position` is its index in the
-//! project's record. A link or object is outdated if no current hook of the project requests it.
+//! A *hook* is a netpipe command that a Compose file runs. Suppose that the user renames a network
+//! in a `netpipe network add` hook, and keeps its subnet. netpipe just sees a new hook, which would
+//! fail because the old network still has the subnet. The same happens with a renamed tunnel, a NIC
+//! that moves to another bridge, and a changed route.
+//!
+//! So the conflicting object is removed first, provided that it is *outdated*: no current hook of
+//! the project requests it, and nobody else uses it. The removed object is called *displaced*, and
+//! its record is kept in memory for `restore_host_object_after_hook_error`. `position` is the new
+//! hook's index in the project's record. Start reading at `remove_conflicting_object`.
 
 use std::iter::once;
 
@@ -148,6 +154,8 @@ pub(super) fn restore_host_object_after_hook_error(
 }
 
 impl HostObjectReplacedByHook {
+    /// Returns the existing object that is in the way of `request`, whoever owns it, or `None` if
+    /// there is none.
     fn find_conflicting(ctx: &Context, request: &HostObjectRequest) -> Result<Option<Self>> {
         let registry = ctx.registry()?;
         Ok(match request {
@@ -223,6 +231,8 @@ impl HostObjectReplacedByHook {
     }
 
     fn restore(self, ctx: &Context) -> Result<()> {
+        // The hook may have failed because of a signal, which must not interrupt the restoration
+        // too.
         ctx.interrupt.clear_received_signal();
         match self {
             Self::Network(name, spec) => network::add(ctx, &name, *spec).map(drop),

@@ -1,10 +1,15 @@
-//! Runs a hook that adds objects to the host. An edited hook first changes the object that its
-//! previous version created. Start reading at `run_new_or_edited_hook`.
+//! Runs a Compose hook that adds an object to the host, such as a network, a bridge or a tunnel.
 //!
-//! A hook is a netpipe command that a Compose file runs, and `position` is its index in the
-//! project's record. The first of a hook's objects is its subject: the object that it defines. A
-//! hook is expired once a later run has replaced or omitted it. An attachment is outdated if no
-//! current hook requests it.
+//! A *hook* is a netpipe command that a Compose file runs. When the user changes an option of a
+//! `netpipe tunnel add` hook and runs `docker compose up` again, the tunnel exists already, with
+//! the old settings. The host should end up as the file says. So before the hook's command runs,
+//! the existing object is given exactly the new settings, provided that nobody else uses it. The
+//! old hook is marked as *expired*.
+//!
+//! A hook can name several objects. The first is its *subject*, the one that it defines. A *part*
+//! is a tunnel's peer, a port's VLANs, a bridge port or a route. A container's interface is
+//! *outdated* if no current hook requests it, and `position` is the hook's index in the project's
+//! record. Start reading at `run_new_or_edited_hook`.
 
 use super::attach_hook::detach_and_update_neighbour_mtus;
 use super::displaced::restore_host_object_after_hook_error;
@@ -39,6 +44,7 @@ impl LockedProjectHooks {
         Ok(())
     }
 
+    /// Runs the hook's command, normally on behalf of the project.
     pub fn run_hook_command(
         &self,
         request: &HostObjectRequest,
@@ -263,6 +269,8 @@ fn with_existing_peers_and_vlans(
         }
     }
 
+    // Keep the tagged VLANs that the tunnel has and the request does not mention, except the
+    // dropped ones.
     let mut tagged = record
         .vlans
         .added

@@ -1,8 +1,17 @@
-//! Fills in the subnets, VLANs and gateways of a file's networks one at a time, each taking the
-//! earlier networks into account. Start reading at `fill_in_subnets_vlans_and_gateways`.
+//! Chooses the subnets, VLANs and gateways that a topology file leaves open, before `netpipe apply`
+//! changes anything.
 //!
-//! A managed network has a tenant or NAT. A network's members are its attachments. To prune is to
-//! remove what the file omits, and `PruneMode::Settings` is the option `--exact`.
+//! A file may declare `shop: {tenant: acme}` and leave the subnet to netpipe. The choice must avoid
+//! not just what the host has now, but also what the rest of the file is about to create, such as a
+//! bridge with the address `10.0.0.1/24`. So the networks are completed one at a time, against a
+//! list that holds the existing networks, the ones completed so far, and placeholders for the
+//! file's other networks and links. Each completed network is then checked as far as is possible at
+//! this point, so that a mistake is reported before the host is half changed.
+//!
+//! A *managed* network is one whose gateway netpipe provides, for a tenant or with NAT. A network's
+//! *members* are the interfaces attached to it. To *prune* is to remove what the file omits, and
+//! `PruneMode::Settings` is the option `--exact`. Start reading at
+//! `fill_in_subnets_vlans_and_gateways`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,6 +52,8 @@ pub(super) fn fill_in_subnets_vlans_and_gateways(
     let is_new = |item: &NetworkItem| host_records.find_network(&item.name).is_none();
     items.sort_by_cached_key(|item| (is_applied_after_bridges(host_records, item), is_new(item)));
 
+    // Collect the networks that a choice must avoid: the existing ones, except those that are
+    // pruned early, and the file's new ones.
     let mut networks = host_records.networks.clone();
     networks.retain(|(name, _)| !to_prune.is_network_removed_early(name));
     networks.extend(
@@ -53,6 +64,7 @@ pub(super) fn fill_in_subnets_vlans_and_gateways(
     );
 
     for item in &mut items {
+        // Drop the network's own placeholder, so that the network does not conflict with itself.
         if is_new(item) {
             networks.retain(|(name, _)| *name != item.name);
         }
@@ -277,6 +289,8 @@ fn complete_spec(
         use_bridge_ip_as_gateway_or_reject(host_records.topology, &mut request)?;
     }
 
+    // The file leaves something open, unless it names the subnets and asks for neither an automatic
+    // VLAN nor IPv6.
     let needs_choices = request.auto_vlan || request.ipv6 || request.spec.subnets.is_empty();
     if !needs_choices {
         return resolve_request::complete_network_spec(ctx, &item.name, request, networks);
@@ -384,6 +398,8 @@ fn use_bridge_ip_as_gateway_or_reject(
             else {
                 continue;
             };
+            // The one allowed overlap, such as a NAT network `10.0.0.0/24` on a bridge that gets
+            // `10.0.0.1/24`.
             let is_own_bridge_address = spec.nat
                 && spec.bridge.as_ref() == Some(link.name)
                 && address.prefix() == subnet.prefix();
