@@ -1,4 +1,8 @@
-//! The networks that an engine has connected a container to.
+//! Reads which networks a container engine, Docker or Podman, has connected a container to.
+//!
+//! netpipe needs to know, for example, how many interfaces the engine itself gives the container,
+//! and whether the container uses Docker's embedded DNS server. The settings come in two forms:
+//! from the engine's API, through the `bollard` crate, and from the engine's files on disk.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;

@@ -1,7 +1,13 @@
-//! Lists, creates and removes an engine's networks.
+//! Lists, creates and removes a container engine's networks, through the engine's API.
 //!
-//! A Docker network with netpipe's driver is backed by a *registered* network, one that netpipe has
-//! in its own records. It may belong to a *tenant*, an isolated group of networks.
+//! Docker knows nothing of a network that is merely *registered*, that is, kept in netpipe's own
+//! records. For `docker run --network lan` to work, Docker needs a network of its own called `lan`,
+//! with netpipe as its driver and an option that names the registered network. Instead of the
+//! network, the option may name a *tenant*, an isolated group of networks. This module creates and
+//! recognises such Docker networks, and answers questions about the containers in them.
+//!
+//! Several queries return `None` instead of an error, because their callers can do without the
+//! answer.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -1,4 +1,8 @@
-//! The ports that a Docker container publishes (`docker run -p`, `-P`).
+//! The ports that a Docker container publishes with `docker run -p` or `-P`.
+//!
+//! Docker describes them in two forms. It passes a network driver a list of numeric bindings,
+//! whereas `docker inspect` shows strings, such as `80/tcp` with the host port `8080`. This module
+//! converts the second form into the first.
 
 use bollard::models::{ContainerInspectResponse, HostConfig, PortBinding};
 use serde::Deserialize;
@@ -25,6 +29,7 @@ const IPPROTO_UDP: u8 = 17;
 
 impl DockerPortBinding {
     /// Converts a binding from the API, where the container's port is a string such as `80/tcp`.
+    /// Returns `None` for a protocol other than TCP and UDP, or an invalid port.
     fn parse(container_port: &str, binding: &PortBinding) -> Option<Self> {
         let (port, protocol) = container_port
             .split_once('/')

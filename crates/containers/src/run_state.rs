@@ -1,5 +1,15 @@
-//! Classifies a container's state: whether it is running as intended and, if not, whether it
-//! crashed or was stopped.
+//! Decides whether a container is running as intended and, if not, whether it has crashed or was
+//! stopped.
+//!
+//! A report of failed containers is useful only if it leaves out the harmless ones, and the
+//! engine's "exited" does not tell them apart. A web server that has exited with code 1 is a
+//! problem. The same server after `docker stop` is not, and neither is a one-off job that has
+//! finished, or that has failed in front of the user who started it.
+//!
+//! The rules here are therefore guesses at the user's intent. A container counts as a server if it
+//! has published ports or services, or the restart policy `always` or `unless-stopped`. A running
+//! container is judged by its uptime and its restart count, so that one which restarts every few
+//! seconds counts as crashing even while it is up.
 
 use std::path::Path;
 
@@ -67,7 +77,8 @@ impl EngineClient {
     }
 }
 
-/// Reads whether a user stopped the container, which only Docker's config file records.
+/// Reads whether a user stopped the container, which only Docker's config file records. Returns
+/// `None` if that file cannot be read or does not say.
 fn read_manually_stopped(inspected: &ContainerInspectResponse, id: &str) -> Option<bool> {
     // The hostname file is `CONTAINERS_DIR/ID/hostname`.
     let containers_dir = Path::new(inspected.hostname_path.as_ref()?)
@@ -177,6 +188,8 @@ impl StoppedContainer {
     }
 }
 
+/// Classifies a container that has a process. `failed_checks` is the number of health checks that
+/// have failed in a row.
 fn classify_running(
     health: Option<BackendHealth>,
     failed_checks: Option<i64>,
@@ -188,6 +201,8 @@ fn classify_running(
     let is_unhealthy = health == Some(BackendHealth::Unhealthy) && failed_checks != Some(0);
     let is_starting = health == Some(BackendHealth::Starting) || uptime_secs < STARTUP_GRACE_SECS;
 
+    // The container has been restarted and has not yet stayed up long enough to count as started,
+    // so it may be in a crash loop.
     if restarts > 0 && uptime_secs < MIN_STABLE_UPTIME_SECS {
         ContainerRunState::Crashing(restarts)
     } else if is_unhealthy {

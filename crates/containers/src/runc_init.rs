@@ -1,5 +1,12 @@
-//! Finds containers that runc has created, but whose entrypoint has not started yet. Docker does
-//! not tell a plugin which container it is about to connect.
+//! Finds the containers that Docker is in the middle of starting.
+//!
+//! When Docker asks netpipe's plugin for an address, it does not say which container the address is
+//! for. But at that moment runc has created the container and not yet started its entrypoint, so
+//! the container has a waiting process called `runc:[2:INIT]`. This module looks for such processes
+//! in `/proc`, and reads each one's container ID from its cgroup path.
+//!
+//! Several containers may be starting at once. They are ordered by the time at which Docker last
+//! wrote their `/etc/hosts`, which it does just before it requests an address.
 
 use netpipe_base::lock_ignoring_poison;
 use std::collections::BTreeSet;

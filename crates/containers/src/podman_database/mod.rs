@@ -1,12 +1,21 @@
-//! Reads a starting container's labels and `--dns` values from Podman's database.
+//! Reads a starting container's labels and `--dns` values from Podman's database. Start at
+//! `read_container_labels_and_dns`.
 //!
-//! Podman passes neither to a plugin, and cannot be queried, because it keeps the container locked
-//! until the plugin has responded. Both database formats, SQLite and BoltDB, store each container's
-//! configuration as one JSON document. Start at `read_container_labels_and_dns`.
+//! A user can configure netpipe with labels on `podman run`. But Podman passes neither labels nor
+//! `--dns` to a network plugin, and cannot be asked, because it keeps the container locked until
+//! the plugin has responded. So netpipe reads Podman's files itself. Both database formats, SQLite
+//! and BoltDB, store each container's configuration as one JSON document.
 //!
-//! An *access list* is a label that restricts the container's traffic, so losing one is an error.
-//! Labels that grant something are *distrusted* if they come from the image. netpipe's *OCI hook*
-//! is a program that the runtime calls, whereas a Compose `pre_start` *hook* is a container.
+//! That can fail, and what happens then depends on what might be lost. An *access list* is a label
+//! that restricts the container's traffic. If the container is not found but the database mentions
+//! such a label, the start fails, so that the container does not run unprotected. Otherwise it
+//! starts without labels.
+//!
+//! Podman mixes the image's labels with the user's. Labels that grant something are *distrusted* if
+//! they come from the image, so the image's metadata is read to tell the two apart.
+//!
+//! Two kinds of hook appear here. netpipe's *OCI hook* is a program that the runtime calls, whereas
+//! a Compose `pre_start` *hook* is a container.
 
 mod config;
 mod sqlite;
