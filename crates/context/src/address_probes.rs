@@ -1,8 +1,13 @@
-//! The results of this command's duplicate address probes, and the probes that have yet to be sent.
+//! Remembers which IP addresses the current command has probed for, and which it has yet to probe.
 //!
-//! A probe is slow, and planning holds locks. So planning only requests probes, and ends with
-//! `fail_and_schedule_if_pending`. That error releases the locks. The caller then sends the
-//! scheduled probes, stores their answers, and plans again.
+//! Before `netpipe attach web eth0 192.0.2.77/24` uses that address, it asks the LAN by ARP whether
+//! another machine has it. Such a *probe* must wait for a timeout, and planning holds locks that
+//! other commands need.
+//!
+//! So planning runs more than once. In the first pass, `owner_mac_or_queue_probe` merely notes the
+//! address and reports it as free. The pass ends with `fail_and_schedule_if_pending`, whose error
+//! releases the locks. The caller then sends the scheduled probes, stores their answers here, and
+//! plans again, this time with the real answer.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::HashMap;

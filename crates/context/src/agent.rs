@@ -1,5 +1,12 @@
-//! The interface through which other processes reach the agent, netpipe's daemon on each host, and
-//! its DNS server. The serialised field names are stable.
+//! How other processes talk to the *agent*, netpipe's daemon on each host, and to its DNS server.
+//!
+//! The agent's socket takes no requests. Whoever connects gets one line of JSON with the agent's
+//! status, followed by a line for each event. `netpipe agent status` reads the first line, and
+//! `netpipe events` the rest. Lock files tell more cheaply whether an agent is running at all. The
+//! DNS server is a separate process, whose socket takes one `DnsControlRequest` per connection.
+//!
+//! During an upgrade, the two ends can be different releases. So the serialised field names are
+//! stable, and the set of locks that an agent holds reveals how old it is.
 //!
 //! The file has five parts: the agent's status, its active warnings, its events, its socket and
 //! locks, and requests to the DNS server.
@@ -91,6 +98,8 @@ pub fn replace_active_warnings(
     let previous = active.remove(task).unwrap_or_default();
 
     for mut warning in warnings {
+        // A warning that the task's previous run raised too keeps its start time, and is not logged
+        // again.
         match previous.iter().find(|old| old.name == warning.name) {
             Some(old) => warning.since = old.since,
             None => {

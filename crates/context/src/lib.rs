@@ -3,12 +3,15 @@
 //!
 //! Start reading at `Context`, which `ResolvedHostOptions::build_context` creates.
 //!
-//! The store is the database of netpipe's records. A context's `records` is its handle on the
-//! store, opened for a purpose (a `StoreAccessMode`), and the registry is the typed view of the
-//! records. If the store is shared, the host also keeps a local copy to read during an outage.
+//! Whether the user types `netpipe attach web br0` or Docker calls one of netpipe's drivers, the
+//! entry point builds one `Context` and passes it to every operation as `ctx`. Through it, the code
+//! locks the container or namespace that it works on (the *target*), notices Ctrl-C, and collects
+//! warnings to print at the end.
 //!
-//! A target is a container or namespace to which netpipe attaches links. A fabric is a group of
-//! hosts that share a store, and a topology is a declared set of objects.
+//! Above all, the context leads to the *store*, the database in which netpipe records what it has
+//! set up. `records` is the handle on the store, opened for a purpose (a `StoreAccessMode`), and
+//! the *registry* is the typed view of the records. Several hosts can share a store, as those of a
+//! *fabric* do. Each then keeps a *local copy* to work from during an outage.
 
 pub mod address_probes;
 pub mod agent;
@@ -82,7 +85,7 @@ pub struct Context {
     /// The settings from which this context was built. Another thread can build its own context
     /// from them.
     pub settings: Arc<ResolvedHostOptions>,
-    /// Who made the request, such as a topology or a container engine.
+    /// Who made the request, such as a file of `netpipe apply` (a topology) or a container engine.
     pub origin: RequestOrigin,
     pub records: Rc<RecordStore>,
     /// The signals that cancel and roll back the operation.
@@ -95,6 +98,8 @@ pub struct Context {
     first_netns_scan: Rc<OnceCell<Instant>>,
     /// The results and the queue of this command's duplicate address probes.
     pub probes: Rc<ProbeResultsAndQueue>,
+    /// The container engines' most recent answers. An engine must not be asked while a container's
+    /// lock is held, so code under that lock uses these.
     pub engine_answers: Rc<RefCell<ContainerLookupCache>>,
 }
 

@@ -1,8 +1,12 @@
-//! Looks up the links and addresses of a network namespace through its netlink socket.
+//! Looks up the links and addresses of a network namespace, with error messages fit for the user.
 //!
-//! An owner mark is the link alias by which netpipe recognises its own links. A tenant is an
-//! isolated group of networks, and its uplink is the link from its router to the host. The host
-//! itself can be a member of a tenant's network.
+//! Beyond the plain lookups, two complications are handled here. The host can itself join a network
+//! of a *tenant*, an isolated group of networks, and its address there means nothing to anyone
+//! else. Code that wants the host's real addresses uses `list_non_tenant_addresses`.
+//!
+//! And a link can have alternative names, so the user may call one NIC `eth0` today and `enp0s3`
+//! tomorrow. netpipe's records must not take those for two links, so `canonical_link_name` picks
+//! the name to record.
 
 use std::collections::BTreeSet;
 
@@ -16,6 +20,7 @@ use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::{self, Route};
 
+/// Looks up a link by name. Returns `None` if there is no such link.
 pub fn find(netlink: &mut NetlinkSocket, name: &IfName) -> Result<Option<Link>> {
     link::find(netlink, name.as_str()).or_fail_with(|| format!("cannot look up the link `{name}`"))
 }
@@ -43,7 +48,8 @@ pub fn list_addresses_and_routes(
     ))
 }
 
-/// Returns whether a link has a netpipe owner mark, of any store.
+/// Returns whether a link's alias shows that netpipe created it, whichever state directory that
+/// netpipe used. Such an alias is called an owner mark.
 pub fn has_owner_mark(link: &Link) -> bool {
     let alias = link.alias.as_deref();
     alias.is_some_and(|alias| alias.starts_with(OWNER_MARK_PREFIX))
@@ -110,8 +116,8 @@ impl Context {
         Ok(replacement.unwrap_or_else(|| name.clone()))
     }
 
-    /// Returns the link's primary name, if that should be recorded instead of `name`. Also caches
-    /// the names of the link.
+    /// Returns the link's primary name, if that should be recorded instead of `name`. `None` means
+    /// that `name` stays. Also caches the names of the link.
     fn find_primary_name_to_record(&self, name: &IfName) -> Result<Option<IfName>> {
         if self.records.link_names.is_primary_name(name) {
             return Ok(None);

@@ -1,13 +1,18 @@
-//! The file locks with which netpipe processes serialise their work on targets, bridges, tunnels
-//! and routes.
+//! The file locks that keep concurrent netpipe processes from changing the same container, bridge,
+//! tunnel or routes.
 //!
-//! A target is a container or namespace that netpipe attaches. Names are hashed to a fixed number
-//! of lock files, called buckets, whose numbers define the order among locks of one kind. A change
-//! of a bridge or tunnel takes the kinds in this order: link changes, targets, the tunnel, bridges
-//! and NICs, routes.
+//! When Compose starts ten containers on `br0`, ten processes may each find the bridge missing and
+//! try to create it. So each takes the lock of its container or namespace (the *target*), and then
+//! that of the bridge. Names are hashed to a fixed number of lock files, called *buckets*, so two
+//! names may share a lock.
+//!
+//! A fixed order prevents deadlocks. Locks of one kind are taken in the order of their buckets. A
+//! change of a bridge or tunnel takes the kinds in this order: link changes, targets, the tunnel,
+//! bridges and NICs, routes.
 //!
 //! A NIC and its VLANs, such as `eth0`, `eth0.10` and `eth0.10.20`, share one lock, because using
-//! one of these links may create or delete another. The lock is named after the base link, `eth0`.
+//! one of these links may create or delete another. The lock is named after the *base link*,
+//! `eth0`.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -160,6 +165,8 @@ impl Context {
                 return Ok((locks, actual.links));
             }
 
+            // The wrong locks were taken. Release them all, so that the right ones can be taken in
+            // order.
             drop(locks);
             interrupt.fail_if_interrupted()?;
             bases = actual.bases;
@@ -238,6 +245,7 @@ fn find_lowest_link_name(netlink: &mut NetlinkSocket, name: &IfName, link: Link)
     let mut lowest_name = String::new();
     let mut current = link;
     for _ in 0..MAX_LINK_NESTING {
+        // If the VLAN's parent is in another namespace, its index means nothing in this one.
         let is_local_vlan = current.vlan.is_some() && !current.peer_in_other_netns;
         lowest_name = current.name;
         if is_local_vlan

@@ -1,4 +1,8 @@
-//! Helpers for messages: prefixing errors, and describing steps as shell commands or in prose.
+//! Helpers for what the user reads: the prefix of an error, and descriptions of planned steps.
+//!
+//! A step is one change to the kernel, and is shown in two ways. `--dry-run` prints it as a shell
+//! command, such as `ip link set br0 up`. `netpipe check` plans a repair without running it, and
+//! turns the same step into the complaint that `br0` is down.
 
 use netpipe_base::Result;
 use netpipe_plan::{HostIpConfigStep, OvsStep, Step, TunnelStep, VlanStep};

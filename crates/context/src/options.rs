@@ -1,6 +1,11 @@
-//! The global options that locate netpipe's state. CNI and netavark configurations can set them
-//! too, and the host's settings file supplies any that are not set. A member is one server of a
-//! shared store.
+//! The global options that tell netpipe where its state is, such as `--state-dir` and `--kv`.
+//!
+//! A command, the agent and a container engine's hook must all find the same records. So these
+//! options can also come from CNI and netavark configurations, and the host's settings file
+//! supplies any that are not set. `with_defaults_from` does that merging. It is careful with
+//! credentials: if the file names one shared database (*store*) and the user types `--kv` with
+//! another, the file's certificates and user must not be sent there. A *member* is one server of
+//! such a store.
 //!
 //! In `define_options!`, `= parse_x` after a field names its parser, and `..field` embeds another
 //! group of options.
@@ -289,6 +294,7 @@ impl SharedStoreOptions {
         self.kv == [KvOptionValue::Embedded]
     }
 
+    /// Returns the URLs of the shared store's servers. Empty if `--kv` is unset or `embedded`.
     pub(super) fn member_urls(&self) -> Result<Vec<MemberEndpointUrl>> {
         let to_member_url = |store: &KvOptionValue| match store {
             KvOptionValue::Member(url) => Ok(url.clone()),
@@ -319,6 +325,8 @@ impl SharedStoreOptions {
         }
     }
 
+    /// Builds the settings for connecting to the shared store. Returns `None` if the embedded store
+    /// is used.
     pub fn shared_store_config(&self) -> Result<Option<SharedStoreConfig>> {
         let members = self.member_urls()?;
         if members.is_empty() {
@@ -368,6 +376,8 @@ impl SharedStoreOptions {
         }
     }
 
+    /// Returns the user's name and password, or `None` without `--kv-user`. The password comes from
+    /// that option, or else from the password file, or else from the environment.
     fn load_credentials(&self) -> Result<Option<UserCredentials>> {
         let Some(text) = &self.kv_user else {
             return Ok(None);

@@ -1,5 +1,13 @@
-//! The origin of a request. Each entry point sets the origin, and operations query its consequences
-//! instead of checking for a particular engine.
+//! Says who has asked for the current operation: the user, a file of `netpipe apply`, or a
+//! container engine.
+//!
+//! The same code connects a container whether the user types `netpipe attach` or Docker calls
+//! netpipe's network driver, but details differ. Docker moves the new link into the container by
+//! itself, for example, so netpipe must leave the link on the host.
+//!
+//! Each entry point sets the origin. Operations then ask about a consequence, such as
+//! `leaves_link_on_host`, instead of checking for a particular engine. That keeps the knowledge of
+//! each engine's quirks in one place.
 
 use std::rc::Rc;
 
@@ -18,7 +26,7 @@ pub enum RequestOrigin {
     Typed(command_line::AttachArgvGetter),
     /// The `check` command.
     Check,
-    /// A named topology, which owns everything that the request creates.
+    /// A file of `netpipe apply`, called a topology. It owns everything that the request creates.
     Topology(TopologyName),
     /// An engine's hook, for a container that is starting.
     Hook(Rc<StartingContainer>),
@@ -72,9 +80,11 @@ impl RequestOrigin {
         matches!(self, Self::Hook(_) | Self::Driver(_))
     }
 
-    /// Returns whether the request checks and repairs the namespace even if the container has
-    /// `NET_ADMIN`. True for `check`, because the user asked for it, and for an engine's request,
-    /// because the container's programs have not started.
+    /// Returns whether the request checks and repairs a container's namespace even if the container
+    /// has `NET_ADMIN`, and so may have changed its network on purpose.
+    ///
+    /// True for `check`, because the user asked for it, and for an engine's request, because the
+    /// container's programs have not started.
     pub fn forces_netns_repair(&self) -> bool {
         matches!(self, Self::Check) || self.is_from_engine()
     }

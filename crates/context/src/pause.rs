@@ -1,6 +1,11 @@
-//! Pauses, which make the agent ignore a target, link, subnet or the whole host for a while. They
-//! are stored in a file in the state directory, so they need neither the agent nor the store, and
-//! survive a restart.
+//! Stores the pauses of `netpipe agent pause`, which make netpipe's daemon (the *agent*) leave
+//! something alone for a while.
+//!
+//! The agent normally repairs whatever differs from its records, which gets in the way of an
+//! administrator who is changing `br0` by hand. `netpipe agent pause br0 --for 30m` holds it off. A
+//! pause can cover a container, a link, a subnet or the whole host. Pauses are kept in a file in
+//! the state directory, so they need neither the agent nor netpipe's database, and survive a
+//! restart.
 
 use std::fs;
 use std::path::{Path, PathBuf};

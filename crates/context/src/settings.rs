@@ -1,8 +1,14 @@
-//! Resolves the global options and the host's settings file, and builds contexts from the result.
+//! Turns the global options into a `Context`, the object through which a request reaches the host's
+//! records.
 //!
-//! Here, "options" (`HostGlobalOptions`) are values as given on the command line or in the settings
-//! file. "Settings" (`ResolvedHostOptions`) are the validated result. Most callers need only
-//! `build_context`, which goes all the way from options to a `Context`.
+//! A plain `netpipe list` has to find the right database (*store*) and know the host's name in it.
+//! Three sources decide that. Options such as `--kv` come first, and `/etc/netpipe/netpipe.toml`
+//! fills the gaps. But if the host has joined a cluster of hosts (a *fabric*), the membership file
+//! in the state directory determines both, and options that name another store are an error.
+//!
+//! Here, "options" (`HostGlobalOptions`) are the values as given, and "settings"
+//! (`ResolvedHostOptions`) are the validated result. Most callers need only `build_context`, which
+//! goes all the way.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -194,11 +200,15 @@ impl ResolvedHostOptions {
             // With a shared store, a host always uses its current host name.
             boot::read_hostname()?
         } else {
+            // The embedded store keeps the name under which it first recorded the host, even if the
+            // machine has been renamed since.
             let (name, is_certain) = records::resolve_host_name(&self.state_dir)?;
             saves_host_name = is_certain;
             name
         };
 
+        // Without a configured store, a local `kv serve` server may have taken over the embedded
+        // one, and is then used like a shared store.
         let local_member = || SharedStoreConfig::for_local_member(&self.state_dir);
         let config = StoreConfig {
             state_dir: self.state_dir.clone(),

@@ -1,5 +1,12 @@
-//! Reads the host's settings file, `netpipe.toml`. Top-level keys are named after the global
-//! command-line options. The `[member]` table holds the options of `netpipe kv serve`.
+//! Reads the host's settings file, `/etc/netpipe/netpipe.toml`.
+//!
+//! Container engines and systemd run netpipe without the user's options or environment, so
+//! `netpipe setup` saves the options there. Each top-level key is named after a global command-line
+//! option, and is checked by that option's parser: `kv = "http://192.0.2.9:2379"` means the same as
+//! `--kv`. The `[member]` table holds the options of `netpipe kv serve`, netpipe's database server.
+//!
+//! Administrators edit the file by hand, and an ignored typo could send a host to the wrong
+//! database. So unknown keys, and keys that would have no effect, are errors that name the line.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -343,6 +350,8 @@ pub fn parse_kv_serve_option(key: &str, value: &Value) -> Result<(&'static str, 
     Ok((flag.display_name(), text))
 }
 
+/// Reads the settings file. Returns `None` if it is missing, or if a user other than root may not
+/// read it.
 fn read_settings_text(path: &Path) -> Result<Option<String>> {
     let shown_path = path.display();
     let error_context = || format!("cannot read `{shown_path}`");

@@ -1,4 +1,9 @@
-//! Rolls back steps, and reports those that could not be undone.
+//! Makes a list of kernel changes (*steps*) all or nothing, and tells the user about anything that
+//! a rollback could not undo.
+//!
+//! If `netpipe bridge add` creates a bridge and then fails to add its address, the bridge is
+//! removed again. Such an undo can fail too. The user then still gets the original error, with a
+//! hint for each leftover, such as "not undone" followed by the equivalent `ip` command.
 
 use crate::Context;
 use netpipe_base::{Error, Result};

@@ -1,4 +1,8 @@
-//! Candidates for shell completion. A source that cannot be read yields no candidates.
+//! Lists the names that the shell offers when the user presses Tab, as after `netpipe attach`.
+//!
+//! An error message would garble the user's command line. So a source that cannot be read, such as
+//! a stopped container engine, just yields no candidates. Containers and namespaces are called
+//! *targets* here, and the interfaces that netpipe has given them are *attachments*.
 
 use crate::{Context, links};
 use netpipe_plan::router::names::parse_tenant_from_netns;

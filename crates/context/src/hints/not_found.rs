@@ -1,4 +1,10 @@
-//! Suggests a working command line when a command names an object that does not exist.
+//! Guesses what the user meant when `netpipe attach TARGET LINK` names something that does not
+//! exist, and suggests a command line that would work.
+//!
+//! Most such mistakes follow a few patterns. `netpipe attach br0 web` has its arguments swapped, as
+//! pipework would take them. `netpipe attach web eth0.10` probably means `eth0` with `--vlan 10`.
+//! `netpipe attach web db` names another container, and needs `veth:db`. Or the container is in
+//! Podman while netpipe has asked Docker. If no pattern fits, the error is returned as it is.
 
 use super::spelling;
 use crate::{Context, RequestOrigin, links};
@@ -69,6 +75,7 @@ fn suggest_swapping_arguments(
     request: &AttachRequest,
     container: &str,
 ) -> Option<String> {
+    // A link with an explicit kind, such as `bridge:lan`, was clearly meant as a link.
     let LinkSpec {
         kind: None,
         name: link_argument,

@@ -1,4 +1,9 @@
-//! Suggestions for misspelt target names.
+//! Catches typos in the names of containers and namespaces (*targets*).
+//!
+//! Some commands succeed when their target does not exist, since there is then nothing to do. After
+//! a typo such as `wbe` for `web`, the user would believe that the command had acted on `web`. So a
+//! missing name that resembles an existing one is an error, with a "did you mean" hint. Names such
+//! as `web1` and `web2` are deliberately not treated as similar.
 
 use super::completion;
 use crate::Context;
@@ -26,6 +31,8 @@ pub fn find_similar_target(ctx: &Context, target: &Target) -> Option<String> {
         return Some(namespace);
     }
 
+    // Compare like with like. In the list, a namespace has the prefix `netns:`, and a container's
+    // name has neither `:` nor `/`.
     let same_kind = existing.iter().filter_map(|name| {
         if prefix.is_empty() {
             (!name.contains([':', '/'])).then_some(name.as_str())

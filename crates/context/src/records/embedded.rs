@@ -1,8 +1,14 @@
-//! Opens the embedded store, the database in the state directory, and determines the host's name in
-//! it.
+//! Opens the *embedded store*, the database in the state directory, and determines the host's name
+//! in it.
 //!
-//! A host may instead use a shared store, an etcd-compatible cluster. It then keeps a local copy of
-//! its records in the state directory. That copy also shows that it has used a shared store.
+//! This is the store that netpipe uses when none is configured, and that default has a trap.
+//! Suppose the user has always passed `--kv` to use a *shared store*, an etcd-compatible cluster,
+//! and forgets it once. netpipe would find an empty database, and take all of its own links for
+//! orphans. A host that uses a shared store keeps a *local copy* of its records in the state
+//! directory, so that copy gives the mistake away, and the command is refused.
+//!
+//! Records are filed under the host's name, so the name is saved on first use. Otherwise renaming
+//! the machine would make netpipe lose track of everything.
 
 use std::fs;
 use std::path::Path;

@@ -1,8 +1,13 @@
-//! Queries the agents of other hosts through the shared store, which is the only service that all
-//! hosts can reach.
+//! Asks the netpipe daemons (*agents*) of other hosts a question, such as how healthy their host
+//! is.
 //!
-//! Each host has one key for its query, and one key for its response to each [`HostQueryKind`]. All
-//! these keys expire, and nothing is written unless a host sends a query.
+//! Hosts cannot always reach each other, but all of them reach the database that they share, so
+//! that serves as the mailbox. The asking host writes one key, with the kind of question and the
+//! hosts that should answer. Each of those agents sees the key appear, and writes its answer under
+//! its own key for that `HostQueryKind`. The asker watches those keys for a few seconds, and a host
+//! that stays silent is simply missing from the result.
+//!
+//! All these keys expire, and nothing is written unless a host asks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc;
@@ -29,6 +34,7 @@ const KEY_TTL_SECS: i64 = 15;
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
+/// What a host can ask the others about.
 #[serde(rename_all = "lowercase")]
 pub enum HostQueryKind {
     /// The traffic that the access lists have denied.

@@ -1,12 +1,19 @@
-//! The journal: this host's records as the host has written them since boot.
+//! The *journal*: this host's own log of the records that it has written since boot.
 //!
-//! The file is in /run, so restoring a backup of the store or of the state directory does not roll
-//! it back. A reboot removes it together with the links that it describes. It is never synced.
+//! Suppose the host gives `10.0.0.5` to `web`, and then someone restores netpipe's database (the
+//! *store*) from an older backup. The container still has the address, but the store would hand it
+//! out again. The journal lets the host notice. It notes the store revision of the host's last
+//! change, called its *position*. If the journal says 120 and the store says 90, changes have been
+//! lost, and the host writes its records back from the journal.
 //!
-//! The first two lines are the head. The first is the position: the store revision of the host's
-//! last change. The second has the [`JournalStoreIdentity`] (the header), and the size of the
-//! changes after the last rewrite. Each further line is one change, with the revision at which it
-//! was committed.
+//! The file is in `/run`, so restoring a backup of the store or of the state directory does not
+//! roll it back. A reboot removes it together with the links that it describes. It is never synced.
+//!
+//! The first two lines are the *head*. The first is the position, with a fixed width so that it can
+//! be overwritten in place. The second has the `JournalStoreIdentity` (the *header*), and the size
+//! of the changes after the last rewrite. Each further line is one change, with the revision at
+//! which it was committed. When the file has grown too much, it is rewritten with only the latest
+//! change of each key.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -104,6 +111,7 @@ type JournalEntry<T> = (Revision, T, Option<T>);
 /// The number of lines before the first change.
 const HEAD_LINES: usize = 2;
 
+/// An open journal file.
 pub struct CommittedWritesJournal(File);
 
 /// Excludes other writers of the journal until it is dropped.
@@ -315,6 +323,7 @@ impl CommittedWritesJournal {
         };
 
         let end = self.file_size()?;
+        // Two processes may append out of order, and the position must not move backwards.
         let position = position.max(head.position);
         self.0.write_all_at(&text, end)?;
         if end > 2 * head.rewritten_bytes + REWRITE_SLACK_BYTES {

@@ -1,15 +1,20 @@
-//! Keeps the local copy up to date with the journal while a request works on the copy.
+//! Keeps a request that works during an outage from acting on records that this host has since
+//! changed.
 //!
-//! The local copy is the host's saved part of a shared store, and the journal lists the host's own
-//! writes. A refresh of the copy needs the store, so the copy lacks the changes made just before an
-//! outage, and those that other requests make once the store is back. Without these changes, a
-//! repair would restore a link that was detached.
+//! While the shared database (*store*) is unreachable, requests use the *local copy*, the host's
+//! saved part of it. Refreshing the copy needs the store. Suppose the user detaches `web`, and the
+//! store fails before the copy is refreshed. A repair would still find `web` in the copy, and
+//! restore its link. The same happens if the store returns for other requests while this one is
+//! still on the copy. But the host also logs its own writes in a *journal*, so before each access,
+//! the copy catches up from there.
 //!
-//! A "position" is the store revision of the host's last change. The copy's cursor has the position
-//! that the copy knows of, the `revision` of its last refresh, and the last revision up to which it
-//! has all deletions (`last_complete_revision`). An offline change is one made to the copy during
-//! an outage. The copy keeps that key's pre-outage value, until the change is replayed to the
-//! store.
+//! What is missing follows from revisions. The *position* is the store revision of the host's last
+//! change. The copy's *cursor* has the position that the copy knows of, the `revision` of its last
+//! refresh, and the last revision up to which it has all deletions (`last_complete_revision`).
+//!
+//! A key may also have an *offline change*, made to the copy during the outage. The copy keeps that
+//! key's pre-outage value until the change is replayed to the store, which allows the two changes
+//! to be merged.
 
 use std::sync::Mutex;
 
@@ -23,6 +28,7 @@ use netpipe_base::{ResultExt as _, lock_ignoring_poison};
 use netpipe_registry::{host_records, record::encode};
 use netpipe_store::{Kv, KvResult, Op, RangeRequest, RangeResponse, Revision, Txn, TxnResponse};
 
+/// The local copy, wrapped so that every read and write first applies the journal's new entries.
 pub(super) struct OfflineStoreWithJournal {
     pub store: OfflineStore,
     pub journal: CommittedWritesJournal,

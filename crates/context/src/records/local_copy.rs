@@ -1,14 +1,21 @@
-//! A local copy of this host's records in a shared store, used while that store is unreachable, as
-//! at boot before the network or the store's members are up.
+//! Keeps a local copy of this host's records from a shared database (*store*), for the times when
+//! that store is unreachable.
 //!
-//! The copy is an embedded store in the state directory. During an outage, [`super::offline`] works
-//! on the copy and saves the previous value of each record that it changes. A refresh leaves a copy
-//! with such offline changes as it is, until they have been replayed to the shared store.
+//! At boot, the host has to restore its bridges and its containers' links, yet the store may only
+//! be reachable once those are up. So commands end by refreshing a copy in the state directory.
+//! During an outage, `super::offline` works on the copy, and saves the previous value of each
+//! record that it changes. A refresh leaves a copy with such *offline changes* as it is, until they
+//! have been replayed to the store.
 //!
-//! Start at `LocalStoreCopy::refresh`. The copy's cursor, stored under the key `source`, says which
-//! store it mirrors and how far. A "revision" counts the changes of all hosts, and the "position"
-//! is the revision of this host's last change. The journal is this host's log of its own writes,
-//! and a fabric is a group of hosts that share a store.
+//! A refresh must be cheap, so it reads only the records that changed after the last one, the
+//! *delta*. A delta does not show what others have deleted. The numbers of keys are therefore
+//! compared too, and if they differ, the missing keys are looked up. If that does not settle it, or
+//! the store has been restored from a backup, everything is read again.
+//!
+//! The copy's *cursor*, under the key `source`, says which store it mirrors and how far. A
+//! *revision* counts the changes of all hosts, and the *position* is the revision of this host's
+//! last change. The *journal* is this host's log of its own writes, and a *fabric* is a group of
+//! hosts that share a store. Start at `LocalStoreCopy::refresh`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -72,6 +79,8 @@ impl MirroredStoreCursor {
         self.revision >= revision || self.position > revision
     }
 
+    /// Returns whether two cursors are for the same host and store. Servers come and go, so one
+    /// common server, or the same fabric, is enough.
     fn is_same_store(&self, other: &Self) -> bool {
         let is_same_fabric = self.fabric.is_some() && self.fabric == other.fabric;
         let shares_member = self
@@ -145,6 +154,8 @@ impl LocalStoreCopy {
         Ok(cursor.map(|source| (kv, source.revision)))
     }
 
+    /// Reads the whole copy. Returns `None` if there is no copy of this store, or it cannot be
+    /// read.
     pub(super) fn read_all(&self) -> Option<LocalCopySnapshot> {
         let (kv, revision) = self.open().ok()??;
         let position = read_mirrored_store_cursor(&kv).ok()??.position;
@@ -189,9 +200,10 @@ impl LocalStoreCopy {
         self.refresh_fully(shared, &touched)
     }
 
-    /// Applies the store's changes since the last refresh. Returns the keys that still differ, or
-    /// `None` if a full refresh is needed. Returns no keys if the copy has offline changes, and so
-    /// is not refreshed.
+    /// Applies the store's changes since the last refresh, and returns the keys that still differ.
+    ///
+    /// An empty set means that nothing is left to do, which includes a copy that must stay as it is
+    /// because it has offline changes. `None` means that a full refresh is needed.
     pub(super) fn refresh_incrementally(
         &self,
         shared: &dyn Kv,

@@ -1,14 +1,21 @@
-//! Detects that the store has lost changes made by this host, as after a backup is restored, and
-//! republishes them before any other work. Start at `RecordStore::claim_host_and_recover_losses`.
+//! Detects that the store has lost changes made by this host, and writes them back before any other
+//! work. Start at `RecordStore::claim_host_and_recover_losses`.
 //!
-//! The store's position is the revision of this host's last change in it. In a shared store, that
-//! is the revision of the host's marker key, whatever other hosts have written since. In the
-//! embedded store, it is the store's own revision. The position never decreases, so a position
-//! below the [journal](super::journal)'s proves a loss.
+//! Suppose that the store is backed up at revision 90, that this host gives `10.0.0.5` to the
+//! container `web` at revision 120, and that an administrator then restores the backup. The store
+//! now considers the address free, although `web` still uses it. The next `netpipe attach` must not
+//! hand it out again.
 //!
-//! After a reboot, the [local copy](super::local_copy) of a shared store takes the journal's place.
-//! A fabric's restore also leaves a [record](netpipe_registry::restore_record), so that a host also
-//! republishes records that it had only read.
+//! The host therefore logs its own writes in a *journal* under `/run/netpipe`, together with its
+//! *position*, the revision of its last change. In a shared store, that is the revision of a marker
+//! key that the host updates with its changes, whatever other hosts have written since. In the
+//! embedded store, it is the store's own revision. The position never decreases, so a store whose
+//! position is below the journal's has lost something. The host then *republishes* its records,
+//! that is, it writes them back.
+//!
+//! The journal does not survive a reboot. The host's on-disk copy of its part of a shared store,
+//! the *local copy*, then takes its place. `netpipe fabric restore` also leaves a record of the
+//! restore in the store, so that a host republishes even the records that it had only read.
 
 use std::io;
 use std::path::PathBuf;
@@ -70,6 +77,8 @@ impl LossWarningsAndFlags {
     }
 }
 
+/// Logs this host's writes in the journal, and compares the journal with the store to find writes
+/// that the store has lost.
 pub(super) struct LossDetector {
     journal: CommittedWritesJournal,
     /// The identity of the current boot and store, which a valid journal must have.
@@ -115,6 +124,7 @@ fn find_unhandled_restore(
         Some(head) => Some(head.header.restored),
         None => copy_progress.map(|(restored_at, _revision)| restored_at),
     };
+    // The host has already written its records back after this very restore.
     if handled_restore_time == Some(restore.at) {
         return None;
     }
@@ -187,6 +197,8 @@ impl LossDetector {
         let _lock = add_journal_error_context(self.journal.lock())?;
         let store = self.read_store_position(kv)?;
         let head = self.read_journal_head();
+        // The store has everything after all, perhaps because another command has recovered the
+        // loss while this one waited for the lock.
         if head
             .as_ref()
             .is_some_and(|head| !head.store_lacks_changes(&store))
@@ -388,6 +400,7 @@ impl LossDetector {
         txn: &Txn,
         run: impl FnOnce() -> netpipe_store::KvResult<TxnResponse>,
     ) -> netpipe_store::KvResult<TxnResponse> {
+        // A transaction that only reads leaves nothing to log.
         if txn.success.iter().all(|op| matches!(op, Op::Range(_))) {
             return run();
         }
@@ -447,6 +460,8 @@ impl RecordStore {
         }
     }
 
+    /// Builds the detector around a journal. Returns `None` if the journal could not be opened, in
+    /// which case the host works without loss detection.
     fn build_loss_detector(
         &self,
         journal: io::Result<CommittedWritesJournal>,

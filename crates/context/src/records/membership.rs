@@ -1,10 +1,14 @@
-//! A host's local knowledge of its fabric, available without the store: the files in the `fabric`
-//! subdirectory of its state directory. Start at `FabricMembership`.
+//! What a host knows about its fabric without asking the store. Start at `FabricMembership`.
 //!
-//! A fabric is a group of hosts that share a store. Its managers admit new hosts, and run the store
-//! unless it is an external etcd. A "membership" is this host's place in the fabric, whereas a
-//! "member" is a manager's Raft server of the store. The controller is the process that keeps a
-//! host in its fabric.
+//! A *fabric* is a group of hosts that share a store, created with `netpipe fabric init` and
+//! entered with `netpipe fabric join`. A host cannot read from that store how to reach it, and it
+//! must know its own name, number and address while the store is down. It therefore keeps these
+//! facts in files, in the `fabric` subdirectory of its state directory.
+//!
+//! Some hosts are *managers*: they admit new hosts, and run the store unless it is an external
+//! etcd. Two similar words need telling apart here. A *membership* is this host's place in the
+//! fabric, whereas a *member* is the Raft server of the store that a manager runs. The *controller*
+//! is the process that keeps a host in its fabric.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -121,6 +125,8 @@ impl FabricMembership {
         }
     }
 
+    /// Reads `membership.json`. Returns `None` if the host is in no fabric, or if the caller may
+    /// not see the file.
     pub fn read(state_dir: &Path) -> Result<Option<Self>> {
         let path = FabricFileName::Membership.path(state_dir);
         // Treat a file that cannot be seen as missing: unprivileged users then get the usual error

@@ -1,13 +1,18 @@
-//! Access to this host's records. [`RecordStore::open`] takes a [`StoreAccessMode`], which decides
-//! whether reads go to the store, the process's cache or the local copy, and what happens while a
-//! shared store is unreachable.
+//! Gives a request access to netpipe's records, wherever they are kept.
 //!
-//! A [`Registry`] may be stale. Code that must not act on stale records uses [`FreshReadRegistry`].
+//! On a single host, the records are in the *embedded store*, a database in the state directory.
+//! Several hosts can use a *shared store* instead, which may be unreachable, as at boot. What
+//! should happen then depends on the request, so `RecordStore::open` takes a `StoreAccessMode`. A
+//! restarted container should get its old address back even during an outage, and that request
+//! works on the *local copy*, the host's saved part of the shared store. But `netpipe attach` must
+//! fail, because it *claims* an address, and only the shared store knows whether that is free.
 //!
-//! The embedded store is a database in the state directory. A shared store replaces it for several
-//! hosts. The local copy is a host's saved part of a shared store, and the cache is a long-running
-//! process's in-memory copy. The journal is the host's log of its own writes, with which it detects
-//! that a store has lost them. To claim an address or name is to record it as taken.
+//! A long-running process can also read from its *cache*, an in-memory copy that may lag. So a
+//! `Registry`, the typed view of the records, may be stale. Code that must not act on stale records
+//! uses `FreshReadRegistry`.
+//!
+//! The store can be wrong too, for example after a backup has been restored. The host notices that
+//! from its *journal*, a log of its own writes, and then writes its records back.
 
 mod dry_run_store;
 mod embedded;
@@ -200,6 +205,8 @@ impl RecordStore {
         let registry = registry
             .with_freed_address_tracking(self.config.fabric.is_some() && !self.is_offline());
 
+        // Some searches can be answered from the local copy, so that their cost does not grow with
+        // the shared store. A process with a cache has no need for that.
         if self.is_shared() && self.config.cache.is_none() && !self.is_offline() {
             return Ok(registry.with_local_copy(self));
         }

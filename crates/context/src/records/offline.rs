@@ -1,9 +1,15 @@
-//! Uses the local copy, the host's saved part of a shared store, while that store is unreachable.
-//! This host's existing records can be changed, but nothing new can be claimed.
+//! Lets a host work from its own copy of the records while the shared store is unreachable.
 //!
-//! The first change to a key also saves its pre-outage value, so that the change can later be
-//! replayed to the store. A saved value is `=` followed by the record, or empty if the record did
-//! not exist.
+//! A container that restarts during an outage must still get its network back. Each host therefore
+//! saves its part of the store on disk, as the *local copy*, and `OfflineStore` stands in for the
+//! store by reading and writing that copy. This host's existing records can be changed, but nothing
+//! new can be claimed: the container `web` gets its recorded `10.0.0.5` again, whereas a request
+//! for a fresh address fails, because another host might have taken that address.
+//!
+//! The changes must reach the store once it is back. The first change to a key therefore also saves
+//! the key's value from before the outage, which later shows whether somebody else has changed the
+//! record meanwhile. A saved value is `=` followed by the record, or empty if the record did not
+//! exist.
 
 use std::path::{Path, PathBuf};
 
@@ -32,6 +38,8 @@ pub fn outage_error(members: &str) -> Error {
     .with_hint("start it, or restore the connection to it; recorded links work without it")
 }
 
+/// The stand-in for a shared store that is unreachable or full. It reads and writes this host's
+/// local copy.
 pub struct OfflineStore {
     pub copy: LocalKv,
     pub state_dir: PathBuf,
@@ -74,6 +82,8 @@ impl OfflineStore {
             let (saved_key, value_to_save) =
                 build_pre_outage_value_entry(key, current_value.as_deref());
             let earlier_save = self.copy.get(&saved_key)?;
+            // If the key has already been changed during this outage, the copy no longer shows what
+            // the shared store has, but the saved value does.
             let exists_in_store = match &earlier_save {
                 Some(saved) => !saved.value.is_empty(),
                 None => current_value.is_some(),

@@ -1,6 +1,12 @@
-//! Waits until other hosts have applied a change to the networks. Each host's agent publishes the
-//! store revision up to which it has applied them. Also opens the store for writing such keys,
-//! which are not records.
+//! Waits until other hosts have applied a change to the networks.
+//!
+//! A command that changes a network writes the new definition to the shared store, but each other
+//! host has to change its own links. That is done by the host's *agent*, netpipe's daemon, which
+//! then publishes the store revision up to which it has applied the networks. If the change was
+//! written at revision 120 and `h2` has published 118, the command waits up to five seconds for
+//! `h2` to catch up. It does not wait for a host that runs no agent.
+//!
+//! This module also opens the store for writing such progress keys, which are not records.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc;
@@ -95,6 +101,8 @@ fn wait_for_agents(
 
         let progress = AppliedRevisionsByHost::read(cache)?;
         pending_hosts.retain(|host| progress.revisions_of_host(host).networks < revision);
+        // No host is left, or those that are left run no agent, so more waiting would change
+        // nothing.
         if !pending_hosts.iter().any(|host| progress.has_agent(host)) {
             break;
         }

@@ -1,8 +1,14 @@
-//! This host's local list of the hosts that were removed from the fabric, the group of hosts that
-//! share its store. A host is identified there by the digest of its public key.
+//! Remembers which hosts were removed from the fabric, and stops this host from writing once it is
+//! one of them.
 //!
-//! Also has the fence, a check that stops this host from writing to an external etcd once it is
-//! removed itself. The fabric's own store rejects a removed host without this fence.
+//! A *fabric* is a group of hosts that share a store. After `netpipe host del h3 --force`, the
+//! store has a removal record for `h3`, which identifies that host by the digest of its public key.
+//! Each host copies the removals that it learns of to a local file, because a store that is
+//! restored from a backup may have lost them.
+//!
+//! `h3` itself may still be running. The fabric's own store rejects it, but an external etcd does
+//! not. The *fence* covers that case: it adds the condition "this host has no removal record" to
+//! the host's writes.
 
 use std::path::{Path, PathBuf};
 
@@ -183,6 +189,8 @@ impl Kv for FencedStore {
             .compares
             .push(Compare::key_missing(self.removal_key.clone()));
         let response = self.kv.txn(&fenced)?;
+        // Either one of the caller's conditions has failed or the fence's has. A read of the
+        // removal record tells which.
         if !response.succeeded {
             self.fail_and_save_if_removed()?;
         }

@@ -1,10 +1,15 @@
-//! Replays the local copy's offline changes to the shared store. The local copy is this host's copy
-//! of its records, which takes changes while the store is unreachable. Start at
+//! Writes the changes that a host made during an outage to the shared store. Start at
 //! `replay_offline_changes`.
 //!
-//! A change is written as it is if the store's record still has its pre-outage value. Otherwise it
-//! is merged or dropped. Only the deletions that `is_unconditional_deletion` describes are written
-//! regardless.
+//! While the store is unreachable, a host changes its on-disk copy of its records, the *local
+//! copy*, and saves each changed key's value from before the outage. Once the store is back, a
+//! change is written as it is if the store's record still has that value.
+//!
+//! Otherwise somebody else has changed the record too, and the two versions are merged field by
+//! field. If this host has changed the boot ID while another writer has changed the MTU, the merged
+//! record has both changes. If both have changed the MTU, the other writer's value stays. A change
+//! that cannot be merged is dropped. Only the deletions that `is_unconditional_deletion` describes
+//! are written regardless.
 
 use std::collections::BTreeMap;
 
@@ -244,6 +249,8 @@ pub(super) fn three_way_merge(change: &OfflineChange, stored: &[u8]) -> Option<V
     for name in before.keys().chain(now.keys()) {
         let old = before.get(name);
         let new = now.get(name);
+        // This host has changed the field and the other writer has not, so this host's value is
+        // taken.
         if old != new && merged.get(name) == old {
             match new {
                 Some(new) => merged.insert(name.clone(), new.clone()),

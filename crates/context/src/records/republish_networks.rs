@@ -1,12 +1,19 @@
-//! Republishes this host's networks, services and own records to a store that has lost changes.
+//! Writes this host's networks, services and own records back to a store that has lost changes, as
+//! after a backup is restored.
 //!
-//! Networks belong to all hosts, so the store's record normally wins unless this host has seen a
-//! newer one. Every tenant (an isolated group of networks) ends up with exactly one number, which
-//! no other tenant has. That number is `router` in the networks' records.
+//! A host's own records can simply be written again. Networks are harder, because they belong to
+//! all hosts, and each host remembers its own version. The store's record normally wins, unless
+//! this host has seen a newer one.
 //!
-//! `local` is this host's snapshot of its records. Its `restored` is set if `fabric restore`
-//! created the store, its `position` is the last revision that the store shares with this host, and
-//! `is_complete` says whether the host has seen all of its own records.
+//! Numbers can collide too. Each *tenant*, an isolated group of networks, has a number, which is
+//! `router` in its networks' records. Suppose that `acme` got number 3 after the backup, and that
+//! the restored store has since given 3 to another tenant. The networks of `acme` are then written
+//! back with a free number, and this host's records are adjusted to match. Every tenant ends up
+//! with exactly one number, which no other tenant has.
+//!
+//! Throughout this file, `local` is this host's snapshot of its records. Its `restored` is set if
+//! `netpipe fabric restore` created the store, its `position` is the last revision that the store
+//! shares with this host, and `is_complete` says whether the host has seen all of its own records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,6 +67,8 @@ fn write_if_networks_unchanged(kv: &dyn Kv, changes: &[Op], mut since: Revision)
     Ok(true)
 }
 
+/// The writes that bring the store's networks up to date, and what this host's own records must
+/// adapt to.
 #[derive(Default)]
 struct RepublishPlan {
     changes: Vec<Op>,
@@ -237,6 +246,8 @@ impl StoredNetworks {
                 continue;
             }
 
+            // This host knows a later state than the store's record, and the network is not part of
+            // that state, so the network must have been removed.
             let was_removed =
                 local.is_newer_than_stored(pair) && !local.pairs.contains_key(&pair.key);
             if was_removed {
@@ -332,12 +343,15 @@ fn should_republish_network(
             || should_restore_unused_network(local, record, stored);
     };
 
+    // The store already has this host's version.
     if local.pairs.get(&key) == Some(&stored_pair.value) {
         return false;
     }
     if local.restored.is_some() {
         return local.is_newer_than_stored(stored_pair);
     }
+    // Nobody has written the network since the last revision that the store shares with this host,
+    // so the host's differing version is the later one.
     let is_stored_version_older = stored_pair.mod_revision <= local.position;
     is_stored_version_older || stored_version_lacks_used_subnet(local, name, record, stored_pair)
 }

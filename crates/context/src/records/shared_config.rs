@@ -1,4 +1,8 @@
-//! The settings of a shared store.
+//! The settings of a store that several hosts share: where it is, how to log in, and under which
+//! prefix netpipe's keys are.
+//!
+//! A user gives them with options such as `--kv http://192.0.2.9:2379` and `--kv-prefix`. This
+//! module connects with those settings, and can turn them back into command line options.
 
 use std::ffi::OsString;
 use std::path::{Path, absolute};

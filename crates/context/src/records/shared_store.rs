@@ -1,11 +1,15 @@
-//! Opens a shared store, falls back to the local copy during an outage, and keeps the copy current.
-//! The local copy is this host's on-disk copy of its own records.
+//! Opens a store that several hosts share, and falls back to this host's copy of it during an
+//! outage. Start at `RecordStore::open_shared_or_local_copy`.
 //!
-//! Start at `RecordStore::open_shared_or_local_copy`.
+//! A container that restarts needs its network even while the store is down. Each host therefore
+//! keeps its own records on disk, as the *local copy*, which this module keeps current. Work that
+//! may use the copy does so when the store is unreachable or full, and the first process that
+//! reaches the store again writes the changes back.
 //!
-//! The agent (netpipe's daemon) holds a lock while the store is unreachable, so that other
-//! processes need not wait for their own timeout. Without an outage, checking that lock costs one
-//! failed `open`.
+//! Finding out that the store is down takes a timeout, which would slow down every command. So the
+//! *agent*, netpipe's daemon, holds a lock while the store is unreachable, and other processes that
+//! see the lock make just a short attempt. Without an outage, checking that lock costs one failed
+//! `open`.
 //!
 //! The last-contact file tells how long an outage has lasted. It holds the ID of the boot in which
 //! the store last responded. An outage empties it, so that its modification time is the outage's
@@ -146,6 +150,8 @@ impl RecordStore {
             opened => opened?,
         };
 
+        // A full store responds but takes no new records, so the work goes to the local copy, as in
+        // an outage.
         if self.access_mode.allows_local_copy() && is_store_full(&*shared) {
             self.is_full.set(true);
             if let Ok(offline) = self.open_offline_store(remote, full_store_error()) {

@@ -1,5 +1,10 @@
-//! A wrapper for an open store that tracks changed keys, and serves range reads from the process's
-//! cache if there is one.
+//! The wrapper through which a command reads and writes a store that it has opened.
+//!
+//! The wrapper does three things that the callers should not have to think about. It logs writes in
+//! the host's journal, so that a store that later loses them is noticed. It notes deleted keys and
+//! written addresses, so that the host's on-disk copy of a shared store can be refreshed. And if
+//! the process keeps a cache of the records, it serves reads of key ranges from that cache, after
+//! waiting for the cache to catch up with the store.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};

@@ -1,5 +1,13 @@
-//! Resolves the aliases of a container: the other names under which commands print it. These are
-//! its DNS names, the name of its Compose service, and its name on another host.
+//! Finds a container by an *alias*, one of the other names under which commands print it.
+//!
+//! A user who sees a name in netpipe's output expects the next command to accept it, even if the
+//! container engine does not know that name. The container `shop-web-1` may also appear under a DNS
+//! name such as `web`, as `web.lan` in the network `lan`, or as its Compose service `shop-web`. It
+//! may also run on another host.
+//!
+//! Aliases are looked up in the records of *attachments*, the interfaces that netpipe has given to
+//! containers. That means reading the records of all hosts, which is slow, so commands first try
+//! the name as that of a local container.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,8 @@
-//! In a Compose hook, a target's name is first looked up among the services of the hook's project.
+//! Lets a command that runs in a Compose hook name a service instead of a container.
+//!
+//! The author of a Compose file knows the service `web`, but the container is called something like
+//! `shop-web-1`. In a hook, a name is therefore first looked up among the services of the hook's
+//! project. A name that is no service is left as it is.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -1,4 +1,9 @@
-//! Waits inside a container until an interface is usable. Needs no privilege, engine or store.
+//! Waits inside a container until an interface is usable.
+//!
+//! A container often starts before the host has run `netpipe attach` for it, so its program may
+//! find no `eth1` yet. The code here lets the container wait until the interface exists, is up and
+//! has carrier. It listens to the kernel's link events, and needs no privilege, container engine or
+//! store.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -98,6 +103,8 @@ fn check_interfaces<'n>(
     Ok(Readiness::Waiting { most_advanced })
 }
 
+/// Returns what a link still lacks, or `None` if it is usable. `link` is `None` if the interface
+/// does not exist.
 fn find_not_ready_reason(link: Option<&Link>) -> Option<NotReadyReason> {
     match link {
         None => Some(NotReadyReason::Missing),

@@ -1,9 +1,14 @@
-//! Finds attachments by a *search term*: any name that `netpipe ls` or `netpipe show` lists for
-//! them, such as an address, a network or an alias. Start at `Context::find_local_attachments`.
+//! Finds attachments by any name that `netpipe ls` or `netpipe show` lists for them. Start at
+//! `Context::find_local_attachments`.
 //!
-//! An *attachment* is an interface that netpipe has given to a *target*: a container, process or
-//! namespace. A veth pair between two targets has only one record. Its *peer view* is a copy of
-//! that record which describes the interface in the second target. The searches cover both.
+//! An *attachment* is an interface that netpipe has given to a *target*, which is a container, a
+//! process or a namespace. After `netpipe attach web br0 10.0.0.5/24`, a user may think of that
+//! attachment as `10.0.0.5`, as the one on `br0`, or by its MAC. Any such text is a *search term*.
+//! Some terms, such as an address or a network, mean the same on all hosts, and so can also find
+//! the attachments of other hosts.
+//!
+//! A veth pair between two targets has only one record. Its *peer view* is a copy of that record
+//! which describes the interface in the second target. The searches cover both.
 
 use super::aliases::matches_name_or_alias;
 use crate::Context;

@@ -1,9 +1,17 @@
-//! Finds a *target*, the container, process or namespace that netpipe attaches to: its namespace,
-//! its engine (Docker or Podman), and the name under which it is recorded. Start at
-//! `Context::resolve_target`.
+//! Turns the name that a user has typed into a network namespace, and into the name under which it
+//! is recorded. Start at `Context::resolve_target`.
 //!
-//! A *sandbox* is the namespace path or PID that an engine passed for a container. A *hook* is an
-//! OCI hook: the engine runs netpipe while it starts a container, and waits for it.
+//! In `netpipe attach web br0 10.0.0.5/24`, `web` is the *target*: the container, process or
+//! namespace that gets the interface. For a container, netpipe normally asks the *engine*, Docker
+//! or Podman. Some containers are known only from a call in which an engine passed a namespace path
+//! or a PID. That value, the *sandbox*, is kept in the records and serves as a fallback.
+//!
+//! The records stay under the name that the container had when it was attached. If `web` has since
+//! been renamed to `shop`, or the user gives its ID, the recorded name is found through the
+//! container's ID.
+//!
+//! A *hook* here is an OCI hook: the engine runs netpipe while it starts a container, and waits for
+//! it.
 
 use std::path::Path;
 use std::time::Duration;
@@ -150,6 +158,7 @@ impl Context {
             return Ok(true);
         }
 
+        // Without an engine, or without its socket, there is no container that could have the name.
         let Ok(mut engine) = self.connect_engine() else {
             return Ok(false);
         };
@@ -206,6 +215,8 @@ impl Context {
     /// name if its container was renamed.
     pub fn recorded_name_of_resolved(&self, resolved_target: &ResolvedTarget) -> Result<Target> {
         let target = &resolved_target.target;
+        // No record has the container's current name, so the container may have been attached under
+        // an earlier one.
         if let Some(id) = &resolved_target.container
             && !self.registry()?.target_has_attachments(target)?
             && let Some(recorded) = self.find_target_by_container_id(id)?

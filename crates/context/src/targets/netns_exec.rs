@@ -1,5 +1,9 @@
-//! Runs a host program in the network namespace of a target: a container, a process or a namespace.
-//! `netpipe exec` calls `enter_target_netns`, then `exec_program`.
+//! Runs one of the host's programs in the network namespace of a container, a process or a named
+//! namespace.
+//!
+//! This is `netpipe exec`, which lets a user inspect a container's network with a tool such as
+//! `tcpdump` that the container's image lacks. The command calls `enter_target_netns`, then
+//! `exec_program`.
 
 use std::ffi::OsString;
 use std::io;
@@ -41,6 +45,7 @@ fn resolve_target_or_replica(ctx: &Context, target: &Target) -> Result<ResolvedT
     };
 
     let replica = ctx.resolve_single_local_target(target)?;
+    // The name is no alias of another container either, so the first error stands.
     if replica == *target {
         return Err(lookup_error);
     }

@@ -1,11 +1,15 @@
-//! Finds and deletes a *stale link*: an attachment's interface that has stayed behind in its
-//! target's previous network namespace, where it still answers for its addresses. That namespace
-//! survives the target's restart while something else uses it, such as a container that shared the
-//! target's network. Start at `find_netns_with_stale_link`.
+//! Finds and deletes an interface that has stayed behind in a container's previous network
+//! namespace. Start at `find_netns_with_stale_link`.
 //!
-//! An *attachment* is an interface that netpipe has given to a *target*: a container, process or
-//! namespace. If the interface is a veth, its *host end* is its peer on the host. A *cookie* is the
-//! kernel's ID for a namespace within one boot.
+//! Suppose that the container `web` has a macvlan with the address `10.0.0.5`, and that a second
+//! container shares its network. When `web` restarts, it gets a new namespace, but the second
+//! container keeps the old one alive. The macvlan there is a *stale link*: it still answers for
+//! `10.0.0.5`, and has to go before a new link takes that address.
+//!
+//! The name `web` no longer leads to the old namespace. But the record of the *attachment*, the
+//! interface that netpipe gave to `web`, has the namespace's *cookie*, the kernel's ID for it
+//! within one boot, and the namespace is found by that. A veth needs none of this, because it can
+//! be deleted through its *host end*, its peer on the host.
 
 use crate::Context;
 use crate::undo::first_failed_step_error;

@@ -1,8 +1,14 @@
-//! A target (a container, process or namespace) that is open for changes: its namespace, a snapshot
-//! of its contents, and the netlink sockets. Start at `OpenTarget::open`.
+//! Everything that a command needs in hand to change a container's network. Start at
+//! `OpenTarget::open`.
 //!
-//! An attachment is an interface that netpipe gives a target, and a record describes it. While
-//! attachments are created, `OpenTarget` also carries what one attempt passes on to the next.
+//! Before `netpipe attach web br0 10.0.0.5/24` can plan its steps, it must know what is already in
+//! the namespace of `web`, and to run them it needs a netlink socket there and one on the host.
+//! `OpenTarget` holds that snapshot and those sockets for a *target*, which is a container, a
+//! process or a namespace.
+//!
+//! Creating an *attachment*, the interface that netpipe gives a target, can take several attempts,
+//! as when another process takes the chosen address first. `OpenTarget` also carries what one
+//! attempt passes on to the next.
 
 use super::target_state::{self, TargetState};
 use crate::{Context, links};

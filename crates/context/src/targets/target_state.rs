@@ -1,13 +1,23 @@
-//! Determines whether the *target* of an attachment record, which is a container, process or
-//! namespace, still exists. Start at `query_for_record`. Two uses of its result follow at the end:
-//! `query_and_lock_attachment` and `may_reclaim_addresses_and_ports`.
+//! Determines whether the container, process or namespace that a record describes, its *target*,
+//! still exists. Start at `query_for_record`.
 //!
-//! A container is identified by its ID, because it may have been renamed and its name reused. A
-//! namespace is identified by its *cookie*, the kernel's ID for it within one boot.
+//! A record says that the container `web` has `10.0.0.5`. Since then, `web` may have been stopped,
+//! renamed, removed, or replaced by a new container of the same name. `netpipe gc` and
+//! `netpipe check --repair` must know which. A wrong "gone" is the costly mistake, because the
+//! address of a running container could then be handed out again. So whenever the evidence is
+//! doubtful, as when the container's engine has started without its data, the query fails and the
+//! record is left alone.
 //!
-//! - A *sandbox* is the namespace path or PID that an engine passed for a container.
-//! - The *host end* is the host's side of a veth pair. It disappears with the target's namespace.
-//! - A *hook* is an OCI hook: an engine runs netpipe during a container's start, and waits for it.
+//! Names prove little. A container is identified by its ID, and a namespace by its *cookie*, the
+//! kernel's ID for it within one boot. Some records have a *sandbox*, the namespace path or PID
+//! that an engine passed for the container, and are checked through that. A veth gives further
+//! evidence: its *host end*, the side on the host, disappears with the target's namespace.
+//!
+//! The query may run in an OCI *hook*, where the engine has called netpipe during a container's
+//! start and is waiting for it.
+//!
+//! Two uses of the result follow at the end: `query_and_lock_attachment` and
+//! `may_reclaim_addresses_and_ports`.
 
 use std::path::Path;
 
@@ -100,6 +110,8 @@ pub enum TargetPresence<'a> {
 /// Fails if the state cannot be determined. The caller must then leave the record alone.
 pub fn query_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
     reject_other_host_netns(ctx, record)?;
+    // The link is still on the host, waiting for the engine to move it into the container. After a
+    // reboot, that can no longer happen.
     if record.awaits_engine_move() {
         let is_from_this_boot = record.boot_id == ctx.boot_id()?;
         return Ok(if is_from_this_boot {
@@ -487,6 +499,8 @@ fn query_netns_target_state(ctx: &Context, record: &AttachmentRecord) -> Result<
     Ok(if record.is_in_netns(ctx.boot_id()?, cookie) {
         TargetState::Here(Box::new(resolved_target))
     } else if target.is_pid_based() {
+        // The PID leads to another namespace than the recorded one. Unlike a namespace's name, a
+        // reused PID does not stand for the same target.
         TargetState::Gone("another process has its id now, or it left its namespace".into())
     } else {
         TargetState::Renewed(Box::new(resolved_target))
@@ -644,6 +658,7 @@ fn is_target_provably_gone(
     let TargetState::Gone(_) = state else {
         return Ok(false);
     };
+    // No namespace survives a reboot.
     if record.boot_id != ctx.boot_id()? {
         return Ok(true);
     }
