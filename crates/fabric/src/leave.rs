@@ -1,13 +1,18 @@
-//! `netpipe fabric leave`: removes this host from its fabric. Its containers keep running, and
-//! their records move to the local store. Before that, the host is *drained*: its service backends
-//! get no new connections.
+//! `netpipe fabric leave`: takes this host out of its *fabric*, the group of hosts that share a
+//! store. Start at `leave`.
 //!
-//! The local membership ends before the fabric removes the host. In between, a file records what
-//! remains to be done, in case the command is interrupted. That file is not the `leaving` flag in
-//! the host's store record, which asks the other managers to take over its role.
+//! The host's containers keep running, so their records must move to the *embedded*, or local,
+//! store, which is the host's own database. Before that, the other hosts must stop depending on
+//! this one. It is *drained*, so that its service backends get no new connections. If it is a
+//! *manager*, one of the hosts that administer the store, it sets the `leaving` flag in its store
+//! record and waits for the other managers to take over its role.
 //!
-//! The local, or embedded, store is the host's own database. The local copy is something else: its
-//! copy of the fabric's store for outages. Start at `leave`.
+//! The host then switches to its embedded store, and only afterwards asks a manager to remove it.
+//! The command may be interrupted in between, so a file records what remains to be done. That file
+//! is not the `leaving` flag.
+//!
+//! With `--force`, no manager is contacted. The records then come from the *local copy*, the copy
+//! of the fabric's store that the host keeps for outages.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -363,6 +368,8 @@ pub(super) fn finish_interrupted_leave(host: &LockedLocalHost<'_>) -> Result<boo
     let Some(text) = FabricFileName::Leaving.read_if_exists(host.state_dir())? else {
         return Ok(false);
     };
+    // The host's key is deleted after the fabric has removed the host, so without it nothing is
+    // left to tell the fabric.
     if !FabricFileName::Key.path(host.state_dir()).exists() {
         return Ok(true);
     }
@@ -396,6 +403,7 @@ fn deregister_and_delete_key(
             membership,
             &ControlRequest::Leave { keeps_records },
         ) {
+            // The managers no longer know this host, which is the desired result.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             result => result?,
         }

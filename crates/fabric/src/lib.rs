@@ -1,9 +1,14 @@
 //! The control plane of a fabric: its hosts, its certificates, and the members of its store. It
 //! must not know container engines or the agent.
 //!
+//! A *fabric* is a group of hosts that share a store of records. A user creates one with
+//! `netpipe fabric init`, and adds a host by running `netpipe fabric join TOKEN` there. A few of
+//! the hosts, the *managers*, admit new hosts and run the store's Raft members, unless the store is
+//! an external etcd.
+//!
 //! Each host runs one `controller`. The managers' controllers accept joins, and one of them adds
 //! and removes the store's voters. Container traffic does not depend on the control plane. See
-//! docs/design/fabric.md.
+//! `docs/design/fabric.md`.
 //!
 //! Start reading at `init::init` and `join::join`.
 

@@ -1,5 +1,9 @@
-//! The controller's TCP listener. Anyone can reach it, so connections are rate-limited before the
-//! TLS handshake.
+//! The TCP listener on which a host's controller receives requests from other hosts, such as that
+//! of `netpipe fabric join`.
+//!
+//! Anyone who can reach the port can connect, and each connection costs a thread and a TLS
+//! handshake before the caller is known. Connections are therefore limited first, both per client
+//! and in total, so that a flood from one address does not keep other hosts out.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
@@ -50,6 +54,8 @@ fn rate_limit_key(ip: IpAddr) -> IpAddr {
 }
 
 impl ConnectionLimiter {
+    /// Counts a new connection from `client`. Returns `false`, and counts nothing, if that would
+    /// exceed a limit.
     fn try_acquire(&mut self, client: IpAddr, now: Instant) -> bool {
         if self.since.is_none_or(|since| now - since >= RATE_WINDOW) {
             self.recent.clear();

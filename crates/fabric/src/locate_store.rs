@@ -1,10 +1,16 @@
 //! Finds a store that was recovered or restored elsewhere, by asking other hosts where the managers
 //! are.
 //!
-//! Any host asks while it cannot reach the store. A voter (a host that runs a voting member of the
-//! store) also asks before its store member starts. It also asks each host that seems unreachable,
-//! because that host may have moved to another store. Otherwise the former voters might keep a
-//! quorum of their own, and never notice that the real store has moved.
+//! A host reaches its fabric's store at the addresses of the *managers*, the hosts that run it.
+//! Suppose that those were lost, and that the user has run `netpipe fabric restore` on `h4`. The
+//! host `h5` still knows only the old addresses. It therefore asks the other hosts for their
+//! *fabric record*, which lists the managers and has a generation number, and adopts a newer one
+//! once a manager has confirmed it.
+//!
+//! Any host asks while it cannot reach the store. A *voter*, a host that runs a voting member of
+//! the store, also asks before its store member starts. It also asks each host that seems
+//! unreachable, because that host may have moved to another store. Otherwise the former voters
+//! might keep a quorum of their own, and never notice that the real store has moved.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -25,6 +31,7 @@ use netpipe_tenants::mesh;
 const QUERY_INTERVAL: Duration = Duration::from_secs(4);
 const MAX_HOSTS_PER_ROUND: usize = 8;
 
+/// Spaces out the queries for the managers' addresses, and takes the hosts in turn.
 #[derive(Default)]
 pub struct MovedStoreAddressPoller {
     last_round: Option<Instant>,

@@ -1,5 +1,9 @@
-//! A host's member of the fabric's Raft store: `netpipe kv serve`, run as a child process that
-//! exits with its parent.
+//! Starts and stops this host's *member*, its Raft server of the fabric's store, and looks after
+//! the member's data directory.
+//!
+//! A user never starts a member by hand. When a host becomes one of those that run the store,
+//! netpipe runs `netpipe kv serve` there as a child process, with flags derived from the host's
+//! place in the fabric. The child exits with its parent.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -38,7 +42,8 @@ pub fn has_raft_member_data(state_dir: &Path) -> bool {
         .exists()
 }
 
-/// Reads the Raft member ID from the member's data directory.
+/// Reads the Raft member ID from the member's data directory. Returns `None` if `member.json` is
+/// missing or unreadable.
 pub fn read_member_id(state_dir: &Path) -> Option<u64> {
     let text = std::fs::read(FabricFileName::Member.path(state_dir).join("member.json")).ok()?;
     serde_json::from_slice::<serde_json::Value>(&text).ok()?["member"].as_u64()

@@ -1,8 +1,12 @@
-//! Asks the managers whether this host was removed from the fabric, or the fabric's CA was rotated
-//! (replaced by a new one). Either makes the store refuse the host, so the store cannot tell it.
+//! Asks the managers whether this host was removed from the fabric, or whether the fabric's CA was
+//! *rotated*, that is, replaced by a new one.
 //!
-//! A *fabric* is a group of hosts that share a store and a CA. A *manager* is a host that has the
-//! CA's key. The *membership* is this host's local file that describes its place in the fabric.
+//! A *fabric* is a group of hosts that share a store and a CA. Suppose that `h3` is switched off
+//! while the CA is rotated, or while the user removes it with `netpipe host del`. When it comes
+//! back, the store refuses it, and so cannot tell it what has happened. `h3` therefore asks the
+//! *managers*, the hosts that have the CA's key, at the addresses in its *membership*, the local
+//! file that describes its place in the fabric. They reply with the record of its removal, or with
+//! the new CA and a new certificate.
 //!
 //! `sync_ca_and_removal_from_managers` asks once, and `RemovalAndCaPoller` keeps asking in the
 //! background.

@@ -1,14 +1,20 @@
-//! This host in the *underlay*, the existing network that carries the tunnels between the hosts of
-//! a fabric. The file has these independent entry points:
+//! Works out how the other hosts of a fabric reach this one: at which address, on which port, and
+//! with which MTU.
 //!
-//! - `choose_default_address` and `choose_wireguard_port` choose a new host's address and port.
-//! - `desired_address_and_mtu` follows later changes of the host's network.
-//! - `choose_pinned_vpn_or_secondary_link` chooses the *pinned* interface: the only one that may
-//!   carry the host's unencrypted fabric packets.
-//! - `VtepPublisher` writes the address and MTU to the host's *VTEP* (tunnel endpoint) record in
-//!   the store.
+//! The hosts of a *fabric* are connected by tunnels, and the *underlay* is the existing network
+//! that carries those tunnels. A user who runs `netpipe fabric init` without `--advertise` has said
+//! nothing about it, so `choose_default_address` and `choose_wireguard_port` choose from what the
+//! kernel shows. The result is kept in the *membership*, the local file that describes the host's
+//! place in the fabric.
 //!
-//! The *membership* is this host's local file that describes its place in the fabric.
+//! The underlay can change later. If DHCP moves the host from `192.0.2.7` to `192.0.2.8`,
+//! `desired_address_and_mtu` finds the new address, and `VtepPublisher` writes it to the host's
+//! *VTEP* (tunnel endpoint) record in the store, where the other hosts read it.
+//!
+//! Not every change should be followed. If the tunnels are unencrypted and run through a VPN, they
+//! must not move to the open network when the VPN goes down. `choose_pinned_vpn_or_secondary_link`
+//! therefore chooses a *pinned* interface, the only one that may carry the host's unencrypted
+//! fabric packets.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -511,7 +517,8 @@ pub struct VtepPublisher {
 }
 
 impl VtepPublisher {
-    /// Updates the host's VTEP record if it is out of date.
+    /// Updates the host's VTEP record if it differs from `stored`, the store's version.
+    /// `member_fails` reports that this host's server of the store does not work.
     pub fn publish(
         &mut self,
         cache: &KvCache,

@@ -1,8 +1,12 @@
-//! The automatic daily backups that each manager's controller keeps for the last few days.
+//! The automatic daily backups of a fabric's store.
+//!
+//! A user who has never run `netpipe fabric backup` should still have something to restore from. So
+//! each *manager*, one of the hosts that administer the store, writes a backup once a day and keeps
+//! those of seven days.
 //!
 //! A file is named `DATE-FABRIC-STATE.backup`, where `STATE` is a digest of the hosts and the CA.
-//! The day's backup is recreated when the hosts or the CA change, because an older backup would
-//! lack a host, or be rejected by all hosts.
+//! When a host joins or the CA is replaced, the name changes, and so the day's backup is taken
+//! again. An older backup would lack the new host, or be rejected by all hosts.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -88,6 +92,8 @@ pub fn remove_all(state_dir: &Path, membership: &FabricMembership) -> Result<()>
     Ok(())
 }
 
+/// Returns the part of a backup's file name that identifies the fabric: the first eight characters
+/// of its ID, between dashes.
 fn fabric_id_infix(membership: &FabricMembership) -> String {
     format!("-{:.8}-", membership.fabric.id.to_string())
 }

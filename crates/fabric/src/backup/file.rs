@@ -1,5 +1,9 @@
-//! The backup file format: the line `netpipe fabric backup FORMAT SHA256`, followed by a JSON body
-//! whose digest is `SHA256`.
+//! The file that `netpipe fabric backup` writes and `netpipe fabric restore` reads.
+//!
+//! It starts with the line `netpipe fabric backup FORMAT SHA256`, which is followed by a JSON body
+//! whose digest is `SHA256`. The digest reveals a file that was damaged or cut short while it was
+//! copied. The fixed first words let netpipe recognise a backup, so that it refuses to overwrite
+//! some other file.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -97,6 +101,7 @@ impl FabricBackup {
         let read = || {
             let file = fs::File::open(path)?;
             let mut bytes = file::read_stream_truncated(&file, MAGIC.len() as u64)?;
+            // Read the rest only of a file that starts like a backup.
             if bytes == MAGIC.as_bytes() {
                 file.take(MAX_BACKUP_BYTES).read_to_end(&mut bytes)?;
             }
@@ -124,6 +129,8 @@ fn prepend_checksum_header(body: &[u8]) -> Vec<u8> {
     [header.as_bytes(), body].concat()
 }
 
+/// Returns the JSON body of a backup file. Fails for another kind of file, an unknown format or a
+/// wrong digest.
 fn verify_and_strip_header(bytes: &[u8]) -> Result<&[u8]> {
     let Some(rest) = bytes.strip_prefix(MAGIC.as_bytes()) else {
         return Err(Error::failed("it is not a backup of a fabric").with_hint(

@@ -1,12 +1,19 @@
-//! Updates a backup's list of hosts by querying the running hosts, which know which hosts have
-//! joined and left since the backup. A restore calls `fetch_all_host_lists`, and then
-//! `merge_backup_and_peer_host_lists`. A host that no list names can return later, through
-//! `readmit_host_after_restore`.
+//! Brings a backup's list of hosts up to date, by asking the running hosts who has joined and left
+//! since.
 //!
-//! A *fabric* is a cluster of hosts that share a store, and its *managers* administer that store.
-//! Each host has a *node* record, with its number, key and roles, and a *VTEP* record, with the
-//! address of its tunnel endpoint. The fabric's *epoch* is the time of the store's last recovery or
-//! restore.
+//! A *fabric* is a cluster of hosts that share a store. Suppose that its backup lists `h1`, `h2`
+//! and `h3`, and that `h3` was removed and `h4` joined before the store was lost. Restored as it
+//! is, the backup would let `h3` back in and lock `h4` out. But every host keeps its own list on
+//! disk, with each host's *node* record (its number, key and roles) and *VTEP* record (the address
+//! of its tunnel endpoint). `netpipe fabric restore` therefore calls `fetch_all_host_lists`, which
+//! learns of `h4` from `h2` and then asks `h4` too, and combines the answers with
+//! `merge_backup_and_peer_host_lists`.
+//!
+//! The answers are not taken on trust. A removed host may lie, so its answer is dropped. So is an
+//! answer whose *epoch*, the time of the store's last recovery or restore, lies far in the future.
+//!
+//! A host that no list names can return later: a *manager*, one of the hosts that administer the
+//! store, lets it in through `readmit_host_after_restore`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -412,6 +419,7 @@ impl FabricAdminClient {
             // host but before granting access.
             return self.grant_host_access(registered_name, node.key);
         }
+        // The host's name or number is invalid, or another host of the restored fabric has it.
         if !can_add_host(&hosts, name, node) {
             return Err(removed_hosts::host_removed_error());
         }

@@ -1,9 +1,16 @@
-//! Writes a backup into a store. Start at `FabricAdminClient::import_backup`.
+//! Writes a backup into a store, as one step of `netpipe fabric restore`. Start at
+//! `FabricAdminClient::import_backup`.
 //!
-//! A *fabric* is a cluster of hosts that share a store, and its *managers* administer that store.
-//! The *restoring host* runs `netpipe fabric restore`, and becomes a manager. Each host has a
-//! *node* record, with its number, key and roles, and a *VTEP* record, with the address of its
-//! tunnel endpoint.
+//! A *fabric* is a cluster of hosts that share a store. Its backup cannot simply be copied back,
+//! because the set of hosts may have changed since. Suppose that the backup lists `h1`, `h2` and
+//! `h3`, and that `h3` has since been removed and `h4` has joined. The restored store must admit
+//! `h4`, and must not let `h3` back in.
+//!
+//! So the backup's ordinary keys are written as they are, but the hosts come from the caller's
+//! current list. Each host has a *node* record, with its number, key and roles, and a *VTEP*
+//! record, with the address of its tunnel endpoint. The records of hosts that are gone are deleted.
+//! The host that runs the command, the *restoring host*, becomes a *manager*, one of the hosts that
+//! administer the store.
 
 use std::collections::BTreeSet;
 
@@ -129,6 +136,8 @@ impl FabricAdminClient {
         };
 
         let mut node = node.clone();
+        // The fabric's own store has just been created on this host, so its first Raft member is
+        // this host's. An external etcd has no member that belongs to a host.
         node.member = if self.runs_own_store {
             self.list_members()?.first().map(|member| member.id)
         } else {

@@ -1,5 +1,9 @@
-//! Backups of a fabric: the backup file, `netpipe fabric backup`, the daily backups, and
-//! `netpipe fabric restore`.
+//! Backups of a *fabric*, a cluster of hosts that share a store.
+//!
+//! A backup is one file with the store's keys and the fabric's CA, including its private key. With
+//! it, `netpipe fabric restore` can rebuild the store after the hosts that ran it are lost. The
+//! user takes one with `netpipe fabric backup`, which is implemented here, and the hosts that
+//! administer the store also take one each day.
 
 pub(super) mod daily;
 mod file;

@@ -1,17 +1,23 @@
 //! `netpipe fabric restore`: creates a new store from a backup, with this host as its manager.
+//! Start at `restore`.
 //!
-//! The store is built in a staging directory and on separate ports, so that no host sees it half
-//! built and a failure changes nothing. Only an external etcd cannot be staged. The other hosts
-//! learn of the new store from this host's controller, and then republish the records that they
-//! have created since the backup.
+//! A *fabric* is a cluster of hosts that share a store. Unless that store is an external etcd, it
+//! is run by a few of the hosts, the *managers*, each of which has a Raft *member*. If they are all
+//! lost, the user takes a backup to a surviving host or to a new machine, and runs this command
+//! there.
 //!
-//! Start at `restore`. Two choices shape its steps: this host is either in the fabric already or
-//! new to it, and the store is either an external etcd or the fabric's own, of which each manager
-//! runs a Raft *member*.
+//! The backup is out of date, so the command first asks the running hosts who has joined or left
+//! since. It then builds the store in a staging directory and on separate ports, so that no host
+//! sees it half built and a failure changes nothing. Only an external etcd cannot be staged.
 //!
-//! An *epoch* is one incarnation of the fabric's store; hosts follow the one with the latest
-//! generation. A host's *membership* is its local file that describes its place in the fabric. Its
-//! *VTEP* record has the address of its tunnel endpoint.
+//! Each incarnation of the store is an *epoch*, and hosts follow the one with the latest generation
+//! number. The new store gets a generation above any that a responding host has seen. The other
+//! hosts learn of it from this host's *controller*, the process that keeps a host in its fabric,
+//! and then write back the records that they have created since the backup.
+//!
+//! Two choices shape the steps: whether the store is an external etcd, and whether this host is in
+//! the fabric already. If it is, it has a *membership*, the local file that describes its place
+//! there, and a *VTEP* record with the address of its tunnel endpoint.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -56,6 +62,7 @@ const MAX_PARALLEL_PROBES: usize = 64;
 /// How often to try for two adjacent free ports.
 const MAX_PORT_ATTEMPTS: usize = 100;
 
+/// The result of a successful `netpipe fabric restore`.
 pub struct FabricRestoreOutcome {
     pub enrolment: EnrolmentOutcome,
     /// When the backup was taken, in seconds since the Unix epoch.
@@ -467,6 +474,8 @@ impl<'a> RestoreStagingDir<'a> {
                 return Err(store_still_works_error());
             }
             let stored_ca = admin.read_ca_record()?.digest;
+            // The etcd names a CA that is neither the one being restored nor a predecessor of it,
+            // so the CA has been replaced since.
             if stored_ca != contents.ca && !self.ca.is_successor_of(stored_ca) {
                 return Err(host_survey::ca_replaced_error());
             }
@@ -651,6 +660,7 @@ fn remove_namesake(
     let Some((namesake, vtep)) = hosts_by_name.remove(name) else {
         return Ok(());
     };
+    // The host with this name is this very host, so there is nobody to remove.
     if namesake.key == own_key {
         return Ok(());
     }

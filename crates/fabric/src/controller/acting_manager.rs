@@ -1,11 +1,19 @@
-//! The work of the *acting manager*, the one manager that assigns the roles: it runs the steps from
-//! `role_planner`, and announces the managers' addresses. Start at `run_next_step`.
+//! The work of the *acting manager*, the one host that decides who runs the fabric's store. Start
+//! at `run_next_step`.
 //!
-//! The *managers* are the hosts that administer the store of a *fabric* (a cluster of hosts).
-//! Unless that store is an external etcd, each manager runs a Raft *member* of it, first as a
-//! learner and then as a voter. A host's *agent* is its daemon, which holds a lease while it runs.
-//! Each host has a *node* record, with its number and roles, and a *VTEP* record, with its address
-//! and health.
+//! A *fabric* is a cluster of hosts that share a store, and its *managers* are the hosts that
+//! administer that store. Unless the store is an external etcd, each manager runs a Raft *member*
+//! of it, first as a learner and then as a voter. When a manager is lost, somebody has to appoint
+//! another one without waiting for the user.
+//!
+//! Suppose that the manager `h2` loses power. Its *agent*, netpipe's daemon, holds a lease in the
+//! store while it runs, and that lease now expires. After another 20 seconds, `h2` counts as lost.
+//! This module collects such facts from each host's *node* record, which has its number and roles,
+//! and its *VTEP* record, which has its address and health. `role_planner` turns them into a next
+//! step, such as appointing `h4`, and this module carries out one step per round.
+//!
+//! It also announces the managers' addresses, so that a host which was away during the change finds
+//! the store again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -393,6 +401,8 @@ fn clear_manager_flag_if_unchanged(
             return Ok(());
         };
         let mut stored: NodeRecord = decode(&key, &pair.value)?;
+        // Another manager has changed the roles since the snapshot, so the dismissal is dropped and
+        // a later round plans again.
         if stored != *node {
             return Ok(());
         }
@@ -407,6 +417,8 @@ fn clear_manager_flag_if_unchanged(
     Ok(())
 }
 
+/// Carries out one of the planner's steps, by changing a host's node record or the store's Raft
+/// members.
 fn apply_manager_or_raft_member_change(
     admin: &FabricAdminClient,
     step: RoleStep,

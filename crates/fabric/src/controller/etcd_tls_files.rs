@@ -1,9 +1,13 @@
 //! Updates the host's copies of an external etcd's TLS files when the originals are renewed.
 //!
-//! The *originals* are the CA, key and certificate files that were passed to `netpipe fabric init`.
-//! Each host connects with its own *copies*, which are in its state directory. The host's
-//! *controller*, the daemon that keeps it in its cluster, calls
-//! `copy_renewed_client_certs_if_accepted` to refresh them.
+//! A user who keeps the fabric's records in an existing etcd passes a CA, a key and a certificate
+//! to `netpipe fabric init`. These files are the *originals*. Each host connects with its own
+//! *copies*, which are in its state directory. When the administrator later renews the originals,
+//! the copies must follow, or the host would lose the store once the old certificate expires.
+//!
+//! The host's *controller*, the daemon that keeps it in its cluster, therefore calls
+//! `copy_renewed_client_certs_if_accepted`. That function tries the changed originals against etcd,
+//! and replaces the copies only if the attempt works.
 
 use std::io::read_to_string;
 use std::os::unix::fs::MetadataExt as _;

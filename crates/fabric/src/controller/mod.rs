@@ -1,17 +1,22 @@
-//! The controller: the process that keeps a host in its fabric by maintaining its address,
-//! certificates, role and store member.
+//! The controller: the background process that keeps a host in its *fabric*, the group of hosts
+//! that share a store.
 //!
-//! It works in *reconcile rounds*, each of which compares the whole current state with the desired
-//! one. Events, such as a change in the store or the kernel or the exit of the store member, carry
-//! no data and only start the next round early.
+//! After `netpipe fabric join`, things keep changing. The host's address may change, its
+//! certificates come up for renewal, and it may have to replace a lost *manager*. A manager is a
+//! host that has the CA's key and, unless the store is an external etcd, runs a *store member*, a
+//! Raft server. One of them, the *acting manager*, assigns these roles by writing each host's
+//! *node* record. If the node record of `h4` now says that it is a manager, the controller on `h4`
+//! fetches the CA's key and starts the member assigned to it. In the other direction, it keeps the
+//! host's *VTEP* record, which has its tunnel address, up to date.
 //!
-//! A *manager* is a host that has the CA's key and, unless the store is an external etcd, runs a
-//! *store member*, a Raft server. One manager, the *acting manager*, assigns these roles. The
-//! *membership* is this host's local file that describes its place in the fabric. In the store, a
-//! host has a *node* record with its role, and a *VTEP* record with its tunnel address.
+//! The controller works in *reconcile rounds*, each of which compares the whole current state with
+//! the desired one. Events, such as a change in the store or the kernel or the exit of the store
+//! member, carry no data and only start the next round early. What the host must know without the
+//! store is in its *membership*, a local file.
 //!
-//! Recovering or restoring the store creates a *newer store*, with a higher *epoch*. A member of
-//! the old store is then *superseded*, and must stop.
+//! Recovering or restoring the store creates a *newer store*, with a higher *epoch*. A host that
+//! cannot reach its store therefore asks the others whether there is a newer one. A member of the
+//! old store is then *superseded*, and must stop.
 //!
 //! Start reading at `run`, and then at `Controller::reconcile_once`.
 
@@ -101,6 +106,7 @@ struct StoreWatchCaches {
     agents: Option<KvCache>,
 }
 
+/// The state that the controller keeps from one reconcile round to the next.
 struct Controller {
     state_dir: PathBuf,
     /// The external etcd from the host's settings, if the fabric uses one.
@@ -241,6 +247,8 @@ impl Controller {
             }
         };
 
+        // This host has a store member's data but the member is not running, so the next round
+        // comes soon to try again.
         let is_member_down =
             self.member.is_none() && member_process::has_raft_member_data(&self.state_dir);
         if is_member_down || !errors.is_empty() {
@@ -284,6 +292,8 @@ impl Controller {
 
         let OwnRecords { fabric, node, vtep } = self.load_records(membership, &cache)?;
         self.adopt_fabric_record(membership, fabric, &node, vtep.address)?;
+        // The store member belongs to a replaced store. A next round comes quickly to deal with
+        // that before any role is taken on.
         if membership.is_member_superseded {
             return Ok(BUSY_ROUND_INTERVAL);
         }
@@ -649,6 +659,8 @@ impl Controller {
         node: &NodeRecord,
     ) -> Result<Duration> {
         let admin = self.open_admin(membership)?;
+        // The node record assigns this host a store member, but the host neither runs one nor has
+        // its data.
         if let Some(id) = node.member
             && self.member.is_none()
             && !member_process::has_raft_member_data(&self.state_dir)
