@@ -1,5 +1,13 @@
-//! Detects drift in the kernel state that follows from a host link's addresses: missing subnet
-//! routes and failed duplicate address detection (DAD).
+//! Finds two faults that a bridge or tunnel can have although it still has all of its addresses.
+//!
+//! `netpipe check` compares each link with the record that netpipe stored when it set the link up.
+//! Comparing the addresses is not enough. Suppose `br0` has `10.0.0.1/24`, and someone deletes the
+//! route to `10.0.0.0/24` that the kernel added along with the address. The address is still
+//! listed, but the host has lost its route to the containers. A repair can add that route again.
+//!
+//! The other fault is an IPv6 address that the kernel's duplicate address detection (DAD) has found
+//! on another machine. The address stays on the link, but is unusable. netpipe reports it, and the
+//! user has to resolve the conflict.
 
 use ipnetwork::IpNetwork;
 
@@ -11,19 +19,22 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::raw_ip_config::RawRoute;
 use netpipe_sys::route;
 
-/// Plans restoring the subnet routes of a link's recorded addresses, if the routes have been
-/// deleted.
+/// Plans restoring the subnet routes of the addresses that netpipe has `recorded` for `dev`. The
+/// plan is empty if no such route has been deleted.
 pub(super) fn plan_missing_subnet_routes(
     netlink: &mut NetlinkSocket,
     dev: &IfName,
     recorded: &[IpNetwork],
 ) -> Result<Vec<Step>> {
     let link = links::find(netlink, dev)?;
+    // There is nothing to restore if the link is gone or has no recorded addresses. A link whose
+    // routes do not belong in the main table, such as one in a VRF, is skipped too.
     let Some(link) = link.filter(|link| link.uses_main_route_table() && !recorded.is_empty())
     else {
         return Ok(Vec::new());
     };
 
+    // An address with the flag `noprefixroute` is meant to have no subnet route, so it is left out.
     let recorded_ips = links::list_addresses(netlink)?
         .into_iter()
         .filter(|address| address.prefix_route)
@@ -53,6 +64,7 @@ pub(super) fn describe_dad_failures(
     dev: &IfName,
     recorded: &[IpNetwork],
 ) -> Result<Vec<String>> {
+    // The kernel performs duplicate address detection for IPv6 only.
     if !recorded.iter().any(IpNetwork::is_ipv6) {
         return Ok(Vec::new());
     }

@@ -1,12 +1,19 @@
-//! Reports what the host's firewall must allow for bridges, tunnels, routes and NAT. This module
-//! changes no rules. Elsewhere, netpipe overrides only a DROP policy of the iptables FORWARD chain;
-//! opening the firewall further is the administrator's decision.
+//! Tells the user which rules of the host's firewall would stop the traffic that netpipe has just
+//! been asked to carry.
 //!
-//! Start at `warn_of_blocking_rules`, which lends its caller a `FirewallBlockerCollector`.
+//! Suppose the user runs `netpipe tunnel add vxlan vx7 --vni 7 --remote 192.0.2.20` on a host whose
+//! firewall drops incoming UDP. The tunnel is created without an error, and then nothing arrives.
+//! To warn of that, this module makes up a typical packet, called a *flow*: here a VXLAN packet
+//! from `192.0.2.20`. A simulator runs the flow through the firewall's rules, and returns each rule
+//! or policy that would stop it (a *blocker*) with a suggested fix. The flow's `scope` says how
+//! narrow the suggested rule can be, such as "from `192.0.2.20`".
 //!
-//! A flow is a simulated packet, its `scope` has the conditions of the rule that would allow it,
-//! and a blocker is a rule or policy that would stop it. A fabric is a group of hosts joined by
-//! tunnels and a shared store, which its managers keep. The agent is netpipe's daemon.
+//! There are similar checks for bridges, DNS, DHCP and routed subnets, and for the traffic within a
+//! *fabric*, a group of hosts that netpipe has joined with tunnels and a shared database.
+//!
+//! This module changes no rules. Elsewhere, netpipe overrides only a DROP policy of the iptables
+//! FORWARD chain; opening the firewall further is the administrator's decision. Start at
+//! `warn_of_blocking_rules`.
 
 use std::io::BufReader;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -132,6 +139,8 @@ impl<'a> FirewallBlockerCollector<'a> {
         })
     }
 
+    /// Looks up a host link by name, and remembers it for later checks. Returns `None` if there is
+    /// no such link.
     fn find_link(&mut self, name: &str) -> Result<Option<Link>> {
         if let Some(cached_link) = self.links.iter().find(|link| link.name == name) {
             return Ok(Some(cached_link.clone()));
@@ -175,6 +184,8 @@ impl<'a> FirewallBlockerCollector<'a> {
         &mut self,
         flow: &SimulatedFlow,
     ) -> Result<Vec<FirewallBlockerAdvice>> {
+        // A bridge can have its own switches that pass bridged frames to the IP firewall
+        // (`nf_call`), so the simulator needs those for a packet that stays on the bridge.
         let bridge = if flow.is_bridged {
             self.find_link(&flow.input)?
         } else {
@@ -214,7 +225,8 @@ impl<'a> FirewallBlockerCollector<'a> {
         let link = self.find_link(name)?;
         let bridge_addresses = self.link_addresses(link.as_ref())?;
 
-        // Pick one sample address of each IP family.
+        // One simulated packet for IPv4 and one for IPv6 are enough, so keep one sample address of
+        // each family. If no subnet or address is known, a made-up IPv4 address stands in.
         let mut samples: Vec<_> = subnets
             .iter()
             .chain(&bridge_addresses)
@@ -235,7 +247,8 @@ impl<'a> FirewallBlockerCollector<'a> {
             }
         }
 
-        // Check DNS queries to the bridge's addresses, which matter only if the agent serves DNS.
+        // netpipe's daemon, the agent, can answer DNS queries at the bridge's addresses. A rule
+        // that blocks those queries matters only if the agent does serve DNS.
         for server in bridge_addresses.iter().map(IpNetwork::ip) {
             let blockers = self.find_blocking_rules(&build_dns_flow(name, server, server))?;
             if !blockers.is_empty() && agent_serves_dns(self.ctx) {
@@ -263,6 +276,7 @@ impl<'a> FirewallBlockerCollector<'a> {
 
         let mut services = Vec::new();
         for entry in &inbound_list.entries {
+            // An entry that names no ports allows every kind of traffic.
             if entry.ports.is_empty() {
                 services.push(FlowProtocol::Any);
             }
@@ -307,6 +321,7 @@ impl<'a> FirewallBlockerCollector<'a> {
         }
 
         let description = format!("DHCP from `{bridge}` to this host's server");
+        // A DHCP client has no address yet, so it broadcasts from `0.0.0.0`.
         let from = Ipv4Addr::UNSPECIFIED.into();
         let to = Ipv4Addr::BROADCAST.into();
         let mut flow = SimulatedFlow::new_to_host(
@@ -343,6 +358,7 @@ impl<'a> FirewallBlockerCollector<'a> {
         encap: &TunnelEncapParams,
         peers: &[IpAddr],
     ) -> Result<()> {
+        // VXLAN and the like run over a UDP port. A tunnel without a port uses GRE.
         let service = encap.port.map_or(FlowProtocol::Gre, FlowProtocol::Udp);
         for &peer in encap.remote.iter().chain(peers) {
             let (route_link, route_source) = self.look_up_route(peer)?;
@@ -350,7 +366,9 @@ impl<'a> FirewallBlockerCollector<'a> {
                 continue;
             };
 
-            // Simulate a packet from the peer, and one in the opposite direction.
+            // Simulate a packet from the peer, and one in the opposite direction. If the tunnel has
+            // no local address and there is no route to the peer, the far end's address stands in
+            // for the local one.
             let local = encap.local.or(route_source).unwrap_or(far_end.address);
             let peer_description = far_end.description;
             let describe = |direction: &str| {
@@ -427,6 +445,8 @@ impl<'a> FirewallBlockerCollector<'a> {
         let FabricHosts(records_by_host) = hosts;
         for (name, (_node, tunnel_endpoint)) in records_by_host {
             if name != self.ctx.host {
+                // A host behind NAT sends from its router's address, so a rule cannot rely on the
+                // address that the host has recorded.
                 let has_fixed_address = !tunnel_endpoint.behind_nat;
                 self.check_fabric_peer(tunnel_endpoint.address, has_fixed_address)?;
             }
@@ -449,7 +469,9 @@ impl<'a> FirewallBlockerCollector<'a> {
             return Ok(false);
         }
 
-        // The control port is followed by the managers' two ports, for clients and for Raft peers.
+        // The hosts that keep the fabric's database, its managers, listen on the two ports after
+        // the control port: one for clients and one for Raft peers. With an external etcd, those
+        // ports are not used.
         let fabric = &membership.fabric;
         let last_tcp_port = if membership.etcd.is_some() {
             fabric.control_port

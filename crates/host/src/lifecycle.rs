@@ -1,7 +1,20 @@
-//! The life cycle of port, direct route and tunnel records. A record is written as pending, and
-//! marked active once the object exists. For a removal the record is marked as leaving, and deleted
-//! afterwards. A pending record is also marked as restoring if a repair is recreating its object
-//! after a reboot. After any interruption, the record shows how to continue.
+//! Creates and removes bridge ports, direct routes and tunnels in such a way that a crash at any
+//! moment can be cleaned up later.
+//!
+//! A command such as `netpipe tunnel add` makes several changes in the kernel, and can be killed
+//! between any two of them. So it first stores a *record* that describes the whole tunnel, marked
+//! as *pending*. Then it makes the changes, and finally marks the record as *active*. A removal
+//! works the other way round: the record is marked as *leaving*, the tunnel is taken apart, and the
+//! record is deleted last.
+//!
+//! Whoever later finds a half-finished record, such as `netpipe gc`, can tell how to continue. A
+//! pending object is kept if the kernel has all of it, and rolled back otherwise. A leaving object
+//! is removed.
+//!
+//! A reboot empties the kernel but keeps the records, so each record names the boot in which it was
+//! written. While `netpipe check --repair` recreates an object after a reboot, the pending record
+//! is also marked as *restoring*. Rolling back such a record must not delete it, because the user
+//! still wants the object.
 //!
 //! Start at `install_port_route_or_tunnel`, `remove_port_route_or_tunnel` and
 //! `finish_or_undo_interrupted_record`. Each `inject_if_due` call is a point at which tests can
@@ -38,6 +51,7 @@ pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
 
     /// Returns the record's life cycle fields, such as its state and boot ID.
     fn lifecycle(&self) -> RecordLifecycle;
+    /// Returns a copy of the record with other life cycle fields.
     fn with_lifecycle(&self, lifecycle: RecordLifecycle) -> Self;
 
     fn display_name(&self) -> String;
@@ -81,8 +95,8 @@ pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
         Ok(Vec::new())
     }
 
-    /// Returns the reason why `gc` should remove the object although its record is active, if there
-    /// is one.
+    /// Returns the reason why `netpipe gc` should remove the object although its record is active.
+    /// `None` means that the object stays.
     fn gc_reason(
         &self,
         _ctx: &Context,
@@ -172,8 +186,8 @@ pub fn reject_record_of_other_netns(
     require_same_host_netns(ctx, &lifecycle.boot_id, lifecycle.host_cookie)
 }
 
-/// Fails if `boot_id` is the current boot, and `host_cookie` identifies another network namespace
-/// than the one that netpipe runs in.
+/// Fails if a record was written during this boot by a netpipe that ran in another network
+/// namespace. `host_cookie` is the kernel's ID for that namespace (`SO_NETNS_COOKIE`).
 pub(crate) fn require_same_host_netns(
     ctx: &Context,
     boot_id: &str,
@@ -273,6 +287,8 @@ impl<T: RecordedPortRouteOrTunnel> Installation<'_, T> {
     ) -> Result<T> {
         let ctx = self.ctx;
         fault_injection::inject_if_due("the reservation")?;
+        // A container may have taken one of the addresses between the first check and the write of
+        // the record. The record now keeps containers away, so this second check is final.
         host_link::free_stale_claims_and_check_link_ips(
             ctx,
             &self.new_addresses,
@@ -314,8 +330,11 @@ impl<T: RecordedPortRouteOrTunnel> Installation<'_, T> {
     }
 }
 
+/// Stores the record as active, and returns the stored version.
 fn mark_record_active<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T) -> Result<T> {
     let active = record.with_lifecycle(record.lifecycle().to_active());
+    // A tunnel's record survives a reboot even while it is pending, so losing this write in a power
+    // failure does no harm, and waiting for the disk is unnecessary.
     if T::REUSES_RECORD_AFTER_REBOOT {
         ctx.registry()?
             .update_record_without_sync(record, &active)?;
@@ -365,6 +384,7 @@ pub fn finish_or_undo_interrupted_record<T: RecordedPortRouteOrTunnel>(
     reject_record_of_other_netns(ctx, record)?;
 
     let phase = record.lifecycle().phase();
+    // A removal was interrupted. Removals are not undone, so finish it.
     if phase == LifecyclePhase::Leaving {
         remove_port_route_or_tunnel(ctx, netlink, record)?;
         return Ok(CrashRecoveryOutcome::Removed(T::REMOVED_MESSAGE));
@@ -387,6 +407,8 @@ pub fn finish_or_undo_interrupted_record<T: RecordedPortRouteOrTunnel>(
         return Ok(CrashRecoveryOutcome::Discarded);
     }
 
+    // The creating command was interrupted during this boot. If it got as far as its last step,
+    // only the record is behind. Otherwise, the parts that it created are removed.
     if is_complete_in_kernel(ctx, netlink, record)? {
         return Ok(CrashRecoveryOutcome::Completed(mark_record_active(
             ctx, record,
@@ -397,6 +419,7 @@ pub fn finish_or_undo_interrupted_record<T: RecordedPortRouteOrTunnel>(
     Ok(CrashRecoveryOutcome::RolledBack)
 }
 
+/// Returns whether the kernel has every part of the object, so that creating it would take no step.
 fn is_complete_in_kernel(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -427,6 +450,7 @@ pub fn remove_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
     let _removal_lock = record.lock_for_removal(ctx)?;
 
     let leaving = record.with_lifecycle(record.lifecycle().to_leaving());
+    // The record is already marked if an earlier removal was interrupted and is being continued.
     if record.lifecycle().phase() != LifecyclePhase::Leaving {
         ctx.registry()?.update_record(record, &leaving)?;
     }
@@ -468,8 +492,10 @@ fn delete_from_kernel_and_store<T: RecordedPortRouteOrTunnel>(
     fault_injection::inject_if_due("the commit")
 }
 
-/// Recovers one record for `gc`, or removes its object if abandoned. Returns a description of what
-/// was done, if anything.
+/// Does the work of `netpipe gc` for one record: recovers it after a crash, and removes its object
+/// if abandoned.
+///
+/// Returns the message to print, or `None` if there was nothing to do.
 pub fn recover_or_delete_abandoned_resource<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     listed_record: &T,
@@ -498,7 +524,8 @@ pub fn recover_or_delete_abandoned_resource<T: RecordedPortRouteOrTunnel>(
     Ok(removal_reason.or(recovery_message))
 }
 
-/// Describes how the kernel differs from the record.
+/// Describes how the kernel differs from the record, for `netpipe check`. The list is empty if the
+/// object is as recorded.
 pub fn describe_kernel_drift_from_record(
     ctx: &Context,
     record: &impl RecordedPortRouteOrTunnel,
@@ -523,6 +550,8 @@ pub fn describe_kernel_drift_from_record(
             .collect());
     }
 
+    // Whatever would have to be done to create the object is what the kernel lacks. If planning
+    // fails, as when another link has taken the name, the error itself describes the difference.
     match record.plan_creation(ctx, &mut netlink) {
         Err(error) => match error.kind() {
             ErrorKind::Interrupted(_) | ErrorKind::Unreachable => Err(error),
@@ -547,7 +576,8 @@ pub fn repair_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
         return Err(Error::failed("it was removed in the meantime"));
     };
 
-    // An outdated record needs no recovery, because the repair only uses it to build a new record.
+    // A port or route from before the reboot needs no recovery, because the repair only uses its
+    // record to build a new one. An interrupted removal is finished in any case.
     let is_leaving = record.lifecycle().phase() == LifecyclePhase::Leaving;
     let mut was_rolled_back = false;
     if is_leaving || is_valid_in_this_boot(ctx, &record)? {
@@ -558,6 +588,8 @@ pub fn repair_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
     if let Some(recovered_record) = read_record()? {
         return recovered_record.repair(ctx, &mut netlink);
     }
+    // Recovery has deleted the record. After a rollback, the user must learn that the object is
+    // gone; after a finished removal, that is what the user asked for.
     if was_rolled_back {
         return Err(Error::failed(
             "the command that created it did not finish, so it was rolled back",

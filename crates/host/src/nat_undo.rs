@@ -1,12 +1,19 @@
-//! The state file that lists what NAT has changed on links that netpipe does not own, so that the
-//! changes can be undone.
+//! Remembers what NAT has changed on links that netpipe does not own, so that the changes can be
+//! undone.
 //!
-//! The list is not part of a record in the store, because it depends on the host's original state
-//! and is valid for one boot only. The file exists as long as this host has NAT, so that other
-//! commands can check for NAT without reading the networks.
+//! After `netpipe network add lan --bridge br0 --subnet 10.0.0.0/24 --nat`, the bridge needs the
+//! gateway's address, and the host must forward packets. When the last network with NAT is removed,
+//! netpipe should switch off what it switched on, and leave alone what the administrator had
+//! enabled before. The kernel cannot tell the two apart, so the file `nat` in the state directory
+//! lists netpipe's changes.
 //!
-//! A sysctl that both NAT and direct routes need is listed here, whichever of the two enabled it.
-//! Removing a route leaves the sysctl unchanged, and it stays listed until neither needs it.
+//! The list is not kept in netpipe's database, because it depends on the host's original state and
+//! is valid for one boot only. The file exists as long as this host has NAT, so that other commands
+//! can check for NAT without reading the networks.
+//!
+//! Routes from `netpipe direct-route add` need forwarding too. A sysctl that both features need is
+//! listed here, whichever of the two enabled it. Removing a route leaves the sysctl unchanged, and
+//! it stays listed until neither needs it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -20,6 +27,7 @@ use netpipe_context::Context;
 use netpipe_exec::dry_run;
 use netpipe_spec::{IfName, Sysctl};
 
+/// The contents of the state file: the changes to revert when NAT is no longer needed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NatUndoState {
     /// The boot ID and the cookie of the host's network namespace for which this state is valid.
@@ -39,6 +47,7 @@ fn state_file_path(ctx: &Context) -> PathBuf {
     ctx.state_dir.join("nat")
 }
 
+/// Returns whether the state file exists, which is a cheap way to ask whether this host has NAT.
 pub fn state_file_exists(ctx: &Context) -> bool {
     state_file_path(ctx).exists()
 }
@@ -63,6 +72,7 @@ impl NatUndoState {
         ))
     }
 
+    /// Returns a state without changes, valid for the current boot and network namespace.
     pub fn empty(ctx: &Context) -> Result<Self> {
         let boot_and_netns = (ctx.boot_id()?.to_owned(), ctx.host_cookie);
         Ok(Self {
@@ -77,6 +87,8 @@ impl NatUndoState {
         let mut merged = self.clone();
         merged.addresses.extend(other.addresses.iter().cloned());
         merged.enabled_sysctls.extend(other.enabled_sysctls.clone());
+        // Saved IPv6 values are the host's original ones, so those of `other` must not overwrite
+        // them.
         if merged.ipv6.is_empty() {
             merged.ipv6.clone_from(&other.ipv6);
         }

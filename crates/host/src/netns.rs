@@ -1,4 +1,8 @@
-//! Creates, removes and lists named network namespaces.
+//! Implements `netpipe netns`, which creates, removes and lists named network namespaces.
+//!
+//! These are the same namespaces that `ip netns` keeps in `/run/netns`. netpipe can give one an
+//! interface as if it were a container, as in `netpipe attach netns:blue br0 10.0.0.5/24`. Such an
+//! interface is called an *attachment*, and a namespace that still has one is not removed.
 
 use std::path::Path;
 

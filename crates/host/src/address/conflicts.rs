@@ -1,12 +1,18 @@
-//! Finds the recorded owners that conflict with a request for IP addresses.
+//! Decides whether an entry in netpipe's database keeps someone from getting an IP address.
 //!
-//! Start at `reject_or_reclaim_used_ips`.
+//! Each address in use has an `AddressRecord`, filed under an *address space* such as the name of a
+//! network. The record names a container's interface (an *attachment*, in the field `owner`), or a
+//! bridge, port or tunnel of a host (`host_link`). With neither, it is a reservation by a user, a
+//! container engine or a Compose service. An attachment that has taken a reserved address has
+//! `reserved` set in the record.
 //!
-//! An address space is the name, such as a network's, under which the store records owners. A host
-//! link is a bridge, port or tunnel of a host. An `AddressRecord` belongs to an attachment
-//! (`owner`) or to a host link (`host_link`), or else is a reservation by a user, a container
-//! engine or a Compose service. An attachment that has taken a reserved address has `reserved` set
-//! in that record.
+//! An existing record is not always a conflict; that depends on who asks. Suppose the user wants
+//! `10.0.0.1` for the bridge `br0`. If the user has set that address aside with
+//! `netpipe ip reserve`, the bridge may have it. If a running container has it, the command fails.
+//! If the container has been deleted since, its records are freed and the bridge gets the address.
+//!
+//! Start at `reject_or_reclaim_used_ips`. The rules for bridges, ports and tunnels are in
+//! `judge_for_host_link`.
 
 use std::net::IpAddr;
 
@@ -98,6 +104,7 @@ fn find_unregistered_ip_users_on_link(
     link: &HostLinkId,
 ) -> Result<Vec<AddressConflict>> {
     let registry = ctx.registry()?;
+    // A link can have alternative names, so segments are compared in their canonical form.
     let segment = registry.canonical_segment(&link.segment());
     let is_on_segment = |record: &AttachmentRecord| {
         Segment::from_attachment(record)
@@ -154,8 +161,8 @@ fn list_ips_in_other_networks<'a>(
     address_keys
 }
 
-/// Returns the state of a local attachment's target, or `None` if the query fails. Only an
-/// interruption is an error.
+/// Asks whether the container or namespace of a local attachment still exists. Returns `None` if
+/// the query fails; only an interruption is an error.
 fn try_read_target_state(ctx: &Context, record: &AttachmentRecord) -> Result<Option<TargetState>> {
     match target_state::query_for_record(ctx, record) {
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
@@ -170,9 +177,11 @@ pub fn is_owner_gone(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
         return Ok(false);
     }
 
+    // The address has outlived the record of its attachment, so nobody is using it.
     let Some(record) = ctx.registry()?.attachment(owner)? else {
         return Ok(true);
     };
+    // If the container engine cannot be asked, the container may well be using the address.
     let Some(state) = try_read_target_state(ctx, &record)? else {
         return Ok(false);
     };
@@ -196,7 +205,9 @@ fn is_owner_running(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
 
 /// What the recorded owner of an address means for a host link that wants the address.
 enum Verdict<'a> {
+    /// The link may have the address.
     Usable,
+    /// Someone else has the address, so the request fails.
     InUse,
     /// The address belongs to this attachment, which no longer exists.
     Abandoned(&'a AttachmentId),
@@ -212,6 +223,8 @@ fn reject_or_reclaim_for_host_link(
 ) -> Result<()> {
     match judge_for_host_link(ctx, &conflict.existing, link, stage)? {
         Verdict::InUse => Err(host_link_ip_held_by_other_error(conflict)),
+        // At the `Planned` stage, which dry runs use too, an abandoned address counts as free but
+        // its records are left alone.
         Verdict::Abandoned(owner) if stage == HostLinkIpAssignmentStage::Recorded => {
             reclaim_abandoned_address(ctx, owner, &conflict)
         }
@@ -236,12 +249,13 @@ fn judge_for_host_link<'a>(
         return Ok(Verdict::Usable);
     }
 
-    // A manual reservation may be meant for this link.
+    // The user may have run `netpipe ip reserve` precisely to keep the address for this link.
     if address_record.is_manual_reservation() {
         return Ok(Verdict::Usable);
     }
 
-    // Another host link conflicts only if it is on another host and a tunnel connects the two links.
+    // Two hosts may each have a `br0` with the same address, as long as the bridges are separate.
+    // So another host link conflicts only if it is on another host and a tunnel connects the two.
     if let Some(other_link) = &address_record.host_link {
         if other_link.host != link.host
             && ctx.registry()?.are_connected_by_tunnel(link, other_link)?
@@ -251,11 +265,13 @@ fn judge_for_host_link<'a>(
         return Ok(Verdict::Usable);
     }
 
-    // A record without an owner is now a reservation by a container engine or Compose service.
+    // Manual reservations and host links have been dealt with, so a record without an owner is a
+    // reservation by a container engine or Compose service.
     let Some(owner) = &address_record.owner else {
         return Ok(Verdict::InUse);
     };
-    // A reserved address would become a reservation again, even if its attachment is gone.
+    // If the attachment took a reserved address, freeing it would bring the reservation back. Such
+    // an address is therefore in use even if its attachment is gone.
     if address_record.reserved || !is_owner_gone(ctx, owner)? {
         return Ok(Verdict::InUse);
     }
@@ -276,6 +292,7 @@ fn reclaim_abandoned_address(
     Ok(())
 }
 
+/// Builds the error for a host link whose address is taken, naming the container if one has it.
 fn host_link_ip_held_by_other_error(conflict: AddressConflict) -> Error {
     let Some(AttachmentId {
         host,

@@ -1,5 +1,14 @@
-//! Finds IP addresses that a host link (a bridge, port or tunnel) shares with another owner on the
-//! same layer 2 segment. For conflicts between two containers, see `registry::address_conflict`.
+//! Finds IP addresses that a bridge, port or tunnel (a *host link*) shares with another owner on
+//! the same layer 2 segment.
+//!
+//! netpipe refuses to hand out an address twice, but duplicates can still arise later. Someone may
+//! run `ip address add 10.0.0.5/24 dev br0` while a container on `br0` has that address. Or two
+//! hosts that each have `10.0.0.1` on their bridge may be joined by a tunnel.
+//!
+//! `find` first collects the owners on this host, from the records of containers' interfaces
+//! (*attachments*) and of host links, and from the kernel. It then looks each address up in the
+//! database, which other hosts may share, and reports the pairs that really collide. For conflicts
+//! between two containers, see `registry::address_conflict`.
 //!
 //! An owner is represented by an `AddressRecord`, which names an attachment (its field `owner`) or
 //! a host link (`host_link`), or else is a reservation.
@@ -38,6 +47,8 @@ pub fn find(ctx: &Context, attachments: &[&AttachmentRecord]) -> Result<Vec<Dupl
     for (segment, local_owners_by_ip) in segments {
         let extra_network = None;
         let spaces = list_segment_address_spaces(ctx, &networks, Some(&segment), extra_network)?;
+        // Ask the database who else has each local address. A segment's addresses can be filed
+        // under several names (`spaces`), such as those of its networks, so look under each.
         let address_keys = local_owners_by_ip
             .keys()
             .flat_map(|ip| spaces.iter().map(move |space| (space, *ip)));
@@ -77,6 +88,8 @@ fn list_conflicting_pairs(
             if !are_conflicting_owners(ctx, ip, local, other)? {
                 continue;
             }
+            // Two local owners meet twice, as A and B and as B and A. A set of their names makes
+            // the two orders equal.
             let names = BTreeSet::from([local.describe_owner(), other.describe_owner()]);
             let is_new = listed_names.insert(names);
             if is_new {
@@ -107,8 +120,8 @@ fn collect_local_ip_owners_by_segment(
         probed,
     } = collect_attachment_addresses(&registry, attachments);
 
-    // An address that the kernel has on a host link counts even without a record, if an attachment
-    // on that segment has it too.
+    // Someone may have added an address to a host link by hand, so that it has no record. Such an
+    // address counts too, if an attachment on that segment has it and did not pass `--no-probe`.
     for address in list_kernel_addresses(ctx, &mut netlink, &host_links)? {
         let is_recorded = host_addresses
             .iter()
@@ -239,6 +252,8 @@ fn are_conflicting_owners(
         return Ok(false);
     }
 
+    // Another host's entry may be stale, because its link no longer has the address. This is only a
+    // report, so the entry is ignored and not deleted.
     if let Some(other_link) = &other.host_link
         && other_link.host != ctx.host
     {
@@ -253,6 +268,8 @@ fn are_conflicting_owners(
         }
     }
 
+    // A container that has been deleted leaves its record behind until it is cleaned up, but no
+    // longer uses the address.
     for owner in local.owner.iter().chain(&other.owner) {
         if conflicts::is_owner_gone(ctx, owner)? {
             return Ok(false);

@@ -1,8 +1,14 @@
-//! Checks that the IP addresses requested for a host link (a bridge, port or tunnel) are free.
+//! Checks that the IP addresses requested for a bridge, port or tunnel (a *host link*) are free.
+//!
+//! Suppose `netpipe bridge add` is to give `br0` the address `10.0.0.1/24` and the port `eth1`.
+//! netpipe's records show whether a container has that address. They say nothing about the other
+//! machines behind `eth1`, so netpipe also sends an ARP or neighbour discovery request (a *probe*)
+//! there. Waiting for an answer takes time, so much of this file is about choosing the links on
+//! which a probe can find anything.
 //!
 //! `reclaim_and_check_addresses` does the work, and `free_stale_claims_and_check_link_ips` wraps it
-//! for the addresses of a record. Both first reclaim stale claims: they delete the store's entries
-//! for addresses whose owner no longer has them. A probe is an ARP or neighbour discovery request.
+//! for the addresses of a record. Both can also reclaim an address, by deleting the database entry
+//! of an owner that no longer has it.
 
 use std::net::IpAddr;
 
@@ -18,8 +24,8 @@ use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// Runs [`super::reclaim_check_and_queue_probes`] for a link of this host, and sends the probes.
-/// `ports` are the interfaces that are about to become ports of the link.
+/// Fails if one of `ips` is taken, according to the records or to a probe. `ports` are the
+/// interfaces that are about to become ports of the link.
 pub fn reclaim_and_check_addresses(
     ctx: &Context,
     link_id: &HostLinkId,
@@ -48,6 +54,8 @@ pub fn reclaim_and_check_addresses(
         ..AddressConflictQuery::new(AddressRequesterKind::Link(link_id, stage), ips, &spaces)
     };
 
+    // Commands check twice, before and after writing the link's record. The slow probes are left to
+    // the later check.
     let probe_links = match stage {
         HostLinkIpAssignmentStage::Planned => Vec::new(),
         _ => find_links_to_probe_for_duplicates(ctx, &mut netlink, &query, existing_link, ports)?,

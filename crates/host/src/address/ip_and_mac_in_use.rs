@@ -1,6 +1,13 @@
-//! Detects addresses that are already in use on a layer 2 segment. `reject_host_or_gateway_ip`
-//! compares IP addresses with those of the host and its routers. `reject_duplicate_macs` compares
-//! MACs with those of other attachments, the host and other machines.
+//! Keeps a container from getting an IP address of the host or its router, or a MAC that is in use.
+//!
+//! In `netpipe attach web eth0 192.0.2.1/24`, the user may have typed the address of the LAN's
+//! router by mistake. netpipe's database would not show that, so `reject_host_or_gateway_ip` asks
+//! the kernel whether the address is the host's own or that of its default gateway.
+//!
+//! A MAC from `--mac` must likewise be unique on its layer 2 segment. `reject_duplicate_macs`
+//! compares it with the other interfaces that netpipe has given to containers (*attachments*), with
+//! the host's link, and with the MACs that the bridge has recently seen. The user can skip that
+//! comparison with `--no-probe`.
 
 use std::net::IpAddr;
 
@@ -30,8 +37,8 @@ pub(super) fn reject_host_or_gateway_ip(
         return Ok(());
     };
 
-    // If `auto` allocation has cached the host's addresses and gateways, an address outside that
-    // list is neither, and needs no route lookup.
+    // When the user asks for `auto`, netpipe has already listed the host's addresses and gateways
+    // to choose a free address. An address outside that list needs no route lookup.
     let cached_ips = ctx.probes.host_ips.get();
     for ip in query.ips {
         let may_be_in_use = cached_ips.is_none_or(|host_ips| host_ips.contains(ip));
@@ -116,6 +123,7 @@ pub fn find_host_link_on_segment<'l>(
         // The host has no link on these segments. A NIC that moves into a container, for example,
         // leaves the host together with its addresses.
         LinkKind::Phys | LinkKind::Dummy | LinkKind::Veth | LinkKind::Routed => None,
+        // On a bridge, the host is on the container's segment only if both are in the same VLAN.
         LinkKind::Bridge => attach_point
             .host_link()
             .filter(|link| is_host_in_vlan(request.port_vlan().as_ref(), link)),
@@ -207,7 +215,8 @@ fn find_attachment_with_same_mac<'a>(
         return Some(other);
     }
 
-    // The record of a target that no longer exists is no conflict; it only waits for `gc`.
+    // A container that has been deleted no longer uses its MAC. Its record is merely waiting for
+    // `netpipe gc`, and is no conflict.
     let is_target_gone = |other: &AttachmentRecord| {
         matches!(
             target_state::query_for_record(ctx, other),
@@ -276,6 +285,8 @@ fn reject_mac_in_fdb(
     record: &AttachmentRecord,
 ) -> Result<()> {
     let error_message = || format!("cannot read the forwarding table of `{}`", bridge.name);
+    // A port that is given no VLAN lands in the bridge's default VLAN. An entry without a VLAN is
+    // taken to match any.
     let vlan = record.access_vlan().or(bridge.default_pvid);
     let is_recent_match = |entry: &BridgeFdbEntry| {
         entry.mac == record.mac
@@ -293,6 +304,7 @@ fn reject_mac_in_fdb(
         else {
             continue;
         };
+        // The MACs of netpipe's own attachments have already been compared, using their records.
         let is_attachment_port = ctx
             .registry()?
             .has_matching_attachment(AttachmentFilter::HostEnd(&port.name))?;

@@ -1,9 +1,13 @@
-//! Adds missing address entries to the store. Earlier releases recorded the addresses of bridges,
-//! ports and tunnels without such entries.
+//! Brings the address entries in netpipe's database (the *store*) up to date after an upgrade.
 //!
-//! Before a host first allocates an address, it adds the missing entries of all hosts, because the
-//! others may be idle or not yet upgraded. The symbolic link `owners` in the state directory names
-//! the store for which this has been done, so later commands need only one system call.
+//! When the bridge `br0` has `10.0.0.1`, the store has an entry for that address, which keeps
+//! containers from getting it. Earlier releases recorded bridges, ports and tunnels without such
+//! entries, so their addresses would look free.
+//!
+//! Before a host first allocates an address, it therefore adds the missing entries. It does so for
+//! all hosts that share the store, because the others may be idle or not yet upgraded. The symbolic
+//! link `owners` in the state directory names the store for which this has been done, so later
+//! commands need only one system call.
 
 use std::fs;
 use std::path::Path;
@@ -51,6 +55,8 @@ pub(super) fn backfill_host_addresses_once(ctx: &Context) -> Result<()> {
 /// A repair calls this again, since an earlier release may have written records in the meantime.
 pub fn backfill_host_addresses(ctx: &Context) -> Result<()> {
     let may_write = !ctx.records.purpose().is_read_only() && !dry_run::is_enabled();
+    // With only a lagging cache or a local copy of the store, the entries cannot be trusted to be
+    // current, so the migration waits for a later command.
     let Some(registry) = ctx.records.up_to_date_registry()? else {
         return Ok(());
     };

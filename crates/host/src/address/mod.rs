@@ -1,15 +1,21 @@
-//! Checks whether an IP address is free. The entry point is [`reclaim_check_and_queue_probes`],
-//! which checks the networks' gateways, the registry (the typed view of the store's records), the
-//! host's kernel and the LAN. On the way it reclaims stale claims: entries whose owner no longer
-//! has the address.
+//! Checks that an IP address is free before netpipe gives it to a container or to a link of the
+//! host.
 //!
-//! A segment is a layer 2 network, in which an address has one owner. An address space is the name,
-//! such as a network's, under which the store records owners. A host link is a bridge, port or
-//! tunnel of the host. A probe is an ARP or neighbour discovery request.
+//! Take `netpipe attach web br0 10.0.0.5/24`. The address could belong to another container, which
+//! netpipe's database (the *registry*) would show. It could be the host's own address, its
+//! router's, or the gateway of a network. Or it could belong to a printer that netpipe has never
+//! heard of, which only an ARP or neighbour discovery request (a *probe*) can reveal.
+//! `reclaim_check_and_queue_probes` goes through these cases. On the way it can reclaim entries
+//! whose owner no longer has the address.
+//!
+//! An address must be unique on its layer 2 *segment*, here `br0`. The registry, however, files
+//! addresses under names called *address spaces*, and one segment can have several. If the networks
+//! `lan` and `lab` are both on `br0`, then `10.0.0.5` is looked up under `lan`, `lab` and `br0`.
 //!
 //! The check reserves nothing: writing the new owner's record does. A container's record is written
-//! on the condition that the address is still free. A host link is recorded first and then checked
-//! again, because from then on no container can get the address.
+//! on the condition that the address is still free. A *host link* (a bridge, port or tunnel of the
+//! host) is recorded first and then checked again, because from then on no container can get the
+//! address.
 
 mod conflicts;
 pub mod duplicates;
@@ -34,8 +40,8 @@ use netpipe_sys::netlink::NetlinkSocket;
 /// The kind of object that requests an IP address.
 #[derive(Debug, Clone, Copy)]
 pub enum AddressRequesterKind<'a> {
-    /// An attachment. Holds the addresses that the attachment may use even if they are reserved or
-    /// a gateway (`--reserved`).
+    /// An interface that netpipe gives to a container. Holds the addresses that the user has
+    /// allowed it with `--reserved`, even if they are reserved or a gateway.
     Attachment(&'a [IpAddr]),
     /// A container whose engine requests only an IP address from netpipe. Holds the annotation that
     /// identifies the engine's reservation.
@@ -139,7 +145,8 @@ pub fn reclaim_probe_and_check_free(
 ) -> Result<()> {
     loop {
         reclaim_check_and_queue_probes(ctx, netlink, query)?;
-        // This call fails exactly if probes are queued, and marks them as due for sending.
+        // `fail_and_schedule_if_pending` fails exactly if probes are queued, and marks them as due
+        // for sending. Once they are sent, the next round of the loop looks at the answers.
         let has_queued_probes = ctx.probes.fail_and_schedule_if_pending().is_err();
         if !has_queued_probes {
             return Ok(());
@@ -176,6 +183,7 @@ pub fn check_attachment_ips_for_dry_run(
     networks: &NamedNetworkSpecs,
     may_be_removed: impl Fn(&AddressRecord) -> bool,
 ) -> Result<()> {
+    // An attachment made with `--no-register` has no network, and may use any address.
     let Some(network) = &record.network else {
         return Ok(());
     };
@@ -225,6 +233,7 @@ fn is_free_for_attachment(
     if is_held_by_link_engine_or_service {
         return Ok(false);
     }
+    // What remains is a reservation from `netpipe ip reserve`, which `--reserved` may take.
     Ok(attachment.reserved.contains(&ip))
 }
 

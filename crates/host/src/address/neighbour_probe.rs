@@ -1,13 +1,18 @@
-//! Duplicate address detection: probes a segment before an address is used there.
+//! Asks the network whether an IP address is in use, before netpipe gives it to a container.
 //!
-//! Machines without a record can be behind a NIC, or behind a bridge port that is not netpipe's. A
-//! probe for a free address must wait for a timeout, so it is not sent during planning. Instead it
-//! passes through three fields of `ctx.probes`:
+//! In `netpipe attach web eth0 192.0.2.77/24`, a printer in the LAN may already have that address,
+//! and netpipe has no record of printers. So it sends an ARP or neighbour discovery request, a
+//! *probe*, and listens for a reply. That is worthwhile where unknown machines can exist: behind a
+//! NIC, or behind a bridge port that is not netpipe's.
 //!
-//! First, planning adds it to `requested` (`reject_used_or_queue_probes`). Next,
-//! `fail_and_schedule_if_pending` moves it to `scheduled` and fails, which releases the locks.
-//! Last, `send_queued_address_probes` sends it and stores the result in `answers`, and netpipe
-//! plans again.
+//! A free address shows itself by silence, so a probe must wait for a timeout. Planning holds locks
+//! that other commands need, and should not wait that long. A probe therefore passes through three
+//! fields of `ctx.probes`:
+//!
+//! 1. Planning adds it to `requested` (`reject_used_or_queue_probes`).
+//! 2. `fail_and_schedule_if_pending` moves it to `scheduled` and fails, which releases the locks.
+//! 3. `send_queued_address_probes` sends it and stores the result in `answers`. netpipe then plans
+//!    again, and this time finds the answer.
 
 use std::net::IpAddr;
 
@@ -45,6 +50,7 @@ pub(super) fn reject_used_or_queue_probes(
             continue;
         };
         for ip in query.ips {
+            // No MAC means that the address is free, or that its probe has only now been queued.
             let Some(owner_mac) = ctx.probes.owner_mac_or_queue_probe(*ip, link, mac) else {
                 continue;
             };
@@ -84,8 +90,8 @@ fn has_recorded_owner(
     Ok(false)
 }
 
-/// Fails if a neighbour has taken one of an attachment's addresses since the attachment was last
-/// up. Also fails if a probe has yet to be sent.
+/// Fails if another machine has taken one of a container's addresses while the container's link was
+/// gone. Also fails if a probe has yet to be sent, so that the caller sends it and retries.
 pub fn reject_ips_taken_before_restore(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -233,6 +239,8 @@ fn probe_with_retries(
     ips: &[IpAddr],
     router: Option<IpAddr>,
 ) -> Result<arp_probe::NeighbourReplies> {
+    // The router is known to exist, so its reply proves that probes get through. Silence about the
+    // other addresses then means that they are free.
     let probed_ips: Vec<IpAddr> = ips.iter().copied().chain(router).collect();
     let mut replies = arp_probe::NeighbourReplies::default();
     for _ in 0..MAX_PROBE_ROUNDS {
@@ -381,9 +389,12 @@ fn may_lead_to_unrecorded_hosts(ctx: &Context, port: &Link, local_store_id: Stor
         return true;
     };
 
-    // Owner marks of older releases have no store ID, and count as this store's.
+    // The port was created by a netpipe with another store, whose addresses are unknown here. Owner
+    // marks of older releases have no store ID, and count as this store's.
     if StoreId::from_owner_mark(owner_mark).is_some_and(|store| store != local_store_id) {
         return true;
     }
+    // A tunnel leads to the containers of other hosts, which are known only if the store has their
+    // records.
     tunnel::is_tunnel_mark(owner_mark) && !ctx.records.has_other_hosts_records()
 }

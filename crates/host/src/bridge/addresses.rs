@@ -1,5 +1,15 @@
-//! Checks that a bridge's new IP addresses are free, and removes or replaces addresses on the
-//! bridge and in its record.
+//! Checks that a bridge's new IP addresses are free, and removes or replaces addresses without
+//! collateral damage.
+//!
+//! Removing an IPv4 address is less harmless than it looks. If `br0` has `10.0.0.1/24` and
+//! `10.0.0.2/24`, the kernel treats the first as the subnet's *primary* address, and deletes the
+//! second along with it unless the sysctl `promote_secondaries` is on. And a link that loses its
+//! last IPv4 address loses its routes too.
+//!
+//! So when `netpipe bridge add --exact` changes a bridge's addresses, the steps planned here switch
+//! that sysctl on for the moment, add the new addresses first, and delete the old ones last. The
+//! bridge's *record*, which is netpipe's stored copy of its settings, is kept in step with the
+//! kernel.
 
 use std::net::IpAddr;
 
@@ -25,7 +35,8 @@ pub(super) fn ip_added_by_step(step: &Step) -> Option<IpAddr> {
     }
 }
 
-/// Returns the desired addresses that are missing from the bridge's record, or that `steps` add.
+/// Returns the requested addresses that need a check for conflicts: those that are missing from the
+/// bridge's record, or that `steps` add to the kernel.
 pub(super) fn find_new_addresses(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
@@ -159,7 +170,7 @@ fn disable_promotion_step(name: &IfName) -> Step {
 }
 
 /// Plans turning `promote_secondaries` off, in case a command was killed while removing
-/// `removed_ips` with [`plan_removal`] and left it on.
+/// `removed_ips` and left it on. Returns `None` if the sysctl does not look left on.
 pub(crate) fn plan_promote_secondaries_reset(
     name: &IfName,
     removed_ips: &[IpNetwork],
@@ -220,6 +231,8 @@ pub(crate) fn plan_replacement(
             continue;
         };
 
+        // The prefix change already yields the new address, so the step that would add it is
+        // dropped.
         additions.retain(|step| ip_added_by_step(step) != Some(ip.ip()));
         prefix_changes.push(Step::Lan(HostIpConfigStep::SetPrefix {
             dev: name.clone(),

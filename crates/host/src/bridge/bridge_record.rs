@@ -1,8 +1,16 @@
-//! Reads and writes the records of bridges. A record has up to three parts: the topology that owns
-//! the bridge, the options (`config`) from which a repair recreates it, and the VLANs of its ports.
-//! `records_bridge_itself` is true if it has one of the first two, as for a permanent bridge. An
-//! automatic bridge, which exists only while it is used, has a record only for the VLANs of its
-//! ports.
+//! Reads and writes the *record* of a bridge: what netpipe's database remembers about it.
+//!
+//! The kernel forgets a bridge at a reboot. So `netpipe bridge add br0 --mtu 1400` stores its
+//! options in the record's `config`, from which a repair recreates the bridge. If a file of
+//! `netpipe apply` (a *topology*) has created the bridge, the record names that file as the owner.
+//! `records_bridge_itself` is true if the record has either of these two parts.
+//!
+//! The third part is the VLANs of the bridge's ports. An *automatic* bridge, which netpipe creates
+//! for a container and removes with the last one, has a record only for those.
+//!
+//! Most functions here change the record first and then call a closure that changes the kernel. If
+//! the process is killed in between, the record already says what the user wanted. If the closure
+//! fails, the old record is put back.
 
 use ipnetwork::IpNetwork;
 
@@ -14,6 +22,7 @@ use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig};
 use netpipe_registry::keys;
 use netpipe_spec::IfName;
 
+/// Returns this host's record of the bridge `name`, or `None` if nothing is recorded about it.
 pub fn find(ctx: &Context, name: &IfName) -> Result<Option<BridgeRecord>> {
     ctx.registry()?
         .get_record(&keys::bridge_key(&ctx.host, name))
@@ -70,6 +79,8 @@ pub(super) fn clone_or_build_bridge_record(
     record
 }
 
+/// Converts a request into the options to store, stamped with the current boot and network
+/// namespace.
 pub(super) fn desired_to_recorded_config(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
@@ -99,6 +110,7 @@ pub(crate) fn write_record_then_apply<T>(
     apply: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
     let is_empty = !record.records_bridge_itself() && record.port_vlans.is_empty();
+    // No record and an empty record mean the same, so neither has to be written over the other.
     let is_unchanged = match before {
         Some(before) => before == record,
         None => is_empty,
@@ -200,6 +212,8 @@ pub fn point_compose_claims_at_new_link(ctx: &Context, name: &IfName) -> Result<
         if !claim.created || claim.name != *name {
             continue;
         }
+        // A service that was set up from another network namespace means a different bridge of the
+        // same name.
         if ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? {
             continue;
         }

@@ -1,9 +1,20 @@
 //! Gives an existing bridge exactly the requested options, in place and all or nothing.
 //!
-//! Start at `create_or_reconfigure_bridge`. `desired` is the command's request, and `requested` is
-//! the same in the form of a record. `current` has the options that are recorded now, and `after`
-//! those that will be. While a change is unfinished, the `replaces` field of the recorded options
-//! lists the old settings that have yet to be removed (`pending_removal` here).
+//! A plain `netpipe bridge add` only adds to a bridge. With `--exact`, or with
+//! `netpipe apply --prune`, whatever the request omits is removed too. Suppose `br0` has
+//! `10.0.0.1/24` and the port `eth1`, and the request names only `10.0.1.1/24`. Recreating the
+//! bridge would cut off its containers, so netpipe releases `eth1`, adds the new address and then
+//! deletes the old one.
+//!
+//! The command could be killed halfway. So it first writes the new options to the bridge's *record*
+//! in netpipe's database, together with a list of what has yet to be removed: here `eth1` and
+//! `10.0.0.1/24`. That list is the field `replaces`, called `pending_removal` in this file. A
+//! repair can finish the change from it. If a step merely fails, the bridge and the record are put
+//! back as they were.
+//!
+//! The options appear in four forms. `desired` is the command's request, and `requested` is the
+//! same in the form of a record. `current` has the options that are recorded now, and `after` those
+//! that will be. Start at `create_or_reconfigure_bridge`.
 
 use std::net::IpAddr;
 
@@ -62,6 +73,9 @@ pub fn create_or_reconfigure_bridge_then(
     let change_lock = ctx.lock_link_changes()?;
     let lock = ctx.lock_bridge(name)?;
     let Some(change) = reclaim_ips_and_plan_change(ctx, desired)? else {
+        // There is nothing to reconfigure: the bridge is missing, is not marked as netpipe's, or
+        // already has these options. A plain `bridge add` handles each of those, and takes the
+        // bridge's lock itself.
         drop((lock, change_lock));
         let add_outcome = create_or_complete_bridge(ctx, desired)?;
         return further_work().map(|()| add_outcome);
@@ -99,6 +113,8 @@ impl PlannedBridgeChange {
             // Hold the lock through the undo, so that no other command relies on the reverted changes.
             return Err(self.undo(ctx, name, &record, &mut executor, Some(lock), error)?);
         }
+        // Changing a container's MTU needs that container's lock, which must be taken before a
+        // bridge's lock. So the bridge's lock is released here.
         drop(lock);
 
         if let Err(error) = self.finish(ctx, name, &mut executor, removals, further_work) {
@@ -187,11 +203,14 @@ impl PlannedBridgeChange {
         held_lock: Option<FileLock>,
         error: Error,
     ) -> Result<Error> {
+        // The error may be a Ctrl-C. That signal must not interrupt the undo as well.
         ctx.interrupt.clear_received_signal();
         let lock = match held_lock {
             Some(lock) => lock,
             None => ctx.lock_bridge_uninterruptibly(name)?,
         };
+        // Read the MTU that the failed change gives to containers before it is rolled back, so that
+        // the containers that already got it can be recognised afterwards.
         let failed_mtu = mtu::find_default_attachment_mtu(ctx, name).ok().flatten();
         let failed_undo_steps = executor.roll_back();
         let record_result = ctx
@@ -384,6 +403,8 @@ fn build_current_options(
             )?
         },
     };
+    // Someone may have switched STP on by hand. Counting it as a current option makes the change
+    // switch it off.
     if bridge.runs_stp && !desired.stp {
         current.stp = true;
     }
@@ -398,6 +419,8 @@ fn find_settings_lost_by_change(
     current: &RecordedBridgeConfig,
     requested: &RecordedBridgeConfig,
 ) -> Result<BridgeSettingsPendingRemoval> {
+    // An earlier change may have been killed before it removed everything, so its list is carried
+    // over.
     let left_over = current.replaces.clone().unwrap_or_default();
     let removes_mac = requested.mac.is_none() && (left_over.mac || current.mac.is_some());
     let removes_vlan_filtering =
@@ -410,9 +433,9 @@ fn find_settings_lost_by_change(
     ports.extend_from_slice(&current.ports);
     ports.retain(|port| !requested.ports.contains(port) && !is_added_nic(port));
 
-    // Remove unrecorded static addresses too, with two exceptions. Addresses that the bridge took
-    // over from a NIC are removed with that NIC's port, and a Compose service removes only recorded
-    // addresses.
+    // An address that someone has added by hand is removed too, with two exceptions. A bridge that
+    // has taken over a NIC's addresses must keep those until the NIC leaves, and a Compose service
+    // removes only recorded addresses.
     let has_nic_addresses = nic_records.iter().any(|record| record.moved.is_some());
     let mut old_addresses = left_over.addresses;
     old_addresses.extend(&current.addresses);
@@ -421,6 +444,8 @@ fn find_settings_lost_by_change(
     }
     let lost_addresses = select_addresses_to_remove(ctx, name, current, requested, old_addresses)?;
 
+    // If the MTU may change, note the MTU that containers get now. A value left by a killed change
+    // is kept, since some containers may still have it.
     let mut old_attachment_mtu = left_over.mtu;
     if old_attachment_mtu.is_none() && may_change_mtu(current, requested, &ports) {
         old_attachment_mtu = mtu::find_default_attachment_mtu(ctx, name)?;
@@ -468,9 +493,11 @@ fn may_change_mtu(
     current.mtu != requested.mtu || (requested.mtu.is_none() && changes_ports)
 }
 
-/// Protects the gateway addresses of the bridge's networks from removal, by taking them out of
-/// `to_remove`. A gateway is not protected if its network has no NAT and `bridge add` recorded the
-/// address.
+/// Protects the gateway addresses of the bridge's networks, by taking them out of `to_remove`.
+///
+/// The containers of those networks would otherwise lose their router. There is one exception: if
+/// the network has no NAT and the user gave the address to `bridge add`, then it is the user's to
+/// remove.
 fn exclude_gateway_addresses(
     ctx: &Context,
     name: &IfName,
@@ -489,7 +516,8 @@ fn exclude_gateway_addresses(
     Ok(())
 }
 
-/// Returns one sentence for each difference between the bridge and the request.
+/// Returns one sentence for each difference between the bridge and the request. An empty list means
+/// that nothing has to change.
 fn describe_differences_from_request(
     current: &RecordedBridgeConfig,
     requested: &RecordedBridgeConfig,
@@ -571,6 +599,8 @@ fn validate_new_settings(
         loop_detection::check_can_disable_stp(ctx, name)?;
     }
 
+    // A mesh is a tunnel that connects each host directly to all others. STP would mistake that for
+    // a loop, and block a path that two hosts need.
     let mut tunnels = ctx.registry()?.tunnels()?.into_iter();
     if after.stp
         && let Some(mesh) =
@@ -584,6 +614,8 @@ fn validate_new_settings(
     }
 
     if let Some(mtu) = after.mtu {
+        // The kernel deletes IPv6 addresses if the MTU falls too low, so check the MTU against the
+        // addresses that the bridge will have after the change.
         let mut final_addresses = addresses::list_current(ctx, name)?;
         if let Some(pending_removal) = &after.replaces {
             final_addresses.retain(|ip| !pending_removal.addresses.contains(ip));

@@ -1,9 +1,17 @@
-//! Plans and finishes the steps that make an existing bridge match its changed record. The steps
-//! are planned from the record and the kernel's state, so a repair can plan the change again.
+//! Works out the kernel steps with which `netpipe bridge add --exact` changes an existing bridge.
 //!
-//! Start at `plan_bridge_reconfiguration`. The record's `replaces` field (`replaced` here) lists
-//! the old settings that the change has yet to remove. In it, `mac` says whether a recorded MAC is
-//! being dropped, and `mtu` has the attachments' old MTU if the MTU may change.
+//! The input is the bridge's new *record*, the options that netpipe stores for it. The record's
+//! field `replaces` (`replaced` here) lists the old settings that have yet to be removed. If the
+//! user swaps the port `eth1` for `eth2`, the record has the port `eth2`, and `replaces` has
+//! `eth1`. In `replaces`, `mac` says whether a recorded MAC is being dropped, and `mtu` has the
+//! containers' old MTU if the MTU may change.
+//!
+//! The steps are planned from that record and from what the kernel has now. So if the command is
+//! killed after releasing `eth1`, a repair can plan again and gets just the remaining steps. Linux
+//! and Open vSwitch bridges each have their own planning function; addresses are handled alike for
+//! both.
+//!
+//! Start at `plan_bridge_reconfiguration`. `resume_interrupted_change` is the entry for a repair.
 
 use std::net::IpAddr;
 
@@ -58,6 +66,8 @@ pub(super) fn plan_bridge_reconfiguration(
         plan_linux_bridge_change(ctx, &change)?
     };
 
+    // Neighbours cache which MAC has an address, so a new MAC or a new address is announced to
+    // them.
     let current_addresses = addresses::list_current(ctx, name)?;
     let announced = list_addresses_to_announce(&change, &current_addresses, new_mac);
     if let Some(mac) = new_mac.or(link.mac)
@@ -78,6 +88,8 @@ pub(super) fn plan_bridge_reconfiguration(
         &config.addresses,
         steps,
     );
+    // If the stored record is already in the middle of a change, an earlier command was killed. It
+    // may have left on the sysctl that is enabled briefly while addresses are removed.
     let stored_record = bridge_record::find(ctx, name)?;
     if stored_record.as_ref().is_some_and(is_change_in_progress) {
         steps.extend(addresses::plan_promote_secondaries_reset(
@@ -172,12 +184,15 @@ fn list_addresses_to_announce(
     announced
 }
 
+/// Plans the changes to a Linux bridge's ports, STP, MAC, MTU and VLAN filtering, and adds its
+/// missing addresses.
 fn plan_linux_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<Vec<Step>> {
     let name = &change.add_options.name;
     let BridgeChange {
         config, replaced, ..
     } = change;
-    // This copy follows the planned steps, so that the additions at the end build on them.
+    // `simulated_bridge` is updated as steps are planned, so that the additions at the end are
+    // planned against the bridge as it will be by then.
     let mut simulated_bridge = linux_bridge::require_bridge(ctx, name)?;
 
     // Remove old ports before adding new ones, because both may lead into the same LAN and form a
@@ -257,6 +272,8 @@ fn plan_and_simulate_vlan_protocol(
     change: &BridgeChange<'_>,
     bridge: &mut LinuxBridge,
 ) -> Option<Step> {
+    // A request that neither has nor drops VLAN filtering says nothing about the protocol, so the
+    // protocol is left as it is.
     let manages_protocol = change.config.vlans.is_some() || change.replaced.vlan_filtering;
     let protocol = change.config.vlans.unwrap_or_default();
     if !manages_protocol || protocol == bridge.link.vlan_protocol {
@@ -271,6 +288,8 @@ fn plan_and_simulate_vlan_protocol(
     }))
 }
 
+/// Plans the same changes as `plan_linux_bridge_change`, for an Open vSwitch bridge. Returns no
+/// steps if Open vSwitch does not have the bridge.
 fn plan_ovs_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<Vec<Step>> {
     let name = &change.add_options.name;
     let BridgeChange {
@@ -382,6 +401,8 @@ fn find_smallest_remaining_port_mtu(
         .unwrap_or(DEFAULT_MTU))
 }
 
+/// Returns whether the record still lists old settings to remove, because a change of the bridge is
+/// running or was killed.
 pub(super) fn is_change_in_progress(record: &BridgeRecord) -> bool {
     record
         .config

@@ -1,5 +1,8 @@
-//! Looks up the host's Linux bridges and their ownership. netpipe recognises its own bridges and
-//! ports by an owner mark in the link's alias.
+//! Looks up the host's Linux bridges, and tells which of them netpipe has created.
+//!
+//! A name proves nothing, since an administrator may have made a `br0` of their own. So netpipe
+//! writes an *owner mark* into the alias of each bridge and port that it creates, such as
+//! `netpipe:bridge`, and goes by that.
 
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::Context;
@@ -11,6 +14,7 @@ use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::sysctl;
 
+/// A Linux bridge as the kernel has it now, whoever created it.
 #[derive(Debug)]
 pub struct LinuxBridge {
     pub link: Link,
@@ -54,6 +58,7 @@ pub fn has_attachment_ports(netlink: &mut NetlinkSocket, name: &str) -> Result<b
     Ok(marks.any(is_attachment_mark))
 }
 
+/// Returns whether a port's alias shows that netpipe created the port, and not as a tunnel.
 pub fn is_attachment_mark(alias: &str) -> bool {
     alias.starts_with(OWNER_MARK_PREFIX) && !tunnel::is_tunnel_mark(alias)
 }
@@ -70,7 +75,8 @@ pub fn global_addresses_of_link(
         .collect()
 }
 
-/// Looks up a Linux bridge with its ports. Fails if the name belongs to another kind of link.
+/// Looks up a Linux bridge with its ports. Returns `None` if no link has the name, and fails if
+/// another kind of link has it.
 pub fn find(ctx: &Context, name: &IfName) -> Result<Option<LinuxBridge>> {
     let Some(bridge) = find_without_ports(ctx, name)? else {
         return Ok(None);

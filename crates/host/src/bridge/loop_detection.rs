@@ -1,8 +1,17 @@
-//! Detects an active forwarding loop through a Linux or Open vSwitch bridge, by sending broadcasts
-//! and checking whether they come back.
+//! Detects a forwarding loop through a Linux or Open vSwitch bridge, by sending broadcasts and
+//! checking whether they come back.
 //!
-//! Start at `send_probe_and_reject_loop`. In this file, an uplink is a bridge port that does not
-//! lead into a container, and a VLAN of `None` stands for frames that are in no VLAN.
+//! Suppose the bridges of hosts A and B are joined by a tunnel, and so are those of B and C. A
+//! third tunnel from C to A closes a ring in which every broadcast circles forever. No single host
+//! can see that from its own configuration. So after a change that may close a loop, such as a new
+//! port, netpipe tries it out, and the change is refused if a broadcast returns.
+//!
+//! A loop needs two ports that lead away from the host and forward to each other. Such ports, the
+//! ones that do not lead into a container, are called *uplinks* here. A loop can exist in one VLAN
+//! and not in another, so each uplink is probed per VLAN, and a VLAN of `None` stands for frames
+//! that are in no VLAN.
+//!
+//! Start at `send_probe_and_reject_loop`.
 
 use super::ovs_port_owner::OvsPortOwner;
 use netpipe_base::{Error, Result};
@@ -14,6 +23,7 @@ use netpipe_sys::segment_probe::{self, ProbeLinkAndVlanTag};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{bridge_vlan, ovsdb};
 
+/// The advice that accompanies an error about a loop.
 pub const LOOP_FIX_HINT: &str = "join three or more hosts with one tunnel that has several --remote, on every host; or give \
      the bridges --stp";
 
@@ -166,6 +176,8 @@ impl LiveBridge {
         let mut netlink = ctx.open_host_netlink().ok()?;
         let mut link = link::find(&mut netlink, name).ok()??;
 
+        // An Open vSwitch bridge appears in the kernel as a plain interface. Its ports and STP
+        // setting have to come from the Open vSwitch database.
         if may_be_internal_port(&link) {
             let ovs_bridges = ovsdb::list_bridges(&mut ctx.connect_ovsdb().ok()?).ok()?;
             let bridge = ovs_bridges.iter().find(|row| row.name == name)?;
@@ -238,8 +250,11 @@ impl LiveBridge {
         probes
     }
 
-    /// Lists the VLANs of all ports, by priority: `None`, then the first VLAN of each configured range,
-    /// and then the rest.
+    /// Lists the VLANs of all ports, by priority: `None`, then the first VLAN of each configured
+    /// range, and then the rest.
+    ///
+    /// The number of probes is limited. With this order, a wide trunk such as `1-4094` does not use
+    /// them all up before a lone VLAN 3000 gets its turn.
     fn vlans_in_probe_order(&self) -> Vec<Option<VlanId>> {
         let mut vlan_sets = Vec::new();
         for vlans in self.ports.iter().filter_map(|port| port.vlans.as_ref()) {
@@ -258,6 +273,7 @@ impl LiveBridge {
 
     /// Returns whether `port` carries `vlan`, and another uplink can forward that VLAN's frames to it.
     fn can_loop(&self, port: &PortWithVlansAndIsolation, vlan: Option<VlanId>) -> bool {
+        // Two isolated ports do not forward to each other, so they cannot form a loop.
         let forwards_to_port = |other: &PortWithVlansAndIsolation| {
             other.name != port.name && !(other.is_isolated && port.is_isolated)
         };

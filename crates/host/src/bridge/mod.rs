@@ -1,11 +1,19 @@
-//! Linux and Open vSwitch bridges, with their ports and VLANs. This file adds and removes the
-//! bridges themselves: start at `add` and `delete`. Messages that other modules share are at the
-//! end.
+//! Implements `netpipe bridge add` and `netpipe bridge del`, for Linux and Open vSwitch bridges.
+//! The submodules handle ports, VLANs, changes and repairs.
 //!
-//! An automatic bridge is created for its first attachment or tunnel, and removed with the last. A
-//! permanent bridge stays until it is deleted. The owner mark, such as a link alias, shows that
-//! netpipe created a bridge, and which of the two kinds it is. A bridge is unfinished if its
-//! command was killed before it could set the mark.
+//! A bridge comes about in one of two ways. `netpipe attach web br0 10.0.0.5/24` creates `br0` if
+//! it is missing; such an *automatic* bridge goes away with its last container or tunnel.
+//! `netpipe bridge add br0` makes a *permanent* bridge, which stays until it is deleted. Run on an
+//! automatic bridge, that command makes it permanent, and run a second time, it adds whatever is
+//! missing.
+//!
+//! netpipe must not change or delete a bridge that someone else has created, and a name proves
+//! nothing. So it labels its bridges with an *owner mark*, such as the link alias `netpipe:bridge`,
+//! which also tells the two kinds apart. The mark is set last. If the command is killed before
+//! that, it leaves an *unfinished* bridge, which the next command recognises, for example by its
+//! MAC, and completes.
+//!
+//! Start at `add` and `delete`. Messages that other modules share are at the end.
 
 pub mod addresses;
 pub mod bridge_record;
@@ -134,10 +142,12 @@ fn lock_and_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAd
         |stage| addresses::reclaim_and_check_addresses(ctx, desired, &new_addresses, stage);
     check_addresses(HostLinkIpAssignmentStage::Planned)?;
 
-    // Unless the bridge is permanent already, its record is replaced, and the current topology
-    // becomes its owner.
+    // Unless the bridge is permanent already, its stored settings (its record) are replaced instead
+    // of merged. If a topology file is being applied, that file becomes the bridge's owner.
     let replaces_record = state != BridgeState::Permanent;
     bridge_record::record_then_create(ctx, desired, replaces_record, || {
+        // A container may have taken an address since the first check. The record now keeps
+        // containers away, so this check is final.
         check_addresses(HostLinkIpAssignmentStage::Recorded)?;
         let loop_check = LoopCheck::probe_if(!desired.ports.is_empty());
         run_steps_and_restore_port_vlans(ctx, &desired.name, &steps, loop_check)
@@ -170,6 +180,7 @@ pub(crate) fn run_steps_and_restore_port_vlans(
     let mut netlink = ctx.open_host_netlink()?;
     let target_netns = None;
     let mut executor = Executor::new(&mut netlink, target_netns, &ctx.interrupt);
+    // Without a step, nothing new has been connected that could close a loop.
     let loop_check = if steps.is_empty() {
         LoopCheck::Skip
     } else {
@@ -182,6 +193,8 @@ pub(crate) fn run_steps_and_restore_port_vlans(
     keep_or_roll_back_steps(executor, result, restore_no_record)
 }
 
+/// Warns if a network manager of the host, such as systemd-networkd, may reconfigure the bridge or
+/// its ports.
 fn warn_of_network_managers(ctx: &Context, desired: &DesiredBridgeConfig, was_created: bool) {
     // Warn about matching systemd-networkd files only for a new bridge. An existing bridge may rely
     // on a catch-all file for the host's addresses.
@@ -248,6 +261,7 @@ impl BridgeState {
     }
 }
 
+/// Looks at the bridge, and plans the steps that make it match the request. Changes nothing.
 fn plan_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<PlannedAdd> {
     if desired.ovs {
         let existing = ovs_bridge::find(ctx, &desired.name)?;
@@ -509,6 +523,8 @@ fn reject_network_gateway_on_bridge(ctx: &Context, name: &IfName) -> Result<()> 
 
 /// Deletes a Linux bridge with its firewall rules and records. The caller holds the bridge's lock.
 fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
+    // A port added with `--take-address` has moved the host's own addresses to the bridge. Deleting
+    // the bridge would take those addresses with it.
     port::require_no_moved_addresses(ctx, name)?;
     let mut steps = Vec::new();
     let rules = firewall::list_own_bridge_accept_rules(Some(name.as_str()))?;
@@ -519,6 +535,8 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
     let bridge = find(ctx, name)?;
     if let Some(bridge) = &bridge {
         let is_unfinished = linux_bridge::is_half_created(ctx, &bridge.link, name);
+        // The bridge of this name belongs to someone else, for example because the user has deleted
+        // netpipe's bridge and created another by hand.
         if !bridge.is_owned_by_netpipe() && !is_unfinished {
             return delete_record_of_replaced_bridge(ctx, name);
         }

@@ -1,12 +1,19 @@
-//! Adjusts the MTU of a bridge and its attachments. Start at `update_bridge_and_port_mtus`.
+//! Keeps the MTU of a bridge and of its containers in line with what the bridge can carry.
 //!
-//! The "limit" is the MTU that an attachment gets by default (`default_attachment_mtu`). It follows
-//! from the bridge's record, NICs and tunnels, and `old_limit` is its value before a change. A
-//! tenant is an isolated group of networks, and its router is a namespace with a veth pair into the
-//! bridge.
+//! Suppose the containers on `br0` have an MTU of 1500, and the user adds a VXLAN tunnel to the
+//! bridge. The tunnel carries only 1450 bytes, so full-sized packets to other hosts would be lost.
+//! netpipe therefore lowers the MTU of the bridge and of each container's interface (an
+//! *attachment*) to 1450, and raises it again when the tunnel goes.
 //!
-//! To change an attachment's MTU, the caller must hold no bridge or tunnel lock, because the
-//! attachment's target (its container or namespace) must be locked first.
+//! The MTU that an attachment gets by default is called the *limit* here. It follows from the
+//! bridge's configured MTU, its NICs and its tunnels; `old_limit` is its value before a change,
+//! 1500 in the example. An attachment with its own `--mtu` does not simply follow the limit: after
+//! being lowered, it rises no further than the value that the user asked for. The router of a
+//! *tenant* (an isolated group of networks) is a namespace with a veth pair into the bridge, and
+//! follows the limit too.
+//!
+//! Start at `update_bridge_and_port_mtus`. To change an attachment's MTU, the caller must hold no
+//! bridge or tunnel lock, because the attachment's container or namespace must be locked first.
 
 use ipnetwork::IpNetwork;
 
@@ -59,6 +66,7 @@ pub(crate) struct BridgeAndPortMtus {
 }
 
 impl BridgeAndPortMtus {
+    /// Reads the bridge, its ports and its tunnels. Returns `None` if there is no such bridge.
     pub fn read(ctx: &Context, name: &IfName) -> Result<Option<Self>> {
         let Some((link, ports)) = read_bridge_and_port_links(ctx, name)? else {
             return Ok(None);
@@ -84,6 +92,8 @@ impl BridgeAndPortMtus {
     /// Returns the MTU of an attachment for which no MTU was requested: the bridge's configured
     /// MTU, or else its smallest NIC's, limited by its tunnels' MTUs.
     pub fn default_attachment_mtu(&self) -> u32 {
+        // The ports that netpipe has not created are taken to be NICs. netpipe's own ports follow
+        // the limit, so they must not determine it.
         let nics = self
             .ports
             .iter()
@@ -174,6 +184,8 @@ impl BridgeAndPortMtus {
         let mtu = self.default_attachment_mtu().max(IPV6_MIN_MTU);
         let mut steps = Vec::new();
         for port in self.ports.iter().filter(|port| selects_mtu(port.mtu)) {
+            // A router's port is recognised by its alias. The routers of a netpipe with another
+            // database (`store`) are left alone.
             let owner_mark = port.alias.as_deref();
             let Some((store, tenant)) = owner_mark.and_then(names::parse_router_owner_mark) else {
                 continue;
@@ -286,6 +298,8 @@ pub fn recompute_and_set_kernel_bridge_mtu(ctx: &Context, bridge: &IfName) -> Re
     };
 
     let min_port_mtu = bridge_mtus.ports.iter().map(|port| port.mtu).min();
+    // Without a configured MTU, do what the kernel would do by itself, and take the smallest
+    // port's.
     let mtu = match min_port_mtu {
         Some(mtu) if bridge_mtus.configured_mtu.is_none() => mtu,
         _ => bridge_mtus.default_attachment_mtu(),
@@ -297,6 +311,8 @@ pub fn recompute_and_set_kernel_bridge_mtu(ctx: &Context, bridge: &IfName) -> Re
     )
 }
 
+/// Plans changing the bridge's own MTU from `before` to `mtu`. The plan is empty if the two are
+/// equal.
 pub(super) fn plan_bridge_mtu(bridge: &IfName, mtu: u32, before: u32) -> Vec<Step> {
     let mut steps = Vec::new();
     if mtu != before {
@@ -344,6 +360,7 @@ fn find_configured_mtu(
     ports: &[Link],
 ) -> Result<Option<u32>> {
     if let Some(config) = bridge_record::find(ctx, name)?.and_then(|record| record.config) {
+        // A bridge that has taken over a NIC's addresses stands in for that NIC, and has its MTU.
         let follows_nic = port::bridge_has_nic_addresses(ctx, name)?;
         return Ok(if follows_nic { None } else { config.mtu });
     }
@@ -484,6 +501,8 @@ pub(crate) fn set_attachment_mtu(
     keep_or_roll_back_steps(executor, outcome, restore_no_record)
 }
 
+/// Plans the MTU of both ends of an attachment's veth pair, in a safe order. An end that is missing
+/// or needs no change gets no step.
 fn plan_veth_pair_mtu(
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,

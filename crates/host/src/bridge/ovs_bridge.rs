@@ -1,9 +1,16 @@
-//! Looks up (`find`), creates (`plan_add`) and removes (`delete`) Open vSwitch bridges.
-//! `AttachmentOvsBridgesSnapshot` answers questions about the bridges of many attachments at once.
+//! The Open vSwitch side of `netpipe bridge add` and `netpipe bridge del`.
 //!
-//! An automatic bridge exists only while attachments or tunnels use it, and a permanent bridge
-//! until it is deleted. The owner mark in a bridge's or port's `external_ids` shows that netpipe
-//! created it.
+//! An Open vSwitch bridge lives in two places. Its settings and ports are rows in the Open vSwitch
+//! database, while its addresses are on a kernel link of the same name. `find` reads both,
+//! `plan_add` works out what is missing, and `delete` removes the bridge.
+//!
+//! netpipe changes only bridges that it has created, and recognises them by an *owner mark* in the
+//! row's `external_ids`. The mark also tells whether the bridge is *automatic*, and exists only
+//! while containers or tunnels use it, or *permanent*, and stays until it is deleted. Running
+//! `bridge add` on an automatic bridge makes it permanent.
+//!
+//! `AttachmentOvsBridgesSnapshot` answers questions about the ports of many containers (their
+//! *attachments*) from a single reading of the database.
 
 use std::collections::{HashMap, HashSet};
 
@@ -61,6 +68,7 @@ pub fn find(ctx: &Context, name: &IfName) -> Result<Option<OvsBridgeState>> {
     }
 }
 
+/// Lists all Open vSwitch bridges, whoever created them.
 pub fn list(ctx: &Context) -> Result<Vec<OvsBridgeState>> {
     let bridges = ovsdb::list_bridges(&mut ctx.connect_ovsdb()?)?;
     let mut netlink = ctx.open_host_netlink()?;
@@ -299,12 +307,16 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
 /// Fails if the port is an attachment's, or would be deleted together with its bridge.
 fn reject_port_that_blocks_removal(port: &ovsdb::OvsPortRow, owner: &OvsPortOwner) -> Result<()> {
     let port_name = escape_and_truncate(&port.name);
+    // The caller has found no attachment in this netpipe's records, so a container's port must
+    // belong to a netpipe that runs with another `--state-dir`.
     if matches!(owner, OvsPortOwner::Attachment(..)) {
         return Err(Error::conflict(format!(
             "attachments of another state directory use it: port `{port_name}` is {owner}"
         ))
         .with_hint("detach them with that --state-dir"));
     }
+    // A system port is an ordinary kernel link, such as a NIC, which outlives the bridge. A port of
+    // any other type exists only within Open vSwitch.
     if port.is_system_port() {
         return Ok(());
     }

@@ -1,5 +1,10 @@
-//! Identifies which tool owns an Open vSwitch port: netpipe, ovs-docker or pipework. netpipe labels
-//! its ports with an owner mark in their `external_ids`.
+//! Identifies which tool has added a port to an Open vSwitch bridge: netpipe, ovs-docker or
+//! pipework.
+//!
+//! All three connect containers to bridges, and may be in use on the same host. Each leaves its own
+//! trace. netpipe writes an *owner mark* such as `netpipe:port` into the port's `external_ids`.
+//! ovs-docker stores `container_id` and `container_iface` in those of the interface. pipework can
+//! be recognised by its port names, such as `veth1pl4242`.
 
 use std::fmt;
 
@@ -21,16 +26,11 @@ pub enum OvsPortOwner {
     /// A port that netpipe added for something other than an attachment, such as a NIC or a tunnel.
     Netpipe,
     /// A port of ovs-docker, which stores the container and interface in `external_ids`.
-    OvsDocker {
-        container: String,
-        ifname: String,
-    },
+    OvsDocker { container: String, ifname: String },
     /// A port of pipework, which encodes the interface and PID in the port name: `veth1pl4242` is
     /// eth1 of process 4242.
-    Pipework {
-        pid: u32,
-        ifname: String,
-    },
+    Pipework { pid: u32, ifname: String },
+    /// A port with none of these traces, such as one that an administrator has added.
     Unknown,
 }
 
@@ -112,6 +112,7 @@ impl fmt::Display for OvsPortOwner {
     }
 }
 
+/// Returns whether the bridge's owner mark shows that netpipe created it.
 pub fn is_netpipe_bridge(bridge: &OvsBridgeRow) -> bool {
     bridge.owner_mark().is_some_and(is_bridge_owner_mark)
 }

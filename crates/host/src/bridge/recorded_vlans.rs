@@ -1,8 +1,13 @@
-//! Stores and restores the port VLANs in a Linux bridge's record. The VLANs of an absent port stay
-//! recorded until the port returns. Callers that change anything hold the bridge's lock.
+//! Remembers the VLANs of a Linux bridge's ports, and gives them back to a port that has lost them.
 //!
-//! A port's VLAN edits are what `vlan add` and `vlan del` have changed, compared with the bridge's
-//! default VLAN.
+//! After `netpipe vlan add br0 eth0 10`, the kernel knows that `eth0` is in VLAN 10 only for as
+//! long as `eth0` stays a port. After a reboot, or after leaving the bridge and returning, the port
+//! is back in just the default VLAN. So netpipe stores the port's *edits* in the bridge's record:
+//! what `vlan add` and `vlan del` have changed, compared with the default VLAN. The edits of an
+//! absent port stay recorded until the port returns.
+//!
+//! `plan_port_vlans` compares those edits with the kernel. Callers that change anything hold the
+//! bridge's lock.
 
 use super::loop_detection::{self, LoopCheck};
 use super::{bridge_record, linux_bridge, vlan_filtering};
@@ -62,6 +67,8 @@ pub(crate) fn plan_port_vlans(
         };
         let is_bridge_itself = link.index == bridge.link.index;
         let recorded_edits = find_applicable_edits(ctx, record, &port)?;
+        // A port with added VLANs needs filtering. A port without recorded edits is noted, so that
+        // filtering is not turned on if that would cut the port off.
         match recorded_edits {
             Some(edits) => needs_filtering |= !edits.added.is_empty(),
             None if is_bridge_itself => {}

@@ -1,5 +1,15 @@
-//! Compares bridges with their recorded options (`find_drift`), and repairs them (`repair_bridge`).
-//! Drift is any difference between the record and the kernel.
+//! The part of `netpipe check` and `netpipe check --repair` that looks after bridges.
+//!
+//! `netpipe bridge add` stores the bridge's options in a *record*. The kernel can later *drift*
+//! away from that record: a reboot removes the bridge, or someone deletes one of its addresses by
+//! hand. To find out what is wrong, this module turns the record back into a request and plans it
+//! as `bridge add` would. Each planned step stands for something that is missing. `find_drift`
+//! describes those steps, and `repair_bridge` runs them.
+//!
+//! A repair does as much as it can. Suppose `br0` is recorded with the ports `eth1` and `eth2`, and
+//! `eth2` has been unplugged. The bridge is recreated with `eth1`, so that its containers work
+//! again, and `eth2` is then reported as an error. An address that someone else has taken in the
+//! meantime is handled the same way.
 
 use std::net::IpAddr;
 
@@ -57,6 +67,8 @@ pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result
     let mut repair_plan = plan_repair(ctx, &record)?;
     repair_plan.skip_addresses_in_use(ctx, name)?;
 
+    // Stamp the record with this boot, so that later repairs no longer act as if the host had just
+    // rebooted.
     let boot_id = ctx.boot_id()?.to_owned();
     let host_cookie = ctx.host_cookie;
     bridge_record::update_recorded_options(ctx, name, |config| {
@@ -67,7 +79,8 @@ pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result
     drop(lock);
 
     crate::direct_route::enable_forwarding_on_new_link(ctx, name);
-    // The records of the Compose services that created the bridge must name the new link.
+    // A Compose service that created the bridge remembers its interface index, and a recreated
+    // bridge has a new one.
     if repair_plan.is_bridge_missing() && record.config.is_some_and(|config| config.compose) {
         bridge_record::point_compose_claims_at_new_link(ctx, name)?;
     }
@@ -95,7 +108,7 @@ pub fn recreate_if_missing(ctx: &Context, name: &IfName) -> Result<bool> {
     Ok(result.is_ok())
 }
 
-/// Describes how the kernel's bridge differs from its record.
+/// Describes how the kernel's bridge differs from its record. The list is empty if they match.
 pub fn find_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     // The command that is changing the bridge may still be running. Wait for its lock, then read
     // the record again.
@@ -161,7 +174,8 @@ impl BridgeRepairPlan {
         };
 
         let ips: Vec<_> = self.steps.iter().filter_map(ip_added_by_step).collect();
-        // Check all addresses at once first, so that they share one probe.
+        // Check all addresses at once first, so that they share one wait for ARP or neighbour
+        // discovery replies. Only after a failure is each checked alone, to find the ones to skip.
         if check_free(&ips).is_ok() {
             return Ok(());
         }
@@ -189,6 +203,7 @@ impl BridgeRepairPlan {
         })
     }
 
+    /// Returns one line for each problem, whether a step repairs it or not.
     fn describe_problems(&self) -> Vec<String> {
         let mut problems: Vec<_> = self
             .steps
@@ -207,6 +222,8 @@ impl BridgeRepairPlan {
 /// Plans restoring the bridge's recorded options, but not its ports' VLANs.
 fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan> {
     let name = &record.name;
+    // A record without options has only an owner or the VLANs of ports, so there is nothing to
+    // recreate the bridge from.
     let Some(config) = &record.config else {
         return Ok(BridgeRepairPlan::default());
     };
@@ -319,6 +336,8 @@ fn find_restorable_ports(
     Ok(RestorablePorts { ports, problems })
 }
 
+/// Plans recreating an Open vSwitch bridge, or giving an existing one its missing addresses and
+/// ports.
 fn plan_ovs_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<Vec<Step>> {
     let existing = ovs_bridge::find(ctx, &desired.name)?;
     if existing.is_some() {
@@ -331,6 +350,8 @@ fn plan_ovs_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<Ve
     ovs_bridge::plan_add(ctx, existing.as_ref(), &desired)
 }
 
+/// Plans recreating a Linux bridge, or correcting the settings of an existing one and adding what
+/// it lacks.
 fn plan_linux_repair(ctx: &Context, desired: DesiredBridgeConfig) -> Result<Vec<Step>> {
     let Some(mut existing) = bridge::find_existing_linux_bridge(ctx, &desired)? else {
         let missing_bridge = None;
@@ -351,7 +372,8 @@ fn plan_linux_repair(ctx: &Context, desired: DesiredBridgeConfig) -> Result<Vec<
     // Recorded filtering keeps networks apart, so it must be restored regardless.
     existing.ports.clear();
     let remaining = without_repaired_settings(desired, &existing.link);
-    // `plan_linux_bridge_add` fails for a foreign bridge, so the steps above never run on one.
+    // If the bridge is not netpipe's, `plan_linux_bridge_add` fails, so the steps planned above
+    // never run on someone else's bridge.
     steps.extend(plan_linux_bridge_add(ctx, Some(&existing), &remaining)?);
     Ok(steps)
 }
@@ -417,6 +439,7 @@ fn plan_mac_repair(
         None => return Ok(None),
     };
 
+    // A bridge that has taken over a NIC's addresses has that NIC's MAC on purpose.
     if let Some(before) = link.mac
         && before != mac
         && !port::bridge_has_nic_addresses(ctx, name)?

@@ -1,4 +1,14 @@
-//! Turns a bridge's VLAN filtering on and off. A foreign bridge is one that netpipe did not create.
+//! Turns a Linux bridge's VLAN filtering on when VLANs need it, and off again afterwards.
+//!
+//! A bridge ignores the VLANs of its ports until filtering is on. So when a container is attached
+//! to `br0` in VLAN 10, filtering has to be enabled. That affects every other port too: a NIC that
+//! is not an untagged member of the default VLAN would suddenly be cut off. The functions here
+//! check for that first, and refuse.
+//!
+//! On a bridge that netpipe has created, it enables filtering without asking. On a *foreign*
+//! bridge, which someone else has created, the user must pass `--vlan-filtering`. The container's
+//! record then notes that filtering is netpipe's doing, so that it can be turned off when the last
+//! container that needs it is detached.
 
 use super::{bridge_record, linux_bridge};
 use netpipe_base::{Error, Result, ResultExt as _};
@@ -46,6 +56,8 @@ pub fn plan_enable(
     Ok(steps)
 }
 
+/// Fails if one of `ports` is not netpipe's, and would lose its untagged traffic once filtering is
+/// on.
 fn check_no_port_cut_off(
     bridge: &Link,
     ports: &[Link],
@@ -109,6 +121,7 @@ pub fn check_can_enable(
 ) -> Result<()> {
     let link = match attach_point {
         AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) => link,
+        // netpipe is about to create the bridge, so it has no ports that could be cut off.
         AttachPoint::Bridge(ExistingOrMissingBridge::Missing(_)) => return Ok(()),
         other if has_filtering_option => {
             let kind = other.kind();
@@ -200,6 +213,8 @@ pub fn plan_disable_after_detach(
     let name = &record.link;
     let bridge = link::find(netlink, name.as_str())
         .or_fail_with(|| format!("cannot look up bridge `{name}`"))?
+        // Nothing is left to do if the bridge is gone or filtering is already off. netpipe's own
+        // bridges are not handled here.
         .filter(|link| link.vlan_filtering && !linux_bridge::is_created_by_netpipe(link));
     let Some(bridge) = bridge else {
         return Ok(Vec::new());
@@ -233,6 +248,8 @@ fn other_attachment_may_need_filtering(
             return Ok(true);
         }
     }
+    // The container may be in the middle of getting a new link in place of its old one. Detaching
+    // one of the two leaves the other, which may have VLANs too.
     Ok(
         find_replacing_or_replaced_record(record, &attachments.records)
             .is_some_and(needs_filtering),

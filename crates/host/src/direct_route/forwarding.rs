@@ -1,16 +1,21 @@
-//! Enables IP forwarding for direct routes (`plan_enable`), and disables it when they are removed
-//! (`plan_disable`). A direct route leads to the containers of another host.
+//! Decides which forwarding sysctls `netpipe direct-route add` turns on (`plan_enable`), and which
+//! ones the route's removal turns off again (`plan_disable`).
 //!
-//! There are two methods:
-//! - Per link, for IPv4, and for IPv6 since Linux 6.17. This keeps the host from routing for its
-//!   other networks. netpipe does not change the default for new interfaces. It changes a foreign
-//!   interface (one that it did not create) only if that is a route's uplink (outgoing interface),
-//!   or if it has saved the old value.
-//! - With the global sysctl, for IPv6 on older kernels, which have no other switch.
+//! A direct route leads to the containers of another host, say `10.2.0.0/24` via `eth0`. For it to
+//! work, this host must forward between its bridge `br0` and `eth0`, the route's *uplink*. The
+//! global sysctl would do that, but would also make the host route for all of its other networks.
+//! So forwarding is enabled per link, here on `br0` and `eth0`. That is possible for IPv4, and for
+//! IPv6 since Linux 6.17. On older kernels, IPv6 has only the global sysctl, and netpipe uses that.
 //!
-//! Otherwise the global sysctl is left to the container engines. Docker sets the policy of FORWARD
-//! to DROP only if it finds that sysctl off (`setupIPv4Forwarding` in moby's bridge driver), and
-//! every engine needs the sysctl for as long as it runs.
+//! There is a second reason to leave the global sysctl to the container engines. Docker sets the
+//! policy of FORWARD to DROP only if it finds that sysctl off (`setupIPv4Forwarding` in moby's
+//! bridge driver), and every engine needs the sysctl for as long as it runs.
+//!
+//! Turning forwarding off is the harder half, because others may rely on it. The first route
+//! therefore *saves* the sysctls' values. A link goes back to off only if it was off then and no
+//! remaining route needs it. netpipe changes a *foreign* link (one that it did not create) only if
+//! that is an uplink or its old value is saved. The per-link method does not change the default for
+//! new interfaces.
 
 use std::collections::BTreeSet;
 
@@ -107,6 +112,8 @@ impl ForwardingPlanner<'_> {
     /// into hosts. Docker then finds forwarding off in `default`, and sets its firewall policy
     /// (`setupIPv6Forwarding`).
     fn plan_enable_ipv6_globally(&self) -> Vec<Step> {
+        // Writing the global sysctl overwrites that of each interface. So first note which
+        // interfaces act as hosts, and which of those accept router advertisements.
         let host_mode_links: Vec<_> = self
             .sysctl_link_names()
             .filter(|name| self.sysctl_equals(&link_ipv6_forwarding_sysctl_key(name), OFF))
@@ -118,6 +125,8 @@ impl ForwardingPlanner<'_> {
             .filter(|key| self.sysctl_equals(key, ON))
             .collect();
 
+        // Let those interfaces accept advertisements even as routers, so that they keep their
+        // default routes for the moment. Then flip the global sysctl, and put both settings back.
         let mut steps = Vec::new();
         for key in &accept_ra_keys {
             steps.push(set_host_sysctl_step(key, ACCEPT_RA_ALWAYS, ON));
@@ -144,6 +153,8 @@ impl ForwardingPlanner<'_> {
         others: &[RouteUplinkAndSavedSysctls<'_>],
     ) -> Vec<Step> {
         let saved = route.saved;
+        // On a kernel without per-link IPv6 forwarding, netpipe has turned on the global sysctl.
+        // That has to stay on while any other route or a container engine depends on it.
         if self.saved_global_sysctl(saved) == SavedGlobalSysctl::TurnedOnByNetpipe {
             let is_still_needed = !others.is_empty() || self.is_needed_by_engine();
             if is_still_needed {
@@ -152,7 +163,8 @@ impl ForwardingPlanner<'_> {
             return self.plan_restore_sysctls(saved);
         }
 
-        // Leave forwarding on if someone else has since enabled it globally.
+        // Someone else, such as a Docker daemon that started later, has enabled forwarding globally
+        // since the values were saved. Turning links off now would break their traffic.
         if !self.are_saved_values_current(saved) && self.is_enabled_globally() {
             return Vec::new();
         }
@@ -266,6 +278,9 @@ impl ForwardingPlanner<'_> {
         uplink: &str,
     ) -> Vec<Sysctl> {
         let mut saved = earlier_saved;
+        // An uplink that netpipe did not create needs its present value saved. That is pointless if
+        // netpipe works with the global sysctl, or if the saved values have been overtaken by a
+        // change of it.
         let is_foreign_uplink = |link: &Link| link.name == uplink && !self.is_netpipe_link(link);
         if self.links.iter().any(is_foreign_uplink)
             && self.saved_global_sysctl(&saved) != SavedGlobalSysctl::TurnedOnByNetpipe
@@ -310,6 +325,8 @@ impl ForwardingPlanner<'_> {
 
         let mut names = BTreeSet::from([uplink]);
         for link in self.links {
+            // One of netpipe's links must forward if containers may use it as their gateway. A
+            // foreign link is included only if its old value is saved, so that it can be put back.
             let must_forward = if self.is_netpipe_link(link) {
                 self.can_be_gateway_link(link)
             } else {
@@ -328,6 +345,7 @@ impl ForwardingPlanner<'_> {
         (self.read_sysctl)(key).as_deref() == Some(value)
     }
 
+    /// Plans setting a sysctl. Returns `None` if it already has the value, or does not exist.
     fn plan_sysctl_change(&self, key: &str, value: &str) -> Option<Step> {
         let current = (self.read_sysctl)(key).filter(|current| current != value)?;
         Some(set_host_sysctl_step(key, value, &current))

@@ -1,11 +1,19 @@
-//! Direct routes to the containers of other hosts on the LAN. Each host has its own subnet, and a
-//! route to the subnet of every other host.
+//! Implements `netpipe direct-route`, which connects the containers of hosts on one LAN without a
+//! tunnel.
 //!
-//! Start at `add_route_to_host_subnet` or `delete_route_to_host_subnet`.
+//! Each host has its own container subnet, and a route to that of every other host. `netpipe
+//! direct-route add 10.2.0.0/24 via 192.0.2.20` adds such a route. A route alone is not enough, so
+//! the command also turns on forwarding and adds firewall rules that accept the traffic. It stores
+//! all this in a *record*, from which the route can be repaired or removed.
 //!
-//! A route's uplink is its outgoing interface. A route is pinned if the user named that interface,
-//! and adopted if the kernel already had the route, which netpipe then never deletes. A record's
-//! `saved` has the values that the forwarding sysctls had before the first direct route.
+//! The interface through which the route leaves is its *uplink*. Normally that is whichever
+//! interface is in the subnet of `192.0.2.20`, so it changes if the host's address moves from
+//! `eth0` to a bridge. If the user has named the interface, the route is *pinned* to it. If the
+//! kernel already had the route, it is *adopted*, and netpipe never deletes it.
+//!
+//! A removal turns forwarding off again only where nothing else needs it. For that, the record's
+//! `saved` has the values that the sysctls had before the first direct route. Start at
+//! `add_route_to_host_subnet` or `delete_route_to_host_subnet`.
 
 pub mod forwarding;
 mod preconditions;
@@ -130,6 +138,8 @@ fn record_and_install_route(
     install_port_route_or_tunnel(ctx, netlink, previous, &record, &steps)
 }
 
+/// Fails if the subnet already has a direct route with another gateway, metric or interface than
+/// the requested one.
 fn check_matches_request(request: &DirectRouteRequest, existing: &DirectRouteRecord) -> Result<()> {
     let has_other_dev = request.dev.as_ref().is_some_and(|dev| *dev != existing.dev);
     if existing.via == request.via && existing.metric == request.metric && !has_other_dev {
@@ -146,6 +156,7 @@ fn check_matches_request(request: &DirectRouteRequest, existing: &DirectRouteRec
     )))
 }
 
+/// Returns the shell commands that adding the route would run. Changes nothing.
 pub fn dry_run_add(ctx: &Context, request: &DirectRouteRequest) -> Result<Vec<String>> {
     plan_to_shell_commands(&cannot_route_error_prefix(request), || {
         let snapshot = HostRoutingSnapshot::read(ctx, &mut ctx.open_host_netlink()?)?;
@@ -194,6 +205,7 @@ pub fn enable_forwarding_on_new_link(ctx: &Context, link: &IfName) {
 }
 
 fn try_enable_forwarding_on_link(ctx: &Context, link: &IfName) -> Result<()> {
+    // Without direct routes there is nothing to enable, and the lock need not be taken.
     if list_readable_records(ctx)?.is_empty() {
         return Ok(());
     }
@@ -231,6 +243,7 @@ pub fn delete_route_to_host_subnet(ctx: &Context, subnet: IpNetwork) -> Result<b
     })
 }
 
+/// Returns the shell commands that removing the route would run. Empty if there is no such route.
 pub fn dry_run_delete(ctx: &Context, subnet: IpNetwork) -> Result<Vec<String>> {
     let Some(record) = find_record(ctx, subnet)? else {
         return Ok(Vec::new());
@@ -278,7 +291,8 @@ fn plan_disable_forwarding(
     let remaining_routes = list_remaining_routes(ctx, record)?;
     let mut steps = plan_disable_on_uplinks(record, &remaining_routes, snapshot);
 
-    // Leave on the sysctls that NAT needs.
+    // Leave on the sysctls that NAT needs. If NAT has switched on IPv6 forwarding for all links at
+    // once, no IPv6 sysctl may be restored at all.
     let nat_state = NatUndoState::read(ctx)?.unwrap_or_default();
     let nat_needs_global_ipv6 = record.subnet.is_ipv6() && !nat_state.ipv6.is_empty();
     if nat_needs_global_ipv6 {
@@ -393,6 +407,8 @@ impl RecordedPortRouteOrTunnel for DirectRouteRecord {
     }
 
     fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()> {
+        // A reboot has reset the sysctls, and the uplink may differ too. So build a new record, as
+        // if the user had repeated the command.
         if self.lifecycle.boot_id != ctx.boot_id()? {
             let request = DirectRouteRequest {
                 subnet: self.subnet,
@@ -435,10 +451,12 @@ pub fn list_forwarding_sysctls(ctx: &Context) -> Result<BTreeMap<String, bool>> 
     Ok(sysctls)
 }
 
+/// Lists this host's direct routes, and skips records that cannot be read.
 pub fn list_readable_records(ctx: &Context) -> Result<Vec<DirectRouteRecord>> {
     Ok(list_record_results(ctx)?.into_iter().flatten().collect())
 }
 
+/// Lists this host's direct routes. Fails if a record cannot be read.
 pub fn list_records(ctx: &Context) -> Result<Vec<DirectRouteRecord>> {
     list_record_results(ctx)?.into_iter().collect()
 }

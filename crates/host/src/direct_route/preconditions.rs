@@ -1,8 +1,14 @@
-//! Reads and checks the prerequisites of a route to another host's containers. Start at
-//! `build_route_record`.
+//! Checks a request of `netpipe direct-route add` against the host's links and routes, and turns it
+//! into a record to store.
 //!
-//! A route is pinned if the user named its outgoing interface, and adopted if the kernel already
-//! had it. A record's `saved` has the forwarding sysctls from before the first such route.
+//! For `netpipe direct-route add 10.2.0.0/24 via
+//! 192.0.2.20`, the other host `192.0.2.20` must be in the subnet of a running link, say `eth0`, and no existing route may overlap `10.2.0.0/24`. If the user names the link with `--dev`,
+//! the route is *pinned* to it; otherwise it follows the host's addresses when they move to a
+//! bridge. If the kernel already has exactly this route, that is no conflict: the route is
+//! *adopted*.
+//!
+//! The record's `saved` has the forwarding sysctls from before the first such route, so that
+//! removing the last one can restore them. Start at `build_route_record`.
 
 use std::net::IpAddr;
 
@@ -85,6 +91,8 @@ fn read_sysctls_to_save(
     });
 
     let forwarding = snapshot.forwarding_planner(subnet);
+    // If this boot has earlier routes, the present values already include netpipe's changes. The
+    // originals are then copied from the records of those routes.
     if other_routes.is_empty() {
         return Ok(forwarding.sysctls_to_save());
     }
@@ -153,7 +161,8 @@ impl HostRoutingSnapshot {
         }
     }
 
-    /// Returns the outgoing interfaces of the kernel routes that equal the recorded route.
+    /// Returns the outgoing interfaces of the kernel routes that equal the recorded route. Empty if
+    /// the kernel lacks the route, or has a pinned route only on another interface.
     pub fn installed_route_devs(&self, record: &DirectRouteRecord) -> Vec<IfName> {
         let recorded_route = record.to_raw_route();
         self.routes

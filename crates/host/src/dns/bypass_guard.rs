@@ -1,11 +1,19 @@
-//! Keeps some containers from using DNS servers other than netpipe's: blocks Docker's embedded
-//! server, and hides the other servers in the container's resolv.conf. This works even while
-//! netpipe's server is not running. `must_block_docker_dns` has the rule, and
-//! `sync_docker_dns_block` applies it to one container.
+//! Keeps a restricted container from getting around netpipe's DNS server.
 //!
-//! A tenant is an isolated group of networks with its own router. An attachment's "port" is the
-//! other end of its link, at that router or on a bridge. An outbound list (ACL) limits where a
-//! container may connect. An exit is a fixed address or interface for a tenant's outbound traffic.
+//! Suppose a container has the label `netpipe.out=api.example.com:443`, an *outbound list* (ACL)
+//! that limits where it may connect. The firewall knows only addresses, so netpipe's DNS server
+//! allows each address as it resolves the name. If the container could ask Docker's embedded server
+//! instead, its lookups would escape the list, and the addresses that it got would not be allowed.
+//! The same goes for a *tenant* (an isolated group of networks) with an *exit*, a fixed address or
+//! interface for outbound traffic: queries through Docker would leave the host by another way.
+//!
+//! For such containers, this module blocks Docker's server with an nftables table inside the
+//! container, and hides the other servers in its `resolv.conf`. That works even while netpipe's
+//! server is not running. A container can have several interfaces from netpipe (*attachments*), and
+//! the block lasts while any of them needs it. Each is identified by its *port*, the other end of
+//! its link, at the tenant's router or on a bridge.
+//!
+//! `must_block_docker_dns` has the rule, and `sync_docker_dns_block` applies it to one container.
 
 use std::io::ErrorKind;
 
@@ -109,6 +117,7 @@ pub fn find_docker_dns_block_drift(
     let Some(port) = record.tenant_port_name() else {
         return Ok(None);
     };
+    // The attachment connects the host itself to the network, so there is no container to restrict.
     let is_in_host_netns = record.netns_cookie == record.host_cookie;
     if is_in_host_netns {
         return Ok(None);
@@ -206,6 +215,8 @@ fn preallow_resolved_ips_of_acl_domains(
     agent::call_dns_server(&ctx.state_dir, &request);
 }
 
+/// Updates the block on Docker's server and the `resolv.conf` of each running container in
+/// `records`.
 fn sync_docker_dns_block_and_resolv_conf(
     ctx: &Context,
     records: &[AttachmentRecord],
@@ -253,6 +264,7 @@ pub fn hide_or_show_resolv_conf_servers(ctx: &Context, record: &AttachmentRecord
         }
     });
 
+    // A file that is gone or has invalid contents is not worth a warning.
     if let Err(error) = result
         && !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData)
     {

@@ -1,6 +1,15 @@
-//! Blocks the DNS servers that a container would fall back to: Docker's embedded server, and the
-//! other servers in its resolv.conf. They stay blocked while netpipe's server is down. Each block
-//! is tracked by a symbolic link, so that any process can undo it without the store.
+//! Keeps containers from getting wrong DNS answers while netpipe's DNS server is down.
+//!
+//! Suppose `web` looks up its neighbour `db` just as netpipe's server restarts. The query would
+//! fall back to Docker's embedded server, or to another server in the container's `resolv.conf`,
+//! which may not know `db`. A client retries after a timeout, but gives up after "no such name". So
+//! netpipe drops the queries to Docker's server and hides the other servers, and these blocks stay
+//! in place while its own server is down.
+//!
+//! The blocks must be lifted when netpipe's DNS is switched off, perhaps by another process and
+//! without netpipe's database. Each block is therefore noted as a symbolic link in a directory. The
+//! links are named after the container's *cookie*, the kernel's unique number for its network
+//! namespace.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -49,6 +58,8 @@ impl FallbackDnsBlockSymlinkDir {
         self.dir.exists()
     }
 
+    /// Lists the cookies of the namespaces that have a block. A namespace with both kinds of block
+    /// is listed twice.
     pub fn tracked_netns_cookies(&self) -> Vec<u64> {
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         entries
@@ -63,6 +74,7 @@ impl FallbackDnsBlockSymlinkDir {
     /// Records that Docker's DNS server is about to be blocked in a namespace. Returns whether the
     /// symbolic link was written.
     pub fn track_netns(&self, cookie: u64, netns: &Path) -> bool {
+        // A symbolic link cannot be overwritten, so create it under another name and rename it.
         let temp_path = self.dir.join(format!("new-{cookie}"));
         let _ = symlink(netns, &temp_path);
         fs::rename(temp_path, self.state_file_path(cookie, NETNS_EXTENSION)).is_ok()

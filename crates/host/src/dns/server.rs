@@ -1,9 +1,15 @@
-//! Finds the addresses at which netpipe's DNS server listens (`list_listen_addresses`), chooses the
-//! one for an attachment (`find_usable_netpipe_nameserver`), and probes whether it answers there
-//! (`is_netpipe_dns_at`).
+//! Finds out whether a container can use netpipe's DNS server, and at which address.
 //!
-//! A tenant is an isolated group of networks with its own router. A network is managed if netpipe
-//! provides its gateway.
+//! netpipe runs a DNS server that resolves the names of containers. It has no single address. A
+//! container with `10.0.0.5/24` on `br0` reaches it at the bridge's address in that subnet, say
+//! `10.0.0.1`. A container of a *tenant* (an isolated group of networks with its own router)
+//! reaches it at its gateway. `list_listen_addresses` lists the bridge addresses, and
+//! `find_usable_netpipe_nameserver` picks the address for one container interface, or *attachment*.
+//!
+//! Pointing a container at a server that does not answer would break all of its lookups. The server
+//! may be switched off, another server may have port 53, or a firewall may be in the way. So
+//! netpipe first sends a test query for the name `netpipe` (a *probe*) from inside the container. A
+//! server that is just starting gets a few seconds.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, UdpSocket};
@@ -106,7 +112,7 @@ pub fn is_engine_bridge(name: &str) -> bool {
 }
 
 /// Returns the address of netpipe's DNS server, if the attachment can reach it now or must use it
-/// once the server runs.
+/// once the server runs. `None` means that the container should not be pointed at it.
 pub fn find_usable_netpipe_nameserver(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
     let server = find_server_ip_for_attachment(ctx, record)?;
     let wait_timeout = None;
@@ -205,6 +211,7 @@ pub fn needs_netpipe_dns(ctx: &Context, record: &AttachmentRecord) -> bool {
             .is_some_and(|list| list.needs_netpipe_dns())
 }
 
+/// Returns whether the container has opted out with the label `netpipe.dns=false`.
 pub fn is_disabled_by_label(labels: &BTreeMap<String, String>) -> bool {
     labels
         .get(labels::DNS_LABEL)
@@ -227,6 +234,7 @@ fn probe_from_container(
     if answers_inside(netns, server) {
         return true;
     }
+    // If the server does not answer the host either, the container's path to it is not the problem.
     if !is_netpipe_dns_at(server) {
         return false;
     }
@@ -301,6 +309,7 @@ pub fn is_dns_enabled_on_host(ctx: &Context) -> bool {
         || (agent::is_old_agent_serving_dns(&ctx.state_dir) && agent_has_dns())
 }
 
+/// Polls `responds` until it is true. Warns if the time runs out or a signal ends the wait.
 fn wait_until_responding(ctx: &Context, server: IpAddr, responds: impl Fn() -> bool) {
     let timer = ctx
         .interrupt

@@ -1,4 +1,12 @@
-//! The host's DNS servers, as glibc reads them from resolv.conf(5) (`resolv/res_init.c`).
+//! Finds the DNS servers to which netpipe forwards the queries that it cannot answer itself.
+//!
+//! When a container looks up `example.com`, it should get the answer that a program on the host
+//! would get. So this module reads the host's resolv.conf(5) the way glibc does
+//! (`resolv/res_init.c`), quirks included: three servers at most, and `127.2` as another spelling
+//! of `127.0.0.2`.
+//!
+//! Some queries are sent from another network namespace, where a server such as systemd-resolved's
+//! `127.0.0.53` is out of reach. `read_non_local_servers` finds the servers behind it instead.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
@@ -22,6 +30,7 @@ const MAX_TIMEOUT_SECS: u32 = 30;
 /// glibc's upper limit for the `attempts` option of resolv.conf (`RES_MAXRETRY`).
 const MAX_QUERY_ATTEMPTS: u32 = 5;
 
+/// The servers and options of a `resolv.conf` file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct UpstreamDnsConfig {
     /// The nameservers, in the order in which they are queried.
@@ -170,6 +179,7 @@ fn inet_aton(word: &str) -> Option<Ipv4Addr> {
             Some(digits) => (digits, 16),
             None => (text, if text.starts_with('0') { 8 } else { 10 }),
         };
+        // Rust's parser would accept a leading `+`, which is not valid in an address.
         if digits.starts_with('+') {
             return None;
         }

@@ -1,5 +1,9 @@
-//! Reads the configuration files of network managers, and formats shell commands that write such
-//! files.
+//! Helpers for reading the files of systemd-networkd, NetworkManager and ifupdown, and for
+//! formatting shell commands that write such files.
+//!
+//! netpipe reads these files to learn who configures a NIC, and to advise the user on making a
+//! bridge permanent. Most hosts have only some of them, so a file or directory that cannot be read
+//! counts as empty.
 
 use netpipe_base::file;
 use std::fs;
@@ -28,6 +32,7 @@ pub fn list_dir_sorted(directory: impl AsRef<Path>) -> Vec<PathBuf> {
     paths
 }
 
+/// Returns the last component of `path`, or an empty string if there is none or it is not UTF-8.
 pub fn file_name(path: &Path) -> &str {
     let name = path.file_name().and_then(|name| name.to_str());
     name.unwrap_or_default()
@@ -58,6 +63,7 @@ pub struct IniEntry {
     pub value: String,
 }
 
+/// The entries of an INI-style file, in their original order and including repeated keys.
 #[derive(Debug, Clone, Default)]
 pub struct IniFile(pub Vec<IniEntry>);
 
@@ -69,6 +75,7 @@ impl IniFile {
     pub fn parse(text: &str) -> Self {
         let mut entries = Vec::new();
         let mut section = "";
+        // A backslash at the end of a line continues the line.
         let text = text.replace("\\\n", " ");
 
         for line in text.lines().map(str::trim) {

@@ -1,5 +1,15 @@
 //! Detects links that ifupdown configures (interfaces(5)), and suggests commands to reconfigure
 //! them.
+//!
+//! When netpipe has moved the addresses of `eth0` to the bridge `br0`, the user should tell
+//! ifupdown, so that the host boots that way. A stanza such as `iface eth0 inet dhcp` then has to
+//! become `iface br0 inet dhcp`. The commands built here do that with `sed`, after backing up the
+//! files. netpipe prints them and does not run them.
+//!
+//! Renaming a stanza is safe only if it says nothing but how to get addresses. An option such as
+//! `mtu 9000`, or an `up` script that names `eth0`, may mean something else on a bridge. So the
+//! parser also notes whether the link has any such setting, in which case no commands are
+//! suggested.
 
 use std::path::{Path, PathBuf};
 
@@ -43,6 +53,8 @@ struct ParsedLinkConfig {
     sources: Vec<String>,
 }
 
+/// Returns `WithAddresses` if ifupdown brings the link up and gives it addresses, and otherwise
+/// `Unmanaged`.
 pub fn detect_management(link: &Link) -> LinkManagementState {
     // Without its state file, ifupdown is not in use: the file exists once `ifup` has run, even if
     // only for the loopback.
@@ -56,6 +68,8 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
         .lines()
         .any(is_line_of_link);
     let configs = read_link_config_per_file(&link.name);
+    // ifupdown is in charge if someone has run `ifup` for the link, or if the link is started
+    // automatically.
     let is_started = is_up || configs.iter().any(|(_, config)| config.is_started);
     let has_only_addressing = !configs.iter().any(|(_, config)| config.has_other_settings);
     let paths: Vec<PathBuf> = configs
@@ -109,6 +123,7 @@ fn is_movable_option(option: &str) -> bool {
     has_harmless_prefix || ADDRESSING_OPTIONS.split(' ').any(|name| name == option)
 }
 
+/// Collects what one interfaces file says about the link `name`, and which files it includes.
 fn parse_link_from_interfaces_file(text: &str, name: &str) -> ParsedLinkConfig {
     let mut parsed = ParsedLinkConfig::default();
     let mut is_in_link_stanza = false;

@@ -1,5 +1,16 @@
-//! Finds the network manager that configures a host link, and suggests the commands that make it
-//! coexist with netpipe. netpipe only reads a manager's files.
+//! Finds the network manager that configures a host link, and suggests commands that make it
+//! coexist with netpipe.
+//!
+//! After `netpipe bridge port add br0 eth0 --take-address`, the host's addresses are on `br0`. But
+//! ifupdown, NetworkManager or systemd-networkd still configures `eth0`, and the host may drop off
+//! the LAN when its lease ends or the manager restarts. The lasting fix is to let the manager set
+//! up `br0` itself.
+//!
+//! netpipe only reads a manager's files, and leaves changing them to the user.
+//! `detect_link_manager` works out who is in charge of a link, and `LinkManagerConfig` turns the
+//! link's present settings into commands that the user can paste. If netplan has generated the
+//! manager's files, the commands are for netplan. Wrong commands could lock the user out for good,
+//! so for anything unusual, such as 802.1X, the advice points to the manual instead.
 
 mod config_files;
 mod ifupdown;
@@ -88,6 +99,8 @@ pub struct ProposedManagerBridgeConfig<'a> {
 /// Returns how ifupdown, NetworkManager and systemd-networkd treat a link. If they differ, returns
 /// the state with the most control over the link, from `WithAddresses` down to `Unmanaged`.
 pub fn detect_link_manager(link: &Link) -> LinkManagementState {
+    // The managers run in PID 1's network namespace. In any other, a link of the same name or index
+    // is not the one that they configure.
     if !config_files::is_in_init_netns() {
         return LinkManagementState::Unmanaged;
     }

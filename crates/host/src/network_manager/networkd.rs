@@ -1,5 +1,16 @@
 //! Detects links that systemd-networkd configures (systemd.network(5)), and suggests commands to
-//! reconfigure them. A link's state comes from the file that sd-network reads.
+//! reconfigure them.
+//!
+//! networkd can get in netpipe's way twice. It may go on configuring `eth0` after netpipe has moved
+//! that NIC's addresses to `br0`. Or a catch-all `.network` file, say with `Name=*`, may match the
+//! links that netpipe creates, and networkd then takes them out of their bridges.
+//!
+//! Both fixes rely on networkd using the first file, by name, that matches a link. The suggested
+//! commands add files such as `00-netpipe-eth0.network`, which sort before the user's own, so that
+//! no existing file has to be edited. netpipe prints the commands and does not run them.
+//!
+//! The state of an existing link comes from `/run/systemd/netif/links`, which sd-network reads too.
+//! For links that do not exist yet, this module evaluates the `[Match]` sections itself.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -26,6 +37,8 @@ pub struct NetworkdConfig {
     settings: IniFile,
 }
 
+/// Returns how networkd treats the link. The state is `Undecided` if networkd is running, but has
+/// neither chosen a file for the link nor declared it unmanaged.
 pub fn detect_management(link: &Link) -> LinkManagementState {
     if !config_files::is_systemd_service_running(SERVICE_NAME) {
         return LinkManagementState::Unmanaged;
@@ -65,11 +78,15 @@ fn read_with_drop_ins(path: &Path, drop_ins: &str) -> IniFile {
     IniFile(entries)
 }
 
+/// Returns whether a setting is present and not switched off. A value such as `DHCP=ipv4` counts as
+/// on.
 fn is_enabled_value(value: Option<&str>) -> bool {
     let is_off = |value: &str| ["no", "n", "false", "f", "off", "0", "none"].contains(&value);
     value.is_some_and(|value| !is_off(&value.to_ascii_lowercase()))
 }
 
+/// Returns whether the settings give the link static or dynamic addresses, and do not make it a
+/// bridge port.
 fn has_address_config(settings: &IniFile) -> bool {
     let get = |key| settings.get("Network", key);
     let is_static = get("Address").is_some() || settings.get("Address", "Address").is_some();
@@ -254,11 +271,13 @@ fn find_catch_all_file<'f>(
     name_pattern: &str,
     kind: &str,
 ) -> Option<&'f Path> {
+    // A pattern stands for many names, so try one name that fits it.
     let name = name_pattern.replace('?', "0");
     let (path, settings) = files
         .iter()
         .find(|(_, settings)| match_section_applies(settings, &name, kind))?;
 
+    // A file that lists this very name was written for the link on purpose.
     let is_named_explicitly = settings
         .section_entries("Match")
         .any(|(key, value)| key == "Name" && value.split_whitespace().any(|word| word == name));

@@ -1,5 +1,11 @@
-//! Detects links that NetworkManager configures, from its per-device state and its profiles
-//! (nm-settings-keyfile(5)), and suggests commands to reconfigure them.
+//! Detects links that NetworkManager configures, and suggests commands to reconfigure them.
+//!
+//! When netpipe has moved the addresses of `eth0` to the bridge `br0`, NetworkManager should
+//! configure `br0` from then on. This module finds the profile of `eth0` by reading
+//! NetworkManager's per-device state and its keyfiles (nm-settings-keyfile(5)). It then translates
+//! the profile's IP settings into `nmcli` commands, which create a profile `netpipe-br0` with those
+//! settings and a profile `netpipe-eth0` for the port. The old profile stays, and is outranked.
+//! netpipe prints the commands and does not run them.
 
 use std::path::PathBuf;
 
@@ -16,6 +22,8 @@ pub struct NmProfile {
     settings: IniFile,
 }
 
+/// Returns how NetworkManager treats the link. The state is `Undecided` if NetworkManager is
+/// running, but has no profile of its own for the link.
 pub fn detect_management(link: &Link) -> LinkManagementState {
     if !config_files::is_systemd_service_running("NetworkManager") {
         return LinkManagementState::Unmanaged;
@@ -99,6 +107,8 @@ impl NmProfile {
         ) && self.settings.section_entries("802-1x").next().is_none()
     }
 
+    /// Returns whether the profile gives the link IPv4 or IPv6 addresses, and does not make it a
+    /// port.
     fn configures_addresses(&self) -> bool {
         let assigns_addresses = |family| {
             let method = self.settings.get(family, "method");
@@ -135,8 +145,11 @@ impl NmProfile {
                     );
                 }
                 "routing-rule" => push_setting(&format!("+{family}.routing-rules"), value),
+                // A route's options have already been added together with the route.
                 _ if key.ends_with("_options") => {}
                 _ => {
+                    // A keyfile separates the items of a list with semicolons, and nmcli with
+                    // commas.
                     let list = value.trim_end_matches(';').replace(';', ",");
                     push_setting(&format!("{family}.{key}"), &list);
                 }
@@ -216,6 +229,7 @@ fn format_device_conf_command(bridge: &str, nic: &str) -> String {
     format_write_file_command(&file, lines)
 }
 
+/// Returns the commands that make NetworkManager ignore the NIC.
 pub fn format_unmanage_commands(nic: &IfName) -> Vec<String> {
     let lines = [
         "[keyfile]",

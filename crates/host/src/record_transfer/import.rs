@@ -1,5 +1,15 @@
-//! Writes a host's records into another store, the destination (`import_records`), and undoes the
-//! writes after a failure (`ImportUndoLog::undo`).
+//! Copies a host's records into another database (*store*), and takes them out again if the move
+//! fails.
+//!
+//! A host that runs `netpipe fabric join` or `netpipe setup --kv` already has networks and
+//! containers, whose records must reach the store that it is moving to, the *destination*.
+//! `merge::plan_merge` decides what to write. This file does the writing, in `import_records`.
+//!
+//! Two things make that harder than a copy. The records may not fit into one transaction, so a
+//! failure can leave half of them behind; each write is therefore noted in an `ImportUndoLog`. And
+//! other hosts keep using the destination meanwhile. So each batch is written on the condition that
+//! nothing relevant has changed since it was read, and the undo spares a network that another host
+//! has begun to use.
 
 use std::collections::BTreeMap;
 
@@ -69,6 +79,8 @@ impl ImportUndoLog {
 
     /// Logs that the import has replaced `before` under `key`, at `revision`.
     fn log_write(&mut self, key: &[u8], before: Option<Vec<u8>>, revision: Revision) {
+        // Networks and the list of ports that all hosts publish are written by other hosts too, so
+        // the undo must be able to tell whether they have changed since.
         let is_shared = keys::parse_network_name(key).is_some() || key == keys::fabric_ports_key();
         if is_shared && before.is_some() {
             self.shared_write_revisions.insert(key.to_vec(), revision);

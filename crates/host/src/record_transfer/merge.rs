@@ -1,9 +1,19 @@
-//! Plans merging a host's records into the records of another store, the destination. Does no I/O.
-//! Start at `plan_merge`.
+//! Works out how a host's records fit into the database (*store*) that the host is moving to, the
+//! *destination*. Does no I/O.
 //!
-//! Each tenant has a number (`router` in its networks' records), from which the name of its
-//! router's link is derived. A tenant's exit is a fixed address or interface for its outbound
-//! traffic.
+//! Suppose `h2` runs `netpipe fabric join`, and both sides have a network `shop`. If the two
+//! definitions are equal, they become one network. If they differ, or if a container on each side
+//! has `10.1.0.5`, only the user can sort it out. All such conflicts are collected and reported
+//! together, and nothing is written.
+//!
+//! One kind of clash is resolved silently. Each *tenant*, an isolated group of networks, has a
+//! number (`router` in its networks' records) from which the name of its router's link is derived.
+//! Each store has handed out these numbers by itself, so `acme` may be number 1 in the destination
+//! while `emca` is number 1 on `h2`. `emca` then gets a free number, and the records that mention
+//! its link are rewritten. Tenants of the same name become one, provided that they have the same
+//! *exit*, a fixed address or interface for outbound traffic.
+//!
+//! Start at `plan_merge`.
 
 use std::collections::BTreeMap;
 
@@ -122,6 +132,8 @@ impl Merge<'_> {
             self.conflicts.extend(conflict);
         }
 
+        // A record's key or value may name a router's link, such as `npr1`, whose number has just
+        // changed.
         let (new_key, new_value) =
             renumber::store_entry_with_new_uplink_name(key, value, &self.new_tenant_numbers)?;
         if stored.get(&new_key) != Some(&new_value) {
@@ -221,9 +233,9 @@ fn merge_conflicts_error(mut conflicts: Vec<String>, destination: &str) -> Error
 
 /// Merges the users and owners of `record` into `existing`, a network with the same definition.
 fn merge_users_and_owners(existing: &mut NetworkRecord, mut record: NetworkRecord) {
-    // An empty `users` list means that the network was added explicitly, and is not removed with
-    // its last user. So an empty list in `existing` stays empty. An empty list in `record` empties
-    // the merged list only if a Docker network has declared `existing`.
+    // A network with `users` is removed along with the last of them, while an empty list means that
+    // someone added it explicitly. So an empty list in `existing` stays empty. An empty list in
+    // `record` empties the merged list only if a Docker network has declared `existing`.
     if record.users.is_empty() && existing.is_declared_by_docker() {
         existing.users.clear();
     }
@@ -271,6 +283,8 @@ fn merge_network_into_list(
         return Ok(existing.router);
     }
 
+    // The network is new to the destination, but its tenant may not be. All networks of a tenant
+    // must agree on the exit.
     let has_same_tenant = |other: &NetworkRecord| other.spec.tenant == record.spec.tenant;
     if networks
         .iter()

@@ -1,10 +1,17 @@
-//! Merges the services that a host brings into another store, and selects the services that it
-//! takes along when it leaves. Does no I/O.
+//! Decides what happens to services when a host joins or leaves a shared database (*store*). Does
+//! no I/O.
 //!
-//! A service is a virtual address in a tenant (an isolated group of networks), and its backends are
-//! the attachments that serve it. A fabric is a group of hosts that share a store, and its ports
-//! record lists the service ports that are published on every host. A drain marker takes backends
-//! out of use.
+//! A *service* is a load-balanced name and address, say `api` at `10.1.0.254`, within a *tenant*
+//! (an isolated group of networks). The containers that answer for it are its *backends*, and may
+//! be on any host. So unlike a container's record, a service does not belong to one host.
+//!
+//! When a host runs `netpipe fabric join`, both sides may have an `api`. That is fine if the two
+//! records are equal, and a conflict otherwise. The store also has one list of the service ports
+//! that every host publishes. The two lists are joined, unless two different services want the same
+//! port.
+//!
+//! When a host leaves, it keeps the services for which it has a backend, with their addresses and
+//! ports. It drops the *drain markers*, which take a host's backends out of use.
 
 use std::collections::BTreeSet;
 
@@ -111,6 +118,7 @@ fn describe_port_conflict(
     other: &FabricServicePortRange,
     destination: &str,
 ) -> Option<String> {
+    // Two ranges overlap exactly if both contain the later of their two starts.
     let port = local.ports.start().max(other.ports.start());
     let ports_overlap = local.ports.contains(port) && other.ports.contains(port);
     let is_same_service = local.service == other.service && local.tenant == other.tenant;

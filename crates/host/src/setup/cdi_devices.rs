@@ -1,11 +1,18 @@
-//! Writes the CDI (Container Device Interface) devices with which containers request networks, and
-//! Podman's hook for annotations. Podman's networks are updated together with the devices. Start at
-//! `sync_cdi_and_podman_networks`.
+//! Keeps the devices up to date with which a container asks for a network, as in
+//! `docker run --device netpipe/net=lan`.
 //!
-//! The devices are in one CDI file, which CDI calls a spec. `netpipe setup` writes it below a root
-//! directory: normally `/`, but possibly the root of another system. A symbolic link in the state
-//! directory points to the file, and so saves which root was set up. The state directory also has a
-//! backup (copy) of the file.
+//! CDI, the Container Device Interface, lets a JSON file (a *spec*) define devices that add hooks
+//! to a container. netpipe's file has one device per network, whose hook runs `netpipe hook lan`
+//! before the container's program starts. So the file must be rewritten whenever a network is added
+//! or removed. `sync_cdi_and_podman_networks` does that, and updates Podman's network files at the
+//! same time. Podman's hook for annotations is rendered here too.
+//!
+//! The commands that add networks need to know where the file is, and which program its hooks run.
+//! `netpipe setup` decides both. It writes the file below a root directory, normally `/` but
+//! possibly the root of another system, and leaves a symbolic link to it in the state directory.
+//! Without that link, the host is not set up and there is nothing to update. The state directory
+//! also gets a backup of the file, from which the hook's command can be read if the file itself is
+//! lost.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -128,6 +135,8 @@ pub(super) fn update_spec_symlink_and_copy(ctx: &Context, paths: &SetupPaths) ->
 
     let Some(text) = spec_text else {
         return Ok(());
+        // The link does not point to this CDI file yet. The host's own file may always take it over,
+        // and the file of another system's root only if no working link exists.
     };
     let may_take_over_symlink = paths.is_host || !symlink_path.exists();
     if may_take_over_symlink {
@@ -163,6 +172,8 @@ pub fn ensure_spec_backup_in_state_dir(ctx: &Context) -> Result<()> {
     }
 
     let _lock = lock_spec_file(ctx)?;
+    // Another process may have made the backup while this one waited for the lock. A file without a
+    // readable hook command would be useless as a backup.
     match read_if_exists(&path)? {
         Some(text) if parse_hook_command_in_cdi_spec(&text).is_some() && !backup.exists() => {
             write_atomically(&backup, &text)
@@ -270,6 +281,8 @@ fn build_hook_json(program: &Path, network: Option<&str>, options: &[String]) ->
     json!({ "path": program, "args": arguments, "timeout": HOOK_TIMEOUT_SECS })
 }
 
+/// Renders the OCI hook file with which Podman runs `netpipe hook` for each container that has an
+/// annotation starting with `netpipe.`.
 pub(super) fn render_podman_annotation_hook_json(program: &Path, options: &[String]) -> String {
     let file = json!({
         "version": "1.0.0",

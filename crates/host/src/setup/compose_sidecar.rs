@@ -1,5 +1,13 @@
-//! Writes the sidecar service definition that Compose projects extend, and its hook script, with
-//! this host's paths. The sidecar is a helper container in which a project's hooks run netpipe.
+//! The part of `netpipe setup` that lets a Compose project run netpipe from its hooks.
+//!
+//! Compose runs a hook inside a container, where netpipe is not installed. A project therefore adds
+//! a helper container, the *sidecar*, by extending the service in `/etc/netpipe/compose.yaml`. That
+//! definition mounts netpipe's program, settings and state directory, and the engine's socket, from
+//! the host. These paths differ between hosts, so `setup` generates the file from the example in
+//! the source tree, along with the script `compose-hook`.
+//!
+//! An administrator may have files of the same names. netpipe recognises its own by a comment, and
+//! leaves all others alone.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -45,6 +53,8 @@ fn is_foreign_file(path: &Path) -> bool {
     }
 }
 
+/// Plans writing the sidecar's definition and hook script. Warns about a file that is not
+/// netpipe's, and keeps it.
 pub(super) fn plan_install(
     ctx: &Context,
     options: &HostGlobalOptions,
@@ -52,6 +62,7 @@ pub(super) fn plan_install(
     program: &Path,
 ) -> Result<Vec<SetupFileStep>> {
     let definition = render_compose_yaml(&host_paths_to_mount(ctx, options, paths, program));
+    // The comment goes after the script's first line, which must stay the `#!` line.
     let script = HOOK_SCRIPT.replacen('\n', &format!("\n{GENERATED_FILE_COMMENT}"), 1);
 
     let mut steps = Vec::new();

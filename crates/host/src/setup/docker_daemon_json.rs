@@ -1,4 +1,10 @@
-//! Adds netpipe's runtime to Docker's daemon.json, for Docker versions without CDI devices.
+//! Adds netpipe's runtime to Docker's `daemon.json`, and removes it again.
+//!
+//! Docker versions without CDI devices have no way to run netpipe's hook when a container starts.
+//! For them, `netpipe setup --docker-runtime` registers `netpipe-runc`, a wrapper around runc that
+//! adds the hook, so that the user can write `docker run --runtime netpipe`. The file belongs to
+//! the administrator, so all other settings are kept, and its text is left as it is unless the
+//! entry really changes.
 
 use std::path::{Path, PathBuf};
 
@@ -23,6 +29,8 @@ pub struct DockerRuntimeEntry {
 }
 
 impl DockerRuntimeEntry {
+    /// Creates the entry for the `netpipe-runc` beside `program`. Each hook option gets a prefix,
+    /// by which the wrapper tells it from runc's arguments.
     pub fn new(program: &Path, options: &[String]) -> Self {
         let arguments = options
             .iter()

@@ -1,7 +1,10 @@
-//! A stub plugin file for Docker networks that still use netpipe after `setup --undo`. Without it,
-//! Docker would wait 15 seconds for the missing plugin at each boot, several times per container.
-//! Given a plugin file with an invalid address, Docker gives up at once and shows the address as
-//! the error.
+//! Keeps Docker from stalling at boot after `netpipe setup --undo`.
+//!
+//! If Docker still has a network whose driver is netpipe, it looks for that plugin at each boot,
+//! and waits 15 seconds for it, several times per container. Given a plugin file with an invalid
+//! address, however, Docker gives up at once and shows the address as the error. So the undo leaves
+//! such a *stub* behind, with the "address" `netpipe is not set up: this network needs it`. The
+//! next `netpipe setup` removes it.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,8 @@
-//! Reads and writes the files that `setup` manages outside the state directory.
+//! Reads and writes the files that `netpipe setup` manages outside the state directory, such as
+//! systemd units and Docker's `daemon.json`.
+//!
+//! These files tell other programs what to run as root. So they are replaced atomically, and get
+//! permissions that do not depend on the caller's umask.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
@@ -36,6 +40,7 @@ pub(super) fn write_atomically(path: &Path, text: impl AsRef<[u8]>) -> Result<()
     file::write_atomically(&path, text.as_ref(), mode, Durability::Synced)
 }
 
+/// Creates the missing directories above `path`, each with the mode 755 whatever the umask is.
 pub(super) fn create_parent_dirs(path: &Path) -> std::io::Result<()> {
     for directory in list_missing_parent_dirs(path).iter().rev() {
         let mut builder = fs::DirBuilder::new();

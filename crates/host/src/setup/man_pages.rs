@@ -1,4 +1,11 @@
-//! Installs the manual pages and shell completions when netpipe was not installed from a package.
+//! The part of `netpipe setup` that installs manual pages and shell completions under `/usr/local`,
+//! when no package has provided them.
+//!
+//! Those directories are shared with other software and with the administrator, so a name does not
+//! prove that a file is netpipe's. Each of netpipe's files contains a telltale text, its *mark*,
+//! such as `"netpipe manual"` in a page's title. A file without the mark is neither overwritten nor
+//! removed. A page that has the mark but is no longer wanted is removed, so installing an empty set
+//! uninstalls everything.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -30,6 +37,7 @@ pub const SHELL_COMPLETION_PATHS: [(&str, &str); 3] = [
 /// netpipe's scripts from others.
 pub const COMPLETION_ENV_VAR: &str = "NETPIPE_COMPLETE";
 
+/// The complete set of manual pages and completion scripts that the host should have.
 #[derive(Debug, Default)]
 pub struct ManPagesAndCompletions {
     /// The manual pages, as file name and text.

@@ -1,5 +1,13 @@
-//! Implements `netpipe setup`: writes the host's settings, and the files through which container
-//! engines and systemd call netpipe.
+//! Implements `netpipe setup`, which connects netpipe to Docker, Podman and systemd.
+//!
+//! These programs learn of netpipe through files: a CDI file with devices for
+//! `docker run --device`, a hook for Podman, systemd units, and so on. `setup` writes them, along
+//! with the host's settings, and `setup --undo` removes them.
+//!
+//! The command is meant to be repeated, and can be previewed with `--dry-run`. So it first builds a
+//! `SetupPlan` with one `SetupFileStep` per file, which says whether the file is to be written,
+//! removed or left alone, and only then changes anything. This file defines those steps; start
+//! reading at `plan`.
 
 pub mod cdi_devices;
 mod compose_sidecar;
@@ -34,6 +42,7 @@ use netpipe_containers::engine_info::{CdiSupport, EngineInfo};
 
 const OCI_HOOK_FILE: &str = "netpipe.json";
 
+/// What `netpipe setup` does with one file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SetupFileChangeKind {
@@ -93,6 +102,8 @@ impl SetupFileStep {
         let path = self.path.display();
         match self.change {
             SetupFileChangeKind::Removed => Some(path.to_string()),
+            // Docker's `daemon.json` is not netpipe's to delete, so an undo rewrites it without
+            // netpipe's entry.
             SetupFileChangeKind::Written if self.path.ends_with("daemon.json") => {
                 Some(format!("the runtime {RUNTIME_NAME} from {path}"))
             }

@@ -1,4 +1,7 @@
-//! The paths at which engines and systemd look for netpipe's files.
+//! The paths at which container engines and systemd look for the files that `netpipe setup` writes.
+//!
+//! All paths are relative to a root directory. That is normally `/`, but `setup` can also prepare
+//! another system, such as an image that is mounted at `/mnt`.
 
 use std::path::{Path, PathBuf};
 
@@ -35,6 +38,7 @@ impl SetupPaths {
         self.root.join(CDI_SPEC_FILE)
     }
 
+    /// Returns the path of the hook file that makes Podman run netpipe when a container starts.
     pub fn oci_hook_file(&self) -> PathBuf {
         find_oci_hooks_dir(&self.root).join(OCI_HOOK_FILE)
     }
@@ -66,6 +70,7 @@ impl SetupPaths {
         self.root.join("etc/systemd/system").join(name)
     }
 
+    /// Returns the path that a unit has if a package has installed it.
     pub(super) fn packaged_unit_file(&self, name: &str) -> PathBuf {
         self.root.join("usr/lib/systemd/system").join(name)
     }
@@ -100,6 +105,8 @@ pub fn read_program_path_from_hook_or_unit(path: &Path) -> Result<Option<PathBuf
         return Ok(None);
     };
 
+    // Hook files and CDI files are JSON, and name the program in different places. Anything else is
+    // taken to be a systemd unit.
     let program = match serde_json::from_str::<Value>(&text) {
         Ok(file) => {
             let device = &file["devices"][0]["containerEdits"]["hooks"][0];

@@ -1,5 +1,10 @@
-//! Finds files whose permissions let other users become root or read the store's keys. These files
-//! belong to the administrator, so netpipe only reports them.
+//! Finds files whose permissions let other users become root, or read the keys to netpipe's
+//! database.
+//!
+//! `netpipe setup` makes Docker and systemd run netpipe as root. If the program lies in a directory
+//! that anyone can write, anyone can replace it and have their own code run instead. The same goes
+//! for the directories of the hook, unit and settings files. These files belong to the
+//! administrator, so netpipe only reports them, each with a `chmod` command that fixes it.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;

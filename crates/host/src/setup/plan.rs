@@ -1,8 +1,17 @@
-//! Plans the changes of `setup` (`SetupPlan::new`) and `setup --undo` (`plan_undo`), and applies
-//! them all or nothing (`run`).
+//! The core of `netpipe setup` and `netpipe setup --undo`: works out what has to change, and
+//! changes it all or nothing.
 //!
-//! The embedded store is the host's local database of records. A member is a `kv serve` server,
-//! which can take that store over and share it with other hosts.
+//! `SetupPlan::new` merges the command line with the saved settings, and compares each file that
+//! netpipe needs with what is on disk. `plan_undo` does the reverse. `run` then writes the files
+//! and starts or stops the systemd units, such as that of netpipe's daemon, the *agent*. A
+//! half-finished setup could keep containers from starting. So `run` saves the old contents first,
+//! and puts them back if, say, the agent fails to start.
+//!
+//! A setup can also change where the host keeps its records. By default that is a local file, the
+//! *embedded store*. With `netpipe setup --kv http://192.0.2.9:2379`, the host switches to a shared
+//! store, and its records have to move there first. The host may also run a *member*, a
+//! `netpipe kv serve` server that takes over the embedded store and shares it with other hosts. A
+//! rollback then has to take the store back from that server.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -28,6 +37,8 @@ use netpipe_spec::{NetworkName, escape_and_truncate};
 use netpipe_store::local::takeover::is_taken_over_by_member;
 use netpipe_sys::signal::Interrupt;
 
+/// Everything that one run of `netpipe setup` will change. A dry run prints it, and `run` applies
+/// it.
 pub struct SetupPlan {
     /// The context with the settings that the host will have after the setup.
     pub ctx: Context,
@@ -85,6 +96,8 @@ impl SetupPlan {
 
         // Find out which networks the store will have, including those that move there with the host.
         let has_member = member.is_some() || file.member.is_some();
+        // The store may be down without that being an error, if the host has used it before or if
+        // it is the host's own member, which this setup may have yet to start.
         let is_known_store = has_member || options.remote.is_same_store(&file.options.remote);
         let mut networks = list_networks_for_cdi(&ctx, &paths, is_known_store)?;
         let store_move = match former {
@@ -186,6 +199,7 @@ impl SetupPlan {
                 .filter(|link| link.is_symlink()),
         );
 
+        // The ordinary undo may have planned to keep some of these paths, so replace those steps.
         plan.steps
             .retain(|step| !removed_paths.contains(&step.path));
         plan.steps
@@ -213,6 +227,9 @@ impl SetupPlan {
         let is_host = self.paths.is_host;
         let fallbacks = FallbackDnsBlockSymlinkDir::new(state_dir);
         let had_dns = fallbacks.is_active();
+        // An agent of an old release lets DNS queries fall back to Docker's server when it stops,
+        // as it will during this upgrade. Have the containers drop such queries instead, so that
+        // they retry.
         if is_host && !self.is_undo && agent::is_old_agent_serving_dns(state_dir) {
             fallbacks.block_docker_dns_for_upgrade();
         }
@@ -228,6 +245,8 @@ impl SetupPlan {
             // No agent is left that would stop the DNS server.
             self.stop_dns_server();
         } else if use_systemd && had_dns {
+            // The host was using netpipe's DNS and still is, but no server is running after the
+            // changes. Start its unit.
             let has_dns_server_stopped =
                 fallbacks.is_active() && agent::dns_server_pid(state_dir).is_none();
             if has_dns_server_stopped {
@@ -289,6 +308,7 @@ impl SetupPlan {
             .changing_steps()
             .flat_map(|step| list_missing_parent_dirs(&step.path))
             .collect();
+        // In reverse order, each directory sorts before its parent.
         missing_dirs.sort_by(|a, b| b.cmp(a));
 
         let state_dir = &self.ctx.state_dir;
@@ -394,6 +414,8 @@ impl SetupPlan {
             }
         }
 
+        // Bring the link to the CDI file and its backup in line with the restored file, unless the
+        // link belonged to the setup of another root.
         let old_spec_link = before.spec_link.as_ref();
         if old_spec_link.is_none_or(|path| *path == self.paths.cdi_spec_file()) {
             let _ = cdi_devices::update_spec_symlink_and_copy(&self.ctx, &self.paths);

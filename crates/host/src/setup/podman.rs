@@ -1,8 +1,15 @@
-//! Mirrors each network whose gateway netpipe provides as a Podman network of the same name.
+//! Makes netpipe's networks available to Podman, so that `podman run --network shop` works after
+//! `netpipe network add shop`.
 //!
 //! Podman has no daemon to call, and reads its networks from files at each command
-//! (containers/common, libnetwork/netavark/network.go). These files name no subnet: Podman would
-//! keep its own networks out of that subnet, and netpipe chooses the addresses anyway.
+//! (containers/common, libnetwork/netavark/network.go). So for each network whose gateway netpipe
+//! provides, netpipe writes a file such as `/etc/containers/networks/shop.json`, with itself as the
+//! driver. It also links its program into the directory where Podman's network backend, netavark,
+//! looks for plugins. These files name no subnet: Podman would keep its own networks out of that
+//! subnet, and netpipe chooses the addresses anyway.
+//!
+//! The user's own Podman networks are in the same directory, and must never be overwritten. netpipe
+//! recognises its files by their ID, which it derives from the name. Start at `sync_network_files`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -84,6 +91,7 @@ fn list_containers_conf_files(root: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
+/// Reads a JSON file. Returns `null` if the file is missing or invalid.
 fn read_json_file(path: &Path) -> Value {
     serde_json::from_slice(&fs::read(path).unwrap_or_default()).unwrap_or_default()
 }
@@ -251,6 +259,8 @@ impl PodmanNetworkDirs {
             }
         }
 
+        // The generated files that are left over belong to networks that Podman should no longer
+        // see.
         changes.extend(generated.into_keys().map(|path| (path, None)));
         Ok(changes)
     }
@@ -274,6 +284,8 @@ impl PodmanNetworkDirs {
         Ok(())
     }
 
+    /// Links `program` into Podman's first plugin directory, unless one of those directories
+    /// already has the plugin.
     fn ensure_plugin_symlink(&self, program: &Path) -> Result<()> {
         let is_installed = self
             .plugins

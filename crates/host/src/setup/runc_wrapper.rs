@@ -1,4 +1,15 @@
-//! `netpipe-runc`: a wrapper that adds netpipe's hook to the OCI bundle and executes runc.
+//! The program `netpipe-runc`, which gives a container its links on Docker versions without CDI
+//! devices.
+//!
+//! netpipe connects a container from an OCI hook, which runs before the container's program starts.
+//! An older Docker cannot be told to run a hook, but it can be told to use another runtime:
+//! `docker run --runtime netpipe` calls this wrapper in place of runc. The wrapper adds
+//! `netpipe hook` to the `config.json` in the container's bundle directory, and then executes the
+//! real runc.
+//!
+//! The wrapper may be Docker's default runtime, and then sees every container. One that has none of
+//! netpipe's labels has not asked for anything, so a failure of netpipe must not keep it from
+//! starting.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -70,6 +81,7 @@ impl WrapperArguments {
 /// Adds the hook if the runc command creates a container. A failure is an error only if the container
 /// has netpipe's labels, and is otherwise logged.
 fn add_hook_if_creating(runc_arguments: &[OsString], hook_options: &[String]) -> Result<()> {
+    // runc takes the container's ID as its last argument.
     let (Some(bundle), Some(id)) = (parse_bundle_dir(runc_arguments), runc_arguments.last()) else {
         return Ok(());
     };
@@ -104,6 +116,7 @@ fn parse_bundle_dir(arguments: &[OsString]) -> Option<PathBuf> {
             return Some(path.into());
         }
     }
+    // Without `--bundle`, runc uses the current directory.
     Some(PathBuf::from("."))
 }
 

@@ -1,6 +1,10 @@
-//! Renders the settings file. Comments and unchanged lines stay as the administrator wrote them,
-//! except in a `[member]` table that changes. That table has the options of the host's `kv serve`
-//! server.
+//! Produces the new text of `/etc/netpipe/netpipe.toml` when `netpipe setup` saves its options.
+//!
+//! Administrators edit this file too, so it is changed in place and not generated afresh.
+//! `netpipe setup --kv http://192.0.2.9:2379` replaces the value of `kv`, while comments, unchanged
+//! lines and even DOS line endings stay as they were. The exception is the table `[member]`, with
+//! the options of the host's `netpipe kv serve` database server: if it changes, it is rewritten as
+//! a whole.
 
 use serde_json::Value;
 use toml_edit::{DocumentMut, Item, TableLike};
@@ -63,6 +67,8 @@ fn list_changed_options(
     file: &SettingsFile,
     options: &HostGlobalOptions,
 ) -> Vec<(&'static str, Option<Value>)> {
+    // If there is no file yet, compare with the defaults, so that every option that is set gets
+    // written.
     let old_options = match file.text {
         Some(_) => file.options.name_value_pairs(),
         None => HostGlobalOptions::default().name_value_pairs(),
@@ -156,6 +162,8 @@ fn should_get_default_retention(
     !std::path::Path::new(data_dir).join("member.json").exists()
 }
 
+/// Sets `key`, keeping the spacing and comment around its old value. Removes the key if `value` is
+/// `None`.
 fn set_or_remove_toml_key(table: &mut dyn TableLike, key: &str, value: Option<&Value>) {
     let Some(mut value) = value.map(json_to_toml) else {
         table.remove(key);

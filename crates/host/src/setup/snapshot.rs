@@ -1,5 +1,10 @@
-//! Saves the files and unit states that a setup may change, so that a successful setup can be
-//! undone. Podman's network files are not saved.
+//! Saves the files and systemd unit states that `netpipe setup` may change, so that even a
+//! successful setup can be undone.
+//!
+//! A setup that fails cleans up after itself. But it may be just one step of something larger, such
+//! as installing new programs, and a later step can fail. Removing all of netpipe's files would
+//! then be wrong for a host that was set up before. So the caller takes a snapshot first, and
+//! `restore` returns the host to that state. Podman's network files are not saved.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -35,6 +40,7 @@ impl SavedFile {
     }
 }
 
+/// The files, missing directories and unit states of a host before a setup.
 pub struct SetupRollbackSnapshot {
     paths: SetupPaths,
     files: Vec<SavedFile>,

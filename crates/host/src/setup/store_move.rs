@@ -1,14 +1,20 @@
-//! Moves the host's records to the new store when `setup` changes the store. Start at
-//! `StoreMove::plan` and `StoreMove::run`.
+//! Takes the host's records along when `netpipe setup --kv` switches it to another database
+//! (*store*).
 //!
-//! The records are written before the settings, so a crash leaves the host on a store that has all
-//! its records. The former store keeps its copies, because its other hosts must not allocate
-//! addresses that are still in use.
+//! A host starts out with an *embedded* store, a local file. After
+//! `netpipe setup --kv http://192.0.2.9:2379`, it uses a *shared* one, which must learn of the
+//! host's networks and running containers. `StoreMove::plan` checks that they fit in, and
+//! `StoreMove::run` copies them. The records are written before the settings, so a crash leaves the
+//! host on a store that has all of them.
 //!
-//! A store is either embedded in one host, or shared. For a shared store, the host also keeps a
-//! local copy to read during an outage (the store is then "offline"), and a journal of its own
-//! writes. A member is a `kv serve` server on this host, which can take over the embedded store and
-//! share it. A context's `records` is its handle on a store.
+//! The former store keeps its copies, because its other hosts must not hand out addresses that are
+//! still in use. It only gets a marker that the host has left. If the host returns one day, the
+//! marker shows that its older records there are stale, and they are deleted before the import.
+//!
+//! For a shared store, the host also keeps a *local copy* to read during an outage (the store is
+//! then "offline"), and a *journal* of its own writes. Both describe the former store, and have to
+//! be discarded. A *member* is a `netpipe kv serve` server on this host, which can take over the
+//! embedded store and share it. A context's `records` is its handle on a store.
 
 use std::collections::BTreeSet;
 
@@ -30,6 +36,7 @@ use netpipe_sys::boot;
 
 const NEW_STORE_LABEL: &str = "the new store";
 
+/// A checked plan for moving the host's records from its former store to the new one.
 pub(super) struct StoreMove {
     /// A context for the store that the host is leaving.
     former: Context,
@@ -64,6 +71,8 @@ impl StoreMove {
 
         let new_store = match NewStore::open(ctx, &former.host) {
             Err(error) if error.kind() == ErrorKind::Unreachable => {
+                // The new store does not answer. That is fine if there is nothing to move, or if
+                // the store is this host's own member, which will have the records without a copy.
                 if moving_records.is_empty()
                     || local_kv_server_will_have_records(&former, file, member)
                 {
@@ -117,6 +126,8 @@ impl StoreMove {
         self.reject_changed_host_name(ctx)?;
         reject_host_name_of_other_machine(ctx, kv)?;
 
+        // Try the merge on paper, against the store as it will be once the host's stale records are
+        // deleted.
         let mut stored = KeyValueMap::new();
         if ctx.records.store_exists() {
             stored = read_destination_records(kv, &self.moving_records)?;
@@ -148,6 +159,8 @@ impl StoreMove {
         Ok(())
     }
 
+    /// Warns about what stays behind: reservations that cannot be read during an outage, and
+    /// networks that this host does not use.
     fn warn_of_unmoved_records(&self, ctx: &Context) -> Result<()> {
         if self.former.records.is_offline() {
             ctx.warn(
@@ -521,6 +534,8 @@ fn find_earlier_departure(ctx: &Context, kv: &dyn Kv) -> Result<Option<EarlierDe
         return Ok(None);
     };
 
+    // In a shared store, only the host's own addresses and records are stale. An embedded store had
+    // no other user, so all of its addresses and networks are.
     let mut stale_records = kv.get_prefix(&keys::all_addresses_prefix())?;
     if ctx.records.is_shared() {
         // Leave an address that has a second owner (`rival`), who may still use it.
@@ -535,6 +550,7 @@ fn find_earlier_departure(ctx: &Context, kv: &dyn Kv) -> Result<Option<EarlierDe
         stale_records.extend(kv.get_prefix(&prefix)?);
     }
 
+    // Whatever was written after the host left is not a leftover.
     stale_records.retain(|pair| pair.mod_revision < moved_marker.mod_revision);
     Ok(Some(EarlierDeparture {
         stale_records,

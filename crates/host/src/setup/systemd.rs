@@ -1,5 +1,13 @@
-//! Queries and controls systemd through `systemctl`, which needs no D-Bus daemon and waits for
-//! jobs.
+//! Starts, stops and queries netpipe's systemd units for `netpipe setup`. It goes through
+//! `systemctl`, which needs no D-Bus daemon and waits for jobs.
+//!
+//! A setup is often repeated on a host whose containers are running, so it restarts only the units
+//! whose program, file or settings have changed. It takes particular care of the socket unit of
+//! netpipe's daemon, the *agent*. While that socket stays up, Docker's calls wait in it during the
+//! agent's restart instead of failing.
+//!
+//! The caller reads each unit's `UnitStatus` before changing anything. The same list later tells a
+//! rollback which units to stop, and which to start again.
 
 use std::fs;
 use std::path::Path;
@@ -41,6 +49,8 @@ impl UnitStatus {
             pair.map(|(_, value)| value.to_owned()).unwrap_or_default()
         };
 
+        // When an upgrade replaces a running program, the kernel appends ` (deleted)` to the
+        // process's `exe` link.
         let program = fs::read_link(format!("/proc/{}/exe", property("MainPID")));
         let is_replaced = program.is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)"));
         let is_listening = name == AGENT_SOCKET_UNIT && property("ActiveState") == "active";

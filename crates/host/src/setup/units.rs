@@ -1,4 +1,11 @@
-//! Plans writing and removing netpipe's systemd unit files.
+//! Plans the systemd unit files that `netpipe setup` writes to `/etc/systemd/system`, and that
+//! `setup --undo` removes.
+//!
+//! The units are built into the program, with `/usr/bin/netpipe` replaced by the program's actual
+//! path. Two things keep `setup` from simply writing them. If a package has installed an identical
+//! unit, a local copy would hide the package's next version, so none is kept. And if the
+//! administrator has edited a unit, say to add `--no-dns`, the edit must survive. To notice that,
+//! each written file ends with a comment that has a checksum of the rest.
 
 use std::fs;
 use std::path::Path;
@@ -11,6 +18,7 @@ use netpipe_base::Result;
 
 /// The unit of the built-in store's server (`kv serve`).
 pub const MEMBER_UNIT: &str = "netpipe-member.service";
+/// The unit that restores netpipe's bridges, tunnels and routes at boot.
 pub const BOOT_UNIT: &str = "netpipe-boot.service";
 pub const AGENT_SOCKET_UNIT: &str = "netpipe-agent.socket";
 pub const AGENT_UNIT: &str = "netpipe-agent.service";
@@ -73,6 +81,7 @@ pub(super) fn plan_unit_file_writes(
         (paths.quadlet_drop_in(), QUADLET_DROP_IN),
         (paths.podman_scopes_drop_in(), PODMAN_SCOPES_DROP_IN),
     ];
+    // Every setup writes the CDI file, so a host without one has not been set up before.
     let is_first_setup = !paths.cdi_spec_file().exists();
     if is_first_setup || paths.log_format_drop_in().exists() {
         drop_ins.push((paths.log_format_drop_in(), TEXT_LOG_DROP_IN));

@@ -1,9 +1,18 @@
-//! Changes the peers, the VLANs or the MTU of an existing tunnel. Start at
-//! `lock_and_change_peers_or_vlans`.
+//! Adds or removes the peers and VLANs of an existing tunnel, or lowers its MTU, while the tunnel
+//! keeps running.
 //!
-//! A peer is a remote host of the tunnel, and a mesh is a tunnel with one link for each peer.
-//! Guards are the firewall rules that `write_guards` derives from the records before a new link can
-//! carry a packet.
+//! This is what happens in `netpipe tunnel peer add vx10 192.0.2.30`, or in
+//! `netpipe vlan add br0 wan 30` if `wan` is a tunnel. A *peer* is a remote host of the tunnel. For
+//! a kernel VXLAN tunnel, another peer is one more entry in the link's forwarding table. A *mesh*
+//! has a link for each peer, so links come and go.
+//!
+//! The order of the work guards against a crash: no link may exist that the tunnel's stored
+//! *record* does not mention. So removed peers go first, then the record is updated, and only then
+//! are new links created. Just before that, `write_guards` derives from the records the firewall
+//! rules that must exist before a new link carries a packet. Finally, a test broadcast checks that
+//! the change has not closed a loop. If anything fails, the old state is restored.
+//!
+//! Start at `lock_and_change_peers_or_vlans`.
 
 use super::{
     TunnelAddOutcome, key_conflict, lock_bridge_if_any, mtu, ovs_tunnel, port_mtu, reconcile,
@@ -26,6 +35,8 @@ pub fn lock_and_change_peers_or_vlans(
     write_guards: WriteFirewallGuardsFn,
     plan_change: impl FnOnce(&TunnelRecord) -> Result<PeerAndVlanChange>,
 ) -> Result<TunnelAddOutcome> {
+    // The bridge may be missing, as after a reboot. Recreate it before the locks are taken, because
+    // that takes the bridge's lock itself.
     let unlocked_record = ctx.registry()?.tunnel(name)?;
     if let Some(bridge) = unlocked_record.and_then(|record| record.bridge) {
         repair::recreate_if_missing(ctx, &bridge)?;
@@ -47,6 +58,8 @@ pub fn lock_and_change_peers_or_vlans(
         plan_change(&record)?.apply(ctx, write_guards)?
     };
 
+    // `asked_mtu` is set if netpipe has had to lower the tunnel's MTU, as for a VLAN tag. The
+    // containers on the bridge then have to follow.
     if outcome.record.asked_mtu.is_some() {
         port_mtu::lower_attachment_mtus(ctx, &outcome.record);
     }
@@ -291,6 +304,8 @@ pub(crate) fn apply_lower_link_mtu_for_vlan_tag(
         return Ok(());
     };
 
+    // The tunnel's record names no bridge, so work out its MTU on a copy that has the bridge and
+    // the VLANs.
     let mut as_bridge_port = TunnelRecord {
         bridge: Some(bridge.clone()),
         vlans,

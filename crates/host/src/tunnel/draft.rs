@@ -1,7 +1,15 @@
-//! Builds a tunnel record from a request and the host's state (`reclaim_ips_and_plan_tunnel`), and
-//! compares a repeated request with the stored record (`check_matches_request`).
+//! Turns a request of `netpipe tunnel add` into the record that netpipe stores and the steps that
+//! create the tunnel.
 //!
-//! The underlay is the network that carries the tunnel's encapsulated packets.
+//! A request such as `netpipe tunnel add vxlan vx7 --vni 7 --remote
+//! 192.0.2.20` leaves much unsaid. `reclaim_ips_and_plan_tunnel` looks up the route to the remote
+//! host, to find the interface that will carry the encapsulated packets (the *underlay*). From that
+//! it chooses the local address and the MTU. It also checks that the name and the VNI are free.
+//!
+//! The command may be repeated, and must then tell "the same tunnel again" from "another tunnel of
+//! this name". That is the job of `check_matches_request`. It must not take netpipe's own choices
+//! for differences: a request without `--local` matches a record in which netpipe has filled in the
+//! local address.
 
 use std::net::IpAddr;
 
@@ -159,6 +167,7 @@ fn build_pending_record(
     ovs: bool,
     local: Option<IpAddr>,
 ) -> Result<TunnelRecord> {
+    // Derive the MAC instead of drawing a random one, so that the same request gets the same MAC.
     let seed = format!("tunnel {} {} {:?}", ctx.host, spec.name, local);
     let mac = match spec.bridge {
         Some(_) => Mac::from_seed_for_bridge_port(seed.as_bytes()),
@@ -262,6 +271,7 @@ pub fn check_matches_request(record: &TunnelRecord, spec: &TunnelSpec) -> Result
         return Ok(());
     };
 
+    // A request that names a new remote host may have been meant to add a peer, so suggest that.
     let new_peer = spec.remotes().find(|host| !record.has_remote(*host));
     if let Some(host) = new_peer
         && record.bridge.is_some()

@@ -1,12 +1,19 @@
-//! Implements `tunnel add --exact`, which gives a tunnel exactly the requested options. Start at
-//! `create_or_reconfigure_tunnel`.
+//! Implements `netpipe tunnel add --exact`, which makes an existing tunnel match the request and
+//! removes whatever the request omits.
 //!
-//! A record also has values that netpipe chose: `chosen_local` is the local address if the user
-//! gave no `--local`, and `asked_mtu` is the original MTU if netpipe had to lower it. A topology is
-//! a declared set of objects that `netpipe apply` creates and owns.
+//! The approach is to draft the record that a brand-new tunnel would get, and to compare it with
+//! the stored one. But a fresh draft would differ in ways that the user never asked for. Suppose
+//! `vx10` was added without `--local`, and netpipe chose `192.0.2.10` (`chosen_local`). Today it
+//! might choose another address, while the other hosts still send to the old one. Or netpipe has
+//! lowered the MTU for a VLAN tag, and noted the original in `asked_mtu`. The `keep_*` functions
+//! carry such choices over where they still apply, so that repeating a command changes nothing.
 //!
-//! A mesh is a tunnel with one link for each peer (remote host). The link of the first peer has the
-//! tunnel's name, so a change of the first peer can require renaming links.
+//! The order of the remote hosts (*peers*) needs care too. A *mesh* has one link for each peer, and
+//! the first peer's link has the tunnel's name. Another first peer can thus mean renaming links,
+//! which Open vSwitch cannot do, and older kernels cannot do while a link is up.
+//!
+//! Start at `create_or_reconfigure_tunnel`; `transition` carries out the change. A *topology* is a
+//! file of `netpipe apply`, which owns the objects that it has created.
 
 use std::net::IpAddr;
 
@@ -79,6 +86,8 @@ pub fn create_or_reconfigure_tunnel(
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<TunnelAddOutcome> {
     let ValidatedRequest { spec, is_ovs } = &normalise_and_validate(ctx, request)?;
+    // Without a record there is nothing to change, so this is a plain `add`. An Open vSwitch tunnel
+    // may exist without a record, if an old release created it.
     if !is_ovs && ctx.registry()?.tunnel(&spec.name)?.is_none() {
         return super::add(ctx, request, write_guards);
     }
@@ -241,6 +250,8 @@ fn merge_old_record_into_requested(before: &TunnelRecord, requested: TunnelRecor
         sharing: before.sharing.clone(),
         ..requested
     };
+    // `bridge_mtu` is the bridge's MTU from before the tunnel lowered it. It is worth remembering
+    // only while it exceeds the tunnel's.
     if after.bridge == before.bridge {
         after.bridge_mtu = before.bridge_mtu.filter(|mtu| *mtu > after.mtu);
     }
@@ -350,10 +361,13 @@ fn describe_changes(before: &TunnelRecord, after: &TunnelRecord) -> Vec<String> 
         &comparable_record,
     ));
 
+    // VLANs from `netpipe vlan add` can differ without the trunk differing, and have not been
+    // reported yet.
     if before.vlans != after.vlans && before.vlans.as_trunk() == after.vlans.as_trunk() {
         reasons.push(format!("its VLANs are {}", before.vlans.added));
     }
 
+    // The local address is the same, but the user has added or dropped `--local`.
     if before.encap.local == after.encap.local
         && before.chosen_local.is_some() != after.chosen_local.is_some()
     {
@@ -394,6 +408,7 @@ fn has_low_mtu_by_choice(ctx: &Context, record: &TunnelRecord) -> Result<bool> {
 /// Describes the recorded peers, VLANs, local address and device that the request omits, and that a
 /// plain `tunnel add` keeps.
 fn list_omitted_options_that_stay(record: &TunnelRecord, spec: &TunnelSpec) -> Vec<String> {
+    // A multicast group is recorded like a peer, but is requested with its own option.
     let omitted_peers = record.remotes().filter(|host| {
         spec.group != Some(*host) && spec.remotes().all(|requested| requested != *host)
     });

@@ -1,7 +1,14 @@
-//! Finds the tunnel that already uses a GRE key or a VNI, because the kernel's error for a
-//! duplicate says only "exists".
+//! Tells the user which tunnel already uses a GRE key or a VNI.
 //!
-//! An owner mark is the link alias by which netpipe recognises its own links.
+//! If `netpipe tunnel add vxlan vx7 --vni 7` clashes with another tunnel, the kernel's error says
+//! only "exists". So netpipe looks for the other tunnel beforehand, names it, and suggests how to
+//! remove it. The right advice depends on who created the link, which its alias (netpipe's *owner
+//! mark*) shows.
+//!
+//! Two culprits do not appear in `ip link` at all. One is a tunnel that netpipe has a record of but
+//! that is missing, as after a reboot; a repair will want its key back. The other is a tunnel that
+//! was created here and moved into a container. Finding that takes a search of all namespaces,
+//! which is done only after the kernel has refused.
 
 use std::os::fd::AsFd;
 use std::path::PathBuf;

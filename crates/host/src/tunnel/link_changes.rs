@@ -1,8 +1,20 @@
-//! Plans changing a tunnel's links from an old record (`before`) to a new one (`after`). The kernel
-//! may be in any state between the two. Start at `plan_links_from_old_to_new_record`.
+//! Plans how a tunnel's links get from an old record (`before`) to a new one (`after`), while
+//! losing as few packets as possible.
 //!
-//! A mesh is a tunnel with one link or Open vSwitch port for each peer (remote host). The first
-//! link has the tunnel's name. A peer is promoted when it becomes the first peer.
+//! Deleting all links and creating them anew would be simple, but would interrupt every remote host
+//! (*peer*), even those that the change does not concern. So existing links are reused wherever
+//! their settings allow it.
+//!
+//! The hard case is a *mesh*, a tunnel with one link or Open vSwitch port per peer, whose first
+//! link has the tunnel's name. Suppose `wan` has the peers `192.0.2.2` and `192.0.2.3`, and the
+//! user removes the first. `192.0.2.3` is *promoted* to first peer, so its link should now be
+//! called `wan`. On a recent kernel, netpipe deletes the old `wan` and renames the other link.
+//! Older kernels cannot rename a link that is up, and Open vSwitch cannot rename a port at all.
+//! There, a GRE link or an Open vSwitch port *takes over* instead: `wan` is pointed at `192.0.2.3`,
+//! and then that peer's own link is deleted.
+//!
+//! A killed command may have done part of the work, so the plan starts from what the kernel has,
+//! which can be any state between the two records. Start at `plan_links_from_old_to_new_record`.
 
 use std::net::IpAddr;
 
@@ -149,6 +161,8 @@ fn plan_old_port_deletions(
             continue;
         }
 
+        // The port has to go. If the tunnel leaves this bridge, its ports are created afresh under
+        // the same names. Otherwise, the port's peer either leaves or has become the first peer.
         if !keeps_bridge {
             deletions.recreates_links = true;
         } else if port.encap.remote == after.encap.remote {
@@ -251,6 +265,8 @@ fn read_old_and_new_link_states(
 
     let mut link_states = Vec::new();
     for link in after.per_link_records().into_iter().chain(removed_links) {
+        // Read each link against the new bridge and device, and look for the old routes as well as
+        // the new ones, so that obsolete routes are found.
         let record = TunnelRecord {
             bridge: after.bridge.clone(),
             dev: after.dev.clone(),
@@ -284,6 +300,8 @@ fn is_link_reusable(
     let has_usable_device = kernel_tunnel.dev == kernel_state.dev
         || (before.dev == after.dev && !after.encap.kind.is_gre());
 
+    // If the bridge changes, the link is reusable only if it is already where it should be: in the
+    // new bridge, or in none.
     let has_usable_bridge = before.bridge == after.bridge
         || is_port_of_desired_bridge(kernel_state)
         || (after.bridge.is_none() && kernel_tunnel.link.master.is_none());
@@ -326,6 +344,7 @@ fn plan_gre_link_taking_over_peer(
     let remote = after.encap.remote?;
     let (first, others) = link_states.split_first_mut()?;
     let old_first_peer = first.remote()?;
+    // A takeover is needed only if the first link's present peer is leaving the tunnel.
     if after.has_remote(old_first_peer) {
         return None;
     }
@@ -439,6 +458,7 @@ fn plan_link_configuration(
     states: &[TunnelKernelState],
 ) -> Vec<Step> {
     let additions = plan::converge_all_links_steps(before, after, states);
+    // If the first link is created anew, it has no old peers, routes or addresses to remove.
     let kept_first_link = states
         .first()
         .filter(|state| plan::link_matches_record(after, state));
@@ -505,6 +525,8 @@ fn plan_and_simulate_remote_change(
     let remote = after.encap.remote.filter(|ip| !ip.is_multicast())?;
 
     kernel_tunnel.encap.remote = Some(remote);
+    // After the change, a VXLAN link has flood entries for both addresses. A later step deletes the
+    // old one if that peer leaves.
     if after.encap.kind == TunnelKind::Vxlan {
         kernel_state.peers.extend([old_remote, remote]);
     }

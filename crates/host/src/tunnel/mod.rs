@@ -1,15 +1,21 @@
-//! Creates, removes and lists tunnels between hosts. Each tunnel has a record in the store, so that
-//! a repair can recreate the tunnel after a reboot.
+//! Implements `netpipe tunnel add`, `del` and `list`, for GRE, VXLAN and Geneve tunnels between
+//! hosts.
 //!
-//! Start at `add`, `delete` or `list_recorded_and_foreign`.
+//! `netpipe tunnel add vxlan vx10 --remote 192.0.2.20 --vni 10 --bridge br0` connects `br0` to a
+//! bridge on another host, the *peer*. Besides the link, netpipe stores a *record* of the tunnel,
+//! from which a repair recreates it after a reboot. It also lowers the MTU of the interfaces that
+//! it has given to containers on `br0` (their *attachments*), so that their packets fit through.
+//! Repeating the command with another `--remote` adds that peer. A kernel VXLAN tunnel reaches all
+//! peers with one link. The other kinds, and tunnels on Open vSwitch, need a link or port per peer,
+//! and are then called a *mesh*.
 //!
-//! A peer is a remote host of a tunnel. A mesh is a tunnel that needs one link or Open vSwitch port
-//! for each of its peers; a kernel VXLAN tunnel reaches all its peers with one link.
+//! netpipe labels its links and ports with an *owner mark*, so that it does not delete someone
+//! else's. A tunnel without the mark is *foreign*, and one with this host's mark but no record is
+//! *unrecorded*.
 //!
-//! netpipe labels its links and ports with an owner mark. A tunnel with this host's mark but no
-//! record is "unrecorded", and a tunnel without the mark is "foreign". An attachment is an
-//! interface that netpipe gave to a container or namespace, its target. Guards are the firewall
-//! rules that `write_guards` derives from the records before a new link can carry a packet.
+//! Some firewall rules, the *guards*, are derived from the records and must exist before a new link
+//! can carry a packet. The caller supplies the function that writes them, `write_guards`. Start at
+//! `add`, `delete` or `list_recorded_and_foreign`.
 
 pub mod amend;
 mod draft;
@@ -110,6 +116,7 @@ pub fn add(
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<TunnelAddOutcome> {
     let ValidatedRequest { spec, is_ovs } = &normalise_and_validate(ctx, spec)?;
+    // Another command may be changing this tunnel, or may have been killed while doing so.
     transition::await_or_finish_pending_change(ctx, &spec.name, write_guards)?;
     if let Some(bridge_name) = &spec.bridge {
         bridge::repair::recreate_if_missing(ctx, bridge_name)?;
@@ -133,6 +140,8 @@ fn lock_and_add(
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<TunnelAddOutcome> {
     let _tunnel_lock = ctx.lock_tunnel(&spec.name)?;
+    // Old releases created Open vSwitch tunnels without a record. Give such a tunnel one, so that
+    // it is treated as an existing tunnel below.
     if is_ovs {
         ovs_tunnel::adopt_if_unrecorded(ctx, &spec.name)?;
     }
@@ -288,7 +297,8 @@ fn cannot_add_tunnel_error_prefix(spec: &TunnelSpec) -> String {
     format!("cannot add tunnel `{}`", spec.name)
 }
 
-/// Returns the error that [`add`] would report because the request contradicts the record.
+/// Returns the error that `add` would report because the request contradicts the record, or `None`
+/// if the two agree.
 pub fn find_request_mismatch(record: &TunnelRecord, spec: &TunnelSpec) -> Option<Error> {
     draft::check_matches_request(record, spec).err()
 }
@@ -321,6 +331,8 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
         let Some(record) = mark_for_removal(ctx, name)? else {
             return Ok(false);
         };
+        // Containers must be locked before the tunnel is, so their MTUs are raised here, between
+        // marking the record and deleting the links.
         port_mtu::raise_attachment_mtus(ctx, &record);
 
         let netlink = &mut ctx.open_host_netlink()?;
@@ -374,6 +386,7 @@ fn restore_bridge_after_removal(
     bridge: &IfName,
     removed: &TunnelRecord,
 ) -> Result<()> {
+    // If the bridge has exactly the tunnel's MTU, the tunnel was probably what held it down.
     let has_tunnel_mtu =
         !removed.ovs && links::find(netlink, bridge)?.is_some_and(|link| link.mtu == removed.mtu);
     if has_tunnel_mtu {

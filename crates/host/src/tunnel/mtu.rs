@@ -1,7 +1,13 @@
-//! Chooses a tunnel's MTU, so that full-sized frames reach every peer.
+//! Chooses a tunnel's MTU, so that full-sized frames reach every remote host.
 //!
-//! The underlay interface, or path, is the host's link through which the encapsulated packets
-//! leave.
+//! A tunnel wraps each frame in further headers, and the result must fit through the host's
+//! interface towards the other end, called the *underlay interface* or *path* here. VXLAN over IPv4
+//! adds 50 bytes, so over an `eth0` with 1500 the tunnel gets 1450, or 1446 if it carries VLAN
+//! tags. With several remote hosts, the narrowest path counts.
+//!
+//! The user can ask for more with `--mtu`, and is then usually just warned about fragmentation.
+//! Where that cannot work, the MTU is lowered or refused. Whenever netpipe lowers an MTU, it keeps
+//! the original in the record's `asked_mtu`.
 
 use ipnetwork::IpNetwork;
 
@@ -149,6 +155,8 @@ fn fragmentation_warning(record: &TunnelRecord, underlay_interface: &UnderlayInt
     )
 }
 
+/// Fails if the tunnel's MTU is below the minimum for a link, or below that of IPv6 if the tunnel
+/// has IPv6 addresses or routes.
 fn require_minimum_mtu(
     record: &TunnelRecord,
     underlay_interface: &UnderlayInterface,

@@ -1,8 +1,16 @@
-//! Plans and lists the tunnels that are ports of an Open vSwitch bridge. Planning comes first, from
-//! `plan_create_or_update_ports` on. `list` and the adoption of ports without a record follow.
+//! The Open vSwitch side of `netpipe tunnel`.
 //!
-//! A mesh is a tunnel with one port for each peer (remote host). An owner mark is the text by which
-//! netpipe recognises the ports and bridges that it created.
+//! If the bridge in `netpipe tunnel add vxlan vx10 --remote 192.0.2.20 --vni 10 --bridge ovs0`
+//! belongs to Open vSwitch, the tunnel is not a kernel link. It is a port in the Open vSwitch
+//! database, with options such as `remote_ip=192.0.2.20` and `key=10`. With several remote hosts,
+//! it has one port for each, and is called a *mesh*.
+//!
+//! `plan_create_or_update_ports` compares those ports with the tunnel's record. An administrator
+//! may have added options or VLANs with `ovs-vsctl`, so an update keeps what netpipe does not
+//! manage. A port is changed or deleted only if it has netpipe's *owner mark*.
+//!
+//! The second half of the file lists tunnel ports. Releases up to 0.4.0 created them without a
+//! record, so it can also *adopt* such a port, by building a record from its options.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -268,6 +276,8 @@ fn desired_port_vlan(
 ) -> Option<PortVlanMode> {
     // A record's `vlan` is its access VLAN, and its `vlans` are the VLANs of a trunk.
     let was_access_port = old_record.vlan.is_some();
+    // If netpipe made the port an access port, that mode is not someone else's setting, and is not
+    // carried over.
     let inherited_mode = if was_access_port { None } else { current_mode };
 
     if !record.vlans.is_empty() {
@@ -276,6 +286,8 @@ fn desired_port_vlan(
     if let Some(access_vlan) = record.vlan {
         return Some(PortVlanMode::Access(access_vlan));
     }
+    // The new record has no VLANs. A trunk that netpipe set up is removed, while a mode that
+    // someone else has set stays.
     let was_trunk = !old_record.vlans.is_empty();
     if was_trunk { None } else { inherited_mode }
 }
@@ -359,6 +371,8 @@ fn build_interface_options(link: &TunnelRecord) -> BTreeMap<String, String> {
     if let Some(remote) = encap.remote {
         set_option("remote_ip", remote.to_string());
     }
+    // If the user gave no `--local`, leave `local_ip` out, so that the tunnel follows changes of
+    // the host's address.
     if let Some(local) = encap.local
         && link.chosen_local.is_none()
     {
@@ -524,6 +538,8 @@ pub(super) fn list_ports_of_tunnel(
     Ok(ports)
 }
 
+/// Translates a port's interface options into netpipe's tunnel parameters. A missing or invalid
+/// option gets its default.
 fn parse_encap_options(kind: TunnelKind, options: &BTreeMap<String, String>) -> TunnelEncapParams {
     let parse_ip = |key: &str| options.get(key)?.parse::<IpAddr>().ok();
     let parse_number =
@@ -606,6 +622,8 @@ pub fn adopt_if_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
         && let Some(record) = super::find(ctx, name)?
     {
         ctx.registry()?.insert_record(&record)?;
+        // Old releases kept the tunnel's owner in a bridge record of the same name, which is no
+        // longer needed.
         bridge_record::delete(ctx, name)?;
     }
     Ok(())

@@ -1,8 +1,15 @@
-//! Adds, removes and lists a tunnel's peers: the remote hosts that each get a copy of flooded
-//! frames.
+//! Implements `netpipe tunnel peer`, which adds, removes and lists the remote hosts (*peers*) of a
+//! tunnel. Each peer gets a copy of flooded frames.
 //!
-//! `write_guards` writes the firewall rules that are derived from the records, before a new link
-//! can carry a packet.
+//! After `netpipe tunnel add vxlan vx10 --remote 192.0.2.20 --vni 10` and `netpipe tunnel peer add
+//! vx10 192.0.2.30`, the two peers look alike to the user. In the tunnel's stored record they are
+//! not: the first is part of the link's own settings (`encap.remote`), and the others are a list
+//! (`peers`). So removing `192.0.2.30` just shortens the list, while removing `192.0.2.20` is a
+//! change of the tunnel itself, in which the next peer takes its place. The last `--remote` cannot
+//! be removed.
+//!
+//! The caller supplies `write_guards`, which writes the firewall rules that must exist before a new
+//! link can carry a packet.
 
 use std::net::IpAddr;
 
@@ -75,6 +82,8 @@ pub fn delete(
     with_error_context(
         &format!("cannot remove the peer {host} of `{name}`"),
         || {
+            // If `host` is the `--remote` and another peer exists, that peer takes its place. In
+            // every other case, this changes nothing and returns `None`.
             let promoted = transition::change_tunnel(ctx, name, write_guards, |record| {
                 Ok(with_next_peer_as_remote(record, host))
             })?;
@@ -119,7 +128,8 @@ fn remove_additional_peer(
         let mut after = record.clone();
         after.peers.retain(|peer| *peer != peer_ip);
         let mut change = PeerAndVlanChange::new(ctx, record, after)?;
-        // The change removes the peers that `outdated` has and `after` lacks.
+        // Someone has added this peer by hand, so only the kernel has it. The change removes the
+        // peers that `outdated` has and `after` lacks, so list it there.
         if is_live && !is_recorded {
             change.outdated.peers.push(peer_ip);
         }

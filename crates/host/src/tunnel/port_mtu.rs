@@ -1,8 +1,10 @@
-//! Lowers the MTU of a bridge's attachments to the MTU of the bridge's tunnel, because a tunnel
-//! silently drops larger packets, and raises it again when the tunnel is removed.
+//! Adjusts the MTU of the containers on a bridge when a tunnel joins or leaves it.
 //!
-//! An attachment is a link that connects a target, such as a container, to the bridge. Both ends of
-//! its veth pair are changed.
+//! Suppose `web` is on `br0` with an MTU of 1500, and the user adds a VXLAN tunnel that carries
+//! only 1450. The tunnel would silently drop the larger packets, so pings would work while
+//! downloads hang. netpipe therefore lowers the MTU of each interface that it has given to a
+//! container on the bridge (an *attachment*), at both ends of its veth pair. When the tunnel is
+//! removed, the MTU is raised again.
 
 use crate::bridge::mtu::{BridgeAndPortMtus, set_attachment_mtu};
 use netpipe_base::{ErrorKind, Result};
@@ -41,6 +43,7 @@ pub fn lower_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
         Vec::new()
     });
 
+    // A container in one VLAN sends nothing through a tunnel that belongs to another VLAN.
     let may_use_tunnel = |record: &AttachmentRecord| match (record.access_vlan(), tunnel.vlan) {
         (Some(attachment_vlan), Some(tunnel_vlan)) => attachment_vlan == tunnel_vlan,
         _ => true,

@@ -1,10 +1,16 @@
-//! Compares tunnel records with the kernel, for `check --repair` and `gc`. The file has four parts,
-//! in this order: describing the differences (`find_drift`), repair and crash recovery (the
-//! `RecordedPortRouteOrTunnel` implementation), teardown, and links that have lost their record
-//! (`list_unrecorded`).
+//! The part of `netpipe check`, `netpipe check --repair` and `netpipe gc` that looks after tunnels.
 //!
-//! An owner mark is the link alias by which netpipe recognises its own links. A mesh is a tunnel
-//! with one link for each peer (remote host).
+//! `netpipe tunnel add` stores a *record* of the tunnel, and the kernel can later *drift* away from
+//! it. A reboot removes the link, or the host gets a new address by DHCP while the tunnel still
+//! sends from the old one. `find_drift` describes such differences, and the
+//! `RecordedPortRouteOrTunnel` implementation repairs them, by planning the tunnel again and
+//! running whatever steps are missing. The teardown of a tunnel follows.
+//!
+//! The last part handles the opposite fault, a link whose record is gone, say because the database
+//! was restored from a backup. The link's alias, its *owner mark*, still shows that this host's
+//! netpipe created it. `list_unrecorded` finds such links, which can then be deleted or *adopted*
+//! by writing a new record. A *mesh* is a tunnel with one link for each remote host (*peer*); all
+//! of its links share one record.
 
 use std::net::IpAddr;
 
@@ -74,6 +80,7 @@ fn has_pending_change(record: &TunnelRecord) -> bool {
 }
 
 /// Describes how the kernel differs from the record, based on the steps that a repair would run.
+/// The list is empty if nothing differs.
 pub fn find_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     lifecycle::reject_record_of_other_netns(ctx, record)?;
 
@@ -99,6 +106,7 @@ fn describe_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     let mut netlink = ctx.open_host_netlink()?;
     let name = &record.name;
     let mut lines = describe_broken_links(ctx, &mut netlink, record)?;
+    // If a link is missing altogether, there is no point in listing each setting that it lacks.
     if lines.is_empty() {
         lines = describe_missing_settings(ctx, &mut netlink, record)?;
     }
@@ -374,6 +382,8 @@ pub fn list_unrecorded(ctx: &Context) -> Result<Vec<String>> {
 
     let mut names = Vec::new();
     for kernel_tunnel in kernel_tunnels.or_fail_with(|| "cannot list tunnels".into())? {
+        // A record that cannot be read may well describe this link, so the link must not be treated
+        // as abandoned.
         let owns_link = |name: &String| {
             *name == kernel_tunnel.link.name || is_mesh_peer_link(&kernel_tunnel, name)
         };

@@ -1,12 +1,18 @@
-//! Changes a tunnel from one record to another, all or nothing.
+//! Carries out a change to an existing tunnel, all or nothing.
 //!
-//! Start at `change_tunnel`. The new record is written first, and embeds the old record in its
-//! field `replaces` until the links and attachments have been updated. A repair can therefore
-//! finish a killed change, and a failed change is undone by the same code with the records swapped.
+//! `netpipe tunnel add --exact` can give a running tunnel another remote host, bridge or MTU. That
+//! takes many steps, including some inside the containers on the bridge, and the command may fail
+//! or be killed after any of them.
+//!
+//! So `change_tunnel` first stores the tunnel's new *record*, with the old one embedded in its
+//! field `replaces`. It then changes the links, adjusts the containers' MTUs, and finally clears
+//! `replaces`. A repair that finds `replaces` set knows both ends of the change, and can finish it.
+//! If a step fails, the change is undone by the same code, with the two records swapped.
 //!
 //! Locks are taken in this order: the lock on link changes, the tunnel's lock, the bridges' locks.
-//! The attachments' targets (their containers) must be locked before the tunnel, so the tunnel's
-//! lock is released while the attachments are updated.
+//! A container must be locked before a tunnel, so the tunnel's lock is released while the
+//! containers' interfaces (*attachments*) are updated. That is why the record is read again before
+//! the commit.
 
 use std::collections::BTreeSet;
 
@@ -36,6 +42,7 @@ struct TunnelTransition<'a> {
     mode: TransitionMode,
 }
 
+/// Why a change is being carried out.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TransitionMode {
     /// The first attempt, by the command that requested the change.
@@ -110,6 +117,8 @@ fn finish_killed_change(
     let Some(mut after) = ctx.registry()?.tunnel(name)? else {
         return Ok(());
     };
+    // The user has since begun to delete the tunnel, which removes the links of both records
+    // anyway.
     if after.removing {
         return Ok(());
     }
@@ -375,6 +384,7 @@ impl TunnelTransition<'_> {
         let is_filtering_configured = recorded_config.is_some_and(|config| config.vlans.is_some());
 
         let mut steps = Vec::new();
+        // VLAN filtering stays if the user has asked for it in the bridge's own options.
         if before.port_vlans().is_some() && !is_filtering_configured {
             steps.extend(vlan_filtering::plan_disable_if_unused(ctx, bridge)?);
         }

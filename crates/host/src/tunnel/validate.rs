@@ -1,7 +1,13 @@
-//! Validates a tunnel's peers and VLANs, for every command that can add them.
+//! Checks the remote hosts (*peers*) and VLANs of a tunnel, for `netpipe tunnel add`,
+//! `netpipe tunnel peer add` and `netpipe vlan add`.
 //!
-//! A peer is a remote host of the tunnel, and a mesh is a tunnel with one bridge port for each
-//! peer.
+//! Much that the kernel would accept does not work. For example, a *mesh* has one bridge port for
+//! each peer, and the spanning tree protocol would block one of those ports and so separate two
+//! hosts. Such requests are refused. A request that may work, but has a known pitfall, gets a
+//! warning.
+//!
+//! The checks concentrate on what the command adds. Adding `192.0.2.30` to a tunnel should not fail
+//! because an older peer happens to be unreachable today.
 
 use std::net::IpAddr;
 
@@ -49,6 +55,7 @@ pub(super) fn check_peers_and_vlans(
         warnings.extend(check_bridge(ctx, netlink, record, bridge)?);
     }
 
+    // The user has already been warned if the tunnel had this problem before the change.
     let has_warned_before = before.and_then(shared_mac_learning_warning).is_some();
     if !has_warned_before {
         warnings.extend(shared_mac_learning_warning(record));
@@ -160,6 +167,8 @@ fn check_route_to_peer(
         return Ok(None);
     }
 
+    // A kernel tunnel has one local address for all peers, chosen for the first. A peer in another
+    // subnet would naturally expect the host's address in that subnet.
     if let Some(route_source) = path.local
         && let Some(local) = record.encap.to_kernel_form().local
         && route_source != local
@@ -233,6 +242,7 @@ fn check_bridge(
     record: &TunnelRecord,
     bridge_name: &IfName,
 ) -> Result<Option<String>> {
+    // A bridge that does not exist yet will be created without STP.
     let has_stp = if record.ovs {
         check_ovs_vlans(record)?;
         ovs_bridge_runs_stp(ctx, record, bridge_name)?

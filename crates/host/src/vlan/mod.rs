@@ -1,8 +1,17 @@
-//! Changes (`change_port_vlans`, `replace_port_vlans`) and lists (`list`) the VLANs of bridges and
-//! their ports.
+//! Implements `netpipe vlan add`, `del` and `list`, which manage the VLANs of a bridge's ports.
 //!
-//! netpipe records a port's VLANs as "edits": the VLANs that were added, and whether the bridge's
-//! default VLAN was removed. A repair applies the recorded edits again.
+//! `netpipe vlan add br0 eth0 10,20-29` does what `bridge vlan add` does, but also stores the
+//! change, so that a repair can apply it again after a reboot. What is stored are the port's
+//! *edits*: the VLANs that were added, and whether the bridge's default VLAN was removed. Each
+//! change is planned as "undo the old edits, then apply the new ones", which leaves alone any VLAN
+//! that someone has added by hand.
+//!
+//! What happens depends on the port. A tunnel keeps its edits in its own record, and an ordinary
+//! port in the bridge's. The port of a container (an *attachment*) is refused, because its VLANs
+//! belong to its `netpipe attach` command. On Open vSwitch, netpipe changes only tunnels that are
+//! trunks, and merely checks other ports.
+//!
+//! Start at `change_port_vlans`.
 
 mod ovs_trunk;
 
@@ -102,7 +111,8 @@ pub fn replace_port_vlans(
 ) -> Result<Vec<String>> {
     let compute_edits = |recorded: &VlanEdits| {
         if let Err(error) = require_editable_port(ctx, bridge, name) {
-            // A missing port is accepted, and the edits of any port may be cleared.
+            // A port that is missing gets its VLANs when it joins the bridge. And clearing a port's
+            // edits is allowed even if the port could not be given new ones.
             let is_acceptable = error.kind() == ErrorKind::NotFound || edits.is_empty();
             if !is_acceptable {
                 return Err(error);
@@ -188,6 +198,8 @@ fn change_ordinary_port_vlans(
     )?;
     drop(lock);
 
+    // The port may be a tunnel that was put into the bridge like any other link. A VLAN tag then
+    // needs 4 bytes of its MTU.
     if let Err(error) =
         amend::apply_lower_link_mtu_for_vlan_tag(ctx, bridge, port, change.new_edits)
     {
@@ -311,6 +323,8 @@ fn compute_linux_port_edits(
         VlanOp::Del => compute_vlans_after_delete(&before, request, &bridge, &port)?,
     };
 
+    // The port has a new PVID, but is still an untagged member of the old one, which the user may
+    // not expect.
     if let Some(old_pvid) = before
         .pvid
         .filter(|old_pvid| after.pvid != Some(*old_pvid) && after.untagged.contains(*old_pvid))
@@ -387,6 +401,8 @@ pub fn read_recorded_edits_of_port(
         .unwrap_or_default())
 }
 
+/// Returns the record of `port` if it is a tunnel of this bridge. Fails if `port` is one of the
+/// additional per-peer links of a tunnel.
 fn find_tunnel_for_port(
     ctx: &Context,
     bridge: &IfName,

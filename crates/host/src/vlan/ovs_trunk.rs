@@ -1,5 +1,10 @@
-//! Handles `vlan add` and `vlan del` on an Open vSwitch port. netpipe changes VLANs there only for
-//! containers and trunk tunnels, so other ports are only checked.
+//! Handles `netpipe vlan add` and `netpipe vlan del` on an ordinary Open vSwitch port, such as a
+//! NIC.
+//!
+//! On Open vSwitch, netpipe sets VLANs only for containers and for tunnels that are trunks. For any
+//! other port, it just checks whether the request is already fulfilled.
+//! `netpipe vlan add ovs0 eth1 10` succeeds if `eth1` carries VLAN 10, as a trunk without a list
+//! does. Otherwise it fails, and shows the `ovs-vsctl` command that would make the change.
 
 use crate::bridge::ovs_bridge;
 use netpipe_base::{Error, Result};
@@ -61,6 +66,8 @@ struct PortVlanSettings<'a> {
 
 impl<'a> PortVlanSettings<'a> {
     fn from_row(port: &'a OvsPortRow) -> Self {
+        // Without an explicit mode, Open vSwitch treats a port with a tag as an access port, and
+        // any other as a trunk.
         let default_mode = if port.tag.is_some() {
             "access"
         } else {

@@ -1,6 +1,15 @@
-//! Rejects moving a NIC's addresses to a bridge if the firewall treats the two links differently.
-//! After the move, the host's packets pass through the bridge, and rules that name the NIC no
-//! longer match them.
+//! Keeps `netpipe bridge port add --take-address` from locking the user out, or from exposing the
+//! host.
+//!
+//! Suppose the firewall accepts SSH on `eth0` and drops everything else. Once the addresses of
+//! `eth0` have moved to `br0`, the host's packets arrive on `br0`, the rule no longer matches, and
+//! the user's session dies. A rule that drops packets on `eth0` fails the other way round, and
+//! leaves the host open.
+//!
+//! So before the move, this module makes up typical packets (*flows*) for the ports on which the
+//! host listens. It runs each through a simulation of the firewall twice, once for the NIC and once
+//! for the bridge. If one is blocked and the other is not, the command is refused, unless the user
+//! passes `--no-firewall`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -68,7 +77,9 @@ pub(super) fn require_same_verdicts_on_bridge_and_nic(
 }
 
 /// Finds a rule that certainly blocks a sample packet on one of the two links but not on the other.
-/// Returns the rule and the name of the link that is not blocked.
+///
+/// Returns the rule and the name of the link that is not blocked, or `None` if the firewall treats
+/// all samples alike.
 fn find_flow_blocked_on_one_link_only<'l>(
     nic: &'l str,
     bridge: &'l str,
@@ -101,6 +112,8 @@ fn find_flow_blocked_on_one_link_only<'l>(
 /// the currently connected clients.
 fn build_sample_flows(link: &str, address: IpNetwork, sockets: &HostSockets) -> Vec<SimulatedFlow> {
     let ip = address.ip();
+    // As a sample neighbour, take the subnet's first address after the network address that is not
+    // the host's own.
     let neighbour = address.iter().skip(1).find(|candidate| *candidate != ip);
     let remote_ips = neighbour
         .into_iter()
@@ -123,6 +136,7 @@ fn build_sample_flows(link: &str, address: IpNetwork, sockets: &HostSockets) -> 
             let flow =
                 SimulatedFlow::new_to_host(describe(remote_ip, ip), link, remote_ip, ip, service);
             flows.push(flow.clone());
+            // For pings and for traffic in general, also try the direction from the host outwards.
             if matches!(service, FlowProtocol::Ping | FlowProtocol::Any) {
                 flows.push(build_reverse_flow(
                     flow,

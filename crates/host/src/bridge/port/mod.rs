@@ -1,9 +1,19 @@
-//! Adds host NICs to bridges (`add`), optionally moving their addresses to the bridge, and removes
-//! them again (`delete`).
+//! Implements `netpipe bridge port add` and `netpipe bridge port del`, which put a host NIC into a
+//! bridge and take it out again.
 //!
-//! A port can be recorded in two ways. `bridge port add` gives it a `NicPortRecord` of its own.
-//! `bridge add --port` only lists its name in the bridge's record; such a port is called "listed".
-//! "Unrecorded" means that a port has no record of its own, whether it is listed or not.
+//! The addresses of a NIC stop working once it is a bridge port. So
+//! `netpipe bridge port add br0 eth0 --take-address` moves the MAC, addresses and routes of `eth0`
+//! to `br0`. The user may be logged in over that very NIC, which is why `add` is careful. It first
+//! checks that the firewall treats both links alike. With `--confirm 10`, it also finds out which
+//! gateways answer, and undoes the move unless they answer again within ten seconds. What has moved
+//! is stored in a `NicPortRecord`, from which `delete` gives it back.
+//!
+//! A port can also come from `netpipe bridge add br0 --port eth1`. Such a port has no record of its
+//! own; its name is merely *listed* in the bridge's record. *Unrecorded* means any port without a
+//! record of its own, whether it is listed or was added by someone else.
+//!
+//! A *topology* is a file of `netpipe apply`. A port that such a file has added names it as its
+//! owner.
 
 mod firewall_check;
 mod network_managers;
@@ -78,6 +88,7 @@ impl GatewayCheck {
     }
 }
 
+/// The result of `add`.
 #[derive(Debug, Default)]
 pub struct PortAddOutcome {
     /// Whether the NIC was added. False if it already was a port.
@@ -293,6 +304,8 @@ fn plan_enslave_nic(
     steps
 }
 
+/// Plans telling the neighbours that `addresses` are at `mac` on `dev`. Returns `None` if the MAC
+/// is unknown.
 fn plan_address_announcement(
     dev: &IfName,
     mac: Option<netpipe_spec::Mac>,
@@ -308,8 +321,11 @@ fn plan_address_announcement(
     Some(Step::Lan(step))
 }
 
-/// Probes the NIC's gateways before its addresses move. Returns the check for the gateways that
-/// answered, which must answer again after the move. Warns about the other gateways.
+/// Probes the NIC's gateways before its addresses move, and returns those that must answer again
+/// afterwards. Warns about the gateways that are silent already.
+///
+/// Returns `None` if there is nothing to confirm: without `--confirm`, without a move, or without a
+/// gateway that answers.
 fn probe_gateways_before_move(
     ctx: &Context,
     request: &NicPortAddRequest,
@@ -350,6 +366,7 @@ fn probe_gateways_before_move(
     Ok(GatewayCheck::new(queries, seconds))
 }
 
+/// Returns the shell commands that `add` would run. Changes nothing.
 pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<String>> {
     let bridge = &request.bridge;
     let nic = &request.nic;
@@ -465,6 +482,7 @@ fn remove_from_bridge_record(ctx: &Context, bridge: &IfName, nic: &IfName) -> Re
     })
 }
 
+/// Returns the shell commands that `delete` would run. Changes nothing.
 pub fn dry_run_delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Vec<String>> {
     let error_prefix = format!("cannot remove `{nic}` from `{bridge}`");
     plan_to_shell_commands(&error_prefix, || {
@@ -487,6 +505,8 @@ pub fn dry_run_delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Ve
 /// Fails if moving the addresses back to the NIC would take the host off the LAN, or break a direct
 /// route that is pinned to the bridge.
 fn check_addresses_can_move_back(ctx: &Context, record: &NicPortRecord) -> Result<()> {
+    // Either no addresses have moved, or an earlier removal has already begun and has to be
+    // finished.
     if record.moved.is_none() || record.lifecycle.leaving {
         return Ok(());
     }
@@ -525,6 +545,8 @@ fn plan_nic_restore(
         })
         .map(|address| address.ip.ip())
         .collect();
+    // The bridge gets its original MAC back, so neighbours must learn that MAC for the addresses
+    // that stay on it. That is pointless if the bridge goes back down or nothing changes.
     if moved.bridge_up && !kept.is_empty() && !steps.is_empty() {
         steps.extend(plan_address_announcement(
             &record.bridge,
@@ -561,6 +583,8 @@ fn plan_listed_ovs_port_removal(
     })]))
 }
 
+/// Plans taking a port without its own record out of a Linux bridge. The plan is empty if the link
+/// is in no bridge.
 fn plan_unrecorded_port_removal(
     snapshot: &BridgeAndNicSnapshot,
     bridge: &IfName,
@@ -646,6 +670,7 @@ pub fn build_unmanage_advice_by_nic_name(
     network_managers::build_unmanage_nic_advice(&link?, bridge, nic)
 }
 
+/// Lists all ports of a Linux bridge, each with its record if it has one.
 pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<PortLinkWithOptionalRecord>> {
     let bridge = linux_bridge::require_bridge(ctx, name)?;
     let mut records = list_nic_port_records_of_bridge(ctx, name)?;
@@ -697,6 +722,7 @@ pub fn require_no_moved_addresses(ctx: &Context, bridge: &IfName) -> Result<()> 
     }
 }
 
+/// Deletes the records of all NICs in the bridge, without touching the kernel.
 pub fn delete_nic_port_records_of_bridge(ctx: &Context, bridge: &IfName) -> Result<()> {
     let registry = ctx.registry()?;
     for record in list_nic_port_records_of_bridge(ctx, bridge)? {

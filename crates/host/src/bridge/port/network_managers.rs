@@ -1,8 +1,16 @@
-//! Coordinates a bridge port with the host's network managers, such as systemd-networkd: decides
-//! when to wait for a manager, and what advice to give the user.
+//! Keeps a NIC in a bridge on good terms with the host's network manager, such as systemd-networkd
+//! or NetworkManager.
 //!
-//! A snapshot's `is_bridge_managed` means that a network manager configures the bridge's addresses.
-//! The agent is netpipe's daemon, which repairs ports.
+//! After `netpipe bridge port add br0 eth0 --take-address`, the addresses of `eth0` are on `br0`,
+//! but the manager still believes that it configures `eth0`. Its DHCP client keeps running there,
+//! and gets no replies, because the bridge receives a port's frames. This has two consequences.
+//! After a reboot, netpipe must wait until the manager has configured `eth0` before it moves the
+//! addresses again. And when the lease expires, `eth0` has to leave the bridge until it has a new
+//! one. netpipe's daemon, the *agent*, does both as repairs.
+//!
+//! The lasting solution is to let the manager configure the bridge instead, so the second half of
+//! this file builds advice on how to do that. Once that is so, a snapshot has `is_bridge_managed`
+//! set.
 
 use crate::network_manager::{
     self, LinkManagementState, LinkManagerConfig, NetworkManagerAdvice, ProposedManagerBridgeConfig,
@@ -13,6 +21,7 @@ use netpipe_registry::port::NicPortRecord;
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
 
+/// Finds out whether a network manager configures `link`. A missing link gets the default state.
 pub(super) fn detect_link_manager(link: Option<&Link>) -> LinkManagementState {
     link.map(network_manager::detect_link_manager)
         .unwrap_or_default()
@@ -80,6 +89,8 @@ pub(super) fn check_removal_keeps_host_online(
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,
 ) -> Result<()> {
+    // A port whose addresses did not move takes nothing away from the host when it leaves. The
+    // danger is a port that was to move addresses, but whose record has none to give back.
     let can_return_addresses = record
         .moved
         .as_ref()

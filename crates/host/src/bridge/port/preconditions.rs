@@ -1,8 +1,14 @@
-//! Reads the state of a bridge and a NIC (`read_bridge_and_nic`), and builds a port record from it
-//! (`build_port_record`).
+//! Decides whether `netpipe bridge port add` can go ahead, and writes down what it will move.
 //!
-//! A direct route is a route that netpipe keeps to another host's containers. It is pinned if the
-//! user named its interface, and adopted if the kernel already had it.
+//! With `--take-address`, the command moves the addresses, routes and IPv6 settings of a NIC such
+//! as `eth0` to the bridge. A mistake can take the host off the network, so the checks come first.
+//! `read_bridge_and_nic` takes a snapshot of both links. `build_port_record` refuses what cannot
+//! work, such as a route with several next hops. Otherwise it returns a record of everything that
+//! moves and of the bridge's original settings, so that the move can be reversed.
+//!
+//! Routes from `netpipe direct-route add`, which lead to another host's containers, need special
+//! care because they have records of their own. Such a route is *pinned* if the user named its
+//! interface, and then the addresses must not move. It is *adopted* if the kernel already had it.
 
 use std::collections::BTreeSet;
 
@@ -129,6 +135,8 @@ fn require_bridge<'a>(
     )
 }
 
+/// Returns the NIC's link. Fails if it is missing, or is a link that cannot or must not become a
+/// port.
 fn require_usable_nic<'a>(
     request: &NicPortAddRequest,
     snapshot: &'a BridgeAndNicSnapshot,
@@ -269,6 +277,8 @@ fn collect_nic_ip_config_to_move(
     reject_multipath_routes(nic, &other_routes)?;
     reject_if_direct_route_pinned_to_link(ctx, &request.nic)?;
 
+    // For each sysctl that will change, save the bridge's present value, so that it can be
+    // restored.
     let new_sysctls = list_sysctls_to_copy(request, snapshot);
     let mut old_sysctls = snapshot.bridge_sysctls.clone();
     old_sysctls.retain(|old| new_sysctls.iter().any(|new| new.key == old.key));
@@ -315,6 +325,7 @@ fn check_can_move_addresses(
         )));
     }
 
+    // A bridge has one MAC, so it can stand in for only one NIC.
     let other_moved_nic = super::list_nic_port_records_of_bridge(ctx, name)?
         .into_iter()
         .find(|other| other.nic != request.nic && other.moved.is_some());

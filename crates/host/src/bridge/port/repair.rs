@@ -1,5 +1,13 @@
-//! Implements checking, repair and garbage collection for the record of a NIC that is a bridge
-//! port.
+//! Tells `netpipe check`, `netpipe check --repair` and `netpipe gc` how to handle a NIC that
+//! `netpipe bridge port add` has put into a bridge.
+//!
+//! The general procedure is in `lifecycle`; this file supplies the parts that are particular to
+//! ports. The hard case is a port whose addresses have moved to the bridge, since the host's
+//! network manager may go on configuring the NIC. If it gives `eth0` a new address, a repair moves
+//! that to the bridge too. If the DHCP lease has expired, a repair takes `eth0` out of the bridge,
+//! where the DHCP client can get replies again, and a later repair puts it back. After a reboot,
+//! the recorded addresses may be out of date, so the port is added afresh with whatever the NIC has
+//! then.
 
 use super::{
     AddMode, NicPortAddRequest, enslave_nic_and_write_record, is_installed_as_recorded,
@@ -134,6 +142,8 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
         netlink: &mut NetlinkSocket,
     ) -> Result<Option<&'static str>> {
         lifecycle::reject_record_of_other_netns(ctx, self)?;
+        // After a reboot, a missing link does not mean that the port is abandoned: the port is
+        // waiting for a repair.
         if self.lifecycle.boot_id != ctx.boot_id()? {
             return Ok(None);
         }
