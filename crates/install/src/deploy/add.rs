@@ -1,10 +1,20 @@
-//! `netpipe fabric add`: checks all hosts, and then installs and joins them one at a time. Start at
-//! `FabricAddCommand::run`.
+//! `netpipe fabric add`: installs netpipe on other machines over SSH, and joins them to this host's
+//! fabric. Start at `FabricAddCommand::run`.
 //!
-//! A fabric is a group of hosts joined by tunnels and a shared database, the store. A manager is a
-//! host of the fabric that admits new hosts, and the voters are the hosts that form the store's
-//! Raft quorum. The agent is netpipe's daemon. A session is an SSH connection to the installer, a
-//! copy of netpipe that is uploaded to a new host.
+//! A *fabric* is a group of hosts joined by tunnels and a shared database, the store. A user on
+//! `h1` who runs `netpipe fabric add h2 h3` should end up with three such hosts, even if no fabric
+//! existed before.
+//!
+//! A mistake should be found before anything has changed, so the command works in two phases. It
+//! first opens a *session* to every new host, which is an SSH connection to an uploaded copy of
+//! netpipe, and checks names, ports and firewalls. Only then does it create the fabric if
+//! necessary, and add the hosts one at a time. Each gets a single-use token with which it joins at
+//! a *manager*, a host that admits new ones. The change is committed once the host's *agent*,
+//! netpipe's daemon, runs and packets reach it.
+//!
+//! If `h3` fails, it is rolled back, `h2` stays, and the same command continues later. A join may
+//! change the *voters*, the hosts that form the store's Raft quorum, so the command lets them
+//! settle before the next one.
 
 use std::net::{IpAddr, TcpListener};
 use std::time::Duration;
@@ -313,6 +323,8 @@ impl FabricAddCommand<'_> {
         Ok(())
     }
 
+    /// Installs netpipe on one host and joins it, unless `method` is `None` because the host is in
+    /// the fabric already. Either way, saves the host's SSH destination.
     fn add_host(
         &self,
         destination: &SshDestination,

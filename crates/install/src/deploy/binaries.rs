@@ -1,5 +1,9 @@
-//! Installs the staged binaries, which were uploaded to a temporary directory on the host. Keeps
-//! backups of the previous binaries until the change is confirmed.
+//! Puts netpipe's programs in place on a host, in a way that can be undone.
+//!
+//! `netpipe fabric add` and `netpipe fabric upgrade` upload the programs to a temporary directory
+//! on the host, where they are called *staged*. This module copies them to their final place, or
+//! installs their Debian package. Whether the new version works is known only later, so a replaced
+//! `netpipe` is kept beside the new one, as `.netpipe.earlier`, until the change is confirmed.
 
 use std::fs;
 use std::path::{Path, PathBuf};

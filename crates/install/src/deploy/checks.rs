@@ -1,8 +1,13 @@
-//! Decides from a host's facts, its `DeployHostFacts`, whether and how to install netpipe there.
-//! Performs no I/O.
+//! Decides whether and how `netpipe fabric add` or `netpipe fabric upgrade` may install netpipe on
+//! a host.
 //!
-//! A fabric is a group of hosts joined by tunnels and a shared database. It gives each of its hosts
-//! a unique number. In error messages, "it" is the host that is being checked.
+//! The decisions rest on the facts that the host has reported about itself, its `DeployHostFacts`,
+//! so this module performs no I/O. It catches the usual mistakes: the same machine is listed twice,
+//! two machines have the same name, or the host is in another *fabric* (a group of hosts joined by
+//! tunnels and a shared database, which gives each of them a unique number). It also refuses a
+//! downgrade, and leaves a program that belongs to a Debian package to `dpkg`.
+//!
+//! In error messages, "it" is the host that is being checked.
 
 use std::collections::BTreeMap;
 

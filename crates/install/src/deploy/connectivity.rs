@@ -1,9 +1,15 @@
-//! Checks connectivity between the hosts before any of them is changed: their ports, firewalls and
-//! addresses. Start at `check_new_hosts_can_reach_fabric`.
+//! Checks, before `netpipe fabric add` changes any host, that the hosts will be able to reach each
+//! other. Start at `check_new_hosts_can_reach_fabric`.
 //!
-//! A fabric is a group of hosts joined by tunnels and a shared database. A manager is a host of the
-//! fabric to which a new host connects in order to join. The checks on a new host are run by the
-//! installer, a copy of netpipe that answers requests over SSH.
+//! A working SSH login proves little, because a *fabric*, a group of hosts joined by tunnels and a
+//! shared database, uses other ports and needs them in both directions. So each new host checks its
+//! kernel, ports and firewall, and tries to connect to a *manager*, a host at which new ones join.
+//! These checks are run by the *installer*, a copy of netpipe that answers requests over SSH. If a
+//! firewall is in the way, the user is shown the rules that would open it.
+//!
+//! NAT complicates the first join. A cloud machine may have only `10.0.0.4` on its interface, while
+//! others reach it at a public address. If a new host cannot reach the planned manager, the address
+//! that its SSH server sees for this host is tried instead.
 
 use std::net::IpAddr;
 

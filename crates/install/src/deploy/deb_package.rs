@@ -1,5 +1,10 @@
-//! Installs netpipe's Debian package, and restores the previous package on rollback. Start at
+//! Installs netpipe's Debian package on a host, in a way that can be undone. Start at
 //! `PackageBackup`.
+//!
+//! If `netpipe fabric upgrade` finds a host unhealthy with the new version, the previous package
+//! must go back on. But `dpkg` does not keep the file from which a package was installed. So before
+//! the installation, this module rebuilds a package from the installed files, and a rollback
+//! installs that one.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,6 +32,8 @@ pub struct PackageBackup {
 }
 
 impl PackageBackup {
+    /// Notes the package's state, and rebuilds an installed package in the directory of `staged`,
+    /// the uploaded executable.
     pub fn save(staged: &Path) -> Result<Self> {
         let is_installed = is_owned_by_dpkg(PROGRAM_PATH.as_ref());
         let status = run_dpkg_query(&["--status"]).ok();

@@ -1,10 +1,12 @@
-//! The facts that the installer reports about its host. Collecting them changes nothing. Start at
+//! What a host reports about itself before netpipe is installed or upgraded there. Start at
 //! `DeployHostFacts::read`.
 //!
-//! The installer is a copy of netpipe that `netpipe fabric add` or `upgrade` has uploaded
-//! ("staged") to the host. A fabric is a group of hosts joined by tunnels and a shared database,
-//! which the program `netpipe-member` serves. The agent is netpipe's daemon, and the controller is
-//! the process that keeps a host in its fabric.
+//! `netpipe fabric add` and `netpipe fabric upgrade` upload ("stage") a copy of netpipe on the
+//! host, the *installer*, which first collects these facts and changes nothing. From them, the
+//! command decides what to do. The host may already be in a *fabric*, a group of hosts joined by
+//! tunnels and a shared database, which the program `netpipe-member` serves. It may lack systemd or
+//! a container engine. Or it may have the right programs on disk, while its *agent* (netpipe's
+//! daemon) or its *controller* (the process that keeps it in its fabric) still runs the old ones.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -64,6 +66,8 @@ pub struct InstalledProgram {
     pub is_running: bool,
 }
 
+/// Returns an ID by which two connections can tell that they lead to the same running host: the
+/// boot ID, and the kernel's ID for the host's network namespace.
 pub fn running_system_id(ctx: &Context) -> Result<String> {
     Ok(format!("{} {}", ctx.boot_id()?, ctx.host_cookie))
 }

@@ -1,9 +1,16 @@
-//! `netpipe fabric installer`: the executable that is uploaded to a host. It inspects and changes
-//! that host on requests from the session, the SSH connection of `netpipe fabric add` or `upgrade`.
-//! Start at `serve_stdin_requests`.
+//! `netpipe fabric installer`: the remote half of `netpipe fabric add` and
+//! `netpipe fabric upgrade`. Start at `serve_stdin_requests`.
 //!
-//! A fabric is a group of hosts joined by tunnels and a shared database. The agent is netpipe's
-//! daemon, and the controller is the process that keeps a host in its fabric.
+//! A user who adds `h2` to a *fabric*, a group of hosts joined by tunnels and a shared database,
+//! runs the command on another host. That command opens an SSH connection to `h2`, the *session*,
+//! uploads netpipe, and starts the upload with this subcommand. The installer then inspects and
+//! changes `h2` on the session's requests: it checks the kernel and ports, installs the programs
+//! and joins the fabric. If they are running, it also restarts the *agent*, netpipe's daemon, and
+//! the *controller*, the process that keeps a host in its fabric.
+//!
+//! An installation is provisional until the session has found the host healthy and commits it. If
+//! the connection is lost before that, nobody could ask for a rollback any more, so the installer
+//! rolls back by itself.
 
 use std::fs;
 use std::io::Write as _;

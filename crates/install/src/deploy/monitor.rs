@@ -1,9 +1,17 @@
-//! Observes the fabric from this host, before and after another host is changed.
+//! Watches the fabric from this host, to judge whether `netpipe fabric add` or
+//! `netpipe fabric upgrade` has worked on another one.
 //!
-//! A fabric is a group of hosts joined by tunnels and a shared database, the store. Managers are
-//! the hosts that keep a copy of the store, and voters are the managers that form its Raft quorum.
-//! The agent is netpipe's daemon. A finding is one result of a health check, and a fault is a
-//! finding about the fabric itself.
+//! A *fabric* is a group of hosts joined by tunnels and a shared database, the store. An
+//! installation on `h2` that exits successfully proves little: its *agent*, netpipe's daemon, may
+//! crash a second later, or packets may not reach it. So the command polls from outside before it
+//! commits. A new host must run its agent and answer a ping. An upgraded host must run the new
+//! version and stay healthy for three seconds.
+//!
+//! Health is judged by *findings*, the results of netpipe's health checks. A problem that existed
+//! before the upgrade is excused, but a *fault*, a finding about the fabric itself, is not.
+//!
+//! Adding hosts can also change the *managers*, the hosts that keep a copy of the store, and the
+//! *voters*, those managers that form its Raft quorum. The monitor can wait for that to settle too.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -60,6 +68,8 @@ impl FabricMonitor<'_> {
             .build_context(StoreAccessMode::Report, self.interrupt.clone())
     }
 
+    /// Reads this host's identity, and the names and numbers of its fabric's hosts. The list is
+    /// empty if this host is in no fabric.
     pub fn read_known_hosts(&self) -> Result<KnownFabricHosts> {
         let ctx = self.open_context()?;
         let hosts = match ctx.membership {

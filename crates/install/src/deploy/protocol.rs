@@ -1,8 +1,12 @@
-//! The messages between a session and its installer, each sent as one line of JSON.
+//! The messages by which `netpipe fabric add` and `netpipe fabric upgrade` control another host,
+//! each sent as one line of JSON.
 //!
-//! A session is the SSH connection by which `netpipe fabric add` or `upgrade` changes a host, and
-//! the installer is the copy of netpipe that it runs there. A fabric is a group of hosts joined by
-//! tunnels and a shared database. A manager is a host of the fabric that admits new hosts.
+//! The command's side is the *session*, an SSH connection. The other side is the *installer*, a
+//! copy of netpipe that the session has uploaded. The installer begins by sending `Facts` about its
+//! host. The session may then ask for checks, such as whether the host can reach a *manager*, a
+//! host that admits new ones to the *fabric* (a group of hosts joined by tunnels and a shared
+//! database). Finally it sends `Install`, followed by `Commit` to keep the result or `Undo` to roll
+//! it back.
 
 use std::io::Read;
 use std::net::IpAddr;

@@ -1,8 +1,11 @@
-//! The binaries that are uploaded to a host: this host's own, or binaries from a release archive or
-//! a Debian package. Start at `AvailableReleases`.
+//! Chooses the programs that `netpipe fabric add` and `netpipe fabric upgrade` upload to another
+//! host. Start at `AvailableReleases`.
 //!
 //! A release has two programs: `netpipe`, and `netpipe-member`, which serves the Raft database that
-//! the hosts share.
+//! the hosts share. Normally this host sends its own. That does not work if it is an `amd64`
+//! machine and the other host is `arm64`, so the user can pass a release archive or a Debian
+//! package with `--from`. The architecture of such a file is read from the ELF header of the
+//! `netpipe` inside it, and the file is preferred to this host's own programs.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -194,6 +197,7 @@ impl ReleaseBinaries {
 }
 
 impl AvailableReleases {
+    /// Reads this host's own programs, and those in the `files` that were passed with `--from`.
     pub fn read(files: &[PathBuf]) -> Result<Self> {
         let mut from_files = BTreeMap::<_, ReleaseBinaries>::new();
         for file in files {

@@ -1,9 +1,15 @@
-//! Captures a host's state before it is set up or joins a fabric, and restores that state on
-//! rollback.
+//! Remembers how a host was before an installation, so that a failed `netpipe fabric add` or
+//! `netpipe fabric upgrade` can put it back.
 //!
-//! A fabric is a group of hosts joined by tunnels and a shared database, the store. A voter is a
-//! host in the store's Raft quorum. The agent is netpipe's daemon, and the controller is the
-//! process that keeps a host in its fabric.
+//! What must be undone depends on where the host started. A machine that never had netpipe leaves
+//! the *fabric* (the group of hosts joined by tunnels and a shared database, the store), and
+//! netpipe is uninstalled. A machine that used netpipe on its own also leaves, but keeps its data.
+//! A host that was in the fabric already stays in it, and gets its previous programs back.
+//!
+//! The rollback also clears up what ran in the meantime: the Docker networks of a newly started
+//! *agent*, netpipe's daemon, the backups that the host made as a *voter* in the store's Raft
+//! quorum, and a *controller*, the process that keeps a host in its fabric, that still runs the
+//! removed program.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,6 +25,7 @@ use netpipe_plugins::docker::mirrored_network;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::drain::DrainWaitOptions;
 
+/// A host's state before an installation, as far as a rollback needs it.
 pub struct PreInstallSnapshot {
     options: HostGlobalOptions,
     snapshot: SetupRollbackSnapshot,

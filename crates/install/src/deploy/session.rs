@@ -1,10 +1,15 @@
-//! One SSH connection to a host: logs in, becomes root, uploads the binaries, and talks to the
-//! installer, which is the uploaded netpipe. Start at `InstallerSession::open`.
+//! One SSH connection by which `netpipe fabric add` or `netpipe fabric upgrade` changes a host.
+//! Start at `InstallerSession::open`.
+//!
+//! The host may not have netpipe yet, and the user may need `sudo` there. The session therefore
+//! logs in, becomes root, uploads the binaries, and from then on exchanges requests and replies
+//! with the uploaded netpipe, the *installer*. All of that passes through the stdin and stdout of a
+//! single `ssh`.
 //!
 //! The remote command is `sh`, which every login shell can start. It runs two constant scripts:
-//! `BECOME_ROOT_SCRIPT`, and then `STAGE_BINARIES_SCRIPT`. Each prints a marker line,
-//! `@netpipe WORD`, before it waits for input, and that input is sent only after the marker, so
-//! that no shell reads ahead.
+//! `BECOME_ROOT_SCRIPT`, and then `STAGE_BINARIES_SCRIPT`. Scripts and data share one stream, so a
+//! shell that read ahead would swallow data. Each script therefore prints a marker line such as
+//! `@netpipe size` before it waits for input, and that input is sent only after the marker.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
