@@ -1,6 +1,18 @@
-//! Plans the addresses, routes and sysctls of a link inside the target: the container or namespace
-//! that is being attached. Start at `ip_config_steps`. Planning reads nothing itself, so the caller
-//! first reads the sysctls that `sysctl_keys_to_read` lists.
+//! Plans the addresses, routes and sysctls of an interface inside a container or namespace, the
+//! *target*.
+//!
+//! For `netpipe attach web br0 10.0.0.5/24@10.0.0.1`, `ip_config_steps` returns the steps that add
+//! the address, set the link up, add a default route through `10.0.0.1`, and announce the address
+//! to the neighbours. The container probably has a default route already, from Docker. That route
+//! is deleted to make way, and is restored when the interface is detached.
+//!
+//! A few sysctls are adjusted unasked, because their defaults would cause surprises. Router
+//! advertisements are ignored, IPv6 is enabled if the link needs it, and strict reverse path
+//! filtering is loosened.
+//!
+//! Planning reads nothing itself, and each step has to carry the old value for its undo. So the
+//! caller first reads the sysctls that `sysctl_keys_to_read` lists. For a link that does not exist
+//! yet, those are the namespace's defaults.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -45,6 +57,7 @@ pub struct DefaultRouteMetrics {
     pub v6: Option<u32>,
 }
 
+/// Where a default route leads: through a gateway, or straight out of the link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DefaultRouteNextHop {
     Via(IpAddr),
@@ -353,6 +366,8 @@ fn default_routes_to_replace(
             continue;
         }
 
+        // A replaced route has to be put back at the detach. That is impossible for a route with
+        // several next hops, or without a usable link name.
         let dev = netns_state
             .link_name(other_route.link)
             .and_then(|name| name.parse().ok());

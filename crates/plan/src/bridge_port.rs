@@ -1,18 +1,23 @@
-//! Plans making a NIC a port of a bridge, which takes over the NIC's addresses and routes
-//! (`add_nic_to_bridge_steps`), and plans the reverse (`move_ip_config_back_to_nic_steps`). The
-//! rules for expired DHCP leases come last.
+//! Plans how a bridge takes over the addresses and routes of a NIC (`add_nic_to_bridge_steps`), and
+//! how it gives them back (`move_ip_config_back_to_nic_steps`).
 //!
-//! The record's `moved` lists what the bridge takes over: `addresses`, `routes`, the subnet routes
-//! that the kernel derives from the addresses (`connected`), the link-local addresses that both
-//! links have (`copied`), and sysctls (`settings`, with the bridge's old values in `saved`).
-//!
-//! The order of the steps keeps the host reachable. The bridge gets the addresses before it gets
-//! the NIC's frames, so ARP and neighbour solicitations are always answered. Packets leave by the
-//! NIC, even as a port, until the bridge's routes take precedence.
-//!
-//! The addresses are removed from the NIC last. This keeps the rollback short, and each address is
+//! This is the core of `netpipe bridge port add br0 eth0 --take-address`, which the user may be
+//! running over SSH through `eth0`. So the order of the steps keeps the host reachable. `br0` gets
+//! the addresses before it gets the NIC's frames, so ARP and neighbour solicitations are always
+//! answered. Packets leave by `eth0`, even as a port, until the bridge's routes take precedence.
+//! The addresses are removed from `eth0` last. That keeps a rollback short, and each address is
 //! always on some interface. Otherwise the kernel would delete the routes that have the address as
 //! their preferred source (`fib_sync_down_addr` in net/ipv4/fib_semantics.c).
+//!
+//! What moves is listed in the field `moved` of the port's stored record: `addresses`, `routes`,
+//! the subnet routes that the kernel derives from the addresses (`connected`), the link-local
+//! addresses that both links have (`copied`), and sysctls (`settings`, with the bridge's old values
+//! in `saved`).
+//!
+//! The same planning serves to repair the port later, and then the record cannot be taken at its
+//! word. If `192.0.2.10` came from DHCP and its lease has expired, another machine may have it by
+//! now, so neither the address nor the routes that depended on it may be restored. The rules for
+//! that come last in the file.
 
 use crate::{HostIpConfigStep, NetnsSide, Step};
 use netpipe_registry::port::{MovedNicConfig, NicPortRecord};
@@ -21,6 +26,7 @@ use netpipe_sys::arp_probe::NeighbourQuery;
 use netpipe_sys::link::Link;
 use netpipe_sys::raw_ip_config::{RawAddress, RawRoute};
 
+/// The state of a bridge and a NIC, read once so that planning needs no I/O.
 #[derive(Debug, Default)]
 pub struct BridgeAndNicSnapshot {
     /// The bridge's link. `None` if the bridge does not exist.
@@ -33,8 +39,8 @@ pub struct BridgeAndNicSnapshot {
     pub routes: Vec<(u32, RawRoute)>,
     /// The current values of the bridge's IPv6 sysctls that may be copied from the NIC.
     pub bridge_sysctls: Vec<Sysctl>,
-    /// The direct routes, which have their own records. They move to whichever of the two links has
-    /// the addresses.
+    /// The routes from `netpipe direct-route add`, which have their own records. They move to
+    /// whichever of the two links has the addresses.
     pub separately_recorded: Vec<RawRoute>,
     /// Whether a network manager configures the bridge's addresses.
     pub is_bridge_managed: bool,
@@ -279,6 +285,8 @@ fn move_config_to_bridge_steps(
     // Move the routes, and delete the NIC's connected (subnet) routes.
     let from = NamedLink::nic(record, snapshot);
     let to = NamedLink::bridge(record, snapshot);
+    // A route that is still on the NIC moves in any case. One that has vanished from it is put on
+    // the bridge only if it has neither expired nor been replaced.
     let should_move = |route: &&RawRoute| {
         snapshot.has_route(nic_link, route)
             || !is_route_expired_or_replaced(record, moved, snapshot, route)
@@ -399,6 +407,7 @@ pub fn move_ip_config_back_to_nic_steps(
         ));
     }
 
+    // If the NIC was down before it became a port, leave it as it was found.
     if leave_bridge && !record.nic_up && nic_link.is_some_and(|nic| nic.up) {
         let name = nic.clone();
         steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name, up: false }));
@@ -550,6 +559,7 @@ fn return_routes_and_reset_bridge_steps(
         let name = bridge.clone();
         steps.push(Step::Lan(HostIpConfigStep::SetMac { name, mac, before }));
     }
+    // The bridge's MTU was lowered only if the NIC's was smaller.
     if let Some(limited) = moved.nic_mtu.filter(|mtu| *mtu < moved.bridge_mtu) {
         steps.push(Step::Lan(HostIpConfigStep::RestoreMtu {
             bridge: bridge.clone(),

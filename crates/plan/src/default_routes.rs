@@ -1,8 +1,15 @@
-//! Decides which default routes the attachments of one target (a container or namespace) have, and
-//! which of them displace each other.
+//! Decides which default routes a container has, when its engine and several netpipe interfaces
+//! (*attachments*) each want one.
 //!
-//! An attachment displaces a default route by deleting it in favour of its own. It saves the
-//! displaced route in its record, and restores it when detached.
+//! After `netpipe attach web br0 10.0.0.5/24@10.0.0.1`, traffic should leave through `10.0.0.1`. So
+//! the attachment *displaces* Docker's default route: it deletes the route, saves it in its own
+//! record, and restores it when detached. A second attachment with a gateway displaces the first
+//! one's route in the same way.
+//!
+//! That makes it tricky to say whether a container is in order. The first attachment's record still
+//! asks for a route that is missing on purpose, and a repair must not bring it back. Conversely,
+//! the engine may later add a route that takes precedence over netpipe's. The functions here tell
+//! these cases apart, from the routes' metrics and from what each record has saved.
 
 use crate::addressing::{DefaultRouteMetrics, DefaultRouteNextHop};
 use netpipe_lookup::NetnsSnapshot;
@@ -20,6 +27,7 @@ const CONTAINER_METRIC_V6: u32 = 1023;
 /// Returns the metrics of an attachment's default routes.
 pub fn metrics_for_attachment(record: &AttachmentRecord) -> DefaultRouteMetrics {
     let requested = record.metric;
+    // The special metrics avoid clashes with a container engine. A plain namespace has no engine.
     if record.container.is_none() {
         return DefaultRouteMetrics {
             v4: requested,

@@ -1,7 +1,15 @@
-//! Plans the steps that request (`dhcp_or_slaac_request_steps`), apply
-//! (`OldAndNewLeases::plan_steps`) and release an attachment's DHCP leases and SLAAC addresses.
+//! Plans what happens to a container's interface when it asks for, gets, renews or gives up an
+//! address from DHCP or SLAAC.
 //!
-//! Among the steps, `DhcpStep::Ask` requests a lease. `Follow` makes the link accept router
+//! For `netpipe attach web eth0 dhcp`, netpipe itself acts as the DHCP client of the new interface
+//! (the *attachment*). The address is not known in advance, so planning has two stages.
+//! `dhcp_or_slaac_request_steps` plans asking for a lease. Once the answer is there,
+//! `OldAndNewLeases::plan_steps` plans the way from the old leases to the new ones. A first lease
+//! adds an address and routes, a renewal usually just extends the address's lifetime, and a lease
+//! with another address replaces both.
+//!
+//! SLAAC addresses are recorded as leases too, but the kernel adds and removes those itself. Among
+//! the steps, `DhcpStep::Ask` requests a lease. `Follow` makes the link accept router
 //! advertisements, and `Ignore` makes it stop.
 
 use std::net::IpAddr;
@@ -33,6 +41,7 @@ pub fn dhcp_client_identity(record: &AttachmentRecord) -> DhcpClientIdentity {
     let [a, b, c, d, ..] = <[u8; 16]>::from(digest("iaid"));
     let iaid = u32::from_be_bytes([a, b, c, d]);
 
+    // Unless another host name is given, the server is told the name of the container or namespace.
     let target_hostname = match &owner.target {
         Target::Container(name) | Target::Netns(name) => DhcpHostname::from_text_lossy(name),
         Target::Cgroup(name) => name
@@ -61,9 +70,12 @@ pub fn dhcp_client_identity(record: &AttachmentRecord) -> DhcpClientIdentity {
 }
 
 /// Returns whether an attachment accepts the default routes that servers offer, for IPv4 and for
-/// IPv6. It accepts one if the user requested a default route or a metric, if the target has no
-/// other default route of that family, or if a current lease already provides one. An explicit
-/// gateway takes precedence.
+/// IPv6.
+///
+/// An offer should not silently redirect a container that already has a way out. So it is accepted
+/// if the user requested a default route or a metric, if the container has no other default route
+/// of that family, or if a current lease already provides one. An explicit gateway takes
+/// precedence.
 pub fn accepts_offered_default_routes(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,

@@ -1,6 +1,14 @@
-//! Handles the routes and gateways in an attachment's record that only work with a lease: an
-//! address from DHCP or SLAAC. The user has requested these routes. They are added when the lease
-//! arrives, and removed with it.
+//! Handles the routes that the user has requested for a container, but that cannot exist until it
+//! has an address from DHCP or SLAAC (a *lease*).
+//!
+//! Suppose an interface gets its only address by DHCP, and the user asks for a route to
+//! `10.1.0.0/16` via `192.0.2.9`. The kernel refuses that route while the link has no address in
+//! the gateway's subnet, and drops it when the address goes. So the route is held back when the
+//! link is created, added when the lease arrives, and removed with it. If the link also had the
+//! static address `192.0.2.77/24`, the route would not depend on the lease at all.
+//!
+//! The lease may turn out to be in another subnet than the user expected. The route is then left
+//! out, and `unreachable_gateway_errors` says why.
 
 use std::net::IpAddr;
 

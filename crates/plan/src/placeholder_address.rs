@@ -1,14 +1,17 @@
-//! Temporary addresses and routes that carry a link's traffic while the kernel rebuilds the real
-//! ones.
+//! Temporary addresses and routes that keep a container's connections alive while its real
+//! addresses are rebuilt.
 //!
-//! The kernel can neither reorder IPv4 addresses nor change the prefix length of an IPv6 address,
-//! so such a change must delete addresses and add them again. Also, when the primary IPv4 address
-//! of a subnet is deleted, the routes of all others are missing for a moment (`__inet_del_ifa` in
-//! net/ipv4/devinet.c).
+//! Suppose `netpipe attach --exact` changes a container's address from `fd00::5/64` to
+//! `fd00::5/60`. The kernel cannot change the prefix length of an IPv6 address, so the address has
+//! to be deleted and added again, and packets in between would be lost. IPv4 has two similar gaps.
+//! The kernel cannot reorder addresses either. And when the primary address of a subnet is deleted,
+//! the routes of all others are missing for a moment (`__inet_del_ifa` in net/ipv4/devinet.c).
 //!
-//! Placeholders bridge these gaps. They are added before the change and deleted after it. A
-//! placeholder address (`Step::AddStandIn`) is a /32 or /128 copy with a short lifetime, and a
-//! placeholder route is a copy with a very high metric.
+//! *Placeholders* cover these gaps. They are added before the change and deleted after it. A
+//! placeholder address (`Step::AddStandIn`) is a /32 or /128 copy with a short lifetime, here
+//! `fd00::5/128` on the loopback. A placeholder route is a copy with a very high metric, so it is
+//! used only while the real route is missing. These traits also let a later change recognise the
+//! placeholders of a killed command, and clean them up.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -34,6 +37,7 @@ pub(crate) const PLACEHOLDER_ROUTE_METRIC: u32 = 0x7fff_6e70;
 /// The index of the loopback link in every namespace (include/net/flow.h).
 const LOOPBACK_IFINDEX: u32 = 1;
 
+/// The placeholders that one change of a link needs, collected before any step is planned.
 #[derive(Debug, Default)]
 pub(crate) struct PlaceholderAddressesAndRoutes {
     addresses: Vec<IpAddr>,
@@ -88,6 +92,7 @@ impl PlaceholderAddressesAndRoutes {
             .collect();
 
         let mut add_steps = self.add_address_steps(dev, link.index, netns_state);
+        // The kernel accepts no route through a link that is down.
         if link.up {
             add_steps.extend(self.into_add_route_steps(&leftover_routes));
         }

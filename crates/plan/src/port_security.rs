@@ -1,5 +1,12 @@
-//! Port security: builds the nftables rules that limit which frames a container may send into its
-//! bridge.
+//! Builds the nftables rules behind `--port-security`, which limit what a container may send into
+//! its bridge.
+//!
+//! On a plain bridge, a container with `10.0.0.5` can answer ARP for its neighbour's `10.0.0.6`, or
+//! pose as a router or DHCP server, and so receive other containers' traffic. The rules filter
+//! frames as they enter the container's port on the host. The chain `sources` drops a frame unless
+//! it comes from the container's own MAC and one of its addresses, apart from what a host must send
+//! before it has an address. `from-ipv4` and `from-ipv6` then drop the messages that only a router
+//! or server may send.
 //!
 //! A rule is a list of matches that ends in a verdict. The matches compare raw bytes:
 //! - `Frame(offset, bytes)`: in the Ethernet header.
@@ -92,6 +99,8 @@ impl SecuredPort {
         let name = record.host_ifname.clone()?;
 
         let mac = record.mac;
+        // Besides its recorded addresses, the container may use the IPv6 link-local address that
+        // the kernel derives from its MAC.
         let addresses = record
             .all_addresses()
             .map(|address| address.ip())
@@ -375,6 +384,8 @@ pub fn write_nft_table_step(
 
 /// Plans deleting the port's nftables table, after the port has been deleted.
 pub fn delete_nft_table_step(record: &AttachmentRecord) -> Option<Step> {
+    // During a change that turns port security off, only the record from before that change still
+    // shows that the port has a table.
     let port = SecuredPort::from_record(record)
         .or_else(|| SecuredPort::from_record(record.record_before_update()?));
     port.map(|port| Step::DelUnusedPortTable(port.name))

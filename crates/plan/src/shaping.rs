@@ -1,13 +1,13 @@
-//! Traffic shaping: converts a `TrafficShape` into queueing disciplines (qdiscs) with sensible
-//! defaults, and into the equivalent `tc` commands.
+//! Turns a request such as `netpipe shape web --rate 10mbit --delay 100ms` into queueing
+//! disciplines (qdiscs), and into the equivalent `tc` commands.
 //!
-//! netpipe recognises its own qdiscs by their handles: `6e70:` for netem (delay and loss), and
-//! `6e71:` for tbf (rate limit). A link has one of three arrangements:
+//! The user names only the effect, while the kernel also wants buffer and queue sizes. Poor values
+//! do harm quietly: a small token bucket never reaches the rate, and a short netem queue drops
+//! packets that were merely to be delayed. So most of this file computes sensible defaults.
 //!
-//! ```text
-//! root: netem        root: tbf        root: netem
-//!                                       class 6e70:1: tbf
-//! ```
+//! Delay and loss need netem, and a rate needs tbf. Either one alone is the link's root qdisc. With
+//! both, netem is the root and tbf sits below it, in class `6e70:1`. netpipe recognises its own
+//! qdiscs by their handles: `6e70:` for netem, and `6e71:` for tbf.
 
 use crate::Step;
 use crate::step::veth_step;
@@ -97,6 +97,8 @@ fn compute_netem_queue_packets(
     u32::try_from(limit).unwrap_or(u32::MAX)
 }
 
+/// Computes the token bucket for a rate. Fails if the burst cannot hold one frame, or takes longer
+/// to send than the kernel can represent.
 fn compute_tbf_params(shape: &TrafficShape, rate: BytesPerSecond, mtu: u32) -> Result<Tbf> {
     let min_burst = mtu.saturating_add(FRAME_OVERHEAD_BYTES);
     let burst = match shape.burst {

@@ -1,7 +1,14 @@
-//! Plans removing an attachment, from its record and the current state.
+//! Plans the steps of `netpipe detach`, which removes an interface that netpipe has given to a
+//! container (an *attachment*).
 //!
-//! An attachment is a link that netpipe has given to a container or namespace, its target. An owner
-//! mark is the link alias by which netpipe recognises the links that it created.
+//! Deleting the link is the easy part. The attach may also have replaced the container's default
+//! route, changed sysctls, and created a bridge or VLAN link on the host. Its stored record lists
+//! what was replaced, and the functions here plan putting that back and removing what is no longer
+//! used.
+//!
+//! Much may have happened in between, so each piece is checked first. Docker's old default route is
+//! not restored if someone has added another in its place. A bridge is deleted only if it is empty
+//! and its alias, the *owner mark*, shows that an attachment created it.
 
 use ipnetwork::IpNetwork;
 
@@ -219,6 +226,8 @@ pub fn delete_host_route_steps(
             dev: shim.name.clone(),
             ip: ip.ip(),
             source: None,
+            // A shim without a MAC of its own is an ipvlan, whose routes come with a static
+            // neighbour entry.
             mac: shim.mac.is_none().then_some(record.mac),
         }))
     };

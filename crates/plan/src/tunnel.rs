@@ -1,8 +1,15 @@
-//! Plans creating the missing parts of a kernel tunnel from its record and the current state
-//! (`converge_all_links_steps`), and plans removing the tunnel (`delete_links_and_bridge_steps`).
+//! Plans the kernel steps that make a GRE, VXLAN or Geneve tunnel match its stored record, and
+//! those that remove it.
 //!
-//! A mesh is a tunnel with one link for each peer (remote host). Its links are isolated bridge
-//! ports, which do not forward to each other and so cannot form a loop.
+//! One function, `converge_all_links_steps`, serves `netpipe tunnel add`, later changes and repairs
+//! alike. It compares each link with the record and plans only what is missing. For a new tunnel
+//! that is everything: the bridge if necessary, the link, its VLANs, addresses, routes and remote
+//! hosts (*peers*). For an intact tunnel it is nothing. A link whose encapsulation differs is
+//! deleted and created again.
+//!
+//! A GRE or Geneve link has one remote address, so a tunnel to `192.0.2.2` and `192.0.2.3` needs
+//! two links. Such a tunnel is called a *mesh*. Its links are isolated bridge ports, which do not
+//! forward to each other and so cannot form a loop.
 
 use ipnetwork::IpNetwork;
 
@@ -33,6 +40,8 @@ pub fn converge_all_links_steps(
     record: &TunnelRecord,
     links: &[TunnelKernelState],
 ) -> Vec<Step> {
+    // A link that has to be created copies the VLANs of another link of the tunnel, which may
+    // include some that were added by hand.
     let sibling_vlans = links
         .iter()
         .find_map(|kernel_state| kernel_state.vlans.as_ref());
@@ -78,6 +87,8 @@ fn desired_port_vlans(
     record.vlans.applied_to(unrecorded_vlans, default_pvid)
 }
 
+/// Returns the VLAN in which a new port of the bridge starts. A bridge that has yet to be created
+/// will have the kernel's default.
 fn bridge_default_pvid(kernel_state: &TunnelKernelState) -> Option<VlanId> {
     kernel_state
         .bridge
@@ -92,6 +103,7 @@ fn is_port_currently_isolated(kernel_state: &TunnelKernelState) -> bool {
         .any(|tunnel| tunnel.link.flags.contains(&BridgeOrPortFlag::Isolated))
 }
 
+/// Plans making one link of the tunnel match `record`, which describes that link alone.
 fn converge_one_link_steps(
     record: &TunnelRecord,
     kernel_state: &TunnelKernelState,

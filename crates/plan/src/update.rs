@@ -1,13 +1,21 @@
-//! Plans changing an existing attachment's link from one record (`before`) to another (`after`): on
-//! the host (`host_side_update_steps`), on a tenant's router (`router_port_update_steps`), and in
-//! the target, the container itself (`find_routes_to_delete_first` and `address_update_steps`).
+//! Plans how `netpipe attach --exact` changes a container's interface (an *attachment*) in place,
+//! from the stored record `before` to `after`.
+//!
+//! The container keeps running, so its connections should survive. That takes care, because the
+//! kernel ties addresses and routes together. Changing `10.0.0.5/24` to `10.0.0.7/24` adds the new
+//! address first, since a link without an address loses its routes. The kernel would then delete
+//! `10.0.0.7` along with `10.0.0.5`, the subnet's *primary* address, so `promote_secondaries` is
+//! switched on meanwhile. Where an address or route must be missing for a moment, a temporary
+//! *placeholder* carries its traffic.
+//!
+//! The plan has parts for the host (`host_side_update_steps`), for the router of a tenant's network
+//! (`router_port_update_steps`), and for the container itself, the *target*
+//! (`find_routes_to_delete_first` and `address_update_steps`). The last functions deal with
+//! *displaced* routes and sysctls, which the attachment has replaced and must restore once it no
+//! longer overrides them.
 //!
 //! The steps are correct for any state between the two records. The same plan therefore finishes an
 //! interrupted change, and undoes a change if the records are swapped.
-//!
-//! A placeholder is a temporary address or route that carries the traffic while the real one is
-//! rebuilt. A displaced route or sysctl is one that the attachment replaced, and restores when
-//! detached.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -51,6 +59,7 @@ pub fn host_side_update_steps(
                 before.port_mtu(),
             ));
         }
+        // Set or clear each port flag that only one of the two records has.
         for &flag in before.bridge_flags.iter().chain(&after.bridge_flags) {
             let on = after.bridge_flags.contains(&flag);
             if flag.is_port_flag() && on != before.bridge_flags.contains(&flag) {
@@ -110,6 +119,8 @@ pub fn router_port_update_steps(
             .push(router_netns.wrap_step(RouterStep::Add(item)));
     }
     for item in &old - &new {
+        // A route to an old address goes before the access list forgets that address, and an old
+        // gateway address afterwards. Other old items, such as the MTU, are simply overwritten.
         let step_list = match item {
             NetnsConfigObject::Route(_) => &mut steps.before_lists,
             NetnsConfigObject::Address(..) => &mut steps.after_lists,
@@ -160,6 +171,8 @@ pub fn find_routes_to_delete_first(
 
     let mut stale = Vec::new();
     for route in &netns_state.routes {
+        // Routes that the kernel derives from addresses come and go by themselves, and a route with
+        // several next hops could not be added again.
         let is_movable = Some(route.link) == index && !route.is_proto_kernel() && !route.multipath;
         if is_movable && losses.affects(route) {
             stale.push(RouteWithIfName {
@@ -500,6 +513,8 @@ fn find_addresses_to_reorder(
     let current = netns_state
         .addresses_on_link(link.index)
         .map(|address| address.ip);
+    // The kernel appends new addresses, so this is the order that the link would end up with. The
+    // first address of each subnet in `after` should be its primary.
     let order = Vec::from_iter(current.chain(missing.iter().copied()));
     let mut demoted = Vec::new();
     for (position, ip) in order.iter().enumerate() {

@@ -1,9 +1,14 @@
 //! Builds the nftables table that keeps bridged VLANs out of the host's connection tracking.
 //!
+//! VLANs are meant to be separate networks, and two of them may well use the same addresses. But
 //! br_netfilter passes untagged frames to the host's connection tracking and NAT, whatever their
 //! VLAN. Fragments are then reassembled, and not fragmented again if they leave with a tag
-//! (`br_nf_post_routing` in net/bridge/br_netfilter_hooks.c). The table matches ports by name,
-//! because `meta ibrpvid` needs `CONFIG_NFT_BRIDGE_META`.
+//! (`br_nf_post_routing` in net/bridge/br_netfilter_hooks.c). So a large UDP packet from a
+//! container in VLAN 10 would reach the trunk as one oversized frame.
+//!
+//! The table marks such frames as `notrack` before br_netfilter sees them: for some ports all
+//! frames, and for others only fragments. Frames to the bridge's own MAC stay tracked. The table
+//! matches ports by name, because `meta ibrpvid` needs `CONFIG_NFT_BRIDGE_META`.
 
 use std::collections::BTreeSet;
 

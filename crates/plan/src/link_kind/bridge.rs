@@ -1,8 +1,11 @@
-//! Plans attaching to a Linux bridge: the target gets one end of a veth pair, and the bridge gets
-//! the other.
+//! Plans connecting a container to a Linux bridge, as in `netpipe attach web br0`. The container
+//! (the *target*) gets one end of a veth pair, and the bridge gets the other.
 //!
-//! An owner mark is the alias by which netpipe recognises its own links. Until a new bridge has its
-//! mark, the link group in which it was created identifies it.
+//! If `br0` does not exist, the plan creates it first, as an *automatic* bridge that goes away with
+//! its last user. To know later that it may delete the bridge, netpipe sets an alias on it, the
+//! *owner mark*. That is a separate step, and the command may be killed before it. So the bridge is
+//! created in a special link group, by which the next command recognises it as half created and
+//! finishes the job.
 
 use super::{DEFAULT_MTU, LinkPlanInput, add_veth_pair_step};
 use crate::step::vlan_step::VlanStep;
@@ -64,6 +67,7 @@ pub fn create_bridge_steps(
         creation_mark: Some(mark.clone()),
     }];
 
+    // The kernel gives a link no IPv6, and so no `accept_ra` sysctl, if its MTU is too small.
     let has_ipv6 = mtu.is_none_or(|mtu| mtu >= IPV6_MIN_MTU);
     if has_ipv6 {
         steps.extend(disable_accept_ra_step(name, accept_ra));

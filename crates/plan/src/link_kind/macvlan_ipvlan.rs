@@ -1,4 +1,14 @@
-//! Plans attaching with a macvlan or ipvlan link on a host NIC, or on a VLAN of that NIC.
+//! Plans connecting a container straight to the LAN of a host NIC, with a macvlan or ipvlan link,
+//! as in `netpipe attach web eth0 192.0.2.77/24`.
+//!
+//! If the user asks for a VLAN, the container's link sits on a VLAN link such as `eth0.10`, which
+//! is created if it is missing.
+//!
+//! Such a container can reach every machine in the LAN except its own host, because the kernel
+//! passes no traffic between a macvlan and its parent. With `--host-shim`, the host therefore gets
+//! a link of the same kind on the NIC, the *shim*, and a route through it to `192.0.2.77`. Most of
+//! this file is about making the shim answer for the host's addresses without disturbing the rest
+//! of the LAN.
 
 use std::net::IpAddr;
 
@@ -111,6 +121,8 @@ pub fn plan_host_shim_link_setup(shim_state: &HostShimKernelState) -> Vec<Step> 
     }));
     steps.extend(host_shim_sysctl_steps(shim_state));
     steps.push(link_up);
+    // IPv6 answers only for the addresses of the receiving link, so the shim needs a proxy entry
+    // for each IPv6 address of the NIC.
     for address in &shim_state.nic_addresses {
         if let IpAddr::V6(ip) = address.ip() {
             let dev = shim.name.clone();

@@ -1,9 +1,11 @@
-//! Plans creating a target's link, without its addresses. Most kinds of link have their own
-//! submodule.
+//! Plans creating the interface that `netpipe attach` gives to a container or namespace, the
+//! *target*. Its addresses are planned separately.
 //!
-//! The target is the container or namespace that is being attached, and the attach point is the
-//! host's bridge, NIC or router that it joins. An owner mark is the alias by which netpipe
-//! recognises its own links.
+//! The kind of interface depends on what the user attaches to, the *attach point*.
+//! `netpipe attach web br0` needs a veth pair with one end in the bridge, `netpipe attach web eth0`
+//! a macvlan on that NIC, and `phys:eth1` moves the NIC itself. `create_link_steps` picks the
+//! submodule for the case. Each plan also sets an *owner mark*, the link alias by which netpipe
+//! later recognises the link as its own.
 
 pub mod bridge;
 pub mod macvlan_ipvlan;
@@ -77,6 +79,7 @@ fn add_veth_pair_step(
         host_mac,
         bridge,
         master,
+        // With port security, the host's end stays down until its filter is in place.
         up: !record.has_port_security(),
         host_mtu: record.port_mtu(),
         mtu: record.mtu,
@@ -87,6 +90,8 @@ fn add_veth_pair_step(
 
 /// Plans setting the owner mark on the attachment's link inside the target.
 fn set_owner_mark_step(record: &AttachmentRecord) -> Step {
+    // A link without a MAC of its own, such as an ipvlan, cannot be recognised by its MAC. It is
+    // created in a special link group instead, which stands in until the mark is set.
     if record.shares_parent_mac() {
         return Step::new_mark_created_link(
             NetnsSide::Target,

@@ -1,5 +1,9 @@
-//! Plans attaching to an Open vSwitch bridge: the target gets one end of a veth pair, and the other
-//! end becomes a port of the bridge in the Open vSwitch database.
+//! Plans connecting a container to an Open vSwitch bridge, as in `netpipe attach web ovs0`.
+//!
+//! The container (the *target*) gets one end of a veth pair, as with a Linux bridge. The other end,
+//! however, joins the bridge through a row in the Open vSwitch database, so it has to be removed
+//! from there again too. A missing bridge is created, with an *owner mark* that allows netpipe to
+//! delete it when its last port goes.
 
 use super::bridge::{derive_bridge_mac, disable_accept_ra_step};
 use super::{DEFAULT_MTU, LinkPlanInput, add_veth_pair_step};
@@ -25,6 +29,8 @@ pub fn attach_steps(input: &LinkPlanInput<'_>, bridge: &OvsBridge) -> Result<Vec
         add_veth_pair_step(record, None, None)?,
         Step::new_set_owner_mark(NetnsSide::Host, host_ifname, record.owner_mark()),
     ]);
+    // The userspace datapath does not fill in checksums that the sender has left to the hardware,
+    // so the container must compute them itself.
     if bridge.is_userspace() {
         steps.push(Step::Ovs(OvsStep::DisableChecksumOffload {
             dev: record.owner.ifname.clone(),

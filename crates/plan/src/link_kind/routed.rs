@@ -1,5 +1,10 @@
-//! Plans attaching to a routed network: the target gets one end of a veth pair, and the tenant's
-//! router gets the other.
+//! Plans connecting a container to a network of a *tenant*, an isolated group of networks such as
+//! `netpipe network add shop --tenant acme` creates.
+//!
+//! Each tenant has a *router*, a network namespace on the host. The container (the *target*) gets
+//! one end of a veth pair, and the router gets the other, called its *port*. In a routed network
+//! there is no bridge in between: the router has a route to each of the container's addresses
+//! through that port.
 
 use ipnetwork::IpNetwork;
 

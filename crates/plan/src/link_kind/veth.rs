@@ -1,4 +1,9 @@
-//! Plans a veth pair with one end in the target and the other in a second target, the peer.
+//! Plans a veth pair that connects two containers directly, as in `netpipe attach web veth:db`.
+//!
+//! `web` is the *target*, and `db` the *peer*. Steps normally run on the host or in the target, so
+//! the peer's end is planned as if the peer were the target, and each step is then wrapped to run
+//! in the peer's namespace. A veth has no carrier until both ends are up, which is why the peer
+//! announces its addresses in a later, separate part of the plan.
 
 use super::{LinkPlanInput, set_owner_mark_step};
 use crate::step::veth_step::{TargetToTargetVeth, VethStep, step_in_peer_netns};

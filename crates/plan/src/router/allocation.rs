@@ -1,9 +1,15 @@
-//! Chooses the subnet and numbers for a new managed network, and checks it for conflicts with other
-//! networks.
+//! Fills in what the user leaves out of `netpipe network add shop --tenant acme`, and checks the
+//! new network against the existing ones.
 //!
-//! A managed network is one whose gateway netpipe provides, for a tenant or with NAT. A tenant is
-//! an isolated group of networks. Each tenant has a number (`router` in its networks' records), and
-//! so has each of its layer 2 networks (the segment number); both are part of the VNI.
+//! This concerns *managed* networks, whose gateway netpipe provides, either for a *tenant* (an
+//! isolated group of networks) or with NAT. Without `--subnet`, the network gets the first free
+//! /22, starting at `10.64.0.0/22`. A new tenant gets a number (`router` in its networks' records),
+//! and so does each of its layer 2 networks (the *segment* number). Both become part of the VNI
+//! that carries the network between hosts. The number of a removed tenant is *retired* for a while,
+//! because a host that was cut off may still use it.
+//!
+//! Tenants are isolated from each other, so two of them may use the same subnet.
+//! `describe_why_overlap_conflicts` lists the cases in which subnets must not overlap.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

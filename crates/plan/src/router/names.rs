@@ -1,18 +1,19 @@
-//! Derives the link names, namespace names and addresses of routers from a tenant's name and
-//! number.
+//! Derives the names, MACs and addresses of netpipe's routers from a few numbers, so that they need
+//! not be stored and every host arrives at the same ones.
 //!
-//! Each tenant has a router, a network namespace on each host. Its uplink is its veth pair to the
-//! host. A fabric is a cluster of numbered hosts, whose routers are connected by VXLAN (the
-//! overlay). The hub is the namespace for the links between a fabric's hosts.
+//! A *tenant* is an isolated group of networks, with a *router* on each host: a network namespace.
+//! If `acme` is tenant number 1, its router is joined to the host by a veth pair, the *uplink*,
+//! whose host end is `npr1` with `169.254.64.2/31`. Hosts that form a cluster (a *fabric*) are
+//! numbered too, and their routers are connected by VXLAN, the *overlay*. One more namespace, the
+//! *hub*, has the links between the hosts themselves.
 //!
-//! | Prefix | Link |
-//! |---|---|
-//! | `npr` | the host's end of an uplink |
-//! | `nph` | the host's own link into a network |
-//! | `npv` | a router's link into a VLAN |
-//! | `npl` | a router's bridge for a layer 2 network |
-//! | `npx` | a VXLAN link |
-//! | `npw`, `npg` | a WireGuard or GRE link in the hub |
+//! A link's prefix shows its purpose:
+//! - `npr`: the host's end of an uplink
+//! - `nph`: the host's own link into a network
+//! - `npv`: a router's link into a VLAN
+//! - `npl`: a router's bridge for a layer 2 network
+//! - `npx`: a VXLAN link
+//! - `npw`, `npg`: a WireGuard or GRE link in the hub
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -170,6 +171,8 @@ pub fn hub_probe_ifname() -> IfName {
     IfName::from_static("npx0")
 }
 
+/// Builds a link name from `stem` and a hash of the network's name, which may itself be too long
+/// for a link.
 fn hashed_network_ifname(stem: &'static str, network: &NetworkName) -> IfName {
     let [a, b, c, d, ..]: [u8; 16] = Md5::digest(network.as_str()).into();
     IfName::with_number_suffix(stem, u32::from_be_bytes([a, b, c, d]))

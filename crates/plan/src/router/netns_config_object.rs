@@ -1,5 +1,11 @@
-//! The individual pieces of a network namespace's configuration. Routers are updated by applying
-//! the difference between two sets of them.
+//! Describes the configuration of a network namespace as a set of small, comparable pieces: one
+//! address, one route, one sysctl.
+//!
+//! netpipe's routers are namespaces, and are kept up to date by comparing two such sets. When a
+//! container with `10.1.0.5` joins a network, the desired set gains a `Route` to that address,
+//! among other things. Whatever is desired and missing gets added, and whatever is no longer
+//! desired gets deleted. Creating a router, changing it and repairing it are thus the same
+//! operation.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -56,6 +62,8 @@ impl NetnsConfigObject {
     /// Returns the key under which this object replaces another, or `None` if such objects coexist.
     pub fn replacement_key(&self) -> Option<NetnsConfigObjectKey> {
         match self {
+            // A MAC leads to one remote host, except the flood MAC, which has an entry for every
+            // host.
             Self::Fdb(link, mac, _) if *mac != Self::FLOOD_MAC => {
                 Some(NetnsConfigObjectKey::Fdb(link.clone(), *mac))
             }

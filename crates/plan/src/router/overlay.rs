@@ -1,10 +1,17 @@
-//! The part of a router that leads to other hosts: a VXLAN link, a next hop for each host, and a
-//! route for each remote container. A router is the network namespace of one tenant, an isolated
-//! group of networks.
+//! Describes how a router reaches the containers on other hosts. A *router* is the network
+//! namespace of one *tenant*, an isolated group of networks.
 //!
-//! A fabric is a cluster of hosts, each with a number. Its overlay is VXLAN, which runs over the
-//! hosts' own network (the underlay) directly, or inside GRE or WireGuard. The hub is the namespace
-//! that has those GRE or WireGuard links. A VTEP record says where a host receives the traffic.
+//! In a cluster of hosts (a *fabric*), each host has a number, and each router has a VXLAN link
+//! `npx`. Suppose `10.1.0.5` runs on host 2. The routers of the other hosts then have a route to it
+//! via `169.254.128.2`, a next hop derived from that number. Static neighbour and forwarding
+//! entries map the next hop to a MAC, and the MAC to the address at which host 2 receives tunnel
+//! traffic, which its *VTEP record* names. So routed traffic needs no ARP, flooding or learning,
+//! and a new container costs each other host one route. Layer 2 networks have their own VXLAN
+//! links, which do flood and learn.
+//!
+//! This VXLAN network, the *overlay*, runs over the hosts' own network (the *underlay*) either
+//! directly, or inside GRE or WireGuard. Those GRE or WireGuard links are in a separate namespace,
+//! the *hub*.
 
 use std::net::IpAddr;
 
@@ -104,6 +111,7 @@ impl LocalOverlayConfig {
             .find(|(node, _vtep)| node.number == self.number)
     }
 
+    /// Returns the node and VTEP records of all hosts except this one.
     pub fn peer_hosts<'h>(
         &self,
         hosts: &'h FabricHosts,
@@ -248,6 +256,8 @@ impl LocalOverlayConfig {
             )),
             to: ip.into(),
             link: Some(names::routed_vxlan_ifname()),
+            // The route needs its own MTU only if the path to that host is narrower than the VXLAN
+            // link.
             mtu: (mtu < self.routed_vxlan_mtu()).then_some(mtu),
         }
     }

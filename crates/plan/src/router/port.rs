@@ -1,4 +1,9 @@
-//! The configuration of a router's port for one container.
+//! Describes what a router needs on the link (*port*) that leads to one container. A router is the
+//! network namespace that connects a tenant's networks.
+//!
+//! A container with `10.1.0.5/24` believes that it shares a LAN with its neighbours, but in a
+//! routed network its veth pair leads only to the router. So the port answers ARP on behalf of the
+//! neighbours (proxy ARP), has the gateway's address `10.1.0.1`, and gets a route to `10.1.0.5`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

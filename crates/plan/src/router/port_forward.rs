@@ -1,4 +1,10 @@
-//! Represents a published port as an element of an nftables DNAT map.
+//! Represents a published port, such as `8080:80`, as an element of an nftables DNAT map.
+//!
+//! Instead of one rule per port, netpipe's tables have a few maps, so publishing a port just adds
+//! an element like "TCP 8080 goes to `10.1.0.5:80`". There are four maps: for IPv4 and for IPv6,
+//! one for ports that are published on all addresses (`ports`) and one for those bound to a single
+//! address (`bound`). `PortForward` converts to and from their elements, so that the kernel's maps
+//! can be compared with the desired ones.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -83,8 +89,9 @@ impl PortForward {
         }
     }
 
-    /// Returns this port forward with its tenant's former link-local address as the target. Returns
-    /// `None` if the target is not a tenant's private address.
+    /// Returns this port forward as earlier releases wrote it, with the link-local address of the
+    /// tenant's router as the target. Returns `None` if the target is not a tenant's private
+    /// address.
     pub fn with_link_local_target(self) -> Option<Self> {
         let to = SocketAddr::new(
             tenant_snat_range::private_to_link_local(self.to.ip())?,

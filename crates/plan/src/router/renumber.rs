@@ -1,9 +1,14 @@
-//! Renumbers the networks that a host brings into a store, at a join or after a restore, so that
-//! they do not clash with the store's networks.
+//! Renumbers the networks that a host brings into a shared database (*store*), at
+//! `netpipe fabric join` or after a restore.
 //!
-//! A tenant is an isolated group of networks. It has a number (`router` in its networks' records),
-//! and each of its layer 2 networks has a segment number. The tenant's number is part of the name
-//! of its uplink, the link from its router to the host.
+//! Each *tenant*, an isolated group of networks, has a number (`router` in its networks' records),
+//! and each of its layer 2 networks has a *segment* number. A host that has been on its own may
+//! have given number 1 to `emca`, while the store has given it to `acme`. `emca` then gets a free
+//! number, say 2.
+//!
+//! The number is also part of the name of the tenant's *uplink*, the link from its router to the
+//! host. So `npr1` becomes `npr2`, and the records and index keys of the containers that name this
+//! link are rewritten to match.
 
 use std::collections::{BTreeMap, BTreeSet};
 

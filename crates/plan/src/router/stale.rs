@@ -1,9 +1,13 @@
-//! Describes the tracked connections and set elements that a change of a router's nftables table
-//! makes stale. `RouterStep::PatchTable` carries this data, so that the code that executes steps
-//! need not know any table.
+//! Describes what the kernel must forget when a router's nftables table changes.
 //!
-//! An address is vacated when its container stops using it. A service is a virtual address whose
-//! connections are forwarded to backends.
+//! New rules apply to new connections, but a tracked connection keeps its old treatment. Suppose
+//! the container `10.1.0.5` stops being a *backend* of a *service*, a load-balanced address. A UDP
+//! client would go on being forwarded to it. Likewise, when an address is *vacated* by its
+//! container and goes to another, the new owner must not inherit the old one's connections, or the
+//! addresses that DNS had allowed for it.
+//!
+//! The types here list such conntrack entries and set elements. `RouterStep::PatchTable` carries
+//! them, so that the code that executes steps can purge them without knowing any table.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

@@ -1,10 +1,16 @@
-//! The IPv4 addresses to which tenants' routers translate their traffic (SNAT). The host sees each
-//! tenant under one of these addresses.
+//! Chooses the IPv4 addresses under which the host sees its *tenants*, the isolated groups of
+//! networks.
 //!
-//! Firewall and VPN rules meant for containers match the private ranges. So, if a private range is
-//! free, each router translates to an address in it, which the host routes to the router's uplink
-//! (its veth pair to the host). No link has that address, so it cannot clash with a tenant's own
-//! subnets. If no private range is free, each router uses its uplink's link-local address instead.
+//! Two tenants may both use `10.1.0.0/24`, so each tenant's router translates outgoing traffic
+//! (SNAT) to one address of its own before the host sees it. The obvious choice would be the
+//! router's end of its *uplink*, its veth pair to the host, such as `169.254.64.3` for tenant 1.
+//! But firewall and VPN rules meant for containers match the private ranges, and would miss a
+//! link-local source.
+//!
+//! So if a private range is free, the router translates to the same offset in that range, here
+//! `172.16.192.3`, and the host routes that address to the uplink. No link has the address, so it
+//! cannot clash with a tenant's own subnets. If no private range is free, the link-local address is
+//! used after all.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;

@@ -1,5 +1,10 @@
-//! Steps for DHCP and SLAAC: requesting an address, releasing it, and configuring it with its lease
-//! time.
+//! The steps with which a container's interface gets an address by DHCP or SLAAC, as in
+//! `netpipe attach web eth0 dhcp`: requesting a lease, configuring its address with a lifetime, and
+//! releasing it.
+//!
+//! netpipe has its own DHCP client. The commands formatted here, with `udhcpc`, `dhclient` and
+//! `rdisc6`, are only what `--dry-run` shows as the nearest equivalent. In them, `enter` is the
+//! prefix that runs a program in the container, the *target*.
 
 use std::net::IpAddr;
 
@@ -92,6 +97,7 @@ impl AcceptRaConfig {
     }
 }
 
+/// A leased address, which the kernel removes by itself when its lifetime ends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressWithLifetimes {
     pub dev: IfName,

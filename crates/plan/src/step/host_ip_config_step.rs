@@ -1,5 +1,10 @@
-//! Steps that change the host's own network: moving a NIC's addresses and routes to its bridge, and
-//! adding routes to other hosts' containers.
+//! Steps that change the host's own network configuration, as opposed to a container's.
+//!
+//! Their main users are `netpipe bridge port add br0 eth0 --take-address`, which moves a NIC's
+//! addresses and routes to its bridge, and `netpipe direct-route add`, which routes to another
+//! host's containers. The addresses and routes that move were set up by other programs, so they are
+//! carried as `RawAddress` and `RawRoute`, with attributes such as lifetimes. Each step knows its
+//! inverse, for a rollback, and its equivalent shell command, for `--dry-run`.
 
 use std::net::IpAddr;
 

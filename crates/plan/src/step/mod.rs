@@ -1,8 +1,15 @@
-//! Defines `Step`: one change to the system, with its inverse and its equivalent shell command.
+//! Defines `Step`: one change to the system, as plain data.
 //!
-//! The target is the container or namespace that a command works on, and a step's `side` says
-//! whether it runs there or on the host. `before` holds the old value, for an undo. An owner mark
-//! is the alias by which netpipe recognises its own links.
+//! A command such as `netpipe attach web br0 10.0.0.5/24` does not call the kernel as it goes. It
+//! first plans a list of steps: create a veth pair, add the address, set the link up. That list can
+//! be run, or printed as shell commands for `--dry-run`. And if a step fails halfway, the `inverse`
+//! of each finished step undoes the work. For that, a step that overwrites a value carries the old
+//! one in `before`.
+//!
+//! A step's `side` says whether it runs on the host or in the *target*, the container or namespace
+//! that the command works on. A step that deletes a link also carries its MAC or its *owner mark*,
+//! the alias by which netpipe recognises its own links, because by then the name may belong to
+//! someone else's link.
 
 pub mod dhcp_step;
 pub mod host_ip_config_step;
@@ -308,6 +315,8 @@ impl Step {
     /// Returns the step that undoes this one, or `None` if the step needs no undo or has none. A
     /// deleted link or namespace, for example, cannot be recreated as it was.
     pub fn inverse(&self) -> Option<Self> {
+        // For a step that overwrites a value, swapping the old and the new value is the whole
+        // inverse.
         let step = self.with_old_and_new_swapped();
         Some(match step {
             Self::SetAlias { .. }

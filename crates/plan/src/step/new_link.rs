@@ -1,4 +1,10 @@
-//! Describes a link that is created directly in the target's namespace.
+//! Describes a dummy, macvlan or ipvlan link that is created directly inside a container (the
+//! *target*), as for `netpipe attach web eth0`.
+//!
+//! netpipe recognises its links by an alias, the *owner mark*, which is set in a later step. A
+//! rollback before that step must still be sure that it deletes the right link. Most links can be
+//! identified by their MAC. An ipvlan shares its parent's MAC, so it is created in an interface
+//! group that is derived from the mark.
 
 use std::fmt;
 

@@ -1,8 +1,13 @@
-//! Steps for links on top of a host NIC: VLANs, macvlan and ipvlan links, and the shim, through
-//! which the host reaches containers on the NIC.
+//! Steps for the links that netpipe stacks on a host NIC, when a container joins the NIC's LAN with
+//! a macvlan or ipvlan.
 //!
-//! An owner mark is the alias by which netpipe recognises its own links. Until the alias is set, an
-//! interface group derived from the mark identifies the link.
+//! A container in VLAN 10 of `eth0` needs the VLAN link `eth0.10` as its parent. And since a host
+//! cannot reach such containers through the NIC itself, `--host-shim` gives it a macvlan or ipvlan
+//! of its own, the *shim*, with a route to each container.
+//!
+//! netpipe recognises its own links by an alias, the *owner mark*, which takes a second step to
+//! set. So such a link is created in an interface group derived from the mark, and the group
+//! identifies it until `Mark` has run.
 
 use std::net::{IpAddr, Ipv6Addr};
 

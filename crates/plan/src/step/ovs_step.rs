@@ -1,4 +1,10 @@
-//! Steps that change Open vSwitch, with their inverses and equivalent shell commands.
+//! Steps that change Open vSwitch, each with its inverse for a rollback and its equivalent
+//! `ovs-vsctl` command for `--dry-run`.
+//!
+//! netpipe talks to the Open vSwitch database directly, and `db` is that database's address. It
+//! labels the bridges and ports that it creates with an *owner mark* in their `external_ids`. A
+//! step that deletes one carries the expected `mark`, so that it does not remove someone else's
+//! bridge or port of the same name.
 
 use netpipe_spec::{IfName, OvsdbRemote};
 use netpipe_sys::ovsdb::{

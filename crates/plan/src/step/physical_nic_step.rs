@@ -1,4 +1,10 @@
-//! Steps that move a host NIC into a target, and back to the host.
+//! Steps that lend a host NIC to a container (the *target*), as in `netpipe attach web phys:eth1`,
+//! and bring it back.
+//!
+//! Moving a NIC to another namespace strips it of its addresses and routes, and it may get another
+//! name there. So each step carries the NIC's original state, from which the return restores it. If
+//! the container exits first, the kernel moves the NIC back by itself, and netpipe finds it by its
+//! alias, the *owner mark*.
 
 use crate::step::shell_command::netns_path_from_nsenter;
 use netpipe_registry::link_ends::OriginalNicState;

@@ -1,5 +1,15 @@
-//! Plans routes in tables other than the main one, and the rules that select them for packets from
-//! an attachment's addresses.
+//! Plans routes in tables other than the main one, and the rules that select those tables by source
+//! address.
+//!
+//! A container with two interfaces and two gateways has a problem: its replies all follow the one
+//! default route, whichever interface the request came in on. The user solves that with
+//! `--route default,via=10.0.0.1,table=7` for the interface that has `10.0.0.5/24`. This module
+//! then adds that route to table 7 inside the container (the *target*), a route to `10.0.0.0/24` in
+//! the same table so that neighbours are still reached directly, and the rule
+//! `from 10.0.0.5 table 7`.
+//!
+//! The routes vanish with the interface (the *attachment*), but the rules do not, and have to be
+//! deleted explicitly.
 
 use std::net::IpAddr;
 
@@ -236,6 +246,8 @@ fn desired_non_main_table_routes(record: &AttachmentRecord) -> Vec<NonMainTableR
             let is_subnet_route = |existing: &NonMainTableRoute| {
                 existing.table == table && existing.route.destination == subnet
             };
+            // The user may have requested the subnet's route explicitly, or an earlier address may
+            // be in the same subnet.
             if !requested.iter().chain(&routes).any(is_subnet_route) {
                 let gateway = None;
                 let unknown_link_index = 0;

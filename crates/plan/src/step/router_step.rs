@@ -1,5 +1,12 @@
-//! Steps that change a tenant's router, which is a network namespace, or the host's NAT. A tenant
-//! is an isolated group of networks, and a port is a link in its router.
+//! Steps that change a tenant's router, or the host's NAT.
+//!
+//! `netpipe network add shop --tenant acme` creates a network in the *tenant* `acme`, an isolated
+//! group of networks. The tenant's *router* is a network namespace, with a link (*port*) for each
+//! container, and its own routes and nftables tables. The host needs the same kinds of change for
+//! NAT, so a step here does not say where it runs; the enclosing `Step::Router` does.
+//!
+//! Unlike most steps, few of these have an inverse. A router's desired state follows from netpipe's
+//! records, so a failed change is rolled back by applying the earlier records again.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -1,4 +1,10 @@
-//! Formats each step as its equivalent shell command, for `--dry-run` and the log.
+//! Formats each planned step as the shell command that would have the same effect, for `--dry-run`
+//! and the log.
+//!
+//! netpipe talks to the kernel directly and does not run these commands. They exist so that an
+//! administrator can read a plan in familiar terms. A step inside a container (the *target*) gets a
+//! prefix, passed around as `enter`, as in `nsenter --net=/run/netns/blue ip link set eth1 up`. A
+//! step that has no such command, like waiting for a port to forward, is shown as a `#` comment.
 
 use std::net::IpAddr;
 

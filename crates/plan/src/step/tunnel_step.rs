@@ -1,7 +1,13 @@
-//! Steps that change kernel tunnels, with their inverses and equivalent shell commands.
+//! The steps with which `netpipe tunnel` changes GRE, VXLAN and Geneve links, each with its inverse
+//! for a rollback and its shell command for `--dry-run`.
 //!
-//! A mesh is a tunnel with one link for each peer (remote host). An owner mark is the alias by
-//! which netpipe recognises its own links.
+//! Creating a link takes two steps. `Add` creates it in a special interface group, and `Mark` then
+//! sets the alias by which netpipe recognises its own links, the *owner mark*. A command killed
+//! between the two leaves a link that the group still identifies.
+//!
+//! A VXLAN link reaches further remote hosts (*peers*) through `AddPeer`. The other kinds need one
+//! link per peer, a *mesh*, whose first link has the tunnel's name. `Rename` and `TakeOverPeer`
+//! exist for when the first peer of a mesh leaves.
 
 use std::net::IpAddr;
 

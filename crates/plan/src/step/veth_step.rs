@@ -1,5 +1,9 @@
-//! Steps for a veth pair between two targets (containers or namespaces). The second target is
-//! called the peer.
+//! Steps for a veth pair that joins two containers or namespaces directly, as in
+//! `netpipe attach web veth:db`.
+//!
+//! Ordinary steps run on the host or in the *target*, here `web`. The other end lies in a third
+//! namespace, that of the *peer* `db`. `InPeer` wraps an ordinary step so that it runs there
+//! instead, which saves having a second variant of every step.
 
 use crate::step::Step;
 use crate::step::shell_command::netns_path_from_nsenter;

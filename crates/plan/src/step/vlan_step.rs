@@ -1,4 +1,10 @@
-//! Steps that change the VLANs of a Linux bridge and its ports.
+//! Steps that change the VLANs of a Linux bridge and its ports, as for `netpipe vlan add`.
+//!
+//! A step states a port's complete VLANs before and after, so its inverse simply swaps the two. The
+//! kernel, however, takes additions and deletions. `PortVlanDiff` works out the smallest such
+//! change, so that a VLAN that stays is not interrupted. Moving an access port from VLAN 1 to 10
+//! becomes `bridge vlan add dev port0 vid 10 pvid untagged`, followed by
+//! `bridge vlan del dev port0 vid 1`.
 
 use std::mem::swap;
 
