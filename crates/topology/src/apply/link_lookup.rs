@@ -1,8 +1,13 @@
-//! Resolves the LINK of each attachment in a file, including bridges and networks that the file has
-//! yet to create.
+//! Works out which link each attachment in the file of `netpipe apply` connects to.
 //!
-//! A managed network has a tenant or NAT, so netpipe provides its gateway. A tenant is an isolated
-//! set of networks, and has its own router on each host.
+//! A file may attach the container `web` to the network `lan`, and define `lan` and its bridge
+//! `br0` as well. When the changes are planned, neither exists yet, so the lookup that
+//! `netpipe attach` does on the host would fail. This module looks in the file first, and falls
+//! back on the host for a network that the file does not define.
+//!
+//! A network usually leads to its bridge. A routed network of a *tenant*, an isolated set of
+//! networks with its own router on each host, leads to the uplink of that router instead. A network
+//! is *managed* if it has a tenant or NAT, so that netpipe provides its gateway.
 
 use super::snapshot::HostRecordsSnapshot;
 use netpipe_attach::attach::host_target;

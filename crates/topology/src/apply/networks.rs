@@ -1,8 +1,16 @@
-//! Compares and applies a file's networks, including the routers and NAT of managed networks, which
-//! have a tenant or NAT. A network's members are its attachments. `plan_changes` builds the tasks,
-//! and `apply_planned_network_change` carries one out.
+//! The part of `netpipe apply` that makes the host's networks match the file.
 //!
-//! To prune is to remove what the file omits. `PruneMode::Settings` is the option `--exact`.
+//! `plan_changes` compares each of the file's networks with its record, and
+//! `apply_planned_network_change` carries out one resulting task. A network without a record is
+//! added. One whose record differs, as when the file gives `lan` another gateway, is changed, and
+//! its *members*, the attachments in it, are updated to match. That needs `--replace` if somebody
+//! else has created the network, except for a few settings.
+//!
+//! A matching record may still leave work. A *managed* network, one that has a tenant or NAT,
+//! depends on a router or on firewall rules that somebody may have removed by hand. Those are
+//! compared too, and repaired.
+//!
+//! To *prune* is to remove what the file omits. `PruneMode::Settings` is the option `--exact`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -365,6 +373,8 @@ pub(super) fn check_ownership_allows_change(
         return Ok(());
     }
 
+    // The file would move the network out of its tenant. That gets an error of its own, which says
+    // whose network it is.
     if record.spec.tenant.is_some() && record.spec.tenant != desired.tenant {
         return Err(network::owned_by_other_tenant_error(name, &record.spec));
     }
@@ -397,6 +407,7 @@ pub(super) fn apply_planned_network_change(ctx: &Context, task: &NetworkTask) ->
     }
 }
 
+/// Returns the commands that a dry run prints for a task.
 pub(super) fn dry_run_commands(ctx: &Context, task: &NetworkTask) -> Result<Vec<String>> {
     match task {
         NetworkTask::Add(name, spec) => Ok(vec![spec.format_add_command(name)]),

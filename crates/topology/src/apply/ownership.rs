@@ -1,8 +1,15 @@
-//! Tracks a topology's claims on networks, bridges and tunnels that it shares with other users.
+//! Keeps `netpipe apply` from removing a network, bridge or tunnel that somebody else still needs.
 //!
-//! An object's creator is the topology, command or Compose service that made it. If that is a
-//! topology, the record names it as the owner. A user is anyone who needs the object. A claim
-//! records such a need in the record's `sharing`, so that the creator does not remove the object.
+//! A *topology* is what a file describes, under the name that the file gives it. Suppose that the
+//! topologies `shop` and `blog` both define the bridge `br0`, and that `shop` is applied first.
+//! `shop` is then the bridge's *creator*, and the record names it as the owner. Applying `blog`
+//! finds the bridge in place, and adds a *claim* to the record's `sharing`, which says that `blog`
+//! is a *user* too. If `shop` later drops `br0` from its file and prunes, the bridge stays, and the
+//! report says for whom.
+//!
+//! A command or a Compose service can be a creator or a user in the same way.
+//! `claim_shared_objects_in_file` adds the claims, and `find_objects_dropped_from_file` decides
+//! what pruning removes and what it merely releases.
 
 use super::snapshot::HostRecordsSnapshot;
 use super::{ApplyReport, ChangeAction, ChangeResult, PruneMode, ResourceChange, ResourceKind};
@@ -68,6 +75,7 @@ pub(super) fn find_objects_dropped_from_file(
             .extend(undefined.map(|recorded| recorded.object));
         return Ok(dropped);
     }
+    // A file without a topology name has no objects or claims of its own to give up.
     let Some(name) = host_records.ctx.origin.topology_name() else {
         return Ok(dropped);
     };

@@ -1,9 +1,15 @@
-//! Plans a dry run of `apply` as equivalent commands. Start reading at `build_plan`. Each
-//! attachment of a target (a container or namespace) is planned against the state that the target's
-//! earlier attachments would leave.
+//! Shows what `netpipe apply` would do, as equivalent commands, without changing anything. Start
+//! reading at `build_plan`.
 //!
-//! An attach point is the bridge or router on this host that an attachment is plugged into. A
-//! managed network has a tenant or NAT.
+//! The difficulty is that later changes depend on earlier ones. If the file creates the bridge
+//! `br0` and attaches the container `web` to it twice, a real apply finds the bridge in place, and
+//! sees that the first attachment has taken `eth1`. A dry run sees neither in the kernel, so it has
+//! to predict them.
+//!
+//! It predicts each new *attach point*, the bridge or router that an attachment is plugged into.
+//! That includes the bridge that a *managed* network, one with a tenant or NAT, creates for itself.
+//! And it keeps a simulated copy of each *target* (a container or namespace), so that an attachment
+//! is planned against the state that the target's earlier attachments would leave.
 
 use std::collections::HashMap;
 
@@ -209,6 +215,7 @@ impl<'a> SimulatedTarget<'a> {
         })
     }
 
+    /// Returns the commands for one attachment's task. The list is empty for a repair or an update.
     fn simulate_task_commands(
         &mut self,
         host_records: &HostRecordsSnapshot<'_>,

@@ -1,8 +1,15 @@
-//! Removes objects that are no longer in the file. `select_objects_to_prune` builds a `PruneSet`,
-//! which is removed in two phases: `remove_before_apply` and `remove_after_apply`.
+//! `netpipe apply --prune`: removes what is no longer in the file.
 //!
-//! A managed network has a tenant or NAT. A claim records that a topology needs an object that it
-//! shares with other users.
+//! If the user deletes the attachment of `web` from the file, a plain apply leaves that attachment
+//! alone. Pruning detaches it, provided that it belongs to this *topology*, the named file. An
+//! object that others still need stays, and the topology merely gives up its *claim*, the record
+//! that it needs the object too. `--prune=all` goes further, and removes objects regardless of
+//! their owners and users.
+//!
+//! `select_objects_to_prune` builds a `PruneSet`, which is removed in two phases.
+//! `remove_before_apply` takes away what could be in the way of new objects: attachments, tunnels,
+//! and unused *managed* networks, those with a tenant or NAT. `remove_after_apply` removes the
+//! rest, such as a bridge whose containers the apply first moves elsewhere.
 
 use std::collections::BTreeMap;
 
@@ -509,6 +516,8 @@ fn add_same_result_to_report(
     }
 }
 
+/// Removes the VLANs that are recorded for a bridge's port, by replacing them with an empty
+/// setting.
 fn remove_recorded_port_vlans(
     ctx: &Context,
     bridge: &IfName,

@@ -1,6 +1,10 @@
-//! Finds how the host differs from the records of the objects in a topology file, and repairs those
-//! objects. Such a difference is called drift. The comparing and repairing itself is done by the
-//! reconciler, the crate `netpipe_reconcile`.
+//! Lets `netpipe apply` repair objects whose records already match the file.
+//!
+//! Comparing the file with the records is not enough. If the user has deleted a tunnel by hand with
+//! `ip link del`, its record is still there and equals the file, yet applying the file should bring
+//! the tunnel back. Such a difference between a record and the host is called *drift*. This module
+//! collects the drifted objects while the apply is planned, and repairs them when it runs. The
+//! comparing and repairing itself is done by the crate `netpipe_reconcile`.
 
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::Result;
