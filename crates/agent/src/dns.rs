@@ -1,11 +1,16 @@
-//! Starts netpipe's DNS server, which is a separate process so that it outlives the agent. Start at
+//! Starts netpipe's DNS server on behalf of the *agent*, netpipe's daemon. Start at
 //! `start_or_stop_server`.
 //!
-//! The agent supervises the server in a thread. It leaves that to systemd only if systemd runs the
-//! agent, the server's unit is installed, and the server needs no command-line options.
+//! Containers must be able to resolve names while the agent is restarted, so the DNS server is a
+//! separate process that outlives it. A starting agent therefore often finds a server running. If
+//! that server has the same program and settings, it is left alone. After an upgrade or a change of
+//! the settings, it is restarted. `DnsLaunchConfig` is what the two processes compare.
 //!
-//! While the server runs, the engines' own DNS servers may be blocked in containers. Stopping it
-//! unblocks these fallbacks.
+//! The agent then supervises the server in a thread. It leaves that to systemd only if systemd runs
+//! the agent, the server's unit is installed, and the server needs no command-line options.
+//!
+//! While the server runs, the engines' own DNS servers may be blocked in containers. So whenever
+//! the server is stopped for good, those *fallbacks* have to be unblocked.
 
 use std::io::{BufRead as _, Write as _};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
@@ -42,8 +47,9 @@ pub enum DnsServerMode {
     On(JsonLogWriter),
 }
 
-/// Starts or stops the DNS server in a background thread. Nothing is sent on the returned channel:
-/// it disconnects when that thread has finished.
+/// Starts or stops the DNS server in a background thread.
+///
+/// Nothing is sent on the returned channel: it disconnects when that thread has finished.
 pub(crate) fn start_or_stop_server(
     mode: DnsServerMode,
     options: &HostGlobalOptions,
@@ -258,9 +264,10 @@ fn spawn_server(
     Ok(child.id())
 }
 
-/// Returns the `Stdio` that connects the DNS server to the agent's output `fd`. If `fd` is a pipe,
-/// a thread forwards the server's lines instead: the pipe's reader may wait for it to close when
-/// the agent exits.
+/// Returns the `Stdio` that connects the DNS server to the agent's output `fd`.
+///
+/// If `fd` is a pipe, a thread forwards the server's lines instead. The pipe's reader may wait for
+/// it to close when the agent exits, and the server, which lives on, would keep it open.
 fn forward_server_output(fd: u8, write: impl Fn(String) + Send + 'static) -> io::Result<Stdio> {
     if !std::fs::metadata(format!("/proc/self/fd/{fd}"))?
         .file_type()
@@ -276,7 +283,7 @@ fn forward_server_output(fd: u8, write: impl Fn(String) + Send + 'static) -> io:
 }
 
 /// Queries the running DNS server's launch configuration, waiting for a server that is still
-/// starting.
+/// starting. Returns `None` if no answer arrives.
 fn query_running_server_config(state_dir: &Path) -> Option<DnsLaunchConfig> {
     agent::call_dns_server_with_retries(state_dir, &DnsControlRequest::Identity)
 }

@@ -1,15 +1,22 @@
-//! The keys of the agent's work queue, and the inbox that enqueues them: directly, or through the
-//! topics that a key subscribes to.
+//! The things that the *agent*, netpipe's daemon, can be asked to check, and the inbox through
+//! which its threads ask.
 //!
-//! A topic (`WatchKey`) is something whose change the agent observes, such as a link, a file or a
-//! container. In the keys, a `PathBuf` is the socket of a container engine, and a `String`
-//! identifies a container.
+//! The agent never acts on an event directly. If someone deletes the bridge `br0`, the thread that
+//! watches the kernel only reports that the *topic* "link `br0`" has changed. A topic, or
+//! `WatchKey`, can also be a file or a container. Each `WorkKey` that has subscribed to the topic
+//! is then queued, such as the key of the bridge's record. The key does not say what happened, so
+//! its handler compares the record with the host from scratch. A key can also be queued directly,
+//! as after an event from Docker.
 //!
-//! The keys use these terms. An attachment is an interface that netpipe gave to a container. A
-//! tenant is an isolated group of networks with its own router, which enforces the access lists
-//! (firewall rules). A fabric is a group of hosts that share one store. A backend is a container
-//! that receives a service's connections, and a drained host's backends get no new ones. A Compose
-//! project's hooks are `netpipe attach` commands that run when its containers start.
+//! In the keys, a `PathBuf` is the socket of a container engine, and a `String` identifies a
+//! container.
+//!
+//! The keys touch every part of netpipe. An *attachment* is an interface that netpipe gave to a
+//! container. It may be in a *tenant*, an isolated group of networks whose router enforces the
+//! *access lists* (firewall rules). A tenant can span a *fabric*, a group of hosts that share one
+//! store. A *backend* is a container that receives a service's connections, unless the user has
+//! *drained* its host. And a Compose project's *hooks* are `netpipe attach` commands that run when
+//! its containers start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -173,8 +180,10 @@ impl WorkInbox {
     }
 
     /// Enqueues a key with the highest priority, even if it is throttled because its recent runs
-    /// found nothing to do. The key still waits out a backoff after a failure, or after another
-    /// program has repeatedly undone its repair.
+    /// found nothing to do.
+    ///
+    /// The key still waits out a backoff after a failure, or after another program has repeatedly
+    /// undone its repair.
     pub fn add_urgent(&self, key: WorkKey) {
         let message = WorkQueueMessage::Add(key, Duration::ZERO, WorkPriority::Engine);
         let _ = self.queue.send(message);
@@ -202,6 +211,7 @@ impl WorkInbox {
         *stored = hint.max(*stored);
     }
 
+    /// Removes and returns the hint for a container. Without a stored hint, nothing may be assumed.
     pub fn take_container_hint(&self, container: &str) -> ContainerStateHint {
         let hint = lock_ignoring_poison(&self.hints).remove(container);
         hint.unwrap_or(ContainerStateHint::Nothing)
@@ -244,6 +254,8 @@ impl WorkInbox {
                 Some(_) => (EVENT_COALESCE_DELAY, WorkPriority::Event),
             };
 
+            // A change to a firewall or to a file may have altered a router's access lists, so the
+            // router's next check must compare them all.
             let may_change_lists = topics.iter().any(|topic| {
                 matches!(topic, WatchKey::FirewallOf(_) | WatchKey::File(_))
                     && changed.contains(topic)

@@ -1,4 +1,8 @@
-//! Keeps a local proxy for the shared store running, as a child process of the agent.
+//! Keeps a local proxy for the shared store running, for `netpipe agent --kv-proxy`.
+//!
+//! The store is netpipe's database, and a shared one runs on other hosts. The proxy makes it
+//! available on a Unix socket of this host. It is the ordinary command `netpipe kv proxy`, which
+//! the agent runs as a child process and restarts whenever it exits.
 
 use std::path::Path;
 use std::process::{Command, Stdio};

@@ -2,14 +2,20 @@
 //! plugin calls. It must not know how an object is compared or repaired: `netpipe_reconcile` does
 //! that. Start reading at `run_agent`.
 //!
-//! The agent is level-triggered. The `event_sources` add keys to a single `queue`; the `work` for a
-//! key then compares the current record with the host's current state. netpipe's commands work
-//! without the agent.
+//! `netpipe agent` is netpipe's daemon. netpipe's commands work without it: they set things up, and
+//! write a *record* of each into netpipe's database, the *store*. But a container that restarts
+//! comes back without its links, and a firewall reload wipes rules. The agent notices such things,
+//! and puts them right.
 //!
-//! The store is the database of records. A fabric is a group of hosts that share a store, and the
-//! mesh is what this host knows of the other hosts' records. Each tenant, an isolated group of
-//! networks, has a router on each of its hosts. The heartbeat is the entry in the store that shows
-//! that this agent is alive.
+//! It is level-triggered. When the container `web` restarts, the `event_sources` only add a key for
+//! it to a single `queue`. The `work` for that key then compares the current record with the host's
+//! current state, and repairs the difference. So it does not matter how many events arrive, or in
+//! which order.
+//!
+//! The agent has more to do in a *fabric*, a group of hosts that share a store. Each *tenant*, an
+//! isolated group of networks, has a router on each of its hosts. The agent keeps those routers in
+//! step with the *mesh*, which is what this host knows of the other hosts' records. It also
+//! maintains a *heartbeat*, the entry in the store that shows the other hosts that it is alive.
 
 mod container_health;
 mod discovery;
@@ -50,9 +56,10 @@ use work::AgentSharedResources;
 /// How long the agent's start waits for the DNS server.
 const DNS_START_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs the agent until a signal arrives or its settings change. `settings` is what `options` and
-/// the host's settings file resolved to at the start. `plugin_socket` overrides the path of the
-/// plugin's socket. `log` receives each event.
+/// Runs the agent until a signal arrives or its settings change.
+///
+/// `settings` is what `options` and the host's settings file resolved to at the start.
+/// `plugin_socket` overrides the path of the plugin's socket. `log` receives each event.
 pub fn run_agent(
     options: &HostGlobalOptions,
     mut settings: ResolvedHostOptions,
@@ -255,6 +262,7 @@ fn spawn_stop_on_signal(interrupt: Interrupt, inbox: Arc<WorkInbox>) {
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 
 /// Returns once the agent was asked to stop and its work is blocked on an unreachable store.
+///
 /// Waiting for that work would delay a shutdown or a switch to another store. The agent's next
 /// start completes any interrupted work.
 async fn wait_until_stop_blocks_on_store(shared: &AgentSharedResources) {

@@ -1,4 +1,12 @@
-//! The agent's HTTP server for Prometheus.
+//! The HTTP server on which the *agent*, netpipe's daemon, offers metrics to Prometheus at
+//! `/metrics`.
+//!
+//! Most metrics are collected afresh for each scrape. The exception are the *findings* of netpipe's
+//! health check, because that check can take longer than a scrape may. A separate thread repeats it
+//! every 20 seconds, and each scrape appends the latest result.
+//!
+//! The port may be reachable by anyone, and the agent has more important work to do. So both the
+//! connections and the concurrent scrapes are limited.
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex};

@@ -1,10 +1,17 @@
-//! The agent's work queue. It merges duplicate keys, orders them, and backs off after failures and
-//! when another program keeps undoing a repair. A key identifies something to check, and a run is
-//! one execution of that check.
+//! The work queue of the *agent*, netpipe's daemon. Start at `WorkQueue`, whose caller loops over
+//! `start_next` and `finish_run`.
 //!
-//! The queue has no clock and does no I/O; each call is passed the current time. Start at
-//! `WorkQueue`, whose caller loops over `start_next` and `finish_run`. An idle run is one that
-//! found nothing to do.
+//! The queue holds *keys*, each of which names something to check, such as the bridge `br0`. A
+//! *run* is one execution of that check, and repairs whatever it finds. Deleting `br0` causes a
+//! burst of kernel events, so the queue merges duplicate keys. It also makes the containers on
+//! `br0` wait for the bridge, because keys run in the order of their *rank*.
+//!
+//! The rest of the file keeps the agent from spinning. A key whose run has failed is retried with a
+//! growing delay. A key whose runs keep finding nothing to do, called *idle* runs, is throttled.
+//! And if another program undoes each repair, as a network manager might, the key becomes
+//! *contested*, and the agent backs off instead of fighting.
+//!
+//! The queue has no clock and does no I/O; each call is passed the current time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -148,8 +155,10 @@ impl<K: RankedWorkKey> WorkQueue<K> {
     }
 
     /// Schedules `key` to run after `delay`, unless it is already due earlier. A key that is
-    /// running will run again. A backoff or the throttle may postpone the run, and an event right
-    /// after a failed run may be ignored.
+    /// running will run again.
+    ///
+    /// A backoff or the throttle may postpone the run, and an event right after a failed run may be
+    /// ignored.
     pub fn add(&mut self, key: K, delay: Duration, priority: WorkPriority, now: Instant) {
         let entry = self.entries.entry(key).or_default();
         if priority == WorkPriority::Engine {
@@ -158,6 +167,8 @@ impl<K: RankedWorkKey> WorkQueue<K> {
             return;
         }
 
+        // Something has changed since the key last failed, so the next failure starts again with
+        // the shortest delay. An event during a run does not count.
         if priority != WorkPriority::Background && entry.started.is_none() {
             entry.failures = 0;
         }
@@ -444,9 +455,10 @@ impl QueueEntry {
         self.schedule(now + EVENT_COALESCE_DELAY, WorkPriority::Event);
     }
 
-    /// Forgets the key's repair history if it has expired. If the key still counts as contested
-    /// (another program keeps undoing its repair), schedules a run for the time of expiry and
-    /// returns `Contested`.
+    /// Forgets the key's repair history if it has expired.
+    ///
+    /// If the key still counts as contested, meaning that another program keeps undoing its repair,
+    /// this schedules a run for the time of expiry and returns `Contested`.
     fn update_contested_state(&mut self, now: Instant) -> Option<WorkHealthChange> {
         self.repairs.take_if(|history| now >= history.expiry());
         let history = self.repairs.as_ref()?;
@@ -501,7 +513,8 @@ impl RunSlots {
     }
 }
 
-/// Compares a key's `previous` and `current` problem, and returns the change to report.
+/// Compares a key's `previous` and `current` problem, and returns the change to report, or `None`
+/// if there is nothing new.
 fn health_change_to_report(
     previous: Option<&WorkHealthChange>,
     current: Option<WorkHealthChange>,

@@ -1,4 +1,10 @@
-//! The agent's status and events, served on a socket in the state directory that only root can use.
+//! Tells the user what the *agent*, netpipe's daemon, is doing, for commands such as
+//! `netpipe agent status`.
+//!
+//! The agent's threads pass each event to the `AgentReporter`, which logs it, counts it, and
+//! remembers the problems that remain unsolved. A command connects to a socket in the state
+//! directory that only root can use, and sends nothing. It receives the current status as one line
+//! of JSON, and then a line for each new event for as long as it stays connected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufReader, ErrorKind, Read, Write};
@@ -152,8 +158,10 @@ impl AgentReporter {
     }
 
     /// Serves the status and events in a background thread. Dropping the returned guard removes the
-    /// socket's file. `docker_plugin` says whether the agent serves Docker's plugin calls. The
-    /// caller must hold the agent's lock.
+    /// socket's file.
+    ///
+    /// `docker_plugin` says whether the agent serves Docker's plugin calls. The caller must hold
+    /// the agent's lock.
     pub fn serve_status_socket(
         self: &Arc<Self>,
         settings: &ResolvedHostOptions,
@@ -202,6 +210,7 @@ impl AgentReporter {
         status.events.clone_from(&state.counts);
         status.problems = state.problems.values().cloned().collect();
         drop(state);
+        // An engine may have stopped since the agent connected to it.
         status
             .connected
             .retain(|socket| engine_status::is_engine_running(socket));

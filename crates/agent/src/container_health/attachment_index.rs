@@ -1,5 +1,9 @@
-//! An index from container IDs to attachments, so that the health tracker need not search all
-//! records for each container.
+//! Finds the records of a container's interfaces, its *attachments*, by the container's ID.
+//!
+//! An engine's event names a container by its ID, whereas netpipe stores the records under the
+//! container's name. Without an index, the health tracker would have to search all records for each
+//! event. This index follows the agent's cache of the records, and falls back on that search
+//! whenever it cannot be trusted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -69,6 +73,8 @@ impl AttachmentsByContainerId {
         }
     }
 
+    /// Returns the name of the container with the short ID `id`, or `None` if it has no indexed
+    /// attachment.
     pub(super) fn container_name(&self, id: &str) -> Option<String> {
         Some(
             lock_ignoring_poison(&self.0)

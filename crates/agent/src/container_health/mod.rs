@@ -1,15 +1,19 @@
-//! Keeps the health of this host's service backends, and their discovery listings, in sync with
-//! what the container engines report. `handle_engine_event` queues `HealthJob`s, and `dispatch`
-//! names the method that runs each.
+//! Follows the health of this host's containers, and writes it to netpipe's records.
+//! `handle_engine_event` queues `HealthJob`s, and `dispatch` names the method that runs each.
 //!
-//! A stopping container gets new connections until its record changes. Record writes therefore have
-//! their own queue, and never wait for an engine, which may have the container locked. Engine
-//! queries use a second queue.
+//! Suppose three containers are the *backends* of a service, and share its connections. When one of
+//! them fails its health check or is told to stop, it should get no new connections. The routers go
+//! by the record of the container's interface, its *attachment*, so this tracker listens to the
+//! engine's events and updates that record.
 //!
-//! A backend is an attachment that receives a service's connections. A listing is the description
-//! of a container that its attachment record holds for the discovery API. A sidecar is a container
-//! that shares the network namespace of a main container. A discovery client is a container that
-//! may use the discovery API.
+//! Speed matters, because a stopping container gets new connections until its record changes.
+//! Record writes therefore have their own queue, and never wait for an engine, which may have the
+//! container locked. Engine queries use a second queue.
+//!
+//! The same tracker feeds the *discovery API*, a read-only Docker API through which a container,
+//! the *discovery client*, sees the others in its networks. For that, each record holds a
+//! *listing*, a description of its container. A *sidecar*, which shares the network namespace of a
+//! *main* container, has no record of its own, and appears in the main container's listing.
 
 mod attachment_index;
 mod sidecars;
@@ -266,6 +270,8 @@ impl HealthTracker {
     fn update_tracked_health(&self, socket: &Path, event: &EngineEvent) {
         match event {
             EngineEvent::Connected => {
+                // Events may have been missed while the engine was disconnected, so what is known
+                // about each container no longer counts.
                 for state in lock_ignoring_poison(&self.containers).values_mut() {
                     state.reset();
                 }
@@ -330,8 +336,10 @@ impl HealthTracker {
     }
 
     /// Queues an engine query if the health or discovery data in `record` differs from the tracked
-    /// state, or that state is unknown. Another process may have written the record, and may know
-    /// of a container start whose event has not arrived yet.
+    /// state, or that state is unknown.
+    ///
+    /// Another process may have written the record, and may know of a container start whose event
+    /// has not arrived yet.
     fn queue_query_if_record_differs(&self, record: &AttachmentRecord) {
         if let Some(id) = record.short_container_id()
             && self.differs_from_tracked_state(record)
@@ -591,6 +599,7 @@ impl HealthTracker {
             }
             is_unknown_to_engine = true;
         }
+        // No engine that answered knows the container, so it has been removed.
         if is_unknown_to_engine {
             self.remove_sidecar(id);
         }
@@ -620,8 +629,9 @@ impl HealthTracker {
     }
 
     /// Queries the engine at `socket` for the health of container `id`, and stores the answer.
-    /// `record` is an attachment of that container or of its main container. Returns whether the
-    /// engine knows `id`.
+    /// Returns whether the engine knows `id`.
+    ///
+    /// `record` is an attachment of that container or of its main container.
     fn refresh_from_socket(
         &self,
         socket: PathBuf,
@@ -709,7 +719,8 @@ impl HealthTracker {
             self.enqueue(HealthJob::Write(id.into()), Duration::ZERO);
         }
 
-        // Discovery clients wait for a missing entry, or for their own API port.
+        // A discovery client may be waiting for this query: for a container's missing entry, or for
+        // its own API port.
         let is_awaited = needs_listing
             && (record.listing.is_none() || self.shared.discovery.is_client_attachment(record));
         let is_only_listed = needs_listing && record.backend.is_none();
@@ -730,6 +741,7 @@ impl HealthTracker {
     }
 
     /// Returns whether the current periodic resync should query the engine about a container.
+    ///
     /// Discovery may list a thousand containers on a host, so each resync takes a sixteenth of
     /// them, by the first digit of the ID. A container whose record differs from the tracked state
     /// is always queried.

@@ -1,5 +1,9 @@
-//! Sidecars: containers that share a main container's network namespace, and appear in its
-//! discovery listing (the description in its record that the discovery API serves).
+//! Describes a container's *sidecars*, the containers that share its network namespace, as with
+//! `docker run --network container:web`.
+//!
+//! The discovery API, through which containers see each other, is served from a description in the
+//! record of each container's interface, called its *listing*. A sidecar has no interface of its
+//! own, and so no record. It is therefore described in the listing of its main container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,8 +17,10 @@ use netpipe_spec::BackendHealth;
 const MAX_SIDECARS_PER_LISTING: usize = 12;
 
 /// Returns the description and health of each sidecar in `ids` that is not stopped, up to
-/// `MAX_SIDECARS_PER_LISTING`. Uses what the engine has reported, or else the values in `recorded`,
-/// the main container's stored discovery entry.
+/// `MAX_SIDECARS_PER_LISTING`.
+///
+/// They come from what the engine has reported. Until it has, they come from `recorded`, the main
+/// container's stored listing.
 pub(super) fn current_descriptions_and_health(
     ids: &BTreeSet<String>,
     states: &BTreeMap<String, ContainerHealthState>,

@@ -1,5 +1,13 @@
-//! Derives a container's health from its engine's events and query responses. The health decides
-//! whether a backend, a container's link in a load-balanced service, gets new connections.
+//! Derives a container's health from its engine's events and from the answers to queries. The
+//! health decides whether the container gets new connections as a *backend* of a load-balanced
+//! service.
+//!
+//! The engine's own view is not enough. After `docker stop web`, for example, Docker goes on
+//! reporting `web` as running until its process has exited, but it should get no new connections in
+//! that time. So the state also tracks the signals that the container was sent.
+//!
+//! Those are known completely only if no event since the container's start has been missed. If some
+//! may have been, `effective_health` gives more weight to the health that is on record.
 
 use std::sync::Arc;
 
@@ -19,7 +27,7 @@ pub(super) struct ContainerHealthState {
     stop_signals: Option<Vec<i32>>,
     /// The signals that were sent to the container in its current run, as far as they are known.
     signals: SentSignals,
-    /// The cookie of the container's network namespace, as of the engine's latest response.
+    /// The kernel's ID of the container's network namespace, as of the engine's latest response.
     cookie: Option<u64>,
     pub description: Option<Arc<ContainerDescription>>,
     /// The number of events seen, used to detect a query response that is older than the latest
@@ -74,7 +82,9 @@ impl ContainerHealthState {
     }
 
     /// Applies the response to an engine query that was sent when `event_count_at_query` events had
-    /// been seen. Returns false if the response is outdated.
+    /// been seen.
+    ///
+    /// Returns false if an event has arrived since, which makes the response outdated.
     pub fn apply_engine_status(
         &mut self,
         status: ContainerHealthAndSignals,
@@ -110,8 +120,10 @@ impl ContainerHealthState {
     }
 
     /// Returns the health of a backend whose record says `recorded`, or `None` if too little is
-    /// known. `is_in_netns` returns whether the backend's link is in the network namespace with the
-    /// given cookie.
+    /// known.
+    ///
+    /// `is_in_netns` returns whether the backend's link is in the network namespace with the given
+    /// kernel ID.
     pub fn effective_health(
         &self,
         recorded: BackendHealth,
@@ -137,8 +149,8 @@ impl ContainerHealthState {
         if recorded == Stopping {
             return Some(Stopping);
         }
-        // Stay healthy: when Docker restarts with `live-restore`, it starts the health checks of
-        // running containers over.
+        // When Docker restarts with `live-restore`, it starts the health checks of running
+        // containers over. A container that was healthy stays so in the meantime.
         if reported == Starting && recorded == Healthy {
             return Some(Healthy);
         }

@@ -1,11 +1,15 @@
-//! An in-memory index of the discovery listings of all hosts, with a view for each client on this
-//! host. It does no I/O.
+//! Works out which containers each discovery client on this host should see. It does no I/O.
 //!
-//! A listing is the description of a container that its attachment record holds. A client is a
-//! container that uses the discovery API, and its view is the set of containers that it sees: those
-//! in its own networks. A host writes listings only once a network has a client, so a new view may
-//! have to wait for them; once it no longer waits, it is complete, or settled. A sidecar is a
-//! container that shares the network namespace of a main container.
+//! A *client* is a container, such as a reverse proxy, that asks netpipe's Docker-like API for the
+//! other containers. Its *view* has the containers in its own networks, on any host. They come from
+//! *listings*, descriptions that each host writes into the records of its containers' interfaces. A
+//! *sidecar*, which shares the network namespace of a main container, is described in that
+//! container's listing.
+//!
+//! A host writes listings only once a network has a client. So when the first proxy starts in the
+//! network `shop`, the other containers there have none yet. An answer at that moment would tell
+//! the proxy that it is alone. The new view therefore waits for the listings of the records that it
+//! expects, and is *complete*, or *settled*, once it no longer waits.
 //!
 //! `reload_records` and `apply_record_change` feed the index. `try_mark_view_complete` reads a
 //! view.
@@ -26,8 +30,10 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{BackendHealth, escape_and_truncate};
 
 /// How long a new discovery client waits for hosts to describe the next container that it should
-/// see. The wait is limited because a host without an agent, or with an earlier release, never
-/// describes its containers.
+/// see.
+///
+/// The wait is limited because a host without an agent, or with an earlier release, never describes
+/// its containers.
 pub const MISSING_LISTING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An attachment whose record describes its container for the discovery API.
@@ -189,6 +195,8 @@ impl ContainerDiscoveryIndex {
         let removed = self.remove(key);
         let inserted = listed.and_then(|record| self.insert(key, record));
         let touched = Vec::from_iter(removed.into_iter().chain(inserted));
+        // A client has come, gone or changed, which may alter whole views. Any other container
+        // needs only its own entry updated.
         if touched.iter().any(|container| container.is_client) {
             return self.rebuild_client_views();
         }
@@ -275,6 +283,7 @@ impl ContainerDiscoveryIndex {
 
         let no_view = "this container is not in a netpipe network, or has not started yet";
         let view = self.views.get_mut(short_id).ok_or(no_view)?;
+        // A hidden host's containers would not be shown anyway, so the view does not wait for them.
         let awaited_host = view
             .awaited
             .values()
@@ -378,6 +387,8 @@ impl ContainerDiscoveryIndex {
             let view = self.views.entry(id.clone()).or_default();
             let links = entries.iter().map(|entry| Arc::clone(&entry.link));
             let networks = BTreeMap::from_iter(links.map(|link| (link.network.clone(), link)));
+            // The client has joined another network before its view was complete, so it has other
+            // listings to wait for.
             if !view.is_settled && networks != view.networks {
                 self.needs_load = true;
             }
@@ -487,8 +498,11 @@ impl ContainerDiscoveryIndex {
     }
 }
 
-/// Builds container `id` from the `entries` in which it is ready. If the client shares no network
-/// with those, also uses the entries in which it is not ready.
+/// Builds container `id` as the client of `view` sees it, or returns `None` if it is not visible to
+/// that client.
+///
+/// The `entries` in which the container is ready come first. If the client shares no network with
+/// those, the entries in which it is not ready are used too.
 fn build_ready_or_unready_container(
     view: &DiscoveryClientView,
     id: &str,
@@ -506,8 +520,9 @@ fn build_ready_or_unready_container(
     None
 }
 
-/// Builds the container whose ID starts with `id_prefix`, as the client of `view` sees it. Uses only the
-/// `entries` that are in the client's networks.
+/// Builds the container whose ID starts with `id_prefix`, as the client of `view` sees it.
+///
+/// Only the `entries` in the client's networks count. Returns `None` if there are none.
 fn build_visible_container<'e>(
     view: &DiscoveryClientView,
     id_prefix: &str,

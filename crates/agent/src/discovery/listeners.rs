@@ -1,5 +1,14 @@
-//! The discovery API's listening sockets inside client containers. A socket keeps its network
-//! namespace alive, so it is closed when the container exits.
+//! The sockets on which the discovery API, netpipe's read-only Docker API, listens inside each
+//! container that uses it.
+//!
+//! The agent enters the container's network namespace, and binds `127.0.0.11:2375` there. The
+//! socket on which a request arrives thus tells which container is asking. Each container gets a
+//! thread of its own, so that none can block another.
+//!
+//! A socket keeps its namespace alive, so it has to be closed when the container exits. The thread
+//! watches the container's process through a pidfd for that. Both descriptors are also kept in
+//! systemd's file descriptor store, so that the port stays open while the agent restarts. A
+//! namespace is identified by its *cookie*, the kernel's ID for it.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -54,10 +63,11 @@ impl DiscoveryListeners {
         }
     }
 
-    /// Opens the discovery API's port in the network namespace at `path`, until `process` exits.
+    /// Opens the discovery API's port in the network namespace at `path`, until `process` exits. If
+    /// the port is open already, only passes `process` to its thread.
+    ///
     /// Does nothing if the namespace or `process` no longer exists, the namespace is the agent's
-    /// own, or its cookie differs from `cookie`. If the port is open already, only passes `process`
-    /// to its thread. Each client gets its own thread, so that no client can block another.
+    /// own, or its cookie differs from `cookie`.
     pub(super) fn listen_in_netns(
         &self,
         path: &Path,
@@ -146,9 +156,10 @@ async fn serve_until_container_exits(
     }
 }
 
-/// Waits until the container's process exits. Its pidfd is the first one received from `pidfds`;
-/// returns early if none arrives in time. The pidfd is stored under `name`, so that the next agent
-/// finds the process without an engine.
+/// Waits until the container's process exits. Its pidfd is the first one received from `pidfds`,
+/// and the wait ends early if none arrives in time.
+///
+/// The pidfd is stored under `name`, so that the next agent finds the process without an engine.
 async fn wait_for_container_exit(name: &str, pidfds: &mut Receiver<OwnedFd>) {
     let (pidfd, _stored_fd) = match fd_store::claim_inherited_fd(name) {
         Some(inherited) => inherited,

@@ -1,16 +1,22 @@
-//! Discovery: serves the read-only part of Docker's API, with the containers of all hosts, inside
-//! each container that requests it. Such a container is called a client. A listing is the
-//! description of a container that its attachment record holds for this API.
+//! *Discovery* serves the read-only part of Docker's API, with the containers of all hosts, inside
+//! each container that requests it. See docs/design/discovery.md for the rationale.
 //!
-//! The [health](crate::container_health) tracker writes this host's listings into the records. This
-//! module reads the listings of all hosts into the [`ContainerDiscoveryIndex`], from which [`api`]
-//! answers requests. See docs/design/discovery.md for the rationale.
+//! A reverse proxy such as Traefik finds its targets by asking Docker for the containers and their
+//! labels, but Docker knows only one host. With the label `netpipe.discovery`, the proxy becomes a
+//! discovery *client*, and can ask netpipe instead. It then sees the containers in its own
+//! networks, wherever they run.
 //!
-//! The index normally follows the cache of the store. During an outage, this host's records come
-//! from the local copy instead (`uses_local_copy`). After the store was wiped or restored, the
-//! index keeps records that the store lacks (`is_ahead_of_store`). A fabric is a group of hosts
-//! that share the store and probe each other; its mesh is saved on disk. A drained host gets no new
-//! connections.
+//! The answers come from netpipe's database, the *store*. The health tracker of each host writes a
+//! description of its containers, called a *listing*, into the records of their interfaces. This
+//! module reads the listings of all hosts into the `ContainerDiscoveryIndex`, from which `api`
+//! answers requests. It hides the containers of hosts that do not respond, or that the user has
+//! *drained* so that they get no new connections.
+//!
+//! A proxy drops the routes to any container that disappears from the list, so the list must
+//! survive trouble with the store. During an outage, this host's records come from the local copy
+//! instead (`uses_local_copy`). And in a *fabric*, a group of hosts that share the store and probe
+//! each other, the store may have been wiped or restored from a backup. The index then keeps the
+//! records that the store lacks (`is_ahead_of_store`).
 
 mod api;
 mod index;
@@ -213,8 +219,10 @@ impl DiscoveryServer {
         Ok(discovery)
     }
 
-    /// Loads the index from disk, if the saved records of other hosts have listings. A store that was
-    /// wiped or restored meanwhile lacks containers that are still running.
+    /// Loads the index from disk, if the saved records of other hosts have listings.
+    ///
+    /// The store may have been wiped or restored while the agent was down, and would then lack
+    /// containers that are still running.
     fn preload_from_disk(&self, ctx: &Context) {
         if ctx.fabric_overlay().is_none()
             || mesh::read_cached_attachments_if_discovery_used(&ctx.state_dir).is_empty()
@@ -258,6 +266,9 @@ impl DiscoveryServer {
         };
 
         match change {
+            // During an outage, this host's records come from the local copy, so the change is not
+            // applied directly. A refresh is queued, which also finds out whether the outage is
+            // over.
             RecordChange::OwnAttachment(_) if state.uses_local_copy => {
                 self.inbox.add(WorkKey::Discovery, Duration::ZERO);
             }
@@ -291,8 +302,10 @@ impl DiscoveryServer {
     }
 
     /// Refreshes the state that no cache event covers: the local copy of the records during a store
-    /// outage, and hosts whose agent lease has stayed absent. Returns the time until the next
-    /// absent host counts as dead.
+    /// outage, and hosts whose agent lease has stayed absent.
+    ///
+    /// Returns the time until the next absent host counts as dead, or `None` if there is nothing to
+    /// wait for.
     pub fn refresh_outage_state(
         &self,
         open_context: impl FnOnce() -> Result<Context>,
@@ -396,9 +409,10 @@ impl DiscoveryServer {
                 .is_some()
     }
 
-    /// Returns whether an attachment on this host belongs to a discovery client. The record may
-    /// show this before the engine reports it. The record's flag cannot be outdated, because a
-    /// container's labels never change.
+    /// Returns whether an interface on this host belongs to a discovery client.
+    ///
+    /// The record may show this before the engine reports it. The record's flag cannot be outdated,
+    /// because a container's labels never change.
     pub fn is_client_attachment(&self, record: &AttachmentRecord) -> bool {
         let is_known = |id| lock_ignoring_poison(&self.clients).contains(id);
         record
@@ -408,9 +422,10 @@ impl DiscoveryServer {
             || record.short_container_id().is_some_and(is_known)
     }
 
-    /// Returns whether an attachment on this host should have an entry for the discovery API. It
-    /// should if its container is a discovery client, or shares the network with one. Until the
-    /// index is loaded, an existing entry is kept.
+    /// Returns whether an interface on this host should have a listing for the discovery API.
+    ///
+    /// It should if its container is a discovery client, or shares the network with one. Until the
+    /// index is loaded, an existing listing is kept.
     pub fn needs_listing(&self, record: &AttachmentRecord) -> bool {
         let is_client = self.is_client_attachment(record);
         let index = &lock_ignoring_poison(&self.state).index;
@@ -482,8 +497,10 @@ impl DiscoveryServer {
     }
 
     /// Opens a client's API port in the network namespace at `path`, provided that the namespace
-    /// has `cookie`, if given. The port stays open until the client's `process` exits. Without a
-    /// `process`, the port closes after a timeout, unless a later call supplies the process.
+    /// has the kernel ID `cookie`, if one is given.
+    ///
+    /// The port stays open until the client's `process` exits. Without a `process`, the port closes
+    /// after a timeout, unless a later call supplies the process.
     pub fn listen_in_client_netns(
         self: &Arc<Self>,
         id: &str,

@@ -1,5 +1,16 @@
-//! One discovery client's view: the containers in its networks, and their recent changes. A client
-//! is a container that uses the discovery API.
+//! Keeps what one user of netpipe's read-only Docker API is allowed to see, and how that has
+//! changed recently.
+//!
+//! A reverse proxy such as Traefik finds its backends by listing Docker's containers and then
+//! following Docker's events. When the proxy's container has the label `netpipe.discovery`, the
+//! agent (netpipe's daemon) answers those requests instead, a feature called *discovery*. The proxy
+//! is then a *client*, and its *view* consists of the containers that share a network with it, on
+//! any host.
+//!
+//! Suppose the container `web` starts in the proxy's network. While its health check has not
+//! passed, `web` is kept in `unready`, without addresses. Once it is healthy it moves to `listed`,
+//! and a `Joined` change is added to the history. Changes are numbered consecutively, so each open
+//! event stream just remembers the number of the next change that it has to send.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -14,9 +25,10 @@ use netpipe_spec::{BackendHealth, Mac, NetworkName, PortMapping, TenantName};
 /// How many changes are kept, for requests with `since` and for clients that read events slowly.
 const MAX_CHANGE_HISTORY: usize = 2048;
 
-/// If a client subscribes to events within this time after listing the containers, it is also sent
-/// the changes since that list. Clients list first and subscribe afterwards, and would otherwise
-/// miss those changes.
+/// How long after listing the containers a client may subscribe to events and still be sent the
+/// changes since that list.
+///
+/// Clients list first and subscribe afterwards, and would otherwise miss what happened in between.
 const REPLAY_WINDOW_AFTER_LIST: Duration = Duration::from_secs(5);
 
 /// Identifies a network by tenant and name. The tenant is included because a dead host may still
@@ -45,7 +57,8 @@ pub struct DiscoveredLink {
 pub struct DiscoveredContainer {
     pub description: Arc<ContainerDescription>,
     pub health: BackendHealth,
-    /// For a sidecar, the id of the container whose links it shares.
+    /// For a *sidecar*, a container that runs in another container's network namespace, the ID of
+    /// that other container.
     pub main: Option<String>,
     /// The container's links in the client's networks, keyed by the client's name for each network.
     pub links: BTreeMap<String, Arc<DiscoveredLink>>,
@@ -88,6 +101,7 @@ impl ContainerChangeKind {
             (Some(Healthy), Some(Healthy)) => Some(Self::Changed),
             (_, Some(Healthy)) => Some(Self::Joined),
             (_, Some(Unhealthy)) if old != new => Some(Self::Failed),
+            // The container was healthy and no longer is, or it has disappeared from the view.
             (Some(Healthy), _) | (_, None) => Some(Self::Left),
             _ => None,
         }
@@ -222,9 +236,11 @@ impl DiscoveryClientView {
         containers
     }
 
-    /// Returns the sequence number of the first change that a new subscription receives: the first
-    /// at or after `since`. Without `since`, that is the first change after a recent list, or else
-    /// the next change.
+    /// Returns the sequence number of the first change to send to a new event subscription.
+    ///
+    /// If the request has a `since` time, that is the first change at or after that time. Otherwise
+    /// a client that has just listed the containers continues where its list ended, and any other
+    /// client starts with the next change to happen.
     pub fn subscription_start_index(&self, since: Option<Duration>) -> usize {
         if let Some(since) = since {
             let earlier = self.history.iter().take_while(|change| change.time < since);

@@ -1,5 +1,12 @@
-//! The agent's event loop: takes keys from the work queue, and runs them concurrently and
-//! independently.
+//! Runs the work that is queued in the agent, netpipe's daemon.
+//!
+//! When something happens, such as a container starting, the thread that notices does not act on
+//! it. It sends the loop a *key*, a small value that names what has to be checked. The loop puts
+//! the key in a `WorkQueue`, which decides when each key may run, and hands the keys that are due
+//! to a `WorkRunner`.
+//!
+//! Keys run concurrently and independently, so a slow or failing check of one container does not
+//! hold up the others. The outcome of each run goes back to the queue, which schedules any retry.
 
 use std::time::Duration;
 
@@ -72,6 +79,7 @@ pub async fn run_work_queue_until_stopped<K: RankedWorkKey>(
                     runner.report_health_change(key, subject, change);
                 }
             }
+            // `recv_many` returns 0 when every sender is gone, so no more work can arrive.
             count = messages.recv_many(&mut received, usize::MAX) => if count == 0 {
                 break Ok(());
             },

@@ -1,5 +1,17 @@
-//! Derives attach and detach events from changes of attachment records, including those made by
-//! other processes. A command marks a record as unfinished while it works on the link.
+//! Tells from changes in netpipe's database when a container has gained or lost an interface.
+//!
+//! The agent (netpipe's daemon) reports such events, but the work is often done by another process,
+//! such as a `netpipe` command in a terminal. What the agent can see is the *attachment record*
+//! that netpipe stores for each interface, or *link*, that it gives to a container.
+//!
+//! A command marks the record as *unfinished* while it works on the link. A new link therefore
+//! appears as an unfinished record that later becomes active, and that second step is the
+//! `Attached` event. A record can also become unfinished and then active again while the link stays
+//! where it is. To tell the two cases apart, the tracker remembers which network namespace the link
+//! was in before the command began.
+//!
+//! Deleting a record is the `Detached` event, unless the link was never connected or the record has
+//! merely been renamed.
 
 use std::collections::HashMap;
 
@@ -62,11 +74,13 @@ impl AttachEventTracker {
             return None;
         };
 
-        // This is `None` if the link has never been connected.
+        // `previous_location` ends up as `None` if the link has never been connected.
         let active_location = (!before.is_unfinished()).then(|| LinkLocation::of(before));
         let previous_location = remembered_location.or(active_location);
 
         let Some(now) = now else {
+            // The record has been deleted. If the change just before created a record with the same
+            // MAC under another key, the link still exists under that key.
             let completes_rename = previously_created
                 .is_some_and(|created| created.key != key && created.mac == before.mac);
             let is_detached = previous_location.is_some() && !completes_rename;

@@ -1,5 +1,15 @@
-//! Turns the events of Docker and Podman into work keys, the entries of the agent's queue that each
-//! name something to check. Start at `queue_work_for_event`.
+//! Decides what the agent has to check when Docker or Podman reports an event.
+//!
+//! The agent, netpipe's daemon, follows the event stream of each container *engine* on a thread of
+//! its own. That thread does not repair anything. It queues *work keys*, each of which names
+//! something to check, and the agent's event loop runs them.
+//!
+//! For example, after `docker restart web` the container has a new network namespace, without the
+//! interfaces that netpipe gave it. The `Started` event queues every key that has subscribed to the
+//! name `web` or to the container's ID, and those keys put the interfaces back. Less urgent checks
+//! are queued with a delay, so that a burst of events leads to one run.
+//!
+//! Start at `queue_work_for_event`.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -20,8 +30,10 @@ use netpipe_spec::{ComposeName, Target};
 /// The delay before listing an engine's services, because containers often start several at a time.
 pub const SERVICE_LIST_DELAY: Duration = Duration::from_millis(300);
 
-/// How long the agent waits before recreating a mirrored Docker network that was removed. Compose
-/// or a script may be about to create its own network with that name.
+/// How long the agent waits before recreating a removed *mirror*, the Docker network that it keeps
+/// for a netpipe network.
+///
+/// Compose or a script may be about to create its own network with that name.
 const NETWORK_REPLACEMENT_GRACE: Duration = Duration::from_secs(3);
 
 /// The delay before checking a container's labels, which gives the agent time to record the
@@ -119,6 +131,8 @@ fn queue_work_for_event(
         inbox.add(WorkKey::Endpoints(socket.into(), id), Duration::ZERO);
     };
     match event {
+        // The event stream has just been opened. Anything may have happened while nobody was
+        // listening, so everything is checked.
         EngineEvent::Connected => {
             inbox.add(WorkKey::Connected(socket.into()), Duration::ZERO);
             inbox.add(WorkKey::All, Duration::ZERO);

@@ -1,10 +1,21 @@
-//! Watches kernel events: the host's links, addresses, routes and firewall, changes in the watched
-//! namespaces of containers and routers, and files. Most events become topics (`WatchKey`), which
-//! name what has changed; the work keys (`WorkKey`) that subscribe to a topic are then queued.
-//! Start at `spawn_watcher`.
+//! Notices when something that netpipe has set up is changed behind its back.
 //!
-//! A tenant, an isolated group of networks, has a namespace that is its router. An uplink is the
-//! veth pair between a router and the host.
+//! An administrator may run `ip link delete br0`, flush the firewall, or remove an address inside a
+//! container. The agent, netpipe's daemon, should repair that at once, without checking everything
+//! all the time. So one thread listens to the kernel: for the host's links, addresses, routes and
+//! firewall, for changes inside the network namespaces that it was asked to watch, and for changes
+//! to files.
+//!
+//! Most events become a *topic* (`WatchKey`), which names what has changed, such as `Link("br0")`.
+//! The agent's checks (`WorkKey`) subscribe to the topics that they depend on, so just the checks
+//! that involve `br0` are queued. If the kernel drops events, there is no telling what has changed,
+//! and everything is checked.
+//!
+//! The watched namespaces are those of containers and of *routers*. A router is the namespace that
+//! connects the networks of one *tenant*, an isolated group of networks, and its *uplink* is the
+//! veth pair to the host.
+//!
+//! Start at `spawn_watcher`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::os::fd::AsFd;
@@ -29,6 +40,7 @@ use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{link, watch};
 
 struct WatchedNamespace {
+    /// The kernel's unique ID for the namespace, by which topics refer to it.
     cookie: u64,
     /// The tenant, if the namespace is a tenant's router.
     router: Option<TenantName>,
@@ -67,8 +79,11 @@ impl WatchedNamespacesAndFiles {
         Ok(())
     }
 
-    /// Watches a file, and returns the topic that reports its changes. If the file's directory is
-    /// missing, watches for the creation of its topmost missing ancestor instead.
+    /// Watches a file, and returns the topic that reports its changes, or `None` if nothing can be
+    /// watched.
+    ///
+    /// inotify cannot watch a directory that does not exist. If the file's directory is missing,
+    /// the topic reports the creation of the topmost missing ancestor instead.
     pub fn add_file(&self, path: &Path) -> Option<WatchKey> {
         path.ancestors()
             .find_map(|ancestor| self.watch_entry_of_directory(ancestor))
@@ -89,7 +104,8 @@ impl WatchedNamespacesAndFiles {
         Some(topic)
     }
 
-    /// Watches all files in an existing directory, and returns its topic.
+    /// Watches all files in an existing directory, and returns the directory's topic. Returns
+    /// `None` if the directory cannot be watched.
     pub fn add_directory(&self, path: &Path) -> Option<WatchKey> {
         let directory = path.canonicalize().ok()?;
         let watch = self
@@ -157,8 +173,10 @@ pub fn spawn_watcher(inbox: Arc<WorkInbox>) -> Result<Arc<WatchedNamespacesAndFi
     Ok(watches)
 }
 
-/// Clears the bridge properties that change whenever a port is added or removed. Otherwise each
-/// attach would trigger a check of all attachments on the bridge.
+/// Clears the properties of a bridge that change whenever a port is added or removed.
+///
+/// Otherwise, connecting one container would look like a change of the bridge, and trigger a check
+/// of all containers on it.
 fn without_volatile_bridge_fields(mut link: Link) -> Link {
     if link.is_bridge() {
         (link.mac, link.running, link.carrier) = (None, false, false);
@@ -279,6 +297,8 @@ impl KernelEventSource {
                 let Some(WatchedNamespace { cookie, router }) = namespaces.get(&nsid) else {
                     return;
                 };
+                // A router has a link for each of its containers. When one link changes, that link
+                // is checked rather than the whole router.
                 if let Some(tenant) = router
                     && let Some(link_index) = link_index
                 {
@@ -302,6 +322,8 @@ impl KernelEventSource {
     fn handle_link_update(&mut self, link: Link) {
         let link = without_volatile_bridge_fields(link);
         if let Some(before) = self.links.insert(link.index, link.clone()) {
+            // The kernel also sends notifications in which none of the fields of `Link` has
+            // changed.
             if before == link && !is_tunnel_link(&link) {
                 return;
             }

@@ -1,4 +1,12 @@
-//! Derives events from record changes: a backend on any host changes state, or a host is drained.
+//! Tells from changes in netpipe's database when a load-balanced service gains or loses capacity.
+//!
+//! A *service* spreads connections over containers, its *backends*, which may run on any host. Each
+//! backend's state is stored in its attachment record, the record of the container's interface.
+//! When a paused container's record changes, for example, comparing the record before and after
+//! yields the event "is paused in service api", which the agent reports.
+//!
+//! A whole host can also be *drained*, so that its backends get no new connections. That is one
+//! event for the host, not one for each backend.
 
 use std::collections::BTreeSet;
 
@@ -33,8 +41,8 @@ pub fn backend_change_to_events(
     local_host: &str,
     record: &RecordBeforeAndAfter<'_, AttachmentRecord>,
 ) -> Vec<AgentEvent> {
-    // Ignore a record until Docker has started its container: it has only an endpoint's placeholder
-    // name.
+    // Ignore a record until Docker has started its container. Until then the record has a
+    // placeholder name, which would mean nothing in an event.
     let [before, now] = record
         .backend_before_and_after()
         .map(|record| record.filter(|record| !record.awaits_engine_move()));
@@ -70,8 +78,11 @@ pub fn backend_change_to_events(
     events
 }
 
-/// Returns a container's state as a backend of service `name`. Ignores whether the host is drained
-/// or unreachable, because each of those gets one event for the whole host.
+/// Returns a container's state as a backend of service `name`, which is `removed` if the container
+/// is not a backend of that service.
+///
+/// A drained or unreachable host is ignored here, because each of those gets one event for the
+/// whole host.
 fn backend_state_in_service(record: Option<&AttachmentRecord>, name: &ServiceName) -> &'static str {
     let record = record.filter(|record| record.services().any(|service| service.name == *name));
     let state = record.and_then(|record| BackendState::from_attachment(record, false, false));

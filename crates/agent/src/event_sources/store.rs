@@ -1,13 +1,18 @@
-//! Turns record changes, as the store's cache reports them, into work keys (entries of the agent's
-//! queue) and events. `handle_record_change` dispatches on the kind of record.
+//! Decides what the agent has to check when a record in netpipe's database changes.
 //!
-//! The local copy is this host's copy of the records on disk, which is used during a store outage.
-//! A fabric is a group of hosts with one store, and its hub is the namespace with the tunnels
-//! between them. A tenant is an isolated group of networks with a router. A backend is a
-//! container's link in a load-balanced service. The host member is the host's own link in a
-//! network. Devices are the files through which engines select a network. `ObjectKind::Records`
-//! checks the records themselves, and `ObjectKind::Claim` the use of bridges and networks by
-//! Compose services.
+//! The database, called the *store*, describes what should exist, and the agent (netpipe's daemon)
+//! keeps the host in line with it. Records are also written by commands in a terminal, and by the
+//! other hosts of a *fabric*, a group of hosts that share one store. The agent's cache reports each
+//! change, and this module queues *work keys*, each of which names something to check. Some changes
+//! are also reported to the user as events.
+//!
+//! For example, when the record of a network changes, its NAT rules and its router may be out of
+//! date, and so may the Docker network that mirrors it. So is the *local copy*, this host's copy of
+//! the records on disk for use during a store outage, which `WorkKey::Store` refreshes. Most keys
+//! are queued with a short delay, so that the command can finish first and many changes share one
+//! run.
+//!
+//! `handle_record_change` dispatches on the kind of record.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -85,6 +90,8 @@ impl StoreEventSource {
         contents: &CacheContents,
     ) {
         match change {
+            // Each running agent keeps a key in the store, by which the other hosts know that it is
+            // there. If this agent's own key has disappeared, it has to be written again.
             RecordChange::Agent(host, RecordBeforeAndAfter { now, .. }) => {
                 self.report_joined_and_left_hosts(contents);
                 // Another boot of this host sets `is_probed` to ask whether this agent still runs.
@@ -97,6 +104,8 @@ impl StoreEventSource {
             RecordChange::Network(name, record) => {
                 self.handle_network_change(name, record, contents);
             }
+            // An *attachment* is an interface that netpipe has given to a container, here on this
+            // host.
             RecordChange::OwnAttachment(record) => {
                 self.queue_work_for_key(key, !record.now.exists());
                 self.handle_backend_change(record);
@@ -109,7 +118,8 @@ impl StoreEventSource {
             }
             RecordChange::Service(_, record) => {
                 self.queue_work_for_key(key, !record.now.exists());
-                // Recheck the records, because this host may have a backend of the changed service.
+                // `ObjectKind::Records` checks the records themselves. This host may have a
+                // container that is a backend of the changed service.
                 if record.before.exists() {
                     self.inbox
                         .add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
@@ -144,6 +154,10 @@ impl StoreEventSource {
         self.inbox.add(WorkKey::Store, Duration::ZERO);
     }
 
+    /// Queues the checks for a change of the fabric's own records, such as a host joining.
+    ///
+    /// The *hub* is the network namespace with the tunnels to the other hosts. A *router* is the
+    /// namespace that connects the networks of one tenant, an isolated group of networks.
     fn handle_fabric_change(&self, key: &[u8]) {
         self.inbox
             .add(WorkKey::Kind(ObjectKind::Hub), Duration::ZERO);
@@ -218,6 +232,8 @@ impl StoreEventSource {
             self.inbox.add(WorkKey::Object(id), COMMAND_SETTLE_DELAY);
         }
 
+        // The host itself can have an interface in a network, like a container. That *host member*
+        // may be affected by the network's change.
         let host_prefix = self.host_attachment_key_prefix();
         let is_host_attached = contents.iter_prefix(&host_prefix).next().is_some();
         if is_host_attached {
@@ -226,7 +242,8 @@ impl StoreEventSource {
                 COMMAND_SETTLE_DELAY,
             );
         }
-        // Podman has a file for each managed network, which must be watched.
+        // The *devices* are the files through which container engines select a network. Podman has
+        // one for each managed network, which must be watched.
         self.inbox
             .add(WorkKey::Kind(ObjectKind::Devices), BATCH_DELAY);
     }
@@ -317,6 +334,8 @@ impl StoreEventSource {
         }
     }
 
+    /// Handles a change of an attachment, on any host, that may be a *backend*: one of the
+    /// containers behind a load-balanced service.
     fn handle_backend_change(&self, record: &RecordBeforeAndAfter<'_, AttachmentRecord>) {
         // Keep a fabric-wide port for a grace period after its last backend has left, because that
         // backend may be about to be replaced.
@@ -357,8 +376,8 @@ impl StoreEventSource {
             self.handle_attachment_deletion(before, was_connected);
         }
 
-        // Recheck the router: a command records access lists, names or health first, and may be
-        // killed before it updates the router.
+        // Recheck the router. A command first writes a container's access lists, names or health to
+        // the record, and may be killed before it has updated the router to match.
         if let Some(now) = now
             && may_need_router_update(before, now)
         {
@@ -370,6 +389,7 @@ impl StoreEventSource {
     /// Queues the cleanup after one of this host's attachment records was deleted. `was_connected`
     /// is false after a rename, and for a link that was never connected.
     fn handle_attachment_deletion(&self, record: &AttachmentRecord, was_connected: bool) {
+        // The link was part of a Compose project's topology, so the project is checked again.
         if record.topology.is_some()
             && let Some(identity) = &record.compose
         {
@@ -384,6 +404,7 @@ impl StoreEventSource {
             self.inbox
                 .add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
         }
+        // The container may have been the last one that used its tenant's router on this host.
         if let Some(tenant) = &record.tenant {
             self.inbox
                 .add(WorkKey::Idle(tenant.clone()), IDLE_ROUTER_TIMEOUT);
@@ -443,8 +464,12 @@ fn published_ports(attachment: Option<&AttachmentRecord>) -> &[PortMapping] {
     }
 }
 
-/// Returns whether a tenant's finished attachment is new, is or was a backend, or has other access
-/// lists or names than `before`.
+/// Returns whether the change of an attachment from `before` to `now` may have to be reflected in
+/// its tenant's router.
+///
+/// That is so if the attachment is new, is or was a backend of a service, or has other access lists
+/// or names than before. An attachment without a tenant has no router, and one that a command is
+/// still working on is left alone.
 fn may_need_router_update(before: Option<&AttachmentRecord>, now: &AttachmentRecord) -> bool {
     if now.tenant.is_none() || now.is_unfinished() {
         return false;

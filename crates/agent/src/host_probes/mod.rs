@@ -1,13 +1,21 @@
-//! Pings the other fabric hosts that have service backends or discovery listings, and takes the
-//! backends of an unresponsive host out of rotation. The pings run between the hosts' hubs, the
-//! network namespaces that hold each host's link to the fabric. `HostProber::run` is the loop.
+//! Notices when another host dies, so that connections are no longer sent to its containers.
 //!
-//! A fabric is a group of hosts joined by tunnels. A backend is a container's link in a
-//! load-balanced service, and a listing describes a container for the discovery API.
+//! In a *fabric*, a group of hosts joined by tunnels, a load-balanced service can have *backends*
+//! (the containers behind it) on several hosts. If host `h2` loses power, it cannot delete its
+//! records, and the other hosts would go on sending it a share of the connections. The same goes
+//! for the containers that `h2` has *listed* for discovery, the read-only Docker API that netpipe
+//! offers to proxies.
 //!
-//! The remote kernel answers the pings, so they depend on neither the store nor that host's agent.
-//! A host that has booted, but whose backends are not back yet, signals that with a special TTL in
-//! its replies.
+//! So once a second this host pings every other host that has backends or listings. After several
+//! rounds without a reply, `h2` counts as unreachable, and the routers and discovery are told. The
+//! pings run between the hosts' *hubs*, the network namespaces that hold each host's link to the
+//! fabric.
+//!
+//! The remote kernel answers the pings, so they depend on neither netpipe's database (the *store*)
+//! nor that host's agent. A host that has booted, but whose backends are not back yet, signals that
+//! with a special TTL in its replies.
+//!
+//! `HostProber::run` is the loop.
 
 mod liveness;
 
@@ -159,8 +167,9 @@ pub fn spawn_prober_thread(
     Ok(())
 }
 
-/// Loads the hosts to probe from the saved mesh, the copy on disk of the other hosts' records.
-/// Probing thus works after a start without the store.
+/// Loads the hosts to probe from the *saved mesh*, the copy on disk of the other hosts' records.
+///
+/// Probing thus works even if the agent starts while the store is unreachable.
 fn load_saved_probe_targets(
     ctx: &Context,
     unreachable: &BTreeSet<String>,
@@ -210,6 +219,7 @@ impl HostProber {
                 self.reporter.warn(&text);
             }
 
+            // If the state file could not be written, another round is needed to try again.
             let has_work = !self.probed.is_empty() || publish_result.is_err();
             if has_work {
                 std::thread::sleep(round_end.saturating_duration_since(Instant::now()));
@@ -230,8 +240,9 @@ impl HostProber {
         let with_backends = lock_ignoring_poison(&self.backends).hosts();
 
         self.cache.read_contents(|contents| {
-            // Keep probing a host whose records a wiped or restored store lacks, because the routers
-            // keep its backends too.
+            // A host is normally dropped when it has no backends left. But a store that was wiped
+            // or restored from a backup may merely lack the host's records. The routers keep that
+            // host's backends then, so it has to be probed still.
             let has_key = |key: &[u8]| contents.get(key).is_some();
             let may_lack_records =
                 |host: &str| !is_listed || !is_store_complete_for_host(&self.host, host, has_key);
@@ -252,8 +263,10 @@ impl HostProber {
         });
     }
 
-    /// Sends one round of pings, and updates each host's liveness. A round that cannot be sent is
-    /// not counted.
+    /// Sends one round of pings, and updates each host's liveness.
+    ///
+    /// A round that cannot be sent is not counted, because a problem on this host says nothing
+    /// about the others.
     fn ping_and_update_liveness(&mut self) {
         let hub_address =
             |probed: &ProbedHost| names::overlay_next_hop_ip_of_host(probed.number, IpFamily::V4);

@@ -1,9 +1,18 @@
-//! Translates a change in the store into actions for this host's routers. Each change costs only a
-//! few key lookups, whatever the size of the store. Start at `handle_cache_event`.
+//! Works out what one changed record means for this host's routers.
 //!
-//! Each host of a fabric, a group of hosts joined by a VXLAN overlay, has an enrolment record and a
-//! VTEP record with its tunnel endpoint. After the store was restored from a backup, each host
-//! republishes its own records.
+//! The hosts of a *fabric* are joined by a VXLAN overlay and share one database, the *store*. When
+//! host `h2` reserves `10.1.0.5` for a container, the router here needs a route to that address.
+//! The route is built from two more records of `h2`: its enrolment record, and its VTEP record,
+//! which holds its tunnel endpoint. Each change thus costs only a few key lookups, whatever the
+//! size of the store.
+//!
+//! The difficulty is that a deleted record does not always mean that a container is gone. The store
+//! may have been wiped, or restored from an old backup, while the containers keep running. Each
+//! host then *republishes* its own records, and until it has done so, removing its routes, names or
+//! backends would break working connections. In that state, doubtful changes are left to a full
+//! comparison by the agent's *reconciler*.
+//!
+//! Start at `handle_cache_event`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -61,10 +70,12 @@ pub(super) struct PendingSaveAndResyncFlags {
     pub needs_verification: AtomicBool,
 }
 
-/// Returns whether the store has all records of `host`. If not, a record missing from the store may
-/// still be valid. The store is incomplete after a wipe, which shows in missing records of
-/// `local_host`. After a restore, it is incomplete until `host` has republished its records and
-/// then its agent's key.
+/// Returns whether the store has all records of `host`. If not, a record that is missing from the
+/// store may still be valid.
+///
+/// The store is incomplete after a wipe, which shows in missing records of `local_host`. After a
+/// restore from a backup, it is incomplete until `host` has republished its records. The host
+/// writes its agent's key last, so that key is the sign that it is done.
 pub(crate) fn is_store_complete_for_host(
     local_host: &str,
     host: &str,
@@ -133,6 +144,8 @@ impl MeshChangePlanner {
         let awaits_hosts = self.shared.awaits_hosts.load(SeqCst);
         match change {
             RecordChange::Fabric => vec![MeshSyncAction::Save],
+            // After a restore, an agent's key appears when its host has republished all its
+            // records.
             RecordChange::Agent(..) if awaits_hosts => {
                 vec![MeshSyncAction::Reconcile, MeshSyncAction::Save]
             }
@@ -153,6 +166,8 @@ impl MeshChangePlanner {
             RecordChange::OtherAttachment(record) if self.overlay.is_some() => {
                 self.actions_for_remote_attachment(key, record, contents)
             }
+            // A new service merely needs its addresses opened. Any other change of a service leads
+            // to a comparison of all services, below.
             RecordChange::Service((tenant, _), record) if !record.before.exists() => {
                 let addresses = record
                     .now
@@ -177,8 +192,12 @@ impl MeshChangePlanner {
         }
     }
 
-    /// Returns the route update for an address of a tenant's network that has appeared on, moved
-    /// between or left other hosts. Returns `None` outside a fabric.
+    /// Returns the route update for an address that has appeared on, moved between or left other
+    /// hosts.
+    ///
+    /// Returns `None` if there is no route to update: this host is in no fabric, the address is on
+    /// the same remote host as before (or on none), or its network is unknown or belongs to no
+    /// tenant.
     fn plan_route_change(
         &self,
         network: &NetworkName,
@@ -211,6 +230,8 @@ impl MeshChangePlanner {
         ))
     }
 
+    /// Returns the updates of names and backends for a changed *attachment*, the record of a
+    /// container's interface, on another host.
     fn actions_for_remote_attachment(
         &self,
         key: &[u8],

@@ -1,15 +1,18 @@
-//! Applies each change of the other hosts' addresses, names and backends directly to this host's
-//! routers. The reconciler compares everything periodically, and whenever a single change cannot be
-//! applied.
+//! Keeps this host's routers up to date as containers come and go on other hosts.
 //!
-//! The mesh is what this host knows of the other hosts' records; it is saved to disk for starts
-//! without the store. Names are the container names that access lists refer to. A fabric is a group
-//! of hosts joined by tunnels, and each tenant (an isolated group of networks) has a router on each
-//! of its hosts. The reconciler is the agent's work queue, which repairs objects from their
-//! records.
+//! In a *fabric*, a group of hosts joined by tunnels, each tenant (an isolated group of networks)
+//! has a router on each of its hosts. When the container `db` starts on host `h2`, the router here
+//! needs a route to its address. It also needs the name `db` if an access list refers to it, and a
+//! new *backend* if `db` is behind a load-balanced service. All that this host knows of the other
+//! hosts' records is called the *mesh*.
 //!
-//! `changes` turns store events into actions, the worker threads here apply them, and `progress`
-//! confirms to the other hosts how far this host has got.
+//! Comparing whole routers with the records for each such change would be slow. So `changes` turns
+//! each change in the store, netpipe's database, into a few small tasks, and the worker threads in
+//! this file apply them directly. The full comparison, by the agent's *reconciler*, still runs
+//! periodically, and whenever a single change cannot be applied.
+//!
+//! `progress` confirms to the other hosts how far this host has got, and `save` writes the mesh to
+//! disk for starts without the store.
 
 mod changes;
 mod progress;
@@ -52,12 +55,16 @@ pub(crate) enum RouterWorkerMessage {
     Apply(TenantName, MeshChange),
     /// Compares all services, after a change that may concern any of them.
     CompareServices,
-    /// A flush marker: its sender is dropped once all earlier tasks are done.
+    /// A marker with which a thread waits for the worker. The sender is dropped once all earlier
+    /// tasks are done, which wakes up its receiver.
     Finish(#[expect(dead_code, reason = "its end is the signal")] Sender<()>),
 }
 
-/// Starts the threads that update the routers. On a fabric host, returns the sender through which
-/// the prober requests a comparison of the services, and the mesh saver.
+/// Starts the threads that update the routers.
+///
+/// On a fabric host, returns the sender through which the prober (the thread that pings the other
+/// hosts) requests a comparison of the services, and the mesh saver. Outside a fabric the result is
+/// `None`, but the worker for backends runs all the same.
 pub(crate) fn start_router_sync_threads(
     ctx: &Context,
     settings: &ResolvedHostOptions,
@@ -252,8 +259,10 @@ impl FabricWorkerChannels {
     }
 }
 
-/// Opens a context that never waits for the store. During an outage, the context uses the local
-/// copy, which is the only place that has this host's newest records.
+/// Opens a context that never waits for the store.
+///
+/// During an outage, the context uses this host's copy of the records on disk, which is then the
+/// only place that has this host's newest records.
 fn open_context_without_store_wait(
     settings: &ResolvedHostOptions,
     cache: &RecordCache,

@@ -1,5 +1,13 @@
-//! Docker's list and event filters. An object must match at least one value of every filter, except
-//! that `label` requires all of its values.
+//! Applies the `filters` parameter of Docker's API to containers, networks and events.
+//!
+//! The agent offers containers a read-only imitation of Docker's API, called *discovery*, and the
+//! programs that use it send the same filters that they would send to Docker. For example,
+//! `{"label":["app=shop"],"name":["web","api"]}` selects the containers that have the label
+//! `app=shop` and whose name matches `web` or `api`.
+//!
+//! An object has to pass every filter, and passes a filter by matching any one of its values. The
+//! exception is `label`, all of whose values must match. Filters come from inside a container and
+//! are evaluated in the agent, so their number and size are limited.
 
 use std::collections::BTreeMap;
 
@@ -82,9 +90,12 @@ impl DockerFilters {
         Ok(filters)
     }
 
-    /// Returns whether a container list includes containers that are not ready. A `health` filter
-    /// includes them. So does `list_all` (Docker's `all`), unless there is a `status` filter:
-    /// docker-gen always sends `all` with `status=running` to get the usual list.
+    /// Returns whether a container list includes the containers whose health check has not passed
+    /// yet or is failing.
+    ///
+    /// A `health` filter includes them. So does `list_all` (Docker's `all` parameter), unless there
+    /// is also a `status` filter: docker-gen always sends `all` together with `status=running`, and
+    /// expects the usual list.
     pub fn includes_unready(&self, list_all: bool) -> bool {
         let has = |name: &str| {
             self.values
@@ -94,6 +105,8 @@ impl DockerFilters {
         has("health") || list_all && !has("status")
     }
 
+    /// Returns whether an object passes the filter called `name`: the request has no values for
+    /// that filter, or `is_met` accepts one of them.
     fn is_unset_or_any_match(&self, name: &str, is_met: impl Fn(&str) -> bool) -> bool {
         let values = self.values.get(name).filter(|values| !values.is_empty());
         values.is_none_or(|values| values.iter().any(|value| is_met(value)))

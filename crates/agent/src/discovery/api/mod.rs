@@ -1,6 +1,14 @@
-//! The discovery API's HTTP server inside one client container. The listening socket identifies the
-//! client, so requests carry no credentials. A client's view is the set of containers that it may
-//! see.
+//! Serves a read-only imitation of Docker's HTTP API to one container.
+//!
+//! A reverse proxy such as Traefik normally needs Docker's socket to find its backends, and the
+//! socket gives full control over the host. With the label `netpipe.discovery`, the proxy's
+//! container can use `127.0.0.11:2375` instead. The agent (netpipe's daemon) opens that listening
+//! socket inside the container's network namespace, so the socket alone tells who is asking, and
+//! requests carry no credentials.
+//!
+//! Such a container is called a *client*. All answers come from the client's *view*, the set of
+//! containers that it may see. For example, `GET /containers/json` lists the healthy containers in
+//! the view, and `GET /events` stays open and reports each change of the view.
 //!
 //! Lists and events are rendered only as the client reads them, so a client that does not read
 //! costs little memory.
@@ -107,6 +115,8 @@ impl DiscoveryClientHandler {
             } else {
                 rejections.spawn(timeout(REJECTED_CONNECTION_TIMEOUT, connection))
             };
+            // A client that keeps opening connections must not pile up rejections either, so
+            // accepting pauses until one of them has ended.
             if rejections.len() > MAX_REJECTED_CONNECTIONS {
                 rejections.join_next().await;
             }
@@ -241,9 +251,11 @@ impl DiscoveryClientHandler {
         Ok(json_body(&responses::network_json(link, &containers)))
     }
 
-    /// Waits for the client's view to be complete, and passes it to `read`. Fails on timeout
-    /// instead of reading a partial view: Traefik and Prometheus keep their last container list
-    /// after an error, but would accept an incomplete list.
+    /// Waits for the client's view to be complete, and passes the view to `read`.
+    ///
+    /// After `VIEW_READY_TIMEOUT` the request fails, rather than being answered from a partial
+    /// view. Traefik and Prometheus keep their last container list after an error, but they would
+    /// accept an incomplete list as the truth.
     async fn read_view_when_ready<T>(
         &self,
         read: impl FnOnce(&mut DiscoveryClientView) -> T,
@@ -269,8 +281,10 @@ impl DiscoveryClientHandler {
     }
 
     /// Waits for the change with sequence number `number`, and returns it with the next number.
-    /// Returns `None`, which ends the event stream, after the time `until`, if the client's view is
-    /// gone, or if the change has dropped out of the history.
+    ///
+    /// `None` ends the client's event stream. That happens when the time `until` has passed, when
+    /// the client's view is gone, or when the client has read so slowly that the change has dropped
+    /// out of the history.
     async fn wait_for_change(
         self,
         number: usize,

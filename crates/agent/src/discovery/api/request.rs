@@ -1,5 +1,11 @@
-//! Parses the Docker API requests that discovery supports. A client container may be hostile, so
-//! the length of its request is checked before anything is parsed.
+//! Parses the Docker API requests that netpipe answers for containers.
+//!
+//! A container with the label `netpipe.discovery`, typically a reverse proxy, can ask the agent
+//! about its neighbours as it would ask Docker. Only the small read-only part of the API in
+//! `DiscoveryRequest` exists. For example, `GET /v1.47/containers/web/json` becomes
+//! `Container("web")`, while any `POST` is refused.
+//!
+//! The container may be hostile, so the length of its request is checked before anything is parsed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -68,6 +74,8 @@ impl DiscoveryRequest {
                 Self::Containers(filters(CONTAINER_FILTER_NAMES)?, limit, list_all)
             }
             ["containers", name, "json"] => Self::Container(name.into()),
+            // An image name such as `library/nginx` contains slashes, so it can span several parts
+            // of the path.
             ["images", ref name @ .., "json"] if !name.is_empty() => Self::Image(name.join("/")),
             ["networks"] => Self::Networks(filters(NETWORK_FILTER_NAMES)?),
             ["networks", name] => Self::Network(name.into()),

@@ -1,5 +1,11 @@
-//! Builds the JSON objects of Docker's API, version 1.47. Fields that would leak information are
-//! present but empty, because clients expect them.
+//! Builds the JSON objects of Docker's API, version 1.47, from what netpipe knows about containers.
+//!
+//! A container with the label `netpipe.discovery`, typically a reverse proxy, asks the agent about
+//! its neighbours as it would ask Docker; that feature is called *discovery*. The neighbours may
+//! run on other hosts, so the answers are not passed on from Docker. They are built here, in the
+//! shape that Docker's clients expect.
+//!
+//! Fields that would leak information are present but empty, because clients expect to find them.
 
 use std::net::IpAddr;
 use std::sync::Arc;
