@@ -1,6 +1,13 @@
-//! Creates and deletes the bridge of a Docker or Podman network. As with Docker's built-in driver,
-//! a Docker network's bridge is created with the network, so that no container waits for it. A
-//! Podman network has its bridge only while it has containers.
+//! Creates and deletes the Linux bridge behind a Docker or Podman network.
+//!
+//! A user who creates a network with the driver `netpipe` does not have to name a link for its
+//! containers. If the network needs a bridge, netpipe makes one up from the network's ID: the
+//! network `3f2a9c81d4e7…` gets the bridge `npb3f2a9c81d4e7`.
+//!
+//! As with Docker's built-in driver, a Docker network's bridge is created with the network, so that
+//! no container waits for it. A Podman network has its bridge only while it has containers. In the
+//! meantime the user may have put the bridge to other uses, so `is_in_use` looks for signs of that
+//! before the bridge is deleted.
 
 use ipnetwork::IpNetwork;
 

@@ -1,9 +1,15 @@
 //! Translates the options of Docker's and Podman's built-in bridge, macvlan and ipvlan drivers, so
-//! that a network can switch to netpipe by changing only its driver name. Start at
-//! `rewrite_as_netpipe_options`.
+//! that a network can switch to netpipe by changing only its driver name.
 //!
-//! The second half of the file checks the subnets that the engine (Docker or Podman) chose for a
-//! network against the host's addresses, and against the network that netpipe has registered.
+//! Suppose a user has a network that was created with `-d macvlan -o parent=eth0.10 -o
+//! macvlan_mode=bridge`, and now passes `-d netpipe` with the same options. netpipe has other names
+//! for these settings, so the functions here edit the map of options before it is parsed.
+//! `rewrite_as_netpipe_options` turns `macvlan_mode=bridge` into `mode=bridge`, and
+//! `split_vlan_from_parent_option` turns `parent=eth0.10` into `parent=eth0` and `vlan=10`.
+//!
+//! The second half of the file is about the subnets that the engine (Docker or Podman) has chosen
+//! for a network. The engine knows nothing of netpipe's own networks, so its choice may not fit the
+//! network that the user wants to join. The subnets may also clash with the host's addresses.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -39,12 +45,15 @@ const VALUES_MEANING_UNSET: [(&str, &str); 9] = [
     ("vlan", "0"),
 ];
 
-/// Renames the built-in options common to Docker and Podman to netpipe's names. Returns the value
-/// of the bridge name option, if set.
+/// Renames the built-in options that Docker and Podman have in common to netpipe's names.
+///
+/// Returns the bridge name from `com.docker.network.bridge.name`, or `None` if the user has not
+/// chosen one.
 pub(super) fn rewrite_as_netpipe_options(options: &mut DriverOptionMap) -> Result<Option<IfName>> {
     drop_unset_options(options);
     rewrite_mode_options(options)?;
     if let Some(mtu) = options.remove(MTU_OPTION) {
+        // If the user has also set netpipe's own `mtu` option, that option wins.
         options.entry("mtu".into()).or_insert(mtu);
     }
 
@@ -97,12 +106,14 @@ fn rename_macvlan_or_ipvlan_mode_key(options: &mut DriverOptionMap, kind: LinkKi
     let mode = mode_text
         .parse::<NicSubinterfaceMode>()
         .map_err(|error| error.with_prefix(&format!("option `{key}`")))?;
+    // The user has mixed up the two drivers, as in `macvlan_mode=l2`.
     if mode.link_kind() != kind {
         let mode_kind = mode.link_kind();
         let message = format!("option `{key}`: `{mode}` is a mode of {mode_kind}");
         return Err(Error::usage(message).with_hint(format!("write `{mode_kind}_mode={mode}`")));
     }
 
+    // The user may have set `mode` as well, which is accepted as long as both options agree.
     match options.insert("mode".into(), mode_text.as_str().into()) {
         Some(previous_mode) if json_to_string(&previous_mode) != mode_text => {
             let message = format!(
@@ -124,6 +135,8 @@ pub(super) fn take_text_option(options: &mut DriverOptionMap, key: &str) -> Opti
     options.remove(key).as_ref().map(json_to_string)
 }
 
+/// Returns the macvlan or ipvlan mode in the option `mode`, or `None` if that option is missing or
+/// invalid.
 pub(super) fn get_nic_mode(options: &DriverOptionMap) -> Option<NicSubinterfaceMode> {
     options.get("mode")?.as_str()?.parse().ok()
 }
@@ -159,6 +172,7 @@ pub(super) fn take_option_with_one_allowed_value(
         return Ok(());
     };
 
+    // A boolean has several spellings, so `1` is accepted where `true` is allowed.
     let is_bool = ["true", "false"].contains(&allowed);
     let is_same_bool = is_bool && parse_go_bool(&value) == parse_go_bool(allowed);
     if value.is_empty() || value == allowed || is_same_bool {
@@ -176,9 +190,12 @@ pub(super) fn unsupported_option_error(key: &str, value: &str, hint: &str) -> Er
 }
 
 /// Rewrites `parent=eth0.10` as VLAN 10 on `eth0`, so that netpipe creates the VLAN link for the
-/// first container and deletes it after the last. Leaves `parent` unchanged if the `vlan` option is
-/// set, if `eth0` does not exist, or if an `eth0.10` exists that is not a VLAN link created by
-/// netpipe. In every case, first drops the unset options and rewrites the mode options.
+/// first container and deletes it after the last.
+///
+/// `parent` stays unchanged if the `vlan` option is set, or if `eth0` does not exist. It also stays
+/// unchanged if the host has an `eth0.10` that is not a VLAN link created by netpipe, for example
+/// because the administrator has set it up. In every case, the unset options are dropped and the
+/// mode options are rewritten first.
 pub(super) fn split_vlan_from_parent_option(
     ctx: &Context,
     options: &mut DriverOptionMap,
@@ -230,7 +247,9 @@ impl VlanParent {
     fn can_be_managed_by_netpipe(&self, ctx: &Context) -> Result<bool> {
         let mut host = ctx.open_host_netlink()?;
 
-        // The full name may be too long for the kernel, and then no link has it.
+        // A VLAN link that netpipe has created carries an owner mark, a text by which netpipe
+        // recognises its own links. The full name may also be too long for the kernel, and then no
+        // link has it.
         if let Ok(name) = self.full_name.parse::<IfName>()
             && let Some(link) = links::find(&mut host, &name)?
             && (link.vlan.is_none() || !links::has_owner_mark(&link))

@@ -1,9 +1,14 @@
 //! Makes the discovery API available in a container before the container's process starts.
 //!
-//! The discovery API is a read-only Docker API that lists the containers of the same networks. The
-//! agent, netpipe's daemon, serves it on a port inside each container labelled `netpipe.discovery`.
-//! The agent cannot inspect a starting container, because the engine keeps it locked. So the OCI
-//! hook and the Podman plugin request the port through the container's attachment record.
+//! A container such as a reverse proxy may want to ask Docker which other containers exist. If the
+//! user gives it the label `netpipe.discovery`, netpipe's daemon (the *agent*) serves a read-only
+//! Docker API at `127.0.0.11:2375` inside it. That API lists the containers of the same networks.
+//!
+//! The port should be open by the time the program starts. However, the agent cannot inspect a
+//! starting container to see its labels, because the engine keeps the container locked. The OCI
+//! hook and the Podman plugin do run at that moment. So they write the request into the attachment
+//! record, which is netpipe's stored entry for the container's interface, and wait briefly for the
+//! agent to act on it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +30,10 @@ const PORT_OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 const PORT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Records that container `id` wants the discovery API, and waits briefly for the agent to open the
-/// port. The agent fills in the container's details later. Does nothing unless `record` connects an
-/// engine's container to a network. A failure is only logged.
+/// port. The agent fills in the container's details later.
+///
+/// Nothing happens unless `record` connects an engine's container to a network. A failure is only
+/// logged.
 pub(crate) fn grant_api_access_or_warn(ctx: &Context, id: &str, record: &AttachmentRecord) {
     if record.is_discovery_candidate()
         && let Err(error) = register_and_await_port(ctx, id, record)

@@ -1,8 +1,15 @@
-//! Parses the driver options of an engine's network: a link, plus the options of `netpipe attach`
-//! under the same names. Start at `PluginNetworkOptions::parse`.
+//! Parses the options that a user gives to a container engine's network with the driver `netpipe`.
+//! Start at `PluginNetworkOptions::parse`.
 //!
-//! The link is what containers are attached to. It is parsed like the `LINK` argument of
-//! `netpipe attach`: a name with an optional kind, such as `eth0`, `bridge:br0` or `net:lan`.
+//! Take `podman network create -d netpipe -o bridge=br0 -o vlan=10
+//! lan`. Each container that joins `lan` should be connected as if the user had run `netpipe
+//! attach` for it, with the link `bridge:br0` and `--vlan 10`. The options therefore have the same
+//! names as those of that command, and are parsed into the same types.
+//!
+//! Only the *link*, which is what the containers are plugged into, needs translating. On the
+//! command line it is one argument with an optional kind, such as `eth0`, `bridge:br0` or
+//! `net:lan`. In a network's options it comes from one of the keys `bridge`, `link`, `ovs`,
+//! `parent` and `network`.
 
 use std::collections::BTreeMap;
 
@@ -28,8 +35,10 @@ const LINK_KEY_PREFIXES: [(&str, &str); 4] = [
 /// The options of `netpipe attach` that are valid only on the command line.
 pub(super) const CLI_ONLY_OPTIONS: [&str; 3] = ["dry-run", "wait", "hold"];
 
-/// The options of a CNI or netavark network. These plugins run without the agent, so the global
-/// options are included.
+/// The options of a network that is served through CNI or netavark, Podman's network backend.
+///
+/// These plugins run without netpipe's daemon, so the network's options also carry the settings
+/// that the daemon would know, such as the state directory.
 #[derive(Debug)]
 pub(super) struct PluginNetworkOptions {
     /// The link to attach containers to, or `None` if no option names one.
@@ -90,9 +99,11 @@ pub(super) fn has_attach_point_option(options: &BTreeMap<String, Value>) -> bool
         || options.contains_key("network")
 }
 
-/// Removes the option that names the link, and returns it as a `LINK` argument. `network` counts as
-/// the link only if no other key names one. For `parent`, the `mode` option selects macvlan or
-/// ipvlan.
+/// Removes the option that names the link, and returns it as a `<LINK>` argument, such as
+/// `bridge:br0`. Returns `None` if no option names a link.
+///
+/// `network` counts as the link only if no other key names one. For `parent`, the `mode` option
+/// selects macvlan or ipvlan.
 pub(super) fn take_link_option(options: &mut DriverOptions) -> Result<Option<String>> {
     let mode = options
         .peek_text("mode")
@@ -113,6 +124,8 @@ pub(super) fn take_link_option(options: &mut DriverOptions) -> Result<Option<Str
         }
     }
 
+    // Beside another link, `network` only says where the addresses come from. It then stays in
+    // `options`, to be parsed as an option of `netpipe attach`.
     if link.is_some() {
         return Ok(link);
     }
@@ -136,7 +149,8 @@ fn to_link_arg(key: &str, prefix: &str, name: &str, mode: Option<NicSubinterface
 /// Removes the options of `netpipe attach`, and parses them. Fails on an option that is valid only
 /// on the command line.
 pub(super) fn take_attach_options(options: &mut DriverOptions) -> Result<AttachLinkOptions> {
-    // `dry-run=false` is harmless. Taking the flag here hides it from the check below.
+    // A network may say `dry-run=false`, which is harmless. Taking the flag out of `options` keeps
+    // the check below from rejecting it.
     if options.take_flag("dry-run")? {
         return Err(cli_only_option_error("dry-run"));
     }

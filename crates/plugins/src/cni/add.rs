@@ -1,12 +1,19 @@
-//! The CNI ADD command. A failed ADD is rolled back, including addresses reserved by the IPAM
-//! plugin. `AddOperation::run` and `AddOperation::connect` list the steps.
+//! The CNI ADD command, with which a container runtime asks netpipe to give a new container an
+//! interface. `AddOperation::run` and `AddOperation::connect` list the steps.
 //!
-//! The configuration becomes `AttachLinkArgs`, the arguments of a `netpipe attach` command. The
-//! steps fill these in, and then build the `AttachRequest` that creates the container's link.
+//! The idea is to turn the configuration into `AttachLinkArgs`, the arguments of a `netpipe attach`
+//! command. The steps fill in the addresses, routes and ports, and then build the `AttachRequest`
+//! that creates the container's link.
 //!
-//! A managed network is a network whose gateway netpipe provides, for a tenant (an isolated group
-//! of networks with its own router) or with NAT. `ipMasq` and `isGateway` are keys of CNI's
-//! reference `bridge` plugin, which netpipe accepts too.
+//! Take a configuration with `"bridge": "br0"`, `"ipMasq": true` and a `host-local` IPAM plugin for
+//! `10.0.0.0/24`. netpipe first runs that plugin, and gets an address such as `10.0.0.2`. `ipMasq`
+//! is a key of CNI's own `bridge` plugin, and asks for NAT. So netpipe registers the subnet as a
+//! *managed* network, one whose gateway netpipe provides, and then attaches the container. The
+//! networks of a *tenant*, an isolated group of networks with its own router, are managed too. On
+//! other networks, the key `isGateway` gives the gateway's address to the host.
+//!
+//! Any of these steps can fail, so `AddOperation` notes what it has done. A failed ADD is rolled
+//! back, including the addresses that the IPAM plugin has reserved.
 
 use serde_json::{Value, json};
 
@@ -117,14 +124,18 @@ impl AddOperation<'_> {
         let bridge_mac = bridge.as_ref().and_then(|link| link.mac);
         let mut result = CniResult::from_attachment(&record, &self.cni_env.netns, bridge_mac);
         result.copy_gateways_from(&ipam_result);
+        // The configuration asks for the host to be the gateway, with `isGateway` or
+        // `isDefaultGateway`. A managed network needs nothing more, because netpipe already
+        // provides its gateway.
         if !self.is_managed
             && let Some(gateway_options) = self.network_options.keys.gateway
         {
             self.configure_host_as_gateway(&record, bridge.as_ref(), &result, gateway_options)?;
         }
 
-        // The chain is lazy: netpipe's nameserver is looked up only if no other source has DNS
-        // settings.
+        // The DNS settings come from the configuration, or else from the IPAM plugin, or else from
+        // netpipe's own DNS server. The chain is lazy, so netpipe's server is looked up only if no
+        // other source has DNS settings.
         let agent_dns =
             std::iter::once_with(|| netpipe_dns::find_usable_netpipe_nameserver(ctx, &record))
                 .flatten()
@@ -146,7 +157,8 @@ impl AddOperation<'_> {
         let warn = |text: &str| {
             ctx.warn_once(text.into());
         };
-        // Each group of labels has its own parse result, which fails only where the group is used.
+        // A container's labels can set access lists, services and ports. Each group of labels has
+        // its own parse result, so a mistake fails only at the step that uses the group.
         let (labels, compose_identity) =
             labels::read_container_labels(self.cni_env, self.config, &warn)?;
         let mut args = self.network_options.build_attach_args(ctx, labels.lists?)?;
@@ -231,6 +243,8 @@ impl AddOperation<'_> {
             ipam_result.add_default_routes();
         }
 
+        // Reading the container's routes is skipped if this network adds no route that could
+        // compete with them.
         let may_add_routes = self.is_managed || !ipam_result.routes.is_empty();
         let netns_state = match known_netns_state {
             Some(netns_state) => netns_state,
@@ -240,8 +254,9 @@ impl AddOperation<'_> {
             None => NetnsSnapshot::default(),
         };
 
-        // If the container already has default routes, give the new default route a higher metric,
-        // so that the existing routes stay preferred.
+        // The container may already have a default route from a network that it joined earlier. A
+        // network with NAT would normally add its own, so the new route gets a higher metric, and
+        // the existing routes stay preferred.
         let fallback_metric = multihomed::metric_after_default_routes(&netns_state);
         let has_other_default_route = fallback_metric.is_some();
         let gets_implicit_default_route =
@@ -256,6 +271,8 @@ impl AddOperation<'_> {
         let mut request = self.network_options.build_attach_request(self.ctx, args)?;
         request.routes.extend(default_routes);
         request.engine_sets_routes = engine_sets_routes;
+        // The container's default route may lead through another interface. Replies from the ports
+        // that this network publishes must still leave through the new interface.
         if has_other_default_route {
             multihomed::add_reply_routes_to_request(&mut request, &network.spec);
         }
@@ -274,7 +291,9 @@ impl AddOperation<'_> {
 
     /// Returns whether the gateways of the IPAM result become the container's default routes.
     fn wants_default_routes_via_ipam_gateways(&self, args: &AttachLinkArgs) -> bool {
-        // If the link was created before the IPAM call, `default-route` does not discover its router.
+        // If the link had to be created before the IPAM plugin was called, the option
+        // `default-route` does not discover the link's router. The IPAM plugin's gateway is used
+        // instead.
         let lacks_router = self.is_connected && args.options.default_route;
         let host_gateway = self.network_options.keys.gateway;
         lacks_router || host_gateway.is_some_and(|options| options.is_default)
@@ -385,8 +404,9 @@ impl AddOperation<'_> {
             )?;
         }
 
-        // Check for an existing interface before calling IPAM: the rollback's DEL would free that
-        // interface's addresses.
+        // The runtime may repeat an ADD for an interface that exists. That has to fail before the
+        // IPAM plugin is called, because the rollback's DEL would free the existing interface's
+        // addresses.
         let target = self.cni_env.container_target()?;
         let ifname = self.cni_env.parse_ifname()?;
         if netns_state.link(&ifname).is_some() {
@@ -440,7 +460,10 @@ impl AddOperation<'_> {
             .map_err(|error| explain_gateway_error(error, replaces_addresses))
     }
 
-    /// Returns a hint for the user if netpipe cannot give the gateway's address to the bridge.
+    /// Returns a hint for the user if netpipe cannot give the gateway's address to the bridge, or
+    /// `None` if it can.
+    ///
+    /// `bridge` is `None` if the container is attached to something other than a Linux bridge.
     fn explain_why_gateway_cannot_be_added(
         &self,
         record: &AttachmentRecord,
@@ -458,6 +481,8 @@ impl AddOperation<'_> {
             return Some("the DHCP server specifies another router: omit the key");
         }
 
+        // On a trunk port, the container's untagged packets belong to the native VLAN, so the host
+        // has to be in that VLAN to be their gateway.
         let untagged_vlan = match &record.vlan {
             Some(PortVlanMode::Trunk(trunk)) if let Some(id) = trunk.native() => {
                 Some(PortVlanMode::Access(id))

@@ -1,4 +1,10 @@
-//! The environment parameters of a CNI invocation, and CNI's error format.
+//! The environment variables with which a container runtime calls a CNI plugin, and the format in
+//! which the plugin reports an error.
+//!
+//! A CNI plugin has no command line. The runtime sets variables such as `CNI_COMMAND=ADD`,
+//! `CNI_NETNS=/run/netns/web` and `CNI_IFNAME=eth0`, which `CniEnvParameters` reads. A failure goes
+//! back as JSON with a numeric code, from which the runtime can tell, for example, whether to try
+//! again later. netpipe's own errors have no such code, so `CniError` pairs them with one.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -123,8 +129,9 @@ impl From<Error> for CniError {
     }
 }
 
-/// Runs `work` through [`Context::run_final_operation`], and preserves the CNI code of its error.
-/// `work` may be run again after a store outage.
+/// Runs `work` as the plugin's main operation, and preserves the CNI code of its error.
+///
+/// `work` may be run a second time if netpipe's database, the store, turns out to be unreachable.
 pub fn run_keeping_error_code<T>(
     ctx: Context,
     warn: WarningPrinter<'_>,
@@ -217,6 +224,7 @@ impl CniEnvParameters {
         }
     }
 
+    /// Returns the container's network namespace, from the absolute path in `CNI_NETNS`.
     pub fn netns_target(&self) -> Result<Target, CniError> {
         if self.netns.starts_with('/')
             && let Ok(sandbox) = self.netns.parse()

@@ -1,8 +1,15 @@
-//! The CNI network configuration that the runtime passes on standard input, including its
-//! per-container settings. Start at `CniConfig::read_from_stdin`.
+//! The CNI network configuration that a container runtime passes on standard input. Start at
+//! `CniConfig::read_from_stdin`.
 //!
-//! The reference plugins are the CNI project's own, such as `bridge`, `macvlan` and `host-local`.
-//! netpipe accepts their configurations, so it has to read JSON as leniently as they do.
+//! A user should be able to take a configuration for one of the CNI project's *reference plugins*,
+//! such as `bridge`, `macvlan` or `host-local`, and change only its `type` to `netpipe`. Those
+//! plugins are written in Go, whose JSON parser is lenient. It reads `"ipmasq"` as `"ipMasq"`, for
+//! example, and does not mind a `null`. The JSON is therefore normalised in the same way before
+//! serde sees it.
+//!
+//! The configuration also carries settings that the runtime adds for one container, such as a fixed
+//! address or published ports. Runtimes put those in different places, so methods such as
+//! `requested_ips` look in each of them.
 
 use std::collections::BTreeMap;
 
@@ -75,6 +82,8 @@ impl CniConfig {
 
     /// Returns the configuration's `cniVersion`. Fails if netpipe does not support that version.
     pub fn require_supported_version(&self) -> Result<&'static str, CniError> {
+        // A configuration without a version counts as the oldest one, which netpipe does not
+        // support.
         let version = self.cni_version.as_deref().unwrap_or("0.1.0");
         let supported = SUPPORTED_VERSIONS
             .into_iter()
@@ -101,8 +110,11 @@ impl CniConfig {
     }
 
     /// Returns the top-level entries whose key contains a dot. These belong to other programs,
-    /// unless they are netpipe labels. A non-string value becomes an empty string, so that a
-    /// firewall label (an access list) of the wrong type is rejected instead of ignored.
+    /// unless they are netpipe's labels.
+    ///
+    /// A value that is not a string becomes an empty string. If the user gives a firewall label (an
+    /// access list) a value of the wrong type, the label is then rejected instead of being silently
+    /// ignored.
     pub fn dotted_keys_as_labels(&self) -> BTreeMap<String, String> {
         self.others
             .iter()
@@ -133,8 +145,10 @@ impl CniConfig {
     }
 
     /// Returns the addresses requested for this container, in `runtimeConfig`, `args.cni` or
-    /// `CNI_ARGS`. The first of these sources that has an address wins, separately for each address
-    /// family, because nerdctl passes `--ip` and `--ip6` in different sources.
+    /// `CNI_ARGS`.
+    ///
+    /// The first of these sources that has an address wins. That is decided separately for IPv4 and
+    /// IPv6, because nerdctl passes `--ip` and `--ip6` in different sources.
     pub fn requested_ips(&self, cni_env: &CniEnvParameters) -> Vec<String> {
         let env_ips = Vec::from_iter(cni_env.get_cni_arg("IP").map(str::to_owned));
         let sources = [&self.runtime_config.ips, &self.args.cni.ips, &env_ips];
@@ -150,6 +164,8 @@ impl CniConfig {
         requested_ips
     }
 
+    /// Returns the MAC address requested for this container, from the first of `runtimeConfig`,
+    /// `args.cni` and `CNI_ARGS` that has one.
     pub fn requested_mac<'c>(&'c self, cni_env: &'c CniEnvParameters) -> Option<&'c str> {
         [&self.runtime_config.mac, &self.args.cni.mac]
             .into_iter()

@@ -1,5 +1,11 @@
 //! Calls another CNI plugin, such as `host-local` or `dhcp`, to allocate addresses for netpipe's
 //! links.
+//!
+//! With `"type": "netpipe", "ipam": {"type": "dhcp"}`, netpipe creates the container's interface,
+//! but the user wants the addresses to come from the `dhcp` plugin. In CNI it is then netpipe, and
+//! not the runtime, that has to run that plugin. netpipe finds the program in `CNI_PATH`, hands it
+//! the same environment and configuration that it received itself, and reads the addresses or the
+//! error from its output.
 
 use std::env;
 use std::io::Write;
@@ -48,8 +54,10 @@ impl<'a> IpamDelegate<'a> {
     }
 
     /// Returns whether the IPAM plugin may need the container's interface to exist, as `dhcp` does.
-    /// An unknown plugin is assumed to need it. A plugin that does not need it is called first, so
-    /// that the link and its addresses are created in one transaction.
+    /// An unknown plugin is assumed to need it.
+    ///
+    /// A plugin that does not need the interface is called first, so that the link and its
+    /// addresses are created in one transaction.
     pub fn needs_existing_link(&self) -> bool {
         !IPAM_PLUGINS_NEEDING_NO_LINK.contains(&self.kind)
     }
@@ -79,6 +87,8 @@ impl<'a> IpamDelegate<'a> {
     /// standard output.
     pub fn call(&self, command: &str) -> Result<Vec<u8>, CniError> {
         let kind = escape_and_truncate(self.kind);
+        // Only the last component of `ipam.type` is used, so that a configuration cannot name a
+        // program outside `CNI_PATH`.
         let name = Path::new(self.kind).file_name().unwrap_or_default();
         let search_path = env::var_os("CNI_PATH").unwrap_or_default();
         let program = env::split_paths(&search_path)

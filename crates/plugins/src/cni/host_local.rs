@@ -1,8 +1,16 @@
-//! Interprets the `host-local` plugin's keys in the `ipam` section, for configurations in which
-//! netpipe replaces that plugin. Start at `HostLocalConfig`.
+//! Interprets the keys of CNI's `host-local` IPAM plugin, for configurations in which netpipe
+//! replaces that plugin. Start at `HostLocalConfig`.
 //!
-//! A range set is a list of address ranges, from which a container gets one address. A pool is a
-//! `NetworkSpec` that holds only the subnets, ranges, gateways and exclusions to allocate from.
+//! Suppose the user changes `"ipam": {"type": "host-local", "subnet": "10.0.0.0/24", "rangeStart":
+//! "10.0.0.100"}` to the type `netpipe`. The next container should still get an address from
+//! `10.0.0.100` upwards, and must not get one that `host-local` has already given to a running
+//! container.
+//!
+//! `host-local` describes its addresses as *range sets*. Each is a list of ranges from which a
+//! container gets one address, so a dual-stack network has two sets. netpipe's allocator works with
+//! a *pool* instead: a `NetworkSpec` that holds only subnets, ranges, gateways and exclusions.
+//! `build_address_pool` picks one subnet from each set, and excludes the addresses that
+//! `host-local` has recorded on disk.
 
 use std::fs;
 use std::net::IpAddr;
@@ -146,6 +154,7 @@ impl HostLocalConfig {
     }
 }
 
+/// The ranges from which a container gets one address.
 type RangeSet = Vec<IpamRange>;
 
 #[derive(Debug, Clone, Deserialize)]
@@ -253,6 +262,7 @@ fn choose_subnet(
     Ok(subnets[last_index])
 }
 
+/// Returns whether the pool of `network` still has an address to give out.
 fn has_free_address(ctx: &Context, name: &NetworkName, network: &NetworkSpec) -> Result<bool> {
     match engine_host::require_pool_not_full(ctx, name, network) {
         Ok(()) => Ok(true),

@@ -1,9 +1,15 @@
-//! netpipe as a CNI IPAM plugin: it allocates addresses, while another plugin, the main plugin,
+//! netpipe as a CNI IPAM plugin: it allocates addresses, while another plugin, the *main plugin*,
 //! creates the link. Start at `run_ipam_command`.
 //!
-//! Addresses are reserved in a netpipe network, a named set of subnets in netpipe's database. The
-//! `ipam` section either names a registered network, or gives ranges with the keys of CNI's
-//! `host-local` plugin.
+//! With `"type": "bridge", "ipam": {"type": "netpipe", "subnet": "10.0.0.0/24"}`, CNI's `bridge`
+//! plugin runs netpipe to get an address for each container. netpipe never sees the link in that
+//! case. It only notes in its database that the address is reserved for this container's interface,
+//! and frees the address on DEL.
+//!
+//! Every reservation belongs to a netpipe *network*, which is a named set of subnets. The `ipam`
+//! section either names a registered network, or gives ranges with the keys of CNI's `host-local`
+//! plugin. If it names no network, netpipe uses the one that `netpipe attach` would use on the same
+//! link, so that the two do not hand out the same address.
 
 use std::env;
 use std::net::IpAddr;
@@ -74,8 +80,10 @@ fn access_mode_for(command: &str) -> StoreAccessMode {
     }
 }
 
-/// Returns the network in which to reserve addresses. Without a `network` key, that is the one that
-/// `netpipe attach` uses on the same link. If the link is unknown too, it has the CNI network's name.
+/// Returns the network in which to reserve addresses.
+///
+/// Without a `network` key, that is the network that `netpipe attach` uses on the main plugin's
+/// link. If the link is unknown too, the network is named after the CNI configuration.
 fn choose_network_name(
     configured_name: Option<&NetworkName>,
     config: &CniConfig,
@@ -101,6 +109,10 @@ fn reject_unknown_keys(mut options: DriverOptions) -> Result<()> {
 }
 
 /// Returns whether netpipe was invoked only as the IPAM plugin of another plugin.
+///
+/// A main plugin passes its whole configuration on to its IPAM plugin, so the input looks the same
+/// in both roles. The role shows in the name under which this program was started, which then
+/// equals `ipam.type` but not `type`.
 pub fn is_invoked_as_ipam(config: &CniConfig) -> bool {
     let program = env::args_os().next().unwrap_or_default();
     let program_name = Path::new(&program).file_name().unwrap_or_default();
@@ -203,8 +215,10 @@ impl IpamCall<'_> {
         let mut result = host_local.build_routes_and_dns_result()?;
         let mut requested_ips = parse_requested_ips(self.cni_env, self.config)?;
         let mut pool = self.build_address_pool(ctx, host_local, &requested_ips)?;
-        // Each range set must yield an address, even a set for which no address was requested. So
-        // express the requests as ranges, and allocate from all sets. The pool has one subnet per set.
+        // The runtime may request an IPv4 address in a dual-stack network, and still expect an IPv6
+        // address too. As with `host-local`, each range set must yield an address, and the pool has
+        // one subnet for each set. So the requested addresses become ranges of one address each,
+        // and the allocation covers all sets.
         let has_range_sets = !host_local.has_no_ranges();
         if has_range_sets && requested_ips.len() < pool.subnets.len() {
             self.narrow_pool_to_requested_ips(&mut pool, &requested_ips)?;

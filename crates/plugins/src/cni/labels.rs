@@ -1,8 +1,13 @@
 //! Reads a container's access lists, services and ports from the labels that a CNI runtime passes.
 //! Start at `read_container_labels`.
 //!
-//! An access list is a container's firewall rules for inbound or outbound traffic. It comes from a
-//! label, or else from the configuration keys `in` and `out`, which the caller applies.
+//! With Docker, a user configures such things by putting labels on the container. CNI has no single
+//! place for labels, and each runtime offers another way to get a value to a plugin. A Kubernetes
+//! pod has annotations, a script can put `NETPIPE_OUT=…` into `CNI_ARGS`, and Podman's containers
+//! have ordinary labels. This file turns all these sources into maps of labels, and merges them.
+//!
+//! An *access list* is a container's firewall rules for inbound or outbound traffic. If no label
+//! sets a list, the caller falls back on the configuration keys `in` and `out`.
 
 use std::collections::BTreeMap;
 
@@ -28,8 +33,10 @@ struct Label {
 
 type LabelMap = BTreeMap<String, String>;
 
-/// Merges the container's labels from all sources; for each label, the first source that has it
-/// wins. Also returns the container's Compose project and service, if known.
+/// Merges the container's labels from all sources. For each label, the first source that has it
+/// wins.
+///
+/// Also returns the container's Compose project and service, or `None` if the labels name none.
 pub(super) fn read_container_labels(
     cni_env: &CniEnvParameters,
     config: &CniConfig,
@@ -47,7 +54,8 @@ pub(super) fn read_container_labels(
     };
 
     let sources = collect_sources_by_precedence(cni_env, config, &podman_container.labels)?;
-    // An error in the lists is returned inside the labels, for the caller to raise.
+    // A mistake in an access list does not fail this function. The error is returned inside the
+    // labels, and the caller raises it when it needs the lists.
     let lists = merge_access_lists(&sources);
     let mut labels = merge_labels(sources);
     remove_unsupported_and_warn(&mut labels, entry_point, warn);

@@ -1,8 +1,18 @@
-//! The parts of a CNI configuration that concern managed networks, whose gateway netpipe provides:
+//! The parts of a CNI configuration that need netpipe to be the containers' gateway: the key
 //! `ipMasq`, and the capabilities `portMappings` and `aliases`.
 //!
-//! The error hints mention two netpipe terms. A tenant is an isolated group of networks with its
-//! own router and NAT. The registry is netpipe's database of networks and assigned addresses.
+//! `"ipMasq": true` asks for NAT, so that containers reach the outside through the host's address.
+//! netpipe provides NAT for *managed networks*, whose gateway it runs itself. So
+//! `check_link_supports_nat` rules out the cases in which the host cannot be the gateway, and
+//! `ensure_nat_network` then registers the containers' subnets as such a network.
+//!
+//! When the user runs `nerdctl run -p 8080:80`, the runtime passes that port in `portMappings`, and
+//! netpipe publishes it if the network has NAT. The `aliases` are extra DNS names for the
+//! container.
+//!
+//! The error hints mention two more of netpipe's terms. A *tenant* is an isolated group of networks
+//! with its own router and NAT, and the *registry* is netpipe's database of networks and assigned
+//! addresses.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -75,9 +85,11 @@ fn parse_port_mappings(config: &CniConfig) -> Result<Vec<PortMapping>> {
     Ok(PortMapping::restrict_overlaps_to_ipv4(ranges))
 }
 
-/// Adds the container's published ports and aliases from the runtime to `options`. The returned
-/// lock keeps the container's other networks, which a runtime may connect concurrently, from
-/// publishing the same ports.
+/// Adds the container's published ports and aliases from the runtime to `options`.
+///
+/// A runtime may connect a container's networks concurrently, and passes the same ports to each.
+/// The returned lock keeps the other networks from publishing those ports too. It is `None` if this
+/// network has nothing to publish.
 pub(super) fn lock_and_fill_port_and_alias_options(
     ctx: &Context,
     cni_env: &CniEnvParameters,
@@ -135,12 +147,14 @@ fn add_published_ports(
 
 fn warn_ports_not_published(ctx: &Context, name: &NetworkName, network: &NetworkSpec) {
     if network.internal {
-        // Only warn: another network of the container may publish the ports.
+        // An internal network has no way to the outside. That is only worth a warning, because
+        // another network of the container may publish the ports.
         ctx.warn(format!(
             "`portMappings`: network `{name}` is internal, so it publishes no ports"
         ));
     } else {
-        // Only warn: the `portmap` plugin may follow in the chain.
+        // A network without NAT is only worth a warning, because CNI's `portmap` plugin may follow
+        // in the chain and publish the ports.
         ctx.warn(format!(
             "`portMappings`: network `{name}` has no NAT, so netpipe publishes no ports: set \
          `ipMasq`, or let the plugin `portmap` follow"
@@ -154,7 +168,9 @@ fn ip_masq_error(hint: &str) -> CniError {
 }
 
 /// Fails if `ipMasq` cannot work for the request, for example because the host cannot be the link's
-/// gateway. `delegates_dhcp` says whether the IPAM plugin is `dhcp`.
+/// gateway.
+///
+/// `delegates_dhcp` says whether the IPAM plugin is `dhcp`.
 pub(super) fn check_link_supports_nat(
     request: &AttachRequest,
     network: &NetworkSpec,
@@ -173,6 +189,8 @@ pub(super) fn check_link_supports_nat(
     if network.internal {
         return Err(ip_masq_error("the network is internal: set it to false"));
     }
+    // The host can be the gateway on a bridge, but not on a link such as a macvlan. A kind of
+    // `None` means that the user has given only the link's name.
     if !matches!(
         request.link.kind,
         None | Some(LinkKind::Bridge | LinkKind::Ovs)
@@ -215,9 +233,10 @@ pub(super) fn ensure_nat_network(
     Ok(result.map_err(|error| error.with_prefix("`ipMasq`"))?)
 }
 
-/// Returns whether the host may act as the gateway on `bridge` although `isGateway` is not set. It
-/// may if the bridge is missing or was created by netpipe. On any other bridge, `gateways` may
-/// belong to a router, so the host must have these addresses already.
+/// Returns whether the host may act as the gateway on `bridge` although `isGateway` is not set.
+///
+/// It may if the bridge is missing or was created by netpipe. Any other bridge may lead to a LAN
+/// whose router has the addresses in `gateways`, so the host must have these addresses already.
 fn may_host_take_gateway_ips(
     ctx: &Context,
     bridge: &IfName,

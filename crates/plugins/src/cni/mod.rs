@@ -1,11 +1,18 @@
-//! netpipe as a CNI plugin, for containerd, nerdctl, Kubernetes and Nomad. The command arrives in
-//! the environment, and the network configuration on standard input. Supports CNI 0.3.0 to 1.1.0.
-//! Start at `run_plugin`.
+//! netpipe as a CNI plugin, for containerd, nerdctl, Kubernetes and Nomad. Start at `run_plugin`.
 //!
-//! A `Target` names a container or a network namespace. The store is netpipe's database, and an
-//! attachment record is its entry for one interface of a container. Both access modes used here
-//! fall back on a local copy while the store is unreachable: `Report` only reads, and `RESTORE` may
-//! also restore or remove what this host has recorded.
+//! Suppose a CNI configuration says `"type": "netpipe", "network": "shop"`. When a container
+//! starts, the runtime executes netpipe with `CNI_COMMAND=ADD` in the environment and that
+//! configuration on standard input, and reads a JSON result from standard output. DEL undoes an
+//! ADD, CHECK verifies one, GC cleans up after containers that the runtime has forgotten, and
+//! STATUS asks whether an ADD could succeed. CNI 0.3.0 to 1.1.0 are supported.
+//!
+//! CNI splits the work between a main plugin, which creates the interface, and an IPAM plugin,
+//! which chooses its addresses. netpipe can play either role or both. This file handles the main
+//! role, and leaves the other one to `ipam`.
+//!
+//! netpipe keeps a record of each interface in its database, the *store*. The store may be on other
+//! hosts, so both access modes used here fall back on a local copy while it is unreachable.
+//! `Report` only reads, and `RESTORE` may also restore or remove what this host has recorded.
 
 mod add;
 mod call;
@@ -40,6 +47,8 @@ use netpipe_sys::signal::Interrupt;
 use network::CniNetworkOptions;
 use result::CniResult;
 
+/// Returns whether a container runtime has started this process as a CNI plugin: without arguments,
+/// and with `CNI_COMMAND` set.
 pub(super) fn is_cni_invocation(args: &[OsString]) -> bool {
     args.len() == 1 && std::env::var_os("CNI_COMMAND").is_some()
 }
@@ -47,6 +56,8 @@ pub(super) fn is_cni_invocation(args: &[OsString]) -> bool {
 /// Runs the command in `CNI_COMMAND`, and returns the JSON result or error to print.
 pub(super) fn run_plugin(warn: WarningPrinter<'_>) -> PluginReply {
     let config = CniConfig::read_from_stdin();
+    // Even an error reply has to state a CNI version, so the version is read before anything can
+    // fail.
     let version = config
         .as_ref()
         .ok()
@@ -226,8 +237,10 @@ impl CniPlugin<'_> {
         self.call_ipam_plugin("DEL")
     }
 
-    /// Detaches the container's interface if its namespace is known, and then unregisters the
-    /// `ipMasq` networks that are no longer used.
+    /// Detaches the container's interface if its namespace is known.
+    ///
+    /// Afterwards, unregisters the networks that netpipe registered for the CNI key `ipMasq`, which
+    /// asks for NAT, and that no container uses any more.
     fn disconnect(&self) -> Result<(), CniError> {
         let target = self.cni_env.container_target()?;
         let ifname = self.cni_env.parse_ifname()?;
@@ -313,6 +326,8 @@ impl CniPlugin<'_> {
     ) -> Result<(), CniError> {
         require_reachable_store(ctx)?;
 
+        // STATUS is not about any one container, so warnings about a container's labels are
+        // dropped.
         let ignore_warning = |_: &str| ();
         let (container_labels, _compose_identity) =
             labels::read_container_labels(self.cni_env, self.config, &ignore_warning)?;
@@ -355,6 +370,7 @@ fn check_netpipe_could_assign_addresses(
 ) -> Result<(), CniError> {
     let pool = network.fill_address_args(ctx, &mut args)?.pool;
     let request = network.build_attach_request(ctx, args)?;
+    // A container that gets no address has nothing to masquerade, so any link will do for it.
     if network.keys.masquerades && request.addresses != [AddressSpec::None] {
         let delegates_dhcp = false;
         managed_network::check_link_supports_nat(&request, network_spec, delegates_dhcp)?;

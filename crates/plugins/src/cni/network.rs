@@ -1,11 +1,20 @@
 //! Turns the configuration of a CNI network whose links netpipe creates into the attach request for
-//! one container. Callers use `from_config`, `build_attach_args`, `fill_address_args` and
+//! one container.
+//!
+//! The goal is the equivalent of a `netpipe attach` command, whose arguments are the
+//! `AttachLinkArgs`. Callers use `from_config`, `build_attach_args`, `fill_address_args` and
 //! `build_attach_request` of `CniNetworkOptions`, in that order.
 //!
-//! `AttachLinkArgs` are the arguments of a `netpipe attach` command, in which the address `auto`
-//! allocates a free address and `none` assigns none. A pool is a `NetworkSpec` that holds only the
-//! subnets, ranges, gateways and exclusions to allocate from. Inline subnets are those that the CNI
-//! configuration itself specifies, unlike those of a network registered with netpipe.
+//! Most of the work is in finding the addresses. The runtime may request an address for this
+//! container, the configuration may have an `address` key, or netpipe may have to allocate one. On
+//! the command line that last case is written `auto`, and `none` assigns no address at all. `auto`
+//! needs a *pool*, which is a `NetworkSpec` that holds only the subnets, ranges, gateways and
+//! exclusions to allocate from. Those come from a network that is registered with netpipe, or from
+//! *inline* subnets, which the CNI configuration spells out itself.
+//!
+//! For example, suppose `ipam` has the inline subnets `10.0.0.0/24` and `fd00::/64`, and the
+//! runtime requests `10.0.0.5`. The container then gets the arguments `10.0.0.5/24` and `auto`, and
+//! the pool holds only `fd00::/64`.
 
 use std::net::IpAddr;
 
@@ -105,13 +114,17 @@ pub fn args_without_addresses(args: &AttachLinkArgs) -> AttachLinkArgs {
     }
 }
 
+/// Turns `ip` into the argument for a static address. Fails if an interface cannot have that
+/// address.
 pub fn ip_to_address_spec(ip: IpNetwork) -> Result<AddressSpec> {
     netpipe_spec::check_assignable_address(ip)?;
     Ok(AddressSpec::Static(StaticAddress { ip, gateway: None }))
 }
 
-/// Takes the `host-local` keys from `ipam`. If `ipam` has a single `subnet` and no `routes`, its
-/// `gateway` key also adds a default route, like netpipe's own `gateway` option.
+/// Takes the `host-local` keys from `ipam`.
+///
+/// If `ipam` has a single `subnet` and no `routes`, its `gateway` key also adds a default route,
+/// like netpipe's own `gateway` option.
 fn take_host_local_config(ipam: &mut CniConfigMap, config: &CniConfig) -> Result<HostLocalConfig> {
     let has_routes = ipam.contains_key("routes");
     let gateway = ipam.get("gateway").and_then(|ip| ip.as_str()?.parse().ok());
@@ -141,6 +154,7 @@ fn parse_ipam_section(
         return Ok(host_local);
     }
 
+    // The user has written keys such as `subnet` into `ipam`, but no plugin that would read them.
     if config.ipam_type().is_none()
         && let Some(key) = ipam.keys().next()
     {
@@ -196,8 +210,10 @@ impl<'a> CniNetworkOptions<'a> {
     }
 
     /// Returns the link to attach to: the named link, a device's interface, or a macvlan or ipvlan
-    /// on the interface of the host's default route. The last two are written as on the command
-    /// line and parsed, which validates the interface's name.
+    /// on the interface of the host's default route.
+    ///
+    /// The last two are written as on the command line and then parsed, which validates the
+    /// interface's name.
     fn resolve_link(&self, ctx: &Context) -> Result<LinkArg> {
         match &self.keys.link_selector {
             None => self.require_named_link(),
@@ -239,6 +255,8 @@ impl<'a> CniNetworkOptions<'a> {
         label_lists: AccessLists,
     ) -> Result<AttachLinkArgs> {
         let mut options = self.netpipe_options.attach.clone();
+        // For each direction, an access list in the container's labels overrides that of the
+        // network.
         let lists = label_lists.with_defaults(options.access_lists());
         (options.inbound, options.outbound) = (lists.inbound, lists.outbound);
         // Allow several interfaces of a container in one subnet, as the reference plugins do.
@@ -247,6 +265,7 @@ impl<'a> CniNetworkOptions<'a> {
             options.mac = Some(mac.parse()?);
         }
 
+        // `CNI_IFNAME` is empty for STATUS, which is not about any one container.
         if !self.cni_env.ifname.is_empty() {
             set_or_fail_if_present("ifname", &mut options.ifname, self.cni_env.ifname.parse()?)?;
             self.accept_router_advertisements_on_lan(&mut options);
@@ -261,9 +280,11 @@ impl<'a> CniNetworkOptions<'a> {
         })
     }
 
-    /// Lets the kernel accept router advertisements, like the reference plugins, if the container
-    /// is on a physical LAN or `ipam` is empty. Does nothing if `slaac` or a sysctl already
-    /// configures this.
+    /// Lets the kernel accept IPv6 router advertisements, as CNI's reference plugins do, if the
+    /// container is on a physical LAN or `ipam` is empty.
+    ///
+    /// Does nothing if the user has already configured that, with the address `slaac` or with a
+    /// sysctl.
     fn accept_router_advertisements_on_lan(&self, options: &mut AttachLinkOptions) {
         let key = format!("net/ipv6/conf/{}/accept_ra", self.cni_env.ifname);
         let is_on_lan = self.keys.is_on_lan || self.has_empty_ipam();
@@ -273,6 +294,8 @@ impl<'a> CniNetworkOptions<'a> {
             return;
         }
 
+        // The sysctl does not exist on a link whose MTU is too small for IPv6, or on a kernel
+        // without IPv6.
         let supports_ipv6 = options.mtu.is_none_or(|mtu| mtu.0 >= IPV6_MIN_MTU)
             && sysctl::get("net/ipv6/conf/default/accept_ra").is_some();
         if supports_ipv6 {
@@ -303,8 +326,10 @@ impl<'a> CniNetworkOptions<'a> {
         Ok((request, name, spec))
     }
 
-    /// Fills `args.addresses` when netpipe does the IPAM: with the addresses requested for the
-    /// container, else with the `address` key, else with `auto`, or `none` if there is nothing to
+    /// Fills `args.addresses` if no other IPAM plugin is involved.
+    ///
+    /// The addresses that the runtime requests for the container come first, and then those of the
+    /// `address` key. Without either, the address is `auto`, or `none` if there is nothing to
     /// allocate from.
     pub fn fill_address_args(
         &self,
@@ -343,6 +368,8 @@ impl<'a> CniNetworkOptions<'a> {
             args.addresses.push(self.choose_auto_or_none(ctx, &source));
         }
 
+        // Work out the subnets in which `auto` allocates. Inline subnets take the place of the
+        // registered network's subnets.
         let auto_subnets = if !args.addresses.contains(&AddressSpec::Auto) {
             Vec::new()
         } else if source.has_inline_subnets() {
@@ -399,6 +426,8 @@ impl<'a> CniNetworkOptions<'a> {
         if self.has_empty_ipam() {
             return AddressSpec::None;
         }
+        // The configuration says nothing about addresses, but a network with subnets is registered
+        // for the link.
         if !source.network.subnets.is_empty() {
             return AddressSpec::Auto;
         }

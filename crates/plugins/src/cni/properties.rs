@@ -1,4 +1,7 @@
 //! Fuzz tests for any configuration or result that a runtime or another plugin can send.
+//!
+//! The tests mutate a few valid samples. However damaged the input is, netpipe must either accept
+//! it or answer with one of CNI's error codes for bad input, in printable text.
 
 use serde_json::{Value, json};
 

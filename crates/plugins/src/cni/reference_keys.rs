@@ -1,9 +1,17 @@
-//! Translates the keys of the CNI reference plugins `bridge`, `macvlan`, `ipvlan`, `vlan` and
-//! `host-device`. Each key becomes a netpipe option, is ignored, or is rejected. Start at
-//! `ReferencePluginOptions::take_from_config`.
+//! Translates the keys of CNI's *reference plugins* `bridge`, `macvlan`, `ipvlan`, `vlan` and
+//! `host-device`. Start at `ReferencePluginOptions::take_from_config`.
 //!
-//! The link is what containers are attached to. netpipe's option `link` names it with its kind, as
-//! in `macvlan:eth0`, or `phys:eth1` for a NIC that moves into the container.
+//! A user should be able to switch an existing configuration to netpipe by changing only its
+//! `type`. So each key of those plugins becomes a netpipe option, is ignored, or is rejected with
+//! an error that names it. For example, `"master": "eth0", "vlanId": 5` becomes
+//! `"link": "macvlan:eth0", "vlan": 5`. The *link* is what containers are attached to, and is
+//! written with its kind. `"device": "eth1"` becomes `phys:eth1`, a NIC that moves into the
+//! container.
+//!
+//! The difficulty is that the new `type` no longer says which plugin the configuration was written
+//! for, and the plugins have different defaults. Without a link, `bridge` uses `cni0`, whereas
+//! `macvlan` uses the interface of the default route. `ImpliedPlugin` therefore infers the plugin
+//! from the other keys.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -115,7 +123,8 @@ impl ReferencePluginOptions {
         options.take_link_keys(section, device)?;
 
         // The order matters. `ipMasq` applies to any link, so it is taken first. On a physical LAN,
-        // the `bridge` plugin's other keys only cause a warning, so they go before they are checked.
+        // the `bridge` plugin's other keys only cause a warning, so they are removed before
+        // `reject_unsupported_values` could fail on them.
         options.masquerades = take_bool_key(section, "ipMasq")?;
         if options.is_on_lan {
             options.take_ineffective_bridge_keys(section);
@@ -141,6 +150,8 @@ impl ReferencePluginOptions {
             self.is_on_lan = true;
             return Ok(());
         }
+        // The user has named the link or a network with one of netpipe's own keys, so no default is
+        // needed.
         if netpipe_key.is_some() || section.contains_key("network") {
             return Ok(());
         }
@@ -273,7 +284,9 @@ fn take_bool_key(section: &mut CniConfigMap, key: &str) -> Result<bool> {
     Ok(take_typed_key(section, key)?.unwrap_or(false))
 }
 
-/// Removes `master`, `device` and `hwaddr`, and returns the `LINK` argument that they specify.
+/// Removes `master`, `device` and `hwaddr`, and returns the link that they specify, such as
+/// `macvlan:eth0`. Returns `None` if none of them is set.
+///
 /// `netpipe_key` is netpipe's own link key, if one is set. Fails if two keys name a link, except
 /// for `device` with `hwaddr`.
 fn take_nic_link(
@@ -326,6 +339,8 @@ fn take_device_selector(
 fn rewrite_vlan_keys(section: &mut CniConfigMap) -> Result<(), CniError> {
     rename_vlan_id_key(section)?;
 
+    // `preserveDefaultVlan` asks for the port to stay in VLAN 1 in addition to its own VLAN.
+    // netpipe's ports have only one untagged VLAN.
     let has_non_default_vlan = section.get("vlan").is_some_and(|id| *id != DEFAULT_VLAN);
     if take_bool_key(section, "preserveDefaultVlan")? && has_non_default_vlan {
         let hint = "a port has only one untagged VLAN: set it to false";

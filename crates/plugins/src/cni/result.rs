@@ -1,8 +1,13 @@
-//! The result of a CNI plugin's ADD: netpipe's own, an IPAM plugin's, or that of the preceding
-//! plugins in a chain (`prevResult`).
+//! The JSON with which a CNI plugin answers ADD: the interfaces, addresses and routes that the
+//! container has now.
 //!
-//! An attachment is a network interface that netpipe has given to a container. Its record holds the
-//! addresses and routes that the result reports.
+//! netpipe meets this format three times. It reads the result of an IPAM plugin that it has called.
+//! It reads `prevResult`, which has the work of the preceding plugins in a chain. And it prints a
+//! result of its own, which `from_attachment` builds from netpipe's record of the new interface.
+//!
+//! The next plugin in the chain sees only what netpipe prints. So `merged_with_prev_result` appends
+//! netpipe's result to the earlier one, and `into_json` writes the whole in the CNI version that
+//! the configuration asks for.
 
 use std::net::IpAddr;
 
@@ -95,9 +100,10 @@ impl CniIpConfig {
 }
 
 impl CniResult {
-    /// Builds the result for an attachment in the namespace at `netns`. `bridge_mac` is set for a
-    /// Linux bridge, which is then listed first, because the `firewall` plugin takes the first
-    /// interface as the bridge.
+    /// Builds the result for the interface that `record` describes, in the namespace at `netns`.
+    ///
+    /// `bridge_mac` is set if the interface is on a Linux bridge. The bridge is then listed first,
+    /// because CNI's `firewall` plugin takes the first interface as the bridge.
     pub fn from_attachment(
         record: &AttachmentRecord,
         netns: &str,
@@ -107,6 +113,7 @@ impl CniResult {
         if let Some(bridge_mac) = bridge_mac {
             interfaces.push(json!({ "name": record.link, "mac": bridge_mac }));
         }
+        // A veth pair has an end on the host, which is listed too. Other kinds of link have none.
         if let Ok((host_end_name, host_end_mac)) = record.host_end() {
             interfaces.push(json!({ "name": host_end_name, "mac": host_end_mac }));
         }
@@ -172,6 +179,9 @@ impl CniResult {
     }
 
     /// Gives each address the gateway that `source` has for it, if there is one.
+    ///
+    /// An entry of `source` may be a whole subnet, if the address was not yet allocated when
+    /// `source` was built.
     pub fn copy_gateways_from(&mut self, source: &Self) {
         for ip in &mut self.ips {
             if let Some(entry) = source.find_entry_for(ip.address) {
@@ -193,6 +203,8 @@ impl CniResult {
     /// Returns the addresses of the container interface `ifname`, and the destinations of all
     /// routes. CHECK calls this on `prevResult`, to compare it with the container's state.
     pub fn addresses_and_routes_of(&self, ifname: &str) -> CniPrevResult {
+        // In a CNI result, only an interface inside the container has a `sandbox`. The host may
+        // have an interface of the same name.
         let is_on_interface = |ip: &&CniIpConfig| {
             let interface = ip.interface.and_then(|index| self.interfaces.get(index));
             interface.is_some_and(|interface| {
@@ -262,6 +274,7 @@ impl CniResult {
     }
 
     /// Parses `prevResult`: the result of the preceding plugins, or of the whole chain for CHECK.
+    /// Returns `None` if the configuration has no such key.
     pub fn parse_prev_result(config: &CniConfig) -> Result<Option<Self>, CniError> {
         config
             .prev_result

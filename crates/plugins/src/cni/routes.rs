@@ -1,7 +1,14 @@
-//! Converts the routes of an IPAM result into routes of the container's attach request.
+//! Converts the routes that a CNI IPAM plugin returns into routes of the container's attach
+//! request.
 //!
-//! The reference plugins append each route after the container's existing routes, so a later
-//! network does not override an earlier network. netpipe achieves that order with metrics.
+//! Suppose a container joins two networks, and the IPAM result of each has a route to `0.0.0.0/0`.
+//! CNI's reference plugins append the second route after the first, so the first network keeps the
+//! container's traffic. netpipe achieves that order with metrics. The second route would collide
+//! with the first, so its metric is raised until it does not, and it becomes, say,
+//! `0.0.0.0/0,via=10.0.0.1,metric=1`.
+//!
+//! A plain default route that meets no such competition becomes the `gateway` option of
+//! `netpipe attach` instead, just as if the user had written it.
 
 use ipnetwork::IpNetwork;
 use serde_json::{Map, Value};
@@ -39,9 +46,11 @@ impl RouteKey {
     }
 }
 
-/// Adds the routes of `ipam_result` to `options`, except the main table's default routes that
-/// cannot be expressed as a `gateway` option. Returns those default routes, for the caller to add
-/// to the request.
+/// Adds the routes of `ipam_result` to `options`, as gateways or as routes.
+///
+/// Some default routes of the main table cannot be expressed as a `gateway` option. Those are
+/// returned, for the caller to add to the request. `netns_state` has the routes that the container
+/// has already.
 pub fn merge_ipam_routes_into_options(
     ipam_result: &CniResult,
     netns_state: &NetnsSnapshot,
@@ -55,6 +64,7 @@ pub fn merge_ipam_routes_into_options(
     for route in &ipam_result.routes {
         let family_gateway = ipam_result.gateway_for_family(route.dst.is_ipv4());
         let mut spec = cni_route_to_spec(route, family_gateway)?;
+        // A result can list one route twice, for example once with its gateway and once without.
         if seen_specs.contains(&spec) {
             continue;
         }
@@ -85,9 +95,11 @@ fn is_main_default_route(spec: RouteSpec) -> bool {
     spec.is_default() && spec.table.is_none()
 }
 
-/// Returns whether the route can be written as netpipe's `gateway` option. It must be a default
-/// route without extra attributes. It must also be the container's first in its address family,
-/// or be the family's first `gateway` while `default-route` or `metric` sets the priority.
+/// Returns whether the route can be written as netpipe's `gateway` option.
+///
+/// The route must be a default route without extra attributes. It must also be the container's
+/// first default route of its IP version. The exception is that the user has chosen its priority
+/// with `default-route` or `metric`, and no other `gateway` of that version is set.
 fn fits_gateway_option(
     spec: RouteSpec,
     used_keys: &[RouteKey],
@@ -106,7 +118,8 @@ fn fits_gateway_option(
     is_first_default_route || (options_set_priority && !family_has_gateway)
 }
 
-/// Returns the highest metric among the routes with the table and destination of `spec`.
+/// Returns the highest metric among the routes with the table and destination of `spec`, or `None`
+/// if there is no such route.
 fn highest_competing_metric(spec: RouteSpec, used_keys: &[RouteKey]) -> Option<u32> {
     used_keys
         .iter()
@@ -115,8 +128,9 @@ fn highest_competing_metric(spec: RouteSpec, used_keys: &[RouteKey]) -> Option<u
         .max()
 }
 
-/// Raises the route's metric until it collides with no other route, and returns its final key. A
-/// route that does not collide stays as it is, even without an explicit metric.
+/// Raises the route's metric until it collides with no other route, and returns its final key.
+///
+/// A route that does not collide stays as it is, even without an explicit metric.
 fn raise_metric_past_collisions(spec: &mut RouteSpec, used_keys: &[RouteKey]) -> RouteKey {
     let mut key = RouteKey::from_spec(*spec);
     // A default route without a `priority` goes behind all existing default routes.
@@ -157,6 +171,7 @@ fn list_existing_route_keys(netns_state: &NetnsSnapshot) -> Vec<RouteKey> {
 /// Returns the keys of the routes that the new addresses and `options` will add.
 fn list_upcoming_route_keys(ipam_result: &CniResult, options: &AttachLinkOptions) -> Vec<RouteKey> {
     let mut keys = Vec::new();
+    // The kernel adds a route to the subnet of each address.
     for ip in &ipam_result.ips {
         if let Ok(subnet) = IpNetwork::new(ip.address.network(), ip.address.prefix()) {
             keys.push(RouteKey {

@@ -1,5 +1,9 @@
-//! The provider's `metadata` response, which lists its options for Compose (docs/extension.md in
-//! Compose). It is generated from the clap definition.
+//! The response to Compose's `metadata` command, with which Compose asks a provider which options
+//! it takes (docs/extension.md in Compose).
+//!
+//! Compose silently drops any option that this list lacks. The list is therefore generated from the
+//! clap definition that parses the options, so that the two cannot drift apart. The placeholder of
+//! an option's value decides its type: `N` is an integer, and `BOOL` a boolean.
 
 use clap::{Arg, ArgAction, Args};
 use serde::Serialize;

@@ -1,9 +1,15 @@
-//! netpipe as a Docker Compose provider (docs/extension.md in Compose): takes a service's options,
-//! and returns messages for Compose.
+//! netpipe as a Docker Compose *provider*: a program that Compose runs in place of a container
+//! (docs/extension.md in Compose). Start at `handle_up` and `handle_down`.
 //!
-//! A provider service runs no container. Its resources are a bridge, a network, a tunnel and
-//! reserved addresses, each of them optional. An attachment is a network interface that netpipe has
-//! given to a container. Start at `handle_up` and `handle_down`.
+//! A project's containers may need a bridge or a tunnel on the host, which Compose cannot create
+//! itself. The user then declares a service with `provider:`, whose options describe a bridge, a
+//! network, a tunnel and reserved addresses, each of them optional. `docker compose up` runs
+//! netpipe to create or update those resources, and `docker compose down` runs it to remove them.
+//!
+//! The work itself is done in `compose_provider`. This file turns the outcome into the messages
+//! that Compose understands. Some are progress lines for the user. Others set environment variables
+//! for the services that depend on the provider's service, such as `BRIDGE=br0`, `LINK=net:lan` or
+//! `ADDRESS_1` for the first reserved address.
 
 pub mod metadata;
 mod option_names;
@@ -56,8 +62,10 @@ impl ProviderMessage {
 }
 
 /// Handles Compose's `up`: creates or updates the service's resources, and returns the messages for
-/// Compose. The messages include the environment variables even if nothing changed, because
-/// dependent services need them each time.
+/// Compose.
+///
+/// The messages include the environment variables even if nothing changed, because dependent
+/// services need them each time.
 pub fn handle_up(
     ctx: &Context,
     project: &ComposeName,
@@ -95,8 +103,10 @@ pub fn handle_up(
     Ok(messages)
 }
 
-/// Releases the attachments of removed containers, which could block a change of the service's
-/// options. A failure to release them is only a warning.
+/// Releases the interfaces that netpipe still has on record for removed containers, if the user has
+/// changed the service's options.
+///
+/// Those records could block the change. A failure to release them is only a warning.
 fn free_stale_attachments_if_options_changed(
     ctx: &Context,
     project: &ComposeName,
@@ -158,7 +168,7 @@ pub fn handle_down(
     netpipe_tenants::sync_nat_with_host_routing(ctx);
     let mut messages = Vec::new();
     messages.extend(describe_each("removed", &outcome.removed));
-    // A reserved address that a container uses is left to that container's attachment.
+    // If a container uses one of the reserved addresses, that address stays with the container.
     messages.extend(describe_each("left", &outcome.handed_over));
     // A resource that is still in use is removed later.
     messages.extend(describe_each("goes later:", &outcome.still_in_use));

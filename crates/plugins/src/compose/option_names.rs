@@ -1,8 +1,15 @@
-//! Offers the options of netpipe's commands `bridge add`, `network add` and `tunnel add` as options
-//! of a Compose provider service, by reusing their clap definitions.
+//! Offers the options of `netpipe bridge add`, `network add` and `tunnel add` as options of a
+//! Compose provider service, by reusing their clap definitions.
 //!
-//! `CliToComposeOptionRenames` lists the options that are omitted, or get another name or help
-//! text. All others stay as they are. `CliOptionsParsedFromCompose` is the adapter that clap uses.
+//! A provider service can declare a bridge, a network and a tunnel at once, but has only one flat
+//! list of options. The three commands cannot simply be merged, because their names clash. Both a
+//! bridge and a tunnel have an `--address`, for example, so in Compose these become
+//! `bridge-address` and `tunnel-address`. Compose also passes each option with a value, so the flag
+//! `--stp` has to accept `true` and `false`.
+//!
+//! For each group of options, `CliToComposeOptionRenames` lists those that are omitted, or get
+//! another name or help text. `CliOptionsParsedFromCompose` is the adapter that clap uses: it shows
+//! clap the Compose names, and then parses the values again under their command-line names.
 
 use std::collections::BTreeMap;
 

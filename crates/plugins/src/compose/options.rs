@@ -1,8 +1,14 @@
 //! The options of a Compose `provider:` service, and their conversion to the network resources that
 //! they declare. Start at `ProviderOptions::to_validated_request`.
 //!
-//! Access lists are a container's firewall rules. They work only in a tenant, an isolated group of
-//! networks with its own router, which a provider does not create.
+//! A service with the options `bridge: br0`, `network: lan` and `subnet: 10.0.0.0/24` stands for
+//! the commands `netpipe bridge add` and `netpipe network add`. Compose passes the options on the
+//! command line, and they are converted to a `DeclaredNetworkResources` here.
+//! `format_commands_equivalent_to_up` spells out those commands for the user.
+//!
+//! The options are also kept as `name=value` pairs in netpipe's record of the service. The next
+//! `docker compose up` compares its own pairs with those to see whether the user has edited the
+//! file.
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
@@ -63,6 +69,8 @@ pub struct ProviderOptions {
 impl ProviderOptions {
     /// Converts the options to the resources that they declare, and validates those resources.
     pub fn to_validated_request(&self) -> Result<DeclaredNetworkResources> {
+        // Access lists are a container's firewall rules. They work only in a tenant, an isolated
+        // group of networks with its own router, and a provider does not create tenants.
         if !self.inbound.is_empty() || !self.outbound.is_empty() {
             let message =
                 "access lists cannot be enforced: a provider's network belongs to no tenant";
@@ -134,9 +142,11 @@ impl ProviderOptions {
         (!self.trunk.is_empty()).then(|| self.trunk.join(","))
     }
 
-    /// Returns the options that were set, as `name=value`. The format must stay stable, because
-    /// `up` compares it with records written by other releases. Fails if a bridge, network or
-    /// tunnel has options but no name.
+    /// Returns the options that were set, as `name=value`. Fails if a bridge, network or tunnel has
+    /// options but no name.
+    ///
+    /// The format must stay stable, because `up` compares it with records written by other
+    /// releases.
     fn to_name_value_pairs(&self) -> Result<Vec<String>> {
         let vlan = format_name_value_pairs("vlan", self.vlan);
         let addresses = format_name_value_pairs("address", &self.address);

@@ -1,8 +1,13 @@
-//! Support for changing a Compose provider service: parses its recorded options, and frees the
-//! attachments of its deleted containers.
+//! Helps `docker compose up` to apply a change that the user has made to the options of a provider
+//! service.
 //!
-//! An attachment is a network interface that netpipe has given to a container, with its record. A
-//! service's record has a claim on each bridge and network that the service uses.
+//! To see what has changed, netpipe needs the old options, which it has recorded as `name=value`
+//! pairs. They are parsed here in the same way as new ones.
+//!
+//! A change may also be blocked by containers that no longer exist. netpipe keeps a record of each
+//! interface that it has given to a container, called an *attachment*, and that record outlives the
+//! container for a while. `free_attachments_of_deleted_containers` removes such leftovers from the
+//! service's bridge and network.
 
 use clap::Parser;
 
@@ -80,9 +85,11 @@ fn restore_ttl_and_tos(tunnel: &mut TunnelSpec, numeric_pairs: &[&String]) -> Re
     Ok(())
 }
 
-/// Frees the attachments that deleted containers left on a service's bridge and network. Skips
-/// the attachments of other Compose projects. Without this call, netpipe's daemon would keep them
-/// for a while, in case the containers are recreated.
+/// Frees the attachments that deleted containers left on a service's bridge and network, except
+/// those of other Compose projects.
+///
+/// Without this call, netpipe's daemon would keep them for a while, in case the containers are
+/// recreated.
 pub(super) fn free_attachments_of_deleted_containers(
     ctx: &Context,
     service: &ComposeServiceRecord,

@@ -1,14 +1,22 @@
-//! Applies a Docker container's access lists (its inbound and outbound traffic filters) and DNS
-//! names, which must be in force before its process starts.
+//! Applies a Docker container's firewall rules and DNS names before its process starts.
 //!
-//! Docker does not tell a driver which container an endpoint belongs to. From Docker 28 on, the
-//! container's process exists at `Join`, and netpipe finds Docker's files through that process. An
-//! older Docker reports the container only after its start. Until then, the link gets the combined
-//! access lists of all containers that are starting.
+//! A user can restrict a container's inbound and outbound traffic with labels, which hold *access
+//! lists*. The lists have to be in force from the first packet. The last chance for that is
+//! Docker's `Join` call, but that call does not say which container is joining. It gives only the
+//! *sandbox*, the path of the container's network namespace.
 //!
-//! So there are two entry points: `apply_acls_and_dns_names_at_join`, and for a container that it
-//! could not identify, `apply_access_lists_after_start`. An `AttachmentRecord` is netpipe's record
-//! of the endpoint's link, and a sandbox is the path of a container's network namespace.
+//! From Docker 28 on, the container's process already exists at `Join`. netpipe finds that process
+//! in the sandbox, and through it Docker's files with the labels. This is the normal path of
+//! `apply_acls_and_dns_names_at_join`.
+//!
+//! An older Docker reports the container only after its start. Until then, the link gets the
+//! combined access lists of all containers that are starting. And if the container cannot be
+//! identified for another reason, its link may be blocked completely. In both cases,
+//! `apply_access_lists_after_start` puts the right lists in place once Docker has reported the
+//! container.
+//!
+//! The lists and names are stored in the `AttachmentRecord`, which is netpipe's record of the
+//! container's link.
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -32,7 +40,10 @@ const DENY_ALL_ACCESS_LISTS: AccessLists = AccessLists {
     outbound: Some(AccessList::NONE),
 };
 
-/// Returns the attachment's network if access lists can be enforced in it.
+/// Returns the network of the container's link, or `None` if access lists cannot be enforced there.
+///
+/// They can be enforced only in a routed network, where the containers do not share a layer 2
+/// segment.
 fn network_if_lists_enforceable(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -42,8 +53,11 @@ fn network_if_lists_enforceable(
 }
 
 /// Records the access lists and DNS names of the container in `sandbox`, which is joining the
-/// Docker network with the ID `network_id`. Returns the container if it was identified and has
-/// labels for services or ports. An error fails the container's start.
+/// Docker network with the ID `network_id`.
+///
+/// Returns the container if it has labels for services or ports, which the caller still has to
+/// apply. `None` means that it has none, or that it was not identified. An error fails the
+/// container's start.
 pub(super) fn apply_acls_and_dns_names_at_join(
     driver: &DockerDriver,
     ctx: &Context,
@@ -73,13 +87,15 @@ pub(super) fn apply_acls_and_dns_names_at_join(
 
     let parsed_labels = starting.container.labels.parse();
     let mut lists = parsed_labels.lists?;
-    // Only a container's first start fails on an entry that parses but is probably a mistake.
+    // An access list may have an entry that parses, but is probably a mistake. Only a container's
+    // first start fails on such an entry.
     if starting.is_new {
         lists = lists.reject_misleading()?;
     }
 
-    // With nothing to enforce, the container's start event can supply the DNS names. But a Docker
-    // daemon that is still starting reports no container until all have started.
+    // If there is nothing to enforce, the DNS names can wait for Docker's event about the
+    // container's start. But a Docker daemon that is itself still starting reports no container
+    // until all have started, so the names are then recorded here.
     let has_services_or_ports = starting.container.labels.has_services_or_ports();
     let has_nothing_to_enforce =
         lists.is_empty() && !has_services_or_ports && !join.can_enforce_lists;
@@ -141,6 +157,7 @@ impl JoinCall<'_> {
         {
             return self.apply_lists_of_all_starting_containers(starting_labels);
         }
+        // No container is starting, so there is no process to hold back.
         if runc_init::list_starting_container_ids().is_empty() {
             return Ok(());
         }
@@ -181,9 +198,10 @@ impl JoinCall<'_> {
         self.block_unidentified_container(&Error::not_found(message))
     }
 
-    /// Blocks the link of an unidentified container until Docker reports the container. Does
-    /// nothing if Docker's API shows that no container has access lists, or that Docker is older
-    /// than 28.
+    /// Blocks the link of an unidentified container until Docker reports the container.
+    ///
+    /// Does nothing if Docker's API shows that no container has access lists, or that Docker is
+    /// older than 28.
     fn block_unidentified_container(&self, cause: &Error) -> Result<()> {
         let is_known_to_need_no_lists =
             self.api_responds && matches!(may_container_have_lists(self.ctx), Ok(false));
@@ -203,9 +221,11 @@ impl JoinCall<'_> {
         access::set_access_lists_and_names(self.ctx, self.record, lists, keep_names).map(drop)
     }
 
-    /// Applies `lists`, and records provisional DNS names. The names are replaced on Docker's start
-    /// event, so they do not outlive a later rename of the container. Without lists, a failure is
-    /// only a warning.
+    /// Applies `lists`, and records provisional DNS names. If there are no lists, a failure is only
+    /// a warning.
+    ///
+    /// The names are replaced on Docker's start event, so they do not outlive a later rename of the
+    /// container.
     fn record_lists_and_dns_names(
         &self,
         starting: &StartingContainer,
@@ -288,8 +308,11 @@ impl JoinCall<'_> {
     }
 }
 
-/// Returns the labels of each starting container, if Docker is known to be older than 28. Each
-/// daemon is asked for its data root only until it has answered.
+/// Returns the labels of each starting container, or `None` unless Docker is known to be older than
+/// 28.
+///
+/// The labels are read from Docker's data directory. Its path is cached for each Docker daemon,
+/// once that daemon has answered.
 fn read_labels_if_old_docker(
     driver: &DockerDriver,
     ctx: &Context,
@@ -328,7 +351,9 @@ fn may_container_have_lists(ctx: &Context) -> Result<bool> {
 }
 
 /// Applies the access lists of a running container that `Join` did not identify, and returns the
-/// resulting record. It is too late to fail the start, so invalid labels block the link instead.
+/// resulting record.
+///
+/// It is too late to fail the start, so invalid labels block the link instead.
 pub(super) fn apply_access_lists_after_start(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -342,6 +367,8 @@ pub(super) fn apply_access_lists_after_start(
         .find_hook_service_container(&container.volumes_from);
     let may_be_compose_hook = !matches!(hooked_service, Ok(None));
     let may_have_lists = container.labels.has_access_lists() || may_be_compose_hook;
+    // A container without lists of its own still needs an update if `Join` has given its link
+    // provisional ones.
     let needs_update = may_have_lists || !record.own_access_lists().is_empty();
     if was_identified || !needs_update {
         return Ok(record.clone());
@@ -377,6 +404,8 @@ pub(super) fn apply_access_lists_after_start(
     let updated = access::set_access_lists_and_names(ctx, record, lists, |updated| {
         updated.compose = identity;
     })?;
+    // The container has been running without its lists for a moment. The warning tells the user how
+    // to make the network block new containers by default.
     if was_open && let Some(network) = &record.network {
         ctx.warn(format!(
             "the access lists of `{name}` took effect only after its start, as can happen \

@@ -1,18 +1,26 @@
-//! Handles Docker's IPAM calls for a container's address, whichever network driver creates the
-//! link. Start at `handle_request_address`.
+//! Chooses a Docker container's IP address, in networks that use `--ipam-driver netpipe`. Start at
+//! `handle_request_address`.
 //!
-//! Docker before 29 does not say for which container it requests an address, so netpipe recognises
-//! a starting container by its runc process. The container gets its previous address, or the
-//! address of an earlier container with the same name.
+//! Docker requests an address whenever a container starts, and releases it whenever the container
+//! stops. netpipe wants the container `web` to have the same address after `docker restart`, and
+//! even after Compose has replaced it with a new container of that name. So a released address is
+//! *retained*: it stays reserved until the container is removed, unless another container needs it
+//! because no other address is available.
 //!
-//! A reservation (`ContainerIpReservation`) is an address with its holder
-//! (`DockerContainerReservation`), which describes the container and is stored as a text note. A
-//! stopped container's address is retained: it stays reserved until the container is removed,
-//! unless another container needs it because no other address is available.
+//! The difficulty is that Docker before 29 does not say for which container it requests an address.
+//! netpipe then looks for the runc processes of containers that are just starting, and has to guess
+//! if there are several. Much of this file is about making that guess, and about recovering from a
+//! wrong one.
 //!
-//! A tenant is an isolated group of networks, which spans all hosts of a fabric, a group of hosts
-//! with one database. A placeholder pool belongs to a tenant's network whose name was unknown when
-//! Docker requested the pool.
+//! In the code, a *reservation* is an address together with its *holder*, a description of the
+//! container. The holder is stored with the address as a text *note*, and its flag `in_use` is
+//! false while the address is retained.
+//!
+//! The addresses come from a *pool*, which is Docker's word for a subnet. The pool of a *tenant*,
+//! an isolated group of networks, can be special in two ways. Docker may request it before netpipe
+//! knows the network's name, and it then has a placeholder instead. And a tenant can span a
+//! *fabric*, several hosts with one database, so a container may take its address along to another
+//! host.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -71,7 +79,7 @@ impl IpamAddressRequest {
     }
 }
 
-/// A container's short ID and name. As in a holder, each is empty if unknown.
+/// A container's short ID and name. Each is empty if it is unknown.
 #[derive(Default)]
 struct ContainerIdentity {
     id: String,
@@ -93,8 +101,9 @@ struct RequestingContainer<'a> {
     mac: Option<Mac>,
 }
 
-/// Handles `RequestAddress`, for a gateway, an auxiliary address or a container. `is_retry` means
-/// that an earlier attempt at this call may already have reserved an address.
+/// Handles `RequestAddress`, for a gateway, an auxiliary address or a container.
+///
+/// `is_retry` means that an earlier attempt at this call may already have reserved an address.
 pub fn handle_request_address(
     driver: &DockerDriver,
     ctx: &Context,
@@ -132,6 +141,8 @@ fn allocate_gateway(
     if pool.has_placeholder_network() {
         return driver.pending.allocate_gateway(pool, ip);
     }
+    // Docker asks for a gateway even if the user has not chosen one. A placeholder answers such a
+    // request without recording a gateway for the network.
     if ip.is_none()
         && let Some(placeholder) = driver
             .placeholder_gateways
@@ -208,7 +219,8 @@ fn allocate_container_address(
         };
 
         // The transfer fails if another starting container was mistaken for this one and got the
-        // address first. The next attempt can tell the two apart.
+        // address first. The next attempt can tell the two apart. The loop also repeats if another
+        // machine has taken the address while the container was stopped.
         let reservation = reusable.reservation;
         if reservation.transfer_to_owner(ctx, &reusable.new_holder)?
             && probe_retained_ip_and_free_if_taken(ctx, &spec, reservation, reusable.new_holder)?
@@ -250,7 +262,8 @@ fn allocate_other_address(
     requested_ip: Option<IpAddr>,
     new_holder: &DockerContainerReservation,
 ) -> Result<IpNetwork> {
-    // In a fabric, the address may be retained for a stopped container on another host.
+    // The user may have stopped the container on another host of the fabric, and be starting it
+    // here. The address is then retained for the container on that other host.
     let spans_hosts = ctx.fabric_overlay().is_some() && spec.tenant.is_some();
     if spans_hosts
         && let Some(ip) = take_ip_of_remote_stopped_container(ctx, pool, requested_ip, new_holder)?
@@ -282,6 +295,9 @@ fn find_earlier_attempt<'a>(
 }
 
 /// Returns whether an earlier attempt at the same request made `reservation`.
+///
+/// The MAC and the name must match, and no link may have the address yet. Unless the request is for
+/// a fixed address, the holder must also be unknown or still be starting.
 fn is_from_earlier_attempt(
     ctx: &Context,
     reservation: &ContainerIpReservation,
@@ -332,10 +348,13 @@ fn reserve_requested_ip(
     address_with_subnet_prefix(spec, &pool.network, ip)
 }
 
-/// Probes an address that was kept from an earlier start and has just been transferred to `holder`.
-/// Returns `true` if no other machine uses it, and otherwise frees the reservation. If the address
-/// is in use but fixed (`--ip`), or the probe itself fails, restores the previous owner and returns
-/// the error.
+/// Checks that no other machine has taken an address while its container was stopped. The address
+/// has just been transferred to `holder`.
+///
+/// Returns `true` if the container can have the address. If another machine answers for it, frees
+/// the reservation and returns `false`, so that the caller tries another address. That is no option
+/// for an address that the user has fixed with `--ip`. In that case, or if the probe itself fails,
+/// the previous owner is restored and the error is returned.
 fn probe_retained_ip_and_free_if_taken(
     ctx: &Context,
     spec: &NetworkSpec,
@@ -384,8 +403,8 @@ fn list_candidate_container_ids(
     reservations: &[ContainerIpReservation],
     requester: &RequestingContainer<'_>,
 ) -> Vec<String> {
-    // Rule out containers that have their address already. Also rule out a container with a fixed
-    // address if the request names neither an address nor a container.
+    // A container that already has its address is not the one that is asking. Neither is a
+    // container with a fixed address, if the request names neither an address nor a container.
     let is_anonymous_request = requester.ip.is_none() && requester.name.is_none();
     let is_ruled_out = |holder: &DockerContainerReservation| {
         holder.in_use || (holder.fixed && is_anonymous_request)
@@ -398,8 +417,10 @@ fn list_candidate_container_ids(
 }
 
 /// Identifies the container that Docker is starting. `ids` are the short IDs of the candidates.
+///
 /// Docker 29 and later send the name. Otherwise the result is certain only if a single container is
-/// starting; among several, a container that was in this network before is preferred.
+/// starting. Among several, a container that was in this network before is preferred. If the
+/// container remains unknown, both fields of the result are empty.
 fn identify_requesting_container(
     driver: &DockerDriver,
     ctx: &Context,
@@ -461,8 +482,10 @@ fn query_short_id(driver: &DockerDriver, ctx: &Context, name: &str) -> Option<St
 }
 
 /// Lists the containers that match one of `values` in Docker's filter `key`. Docker serves this
-/// list even while it starts a container. Returns `None` if there are no values or the API does not
-/// respond; after a failure, the API counts as not responding.
+/// list even while it starts a container.
+///
+/// Returns `None` if there are no values, or if the API does not respond. After a failure, the API
+/// counts as not responding, so that later requests do not wait for it.
 fn list_containers_or_mark_api_down(
     driver: &DockerDriver,
     ctx: &Context,
@@ -483,8 +506,10 @@ fn list_containers_or_mark_api_down(
 }
 
 /// Returns the only one of `ids` that Docker has `listed`, or else the first whose name has a
-/// retained address. `ids` may include containers of Podman, Kubernetes and other daemons, which
-/// also use runc.
+/// retained address.
+///
+/// Docker may not list all of `ids`, because Podman, Kubernetes and other daemons use runc too.
+/// `None` means that no candidate stands out.
 fn pick_likeliest_container(
     listed: &[ListedContainer],
     ids: &[String],
@@ -569,8 +594,10 @@ fn is_retained_for(
     holder.is_same_container(new_holder) && (!holder.in_use || repeats_request)
 }
 
-/// Takes over an address that is retained for a stopped container on another host: the requested
-/// address, or else the address of a container with the same name.
+/// Takes over an address that is retained for a stopped container on another host. Returns `None`
+/// if there is no such address.
+///
+/// That is the requested address, or else the address of a container with the same name.
 fn take_ip_of_remote_stopped_container(
     ctx: &Context,
     pool: &DockerPool,
@@ -594,8 +621,10 @@ fn take_ip_of_remote_stopped_container(
 }
 
 /// Returns whether the requesting container may be an existing one whose address was given to
-/// another container that started at the same time. This is always possible while Docker itself is
-/// starting, because it then starts only existing containers.
+/// another container that started at the same time.
+///
+/// This is always possible while Docker itself is starting, because it then starts only existing
+/// containers.
 fn may_have_lost_ip_to_concurrent_start(
     driver: &DockerDriver,
     reservations: &[ContainerIpReservation],
@@ -620,6 +649,8 @@ fn reserve_free_or_stopped_container_ip(
     let note = new_holder.to_note(&ctx.host);
     restrict_network_to_pool(&mut spec, pool);
 
+    // The user may have attached other containers with addresses of this subnet by hand, without
+    // registering a network. Their addresses must be avoided too.
     let other_networks = if spec.tenant.is_none() {
         list_unregistered_networks_in_subnet(ctx, pool.subnet)?
     } else {
@@ -649,8 +680,9 @@ fn reserve_free_or_stopped_container_ip(
         Err(error) => error,
     };
 
-    // Allocating a new address needs the store. Docker does not retry a failed start, so also fall
-    // back to a stopped container's address while the store is offline.
+    // A conflict means that the pool has no free address left. A new address cannot be allocated
+    // while the store, netpipe's database, is unreachable either. Docker does not retry a failed
+    // start, so both cases may fall back on a stopped container's address.
     let may_fall_back = error.kind() == ErrorKind::Conflict
         || (ctx.records.is_offline() && may_have_lost_ip_to_concurrent_start(driver, reservations));
     if may_fall_back
@@ -683,8 +715,10 @@ fn guess_router_ip(spec: &NetworkSpec, subnet: IpNetwork) -> Option<IpAddr> {
     first_usable_ip_of_subnet(subnet)
 }
 
-/// Returns the unregistered networks with addresses in `subnet`. An attachment belongs to an
-/// unregistered network if no network is registered for its link.
+/// Returns the unregistered networks with addresses in `subnet`.
+///
+/// An interface belongs to an unregistered network if the user has registered no network for its
+/// link.
 fn list_unregistered_networks_in_subnet(
     ctx: &Context,
     subnet: IpNetwork,
@@ -736,9 +770,11 @@ fn warn_if_no_shared_store(ctx: &Context, pool: &DockerPool, spec: &NetworkSpec)
     Ok(())
 }
 
-/// Returns the host bridge on which to probe whether another machine uses `ip`: the bridge of the
-/// first Docker network without VLANs whose subnet contains `ip`. Returns `None` for a managed
-/// network, whose gateway netpipe provides.
+/// Returns the host bridge on which to probe whether another machine uses `ip`.
+///
+/// Docker does not say which network a request is for, so this is the bridge of the first Docker
+/// network without VLANs whose subnet contains `ip`. Returns `None` if there is no such bridge, and
+/// for a managed network, whose gateway netpipe provides.
 fn find_bridge_of_network_containing_ip(
     ctx: &Context,
     spec: &NetworkSpec,
@@ -791,6 +827,7 @@ pub fn handle_release_address(driver: &DockerDriver, request: &IpamAddressReques
             None => Ok(()),
         }
     });
+    // Docker does not repeat a failed release, so the daemon is asked to clean up later.
     released.inspect_err(|_| (driver.queue_cleanup)(DockerCleanupTask::Addresses))
 }
 

@@ -1,11 +1,18 @@
-//! Tracks which Docker container owns each reserved address. That container is the reservation's
-//! holder (`DockerContainerReservation`), and is stored as text in the reservation's `note`.
+//! Tracks which Docker container owns each reserved address, and frees the addresses of containers
+//! that are gone.
 //!
-//! An address is retained while its container is stopped, so that the container gets it again. A
-//! pool token identifies the Docker address pool from which an address was allocated.
+//! When the container `web` stops, netpipe *retains* its address, so that `web` gets it again at
+//! its next start. For that, each reserved address carries a text note that describes its *holder*:
+//! the container's ID and name, and whether the address is in use. The note also has a *token*,
+//! which identifies the Docker address pool that the address came from.
 //!
-//! The first half of the file lists and edits reservations. The second half cleans up after removed
-//! containers, in `free_or_pass_to_successor`, `free_or_retain_unused_addresses` and
+//! Docker does not call its IPAM driver when a stopped container is removed, so netpipe has to find
+//! out by itself that a retained address is no longer needed. It compares the holders with Docker's
+//! list of containers. That needs care: Compose may have just replaced `web` with a new container
+//! of the same name, which should inherit the address.
+//!
+//! The first half of the file lists and edits reservations. The second half does the cleanup, in
+//! `free_or_pass_to_successor`, `free_or_retain_unused_addresses` and
 //! `gc_removed_container_addresses`.
 
 use std::collections::BTreeSet;
@@ -75,7 +82,10 @@ impl ContainerIpReservation {
     }
 
     /// Returns the short ID of the container that inherits this address: a new container with the
-    /// holder's name and no address yet. Only a retained address that is not fixed is inherited.
+    /// holder's name and no address yet.
+    ///
+    /// Returns `None` if there is no such container, or if the address is in use or was fixed with
+    /// `--ip`.
     fn find_successor_id<'a>(&self, listed: &'a [ListedContainer]) -> Option<&'a str> {
         if self.holder.in_use || self.holder.fixed {
             return None;
@@ -104,9 +114,12 @@ impl ContainerIpReservation {
             .iter()
             .any(|container| self.belongs_to_container(&container.id))
         {
+            // The container exists, but does not have the address. That is normal if the address is
+            // retained, or if the container is just starting.
             let has_stopped = holder.in_use && !starting_ids.contains(&holder.id);
             return has_stopped.then_some(Staleness::ContainerStopped);
         }
+        // The holder was removed. A new container with its name may still claim the address.
         let has_namesake = listed.iter().any(|container| container.name == holder.name);
         (!has_namesake).then_some(Staleness::ContainerDeleted)
     }
@@ -151,12 +164,14 @@ pub(super) fn list_container_ip_reservations(ctx: &Context) -> Result<Vec<Contai
 /// is being replaced. The container's next start stores the new pool's token.
 const NEXT_POOL_TOKEN: &str = "next";
 
+/// Returns whether the address belongs to the pool `token`, or waits for whichever pool replaces
+/// its old one.
 fn is_reservation_for_pool(holder: &DockerContainerReservation, token: &str) -> bool {
     holder.token == token || holder.token == NEXT_POOL_TOKEN
 }
 
-/// Lets stopped containers keep their addresses while the Docker network that mirrors `network` is
-/// recreated.
+/// Lets stopped containers keep their addresses while netpipe recreates the Docker network that it
+/// provides for `network`.
 pub(super) fn retain_ips_for_replacement_pool(ctx: &Context, network: &NetworkName) -> Result<()> {
     for reservation in list_reservations_in_networks(ctx, std::slice::from_ref(network))? {
         if !reservation.holder.in_use && reservation.holder.token != NEXT_POOL_TOKEN {
@@ -235,8 +250,10 @@ pub(super) fn record_container_as_owner(
     free_previous_address_of_holder(ctx, network, ip)
 }
 
-/// Frees the address of the same family that is still retained for the holder of `ip`. Before Docker
-/// 28, a container is not identified at its start, so it gets a new address.
+/// Frees the address of the same family that is still retained for the holder of `ip`.
+///
+/// Before Docker 28, a container is not identified at its start. It then gets a new address, and
+/// would otherwise hold two.
 fn free_previous_address_of_holder(ctx: &Context, network: &NetworkName, ip: IpAddr) -> Result<()> {
     let record = ctx.registry()?.address_record(network, ip)?;
     let Some(current) =
@@ -276,9 +293,10 @@ pub(super) fn find_owner_of_unattached_address(
 
 const MAX_LIST_ATTEMPTS: usize = 4;
 
-/// Lists Docker's containers, optionally filtered by IDs or names. Makes up to `MAX_LIST_ATTEMPTS`
-/// attempts while `is_running` holds, because without the list a recreated container would lose its
-/// address.
+/// Lists Docker's containers, optionally filtered by IDs or names.
+///
+/// Makes up to `MAX_LIST_ATTEMPTS` attempts while `is_running` holds, because without the list a
+/// recreated container would lose its address.
 pub(super) fn list_containers_with_retries(
     ctx: &Context,
     filter: Option<(&str, &[String])>,
@@ -319,16 +337,19 @@ fn docker_unreachable_error() -> Error {
 }
 
 /// Returns whether the engine's container list can be trusted to show which Docker containers
-/// exist. It cannot if the engine is Podman, or has no images or containers, like a Docker that
-/// started with an empty data directory.
+/// exist.
+///
+/// It cannot if the engine is Podman. Nor can it if the engine has no images or containers, like a
+/// Docker that started with an empty data directory.
 fn is_container_list_reliable(ctx: &Context) -> Result<bool> {
     let info = ctx.connect_engine()?.query_info(&ctx.interrupt)?;
     Ok(!info.is_podman() && !info.has_no_images_or_containers())
 }
 
-/// Frees a removed container's addresses, and returns the freed reservations. A new container with
-/// the same name and no address yet inherits the retained addresses that are not fixed, because
-/// Compose may wait a long time before starting that container.
+/// Frees a removed container's addresses, and returns the freed reservations.
+///
+/// If there is a new container with the same name and no address yet, it inherits the retained
+/// addresses that are not fixed. Compose may wait a long time before it starts that container.
 pub fn free_or_pass_to_successor(
     ctx: &Context,
     reservations: Vec<ContainerIpReservation>,
@@ -382,9 +403,10 @@ fn list_possible_users(
 /// Frees the addresses of containers that no longer exist, and marks the addresses of stopped
 /// containers as retained. Then removes the pools' networks that have become unused.
 ///
-/// Docker may be about to use an address, or to recreate a container. A reservation is therefore
-/// changed only if it is in `previously_unused`, or if `at_once` is set and its owner is known.
-/// Returns the unused reservations that were left unchanged.
+/// An address may only seem unused, because Docker is about to use it or to recreate its container.
+/// A reservation is therefore changed only if the previous call found it unused too, as
+/// `previously_unused` tells, or if `at_once` is set and its owner is known. Returns the unused
+/// reservations that were left unchanged, for the next call.
 pub fn free_or_retain_unused_addresses(
     ctx: &Context,
     previously_unused: &[ContainerIpReservation],
@@ -425,9 +447,11 @@ pub fn free_or_retain_unused_addresses(
     Ok(unused)
 }
 
-/// Frees the addresses retained for removed containers, without the agent's grace period, and
-/// appends a line for each to `report`. Frees nothing unless the engine is a running Docker with
-/// netpipe networks, because a command may be pointed at any engine.
+/// Frees the addresses retained for removed containers, for `netpipe gc`, and appends a line for
+/// each to `report`.
+///
+/// Unlike netpipe's daemon, this allows no grace period. It frees nothing unless the engine is a
+/// running Docker with netpipe networks, because a command may be pointed at any engine.
 pub fn gc_removed_container_addresses(ctx: &Context, report: &mut Vec<String>) -> Result<()> {
     let mut ids = list_ids_with_retained_addresses(ctx)?;
     let Ok(mut engine) = ctx.connect_engine() else {

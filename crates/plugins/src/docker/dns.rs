@@ -1,12 +1,18 @@
-//! DNS for containers on Docker networks that use netpipe's driver. A network driver cannot set a
-//! DNS server, and Docker embeds its own server in each container. netpipe therefore answers at the
-//! embedded server's address, and forwards unknown names to that server. If the kernel does not
-//! allow this, netpipe lists itself first in resolv.conf. Start at `set_up_after_join`.
+//! Makes a container on a Docker network with netpipe's driver use netpipe's DNS server. Start at
+//! `set_up_after_join`.
 //!
-//! A `DnsControlRequest` makes netpipe's DNS server reload one container, given its endpoint ID or
-//! its cookie, the kernel's ID of its network namespace. `FallbackDnsBlockSymlinkDir` tracks the
-//! containers in which Docker's server is blocked until netpipe's takes over. A sandbox is the path
-//! of a container's network namespace.
+//! A container should be able to resolve the names that netpipe knows, such as those of containers
+//! on other hosts. But a network driver cannot set a DNS server, and Docker points each container
+//! at its own embedded server, `127.0.0.11`. So netpipe takes that address over: its server answers
+//! there, inside the container's namespace, and forwards unknown names to Docker's server. If the
+//! kernel does not allow this, netpipe lists itself first in the container's `resolv.conf` instead.
+//!
+//! netpipe's DNS server is a separate process. A `DnsControlRequest` asks it to take over in one
+//! container, which is identified by its Docker endpoint or by its *cookie*, the kernel's ID of its
+//! network namespace. If the server cannot be reached, Docker's server is blocked until netpipe's
+//! starts, and `FallbackDnsBlockSymlinkDir` keeps track of those blocks.
+//!
+//! Throughout the file, `sandbox` is Docker's word for the path of a container's network namespace.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -45,6 +51,7 @@ pub(super) fn collect_container_names_and_servers(
     .filter_map(|name| name?.parse().ok())
     .collect();
     names.dedup();
+    // The name of the Compose service counts only if Compose has made it an alias in this network.
     let service = container.labels.get(labels::COMPOSE_SERVICE_LABEL);
     let service = service.filter(|name| endpoint.aliases.contains(name));
 
@@ -68,22 +75,27 @@ fn is_server_in_attached_subnet(record: &AttachmentRecord, server: IpAddr) -> bo
         .any(|address| address.contains(server))
 }
 
-/// Returns whether the attachment is a Docker endpoint that can query netpipe's DNS at its gateway.
+/// Returns whether the interface is a Docker endpoint that can query netpipe's DNS server at its
+/// gateway.
+///
 /// An endpoint in a VLAN without a netpipe router cannot, because another container may have the
 /// same address.
 fn can_query_gateway_dns(record: &AttachmentRecord) -> bool {
     record.is_docker_endpoint() && (record.vlan.is_none() || record.tenant.is_some())
 }
 
-/// Blocks Docker's embedded DNS server if the container could use it to bypass its outbound access
-/// list, or its exit (the path that its traffic must take to external networks). Runs at `Join`,
-/// where an error still stops the container's start.
+/// Blocks Docker's embedded DNS server if the container could use it to bypass its restrictions.
+///
+/// Those are its outbound access list, and its *exit*, the path that its traffic must take to
+/// external networks. This runs at `Join`, where an error still stops the container's start.
 pub fn block_embedded_dns_if_needed(
     ctx: &Context,
     record: &AttachmentRecord,
     network: Option<&NetworkSpec>,
     sandbox: &str,
 ) -> Result<()> {
+    // Only a link into a tenant, an isolated group of networks with its own router, can have such
+    // restrictions.
     if record.tenant_port_name().is_none() {
         return Ok(());
     }
@@ -99,8 +111,9 @@ pub fn block_embedded_dns_if_needed(
 }
 
 /// Sets up a container's DNS during Docker's last call before the container's process starts.
-/// Docker keeps the container locked meanwhile, so it cannot be inspected. If no container is
-/// identified here, [`refresh_container_nameserver`] does the setup a moment later.
+///
+/// Docker keeps the container locked meanwhile, so it cannot be inspected, and is identified by its
+/// process instead. If that fails, `refresh_container_nameserver` does the setup a moment later.
 pub fn set_up_after_join(
     driver: &DockerDriver,
     ctx: &Context,
@@ -127,7 +140,8 @@ pub fn set_up_after_join(
 
     let request = DnsControlRequest::Endpoint(endpoint.into());
     let Some(container) = container.filter(|_| is_dns_enabled_on_host(ctx)) else {
-        // Only tell the server about the endpoint, without waiting for a reply.
+        // There is nothing to take over here, so only tell the server about the endpoint, without
+        // waiting for a reply.
         agent::connect_and_write_dns_request(&ctx.state_dir, &request);
         return Ok(());
     };
@@ -136,11 +150,13 @@ pub fn set_up_after_join(
     if start_dns_or_block_docker_dns(ctx, &request, cookie, sandbox) != DnsTakeover::Impossible {
         return Ok(());
     }
+    // netpipe's server runs, but cannot answer at Docker's address in this container. Docker's
+    // server has to keep working, and `resolv.conf` is the only way left.
     FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).unblock_docker_dns(cookie);
     list_netpipe_in_resolv_conf(ctx, record, &container, &netns)
 }
 
-/// Returns `false` if a label disables netpipe's DNS, and the attachment can work without it.
+/// Returns `false` if a label disables netpipe's DNS, and the container's link can work without it.
 fn uses_netpipe_dns(ctx: &Context, record: &AttachmentRecord, container: &Container) -> bool {
     !is_disabled_by_label(&container.labels) || needs_netpipe_dns(ctx, record)
 }
@@ -216,9 +232,11 @@ fn start_dns_or_block_docker_dns(
     }
 }
 
-/// Rewrites IPv4-mapped addresses in the container's /etc/hosts. Docker 28 writes an address from
-/// an external IPAM driver as `::ffff:10.0.0.5` (`getEtcHostsAddrs` in libnetwork/endpoint.go).
-/// `hostname -i` then prints that form, which few programs can use.
+/// Rewrites IPv4-mapped addresses in the container's `/etc/hosts`.
+///
+/// Docker 28 writes an address from an external IPAM driver as `::ffff:10.0.0.5`
+/// (`getEtcHostsAddrs` in libnetwork/endpoint.go). `hostname -i` then prints that form, which few
+/// programs can use.
 fn fix_mapped_ipv4_in_hosts_file(ctx: &Context, record: &AttachmentRecord, file: &Path) {
     let mapped_and_plain = |address: &IpNetwork| match address.ip() {
         IpAddr::V4(ip) => Some((ip.to_ipv6_mapped().into(), address.ip())),
@@ -306,6 +324,7 @@ fn needs_new_nameserver(
     records: &[AttachmentRecord],
     has_new_link: bool,
 ) -> bool {
+    // A file that lists other servers than Docker's is left alone.
     if !conf.has_only_docker_nameserver() {
         return false;
     }
@@ -317,6 +336,8 @@ fn needs_new_nameserver(
     }
 }
 
+/// Returns the address of netpipe's DNS server on the first of the container's links that can query
+/// one, or `None` if no link can.
 fn find_gateway_nameserver(ctx: &Context, records: &[AttachmentRecord]) -> Option<IpAddr> {
     records
         .iter()

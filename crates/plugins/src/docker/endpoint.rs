@@ -1,15 +1,22 @@
-//! Handles Docker's calls for an endpoint, which is one link of a container. The handlers appear in
-//! the order in which Docker calls them.
+//! Handles Docker's calls for an *endpoint*, which is one network interface of a container. The
+//! handlers appear in the order in which Docker calls them.
 //!
-//! Docker takes a new link from the host, moves it into the container, and renames it. Before
-//! version 28, the container's namespace does not exist yet when Docker requests the link. So
-//! netpipe leaves the link on the host, recorded under a placeholder name, and learns from Docker's
-//! events where it went (`sync`).
+//! When the user runs `docker run --network lan`, Docker first calls `CreateEndpoint`, and netpipe
+//! creates a link on the host. In reply to `Join`, netpipe names that link and its gateways. Docker
+//! then moves the link into the container, and renames it. It calls `EndpointOperInfo` before the
+//! container's process starts, which gives netpipe the chance to do what `Join` cannot express.
+//! `DeleteEndpoint` follows when the container stops.
 //!
-//! A tenant is an isolated group of networks with its own router. A managed network is one whose
-//! gateway netpipe provides. In a `DockerNetworkRecord`, `declaration` is set if the Docker network
-//! defines a tenant's network with the `tenant` option, and `gives_addresses` if it uses netpipe's
-//! IPAM driver. An `AttachmentRecord` is netpipe's record of an endpoint's link.
+//! None of these calls says which container the endpoint is for, and before Docker 28 the
+//! container's namespace does not even exist yet. So netpipe's record of the link, the
+//! `AttachmentRecord`, starts with a placeholder for the container's name. The module `sync` later
+//! learns from Docker's events where the link went.
+//!
+//! The handlers differ for a *managed* network, whose gateway netpipe provides. That includes the
+//! networks of a *tenant*, an isolated group of networks with its own router. A Docker network can
+//! define a tenant's network with `-o tenant=acme`, and its record then has a `declaration`. Unless
+//! it also uses netpipe's IPAM driver (`gives_addresses`), Docker offers addresses without knowing
+//! which ones other hosts use, so netpipe may have to replace them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -123,8 +130,10 @@ pub fn create(
     Ok(build_create_response(&record, interface))
 }
 
-/// Parses the endpoint's options. An unknown option is only a warning in a network that an earlier
-/// release created, which is not `strict`.
+/// Parses the endpoint's options.
+///
+/// An unknown option is an error, except in a network that an earlier release created. Such a
+/// network is not `strict`, and the option only causes a warning.
 fn parse_endpoint_options(
     ctx: &Context,
     request: &NetworkOrEndpointRequest,
@@ -248,6 +257,7 @@ impl EndpointLinkRequest<'_> {
     }
 
     /// Creates the link with `addresses`, and records it under a placeholder container name.
+    ///
     /// `local_address` is an address from Docker's own IPAM driver that the link keeps in addition.
     fn attach(
         &self,
@@ -289,6 +299,9 @@ impl EndpointLinkRequest<'_> {
         let Some(first_ip) = addresses.first().map(IpNetwork::ip) else {
             return Ok(args);
         };
+        // Docker does not tell the network driver which netpipe network the address was reserved
+        // in. If the link names a managed network, the address must come from there. Otherwise the
+        // reservation is looked up.
         if let Some((name, _)) = records::managed_network_named_by_link_arg(ctx, &args.link)? {
             require_ip_from_network(ctx, &name, first_ip)?;
         } else if args.options.network.is_none() {
@@ -320,8 +333,10 @@ fn require_ip_from_network(ctx: &Context, name: &NetworkName, first_ip: IpAddr) 
         .with_hint(super::pool::COMPOSE_IPAM_OPTION_HINT))
 }
 
-/// Returns the network in which netpipe reserved `ip` for a Docker link. Networks in different
-/// VLANs may have the same subnet, so the reservation's MAC decides.
+/// Returns the network in which netpipe reserved `ip` for a Docker link, or `None` if there is no
+/// such reservation.
+///
+/// Networks in different VLANs may have the same subnet, so the reservation's MAC decides.
 fn find_network_of_reserved_ip(
     ctx: &Context,
     ip: IpAddr,
@@ -342,8 +357,11 @@ fn find_network_of_reserved_ip(
     Ok(fallback)
 }
 
-/// Returns the path at which this process can open Docker's sandbox (network namespace). If Docker
-/// has its own mount namespace, as in Ubuntu's snap, `sandbox` is only an empty file outside it.
+/// Returns the path at which this process can open the container's network namespace, which Docker
+/// calls `sandbox`.
+///
+/// If Docker has its own mount namespace, as in Ubuntu's snap, `sandbox` is only an empty file
+/// outside it.
 pub(super) fn find_accessible_netns_path(driver: &DockerDriver, sandbox: &str) -> String {
     let daemon_pid = driver.daemon_pid.load(Ordering::Relaxed);
     // Avoid `/var/run`: it is an absolute symlink, which would resolve in this process's mount
@@ -375,6 +393,8 @@ pub fn handle_join(
 
     let mut network = records::load_network_record(ctx, &request.network)?;
     let no_link_error = || Error::not_found("netpipe has created no link for this container");
+    // If the store is unreachable, a missing record proves nothing, so the outage is reported
+    // instead.
     let record = records::find_endpoint_attachment(ctx, &request.endpoint)?
         .ok_or_else(|| ctx.records.outage_error().unwrap_or_else(no_link_error))?;
 
@@ -432,6 +452,8 @@ fn choose_gateways(
             // `finish_link_name_routes_and_dns` adds the default routes instead.
             return Ok(Vec::new());
         }
+        // The user may have passed `--internal` to Docker, although the netpipe network has outside
+        // access. The container then gets no gateway.
         if !network.internal {
             return Ok(records::gateways_for_attachment(spec, record));
         }
@@ -498,10 +520,11 @@ fn build_join_routes(
     routes
 }
 
-/// Returns the network's gateways that the container can reach on its link. Returns none if the
-/// network is internal, the host is a gateway, or the bridge has no port that leads off this host.
-/// Without a gateway, Docker connects the container of a non-internal network to `docker_gwbridge`,
-/// which also publishes ports.
+/// Returns the network's gateways that the container can reach on its link.
+///
+/// The list is empty if the network is internal, the host is a gateway, or the bridge has no port
+/// that leads off this host. Without a gateway, Docker connects the container of a non-internal
+/// network to `docker_gwbridge`, which also publishes ports.
 fn list_reachable_off_host_gateways(
     ctx: &Context,
     network: &DockerNetworkRecord,
@@ -564,9 +587,10 @@ fn build_static_routes_json(record: &AttachmentRecord) -> Vec<Value> {
         .collect()
 }
 
-/// Handles `EndpointOperInfo`, by finishing the endpoint's setup. The response lists no ports,
-/// because they would not reach `docker port`: Docker accepts only its own Go types there
-/// (`getEndpointPortMapInfo` in moby's daemon/network.go).
+/// Handles `EndpointOperInfo`, by finishing the endpoint's setup.
+///
+/// The response lists no ports, because they would not reach `docker port`: Docker accepts only its
+/// own Go types there (`getEndpointPortMapInfo` in moby's daemon/network.go).
 pub fn finish_join_on_oper_info(
     driver: &DockerDriver,
     ctx: &Context,
@@ -623,7 +647,9 @@ fn finish_link_name_routes_and_dns(
 }
 
 /// Adds the default routes for the link of an internal network, if Docker has moved the link into
-/// `resolved_target`. Their metric, which Docker cannot set, ranks them below other default routes.
+/// `resolved_target`.
+///
+/// Their metric, which Docker cannot set, ranks them below other default routes.
 fn add_internal_default_routes(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -655,6 +681,8 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
     let mut has_container_started = false;
     // Look the record up again after each detach, because the agent may rename it meanwhile.
     while let Some(record) = records::find_endpoint_attachment(ctx, endpoint)? {
+        // A record that is no longer waiting for Docker's move shows that the container has really
+        // started.
         if !record.awaits_engine_move() {
             has_container_started = true;
         }
@@ -679,6 +707,8 @@ const NONEXISTENT_NETNS: &str = "/proc/0/ns/net";
 
 /// Deletes the link that `record` describes, and the record.
 fn detach_recorded_link(ctx: &Context, endpoint: &str, record: AttachmentRecord) -> Result<()> {
+    // A link without a peer on the host, such as a macvlan, can be deleted only directly. Docker
+    // may have moved it back to the host by now.
     if record.host_ifname.is_none() {
         stray_links::delete_link_returned_by_docker(ctx, records::endpoint_link_name(endpoint)?)?;
     }
@@ -688,7 +718,8 @@ fn detach_recorded_link(ctx: &Context, endpoint: &str, record: AttachmentRecord)
         Ok(TargetState::Here(_))
     );
     let sandbox = match &record.sandbox {
-        // The container's recorded PID may now belong to another process.
+        // The container is no longer running, and its recorded PID may now belong to another
+        // process. A path that cannot exist keeps the detach away from that process.
         Some(_) if !is_running => Some(NONEXISTENT_NETNS.parse()?),
         sandbox => sandbox.clone(),
     };
@@ -704,9 +735,10 @@ fn detach_recorded_link(ctx: &Context, endpoint: &str, record: AttachmentRecord)
     Ok(())
 }
 
-/// Deletes the endpoints of containers that have exited. After a crash, Docker removes its
-/// endpoints without notifying a driver that it has not loaded yet (`Endpoint.deleteEndpoint` in
-/// libnetwork). A failed deletion only causes a warning.
+/// Deletes the endpoints of containers that have exited. A failed deletion only causes a warning.
+///
+/// After a crash, Docker removes its endpoints without notifying a driver that it has not loaded
+/// yet (`Endpoint.deleteEndpoint` in libnetwork).
 fn delete_endpoints_of_exited_containers(driver: &DockerDriver, ctx: &Context) -> Result<()> {
     let _guard = lock_ignoring_poison(&driver.ended_endpoints_lock);
     for record in records::list_endpoint_attachments(ctx)? {

@@ -1,14 +1,20 @@
 //! Decides on the gateway of a Docker network for which the user specifies none. Start at
 //! `handle_gw_alloc_check`.
 //!
-//! Most LANs have their router at a subnet's first address. Docker's default IPAM driver would give
-//! that address to a container, unless it has allocated it as the gateway. So netpipe lets Docker
-//! allocate a gateway where a router may be, and later drops it if no router answers. A managed
-//! network, whose gateway netpipe itself provides, needs none of this.
+//! Suppose the user creates a network with `-o parent=eth0 --subnet 192.168.1.0/24`, but without
+//! `--gateway`. Most LANs have their router at the subnet's first address, here `192.168.1.1`.
+//! Docker's default IPAM driver would give that address to a container, unless it has allocated it
+//! as the gateway. But if there is no router, a container with that gateway would send its traffic
+//! nowhere.
 //!
-//! From version 28 on, Docker asks the network driver whether to allocate a gateway, before the
-//! subnet is known. It never tells the driver whether the user chose the gateway. Docker's API
-//! reveals that once the network exists, but only before version 29.
+//! So netpipe lets Docker allocate a gateway wherever a router may be. When a container starts,
+//! `drop_unanswering_gateways_from_record` probes the address, and drops the gateway if nothing
+//! answers. A *managed* network, whose gateway netpipe itself provides, needs none of this.
+//!
+//! Docker makes this awkward. From version 28 on, it asks the network driver whether to allocate a
+//! gateway, but does so before the subnet is known. And it never tells the driver whether the user
+//! chose the gateway, in which case it must stay. Docker's API reveals that once the network
+//! exists, but only before version 29.
 
 use std::net::IpAddr;
 use std::sync::Mutex;
@@ -55,6 +61,9 @@ impl PlaceholderGateways {
 
     /// Returns a placeholder gateway for `subnet`, if Docker requests a gateway only to keep the
     /// first address free.
+    ///
+    /// `None` means that no such network is being created, so the caller has to reserve a real
+    /// gateway.
     pub fn allocate_for_subnet(&self, subnet: IpNetwork, now: Instant) -> Option<IpNetwork> {
         let mut guard = lock_ignoring_poison(&self.creation);
         let creation = guard.as_mut()?;
@@ -68,8 +77,9 @@ impl PlaceholderGateways {
     }
 
     /// Forgets the placeholder gateways if one of them is in `subnet`, which Docker has released.
-    /// Docker does that when it fails to create a network. The next network may belong to another
-    /// driver, and must then get a real gateway.
+    ///
+    /// Docker releases a subnet when it fails to create a network. The next network may belong to
+    /// another driver, and must then get a real gateway.
     pub fn clear_for_released_subnet(&self, subnet: IpNetwork) {
         lock_ignoring_poison(&self.creation)
             .take_if(|creation| creation.placeholders.iter().any(|ip| subnet.contains(*ip)));
@@ -90,8 +100,8 @@ pub(super) fn handle_gw_alloc_check(
     options: &DockerNetworkOptions,
 ) -> Result<Value> {
     if is_managed_network(ctx, options)? {
-        // A managed network has real gateways. Leave `placeholder_gateways` unchanged: the agent may
-        // create a managed network while a user is creating another network.
+        // A managed network has real gateways. `placeholder_gateways` stays unchanged, because
+        // netpipe's daemon may create a managed network while a user is creating another network.
         return Ok(NeededGateways::BOTH.to_response());
     }
 
@@ -217,6 +227,7 @@ fn infer_first_subnet_ip_usage(
         Some(kind) => matches!(kind, LinkKind::Macvlan | LinkKind::Ipvlan),
         None => !link.is_bridge(),
     };
+    // The host's addresses on the link say nothing about the subnet of a VLAN on that link.
     let can_probe = !first_ips.is_empty() && resolved_link.vlan.is_none();
     Ok(if can_probe {
         FirstSubnetIpUsage::NeedsProbe(first_ips)
@@ -254,7 +265,7 @@ fn is_first_subnet_ip_in_use(
     }
 }
 
-/// Returns whether [`handle_gw_alloc_check`] may have let Docker allocate this gateway without
+/// Returns whether `handle_gw_alloc_check` may have let Docker allocate this gateway without
 /// evidence that a router has the address.
 fn may_be_auto_assigned_gateway(
     ctx: &Context,
@@ -287,6 +298,7 @@ enum GatewayOrigin {
 }
 
 /// Removes the gateways that Docker allocated by itself and that do not answer a probe on `link`.
+///
 /// While Docker cannot be queried or the link is down, the gateways are kept, and the next
 /// container's start checks again.
 ///
@@ -316,6 +328,8 @@ pub(super) fn drop_unanswering_gateways_from_record(
     // Keep the gateways that the user chose, and those that answer a probe.
     let mut is_settled = true;
     for ip in std::mem::take(&mut network.gateways) {
+        // Before version 29, Docker's API lists only the gateways that the user chose. Later
+        // versions list the automatic ones too, so the origin may be unknown.
         let origin = if !docker_gateways.listed.contains(&ip) {
             GatewayOrigin::Docker
         } else if docker_gateways.may_be_auto_assigned

@@ -2,10 +2,14 @@
 //! later).
 //!
 //! Docker ignores the name that a plugin returns, and appends the lowest free number to the
-//! plugin's prefix (moby, libnetwork/drivers/remote/driver.go). If that cannot produce the
-//! requested name, netpipe renames the link in `EndpointOperInfo`. Docker calls that after moving
+//! plugin's prefix (moby, libnetwork/drivers/remote/driver.go). That is enough for `lan0`, for
+//! which netpipe simply returns the prefix `lan`. No prefix yields `wan`, however. Such a link gets
+//! a temporary name, and netpipe renames it in `EndpointOperInfo`. Docker calls that after moving
 //! the link and before the container's process starts (`connectToNetwork` in
 //! daemon/container_operations.go).
+//!
+//! The name arrives with `CreateEndpoint`, two calls earlier. netpipe's daemon may be restarted in
+//! between, so the name is kept on disk, as the target of a symlink.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,9 +30,10 @@ const TEMPORARY_NAME_PREFIX: &str = "npr";
 /// How much of the endpoint ID fits into a 15-byte name, between the prefix and Docker's digit.
 const ENDPOINT_ID_LEN_IN_NAME: usize = 11;
 
-/// Returns the path of the symlink that stores the requested interface name. The name is kept on
-/// disk, because a restarted agent may get Docker's next call. The symlink's target is the name,
-/// preceded by the container's namespace path if a rename is pending.
+/// Returns the path of the symlink that stores the requested interface name.
+///
+/// The symlink's target is the name, preceded by the container's namespace path if a rename is
+/// pending.
 fn requested_name_symlink_path(ctx: &Context, endpoint: &str) -> Result<PathBuf> {
     let link = records::endpoint_link_name(endpoint)?;
     Ok(ctx.state_dir.join(format!("docker-{link}")))
@@ -75,9 +80,10 @@ pub(super) fn resolve_sandbox_target(sandbox: &str) -> Result<ResolvedTarget> {
     ResolvedTarget::from_sandbox(&sandbox, &sandbox, &ContainerWaitOptions::default())
 }
 
-/// Returns the temporary name prefix for a link that netpipe will rename. The prefix is unique per
-/// endpoint, so that names cannot collide when the link returns to the host under the name that
-/// Docker gave it.
+/// Returns the temporary name prefix for a link that netpipe will rename.
+///
+/// The prefix is unique for each endpoint, so that names cannot collide when the link returns to
+/// the host under the name that Docker gave it.
 fn temporary_name_prefix(endpoint: &str) -> String {
     format!(
         "{TEMPORARY_NAME_PREFIX}{}",
@@ -86,8 +92,9 @@ fn temporary_name_prefix(endpoint: &str) -> String {
 }
 
 /// Returns the interface name prefix to give Docker, or `None` if the container requests no name.
-/// Checks now that a later rename is possible, because an error at that point could not stop the
-/// container's start.
+///
+/// If a rename will be needed, this checks now that it is possible, because a later error could not
+/// stop the container's start.
 pub(super) fn choose_prefix_and_save_rename(
     ctx: &Context,
     endpoint: &str,
@@ -125,7 +132,9 @@ pub(super) fn choose_prefix_and_save_rename(
 }
 
 /// Returns the prefix from which Docker itself would derive `name`, given the container's existing
-/// links. The prefix is all but the last digit, so `eth10` is `eth1` with the number 0.
+/// links, or `None` if there is no such prefix.
+///
+/// The prefix is all but the last digit, so `eth10` is `eth1` with the number 0.
 fn docker_prefix_yielding_name<'n>(name: &'n str, existing_links: &[Link]) -> Option<&'n str> {
     let (prefix, last_char) = name.split_at_checked(name.len().checked_sub(1)?)?;
     // Docker does not count a link that netpipe has renamed. Such a link has its temporary name as
@@ -161,6 +170,7 @@ pub(super) fn apply_pending_rename(ctx: &Context, endpoint: &str) -> Result<()> 
     let temporary_name: IfName = format!("{}0", temporary_name_prefix(endpoint)).parse()?;
     let resolved_target = resolve_sandbox_target(&sandbox)?;
     let mut open_target = OpenTarget::open(ctx, &resolved_target, |_| Vec::new())?;
+    // Docker has not moved the link into the container, or the link has been renamed already.
     if open_target.netns_state.link(&temporary_name).is_none() {
         return Ok(());
     }

@@ -1,12 +1,14 @@
 //! Sets up netpipe's DNS in a container before its process starts, for Docker versions before 28.
 //!
-//! These versions make their last driver call before the container has a network namespace (a
-//! sandbox). They then mount the namespace, start the embedded DNS server in it, and move the links
-//! in (`Sandbox.SetKey` in libnetwork).
+//! netpipe normally does that during one of Docker's driver calls. These versions, however, make
+//! their last call before the container has a network namespace, which Docker calls a *sandbox*.
+//! Only then do they mount the namespace, start the embedded DNS server in it, and move the links
+//! in (`Sandbox.SetKey` in libnetwork). A program that looks up a name right after its start would
+//! reach Docker's server, which does not know netpipe's names.
 //!
 //! So a thread watches for the mount, and blocks the embedded server until netpipe's has taken
 //! over. Docker does not wait for that thread, but its own remaining steps take many times longer.
-//! `FallbackDnsBlockSymlinkDir` tracks such blocks by the namespace's cookie, its kernel ID.
+//! `FallbackDnsBlockSymlinkDir` tracks such blocks by the namespace's *cookie*, its kernel ID.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,8 +30,9 @@ use netpipe_sys::signal::Interrupt;
 const SANDBOX_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Spawns a thread that waits for the container's namespace and then sets up DNS, if the endpoint
-/// joined before the namespace existed. Does nothing unless netpipe's DNS server has created its
-/// directory of DNS blocks.
+/// joined before the namespace existed.
+///
+/// Does nothing unless netpipe's DNS server has created its directory of DNS blocks.
 pub(super) fn spawn_dns_setup_if_needed(
     driver: &Arc<DockerDriver>,
     ctx: &Context,

@@ -1,12 +1,18 @@
-//! Mirrors managed networks (those whose gateway netpipe provides) as Docker networks of the same
-//! name, on hosts where the agent, netpipe's daemon, is Docker's plugin. Start at
-//! `sync_mirrored_network`.
+//! Gives Docker a network of the same name for each network whose gateway netpipe provides. Start
+//! at `sync_mirrored_network`.
+//!
+//! After registering the network `shop` with `netpipe network add`, the user expects
+//! `docker run --network shop` to work. Docker knows only its own networks, so netpipe creates one
+//! through Docker's API, called the *mirror*, and marks it with a label. That happens on hosts
+//! where netpipe's daemon, the *agent*, is Docker's plugin. Podman gets no mirrors, and
+//! `list_docker_networks` returns `None` for it.
 //!
 //! The agent keeps the mirrors in sync. A command that adds or removes a network also syncs before
-//! it exits, so that the next line of a script sees the result. The mirrors are recognised in
-//! Docker's network list by their label.
+//! it exits, so that the next line of a script sees the result.
 //!
-//! `list_docker_networks` returns `None` if the engine is Podman, which gets no mirrors.
+//! Docker cannot change a network. If `shop` gets another subnet, its mirror therefore has to be
+//! removed and created again, which Docker allows only while no container in it is running. The
+//! mirror's label records the subnets and gateways, so that an outdated mirror can be recognised.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -52,9 +58,10 @@ fn format_subnets_and_gateways_label(spec: &NetworkSpec) -> String {
     format!("{subnets} via {gateways}{internal}")
 }
 
-/// Returns labels that make a mirror look like an outdated network of a Compose project. Compose
-/// then recreates the network from its Compose file, so that netpipe can check the `tenant` option
-/// declared there.
+/// Returns labels that make a mirror look like an outdated network of a Compose project.
+///
+/// A Compose file may declare a network with the mirror's name. Compose then recreates the network
+/// from that file, so that netpipe can check the `tenant` option declared there.
 ///
 /// Compose 2 rejects a network without the key label, and Compose 5 uses another project's network
 /// unchecked. So both labels are derived from `name`: Compose names networks `PROJECT_KEY`.
@@ -76,8 +83,10 @@ fn spec_if_needs_mirror(record: NetworkRecord) -> Option<NetworkSpec> {
     record.is_mirrored_to_engines().then_some(record.spec)
 }
 
-/// Returns whether a Docker network is netpipe's mirror of a managed network. The label alone is no
-/// proof, because a network that a user copied from a mirror has the label too.
+/// Returns whether a Docker network is netpipe's mirror of one of its own networks.
+///
+/// The label alone is no proof, because a network that a user copied from a mirror has the label
+/// too.
 fn is_mirrored_network(listed: &ListedNetwork) -> bool {
     listed.labels.contains_key(MIRROR_LABEL)
         && listed.registered_network.as_ref() == Some(&listed.name)
@@ -125,13 +134,16 @@ pub fn list_out_of_sync_network_names(
             names.insert(name);
         }
     }
+    // The networks that are still in `desired` have no mirror at all.
     names.extend(desired.into_keys());
     Ok(names)
 }
 
-/// Returns whether a mirrored Docker network matches the `desired` network. A mirror that was
-/// created with another store counts as outdated: it has no record in this store, so it cannot
-/// start containers.
+/// Returns whether a mirror matches the `desired` network, which is `None` if there should be no
+/// mirror.
+///
+/// A mirror that was created while netpipe used another store counts as outdated. It has no record
+/// in this store, so it cannot start containers.
 fn is_up_to_date(
     ctx: &Context,
     mirror: &ListedNetwork,
@@ -146,9 +158,10 @@ fn is_up_to_date(
     }
 }
 
-/// Creates, replaces or deletes the Docker mirror of network `name`. Returns a problem report if
-/// the mirror cannot have that name, because an unrelated Docker network has it or Docker reserves
-/// it.
+/// Creates, replaces or deletes the Docker mirror of network `name`.
+///
+/// Returns a problem report if the mirror cannot have that name, because an unrelated Docker
+/// network has it or Docker reserves it. `None` means that there is nothing to report.
 pub fn sync_mirrored_network(
     ctx: &Context,
     socket: &Path,
@@ -244,7 +257,8 @@ fn create_mirror_if_name_is_free(
     namesakes: &[ListedNetwork],
 ) -> Result<Option<UnrepairedProblemReport>> {
     if let Some(namesake) = namesakes.first() {
-        // A user's Docker network on the same netpipe network does the mirror's job.
+        // The user may have created a Docker network for this very netpipe network, and that does
+        // the mirror's job.
         let is_same_network = namesake.registered_network.as_deref() == Some(name.as_str());
         return Ok((!is_same_network).then(|| report_name_conflict(name)));
     }
@@ -302,8 +316,10 @@ fn reconnect_stopped_containers(
 }
 
 /// Recreates a mirror that `docker network prune` is deleting, so that the next line of a script
-/// finds it. A driver cannot refuse the deletion, but Docker has already freed the name. Does
-/// nothing after any other removal, because the name may then be meant for another network.
+/// finds it.
+///
+/// A driver cannot refuse the deletion, but Docker has already freed the name. Nothing happens
+/// after any other kind of removal, because the user may then want the name for another network.
 pub(super) fn recreate_if_pruned(ctx: &Context, deleted: &DockerNetworkRecord) -> Result<()> {
     let socket = engine_socket::find(ctx.engine.as_deref())?;
     let mut engine = connect_to_engine(&socket)?;
@@ -339,9 +355,11 @@ pub fn lock_to_suspend_mirroring(ctx: &Context) -> Result<FileLock> {
     )
 }
 
-/// Removes the mirrors that no container uses, before the agent is stopped: Docker cannot remove
-/// them without an agent, and the next agent recreates them. Returns the lock of
-/// [`lock_to_suspend_mirroring`] if the agent is Docker's plugin.
+/// Removes the mirrors that no container uses, before the agent is stopped. Docker cannot remove
+/// them without an agent, and the next agent recreates them.
+///
+/// Returns the lock of `lock_to_suspend_mirroring`, which keeps the agent from recreating them
+/// meanwhile. Returns `None` if no agent is serving as Docker's plugin.
 pub fn suspend_and_remove_unused(ctx: &Context) -> Result<Option<FileLock>> {
     let Some(status) = agent::query_status(&ctx.state_dir)
         .ok()

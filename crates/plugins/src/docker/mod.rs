@@ -1,14 +1,22 @@
 //! netpipe as Docker's network driver and IPAM driver. This file dispatches each of Docker's calls
 //! to its handler; start at `DockerDriver::handle_request`.
 //!
-//! In Docker's terms, an endpoint is a container's connection to one network, a sandbox is a
-//! container's network namespace, and a pool is a subnet from which the IPAM driver allocates.
+//! After `docker network create -d netpipe --ipam-driver netpipe`, Docker calls netpipe's daemon,
+//! the *agent*, for everything that concerns that network. It asks for a subnet with `RequestPool`,
+//! and announces the network with `CreateNetwork`. When a container starts, it asks for an address
+//! with `RequestAddress`, and for an interface, which it calls an *endpoint*, with
+//! `CreateEndpoint`. `Join` then hands that interface over for the container's network namespace,
+//! the *sandbox*.
 //!
-//! The agent is the netpipe daemon that runs this driver. The store is netpipe's database. A fabric
-//! is a group of hosts with a shared store, of which each host keeps a local copy. During an
-//! outage, the access mode `Claim` fails, while `RESTORE` uses that copy. A tenant is an isolated
-//! group of networks with its own router. A mirrored network is a Docker network that the agent
-//! creates for a netpipe network.
+//! Each handler needs netpipe's database, the *store*. In a *fabric*, a group of hosts that share
+//! one store, the store may be out of reach. Containers should start anyway, so their calls use
+//! this host's local copy of the records (the access mode `RESTORE`). Creating a network has to
+//! fail instead (the mode `Claim`). And since Docker never repeats a removal that has failed, the
+//! agent queues a `DockerCleanupTask` and retries by itself.
+//!
+//! Two kinds of network have their own modules. `tenant` handles the networks of a *tenant*, an
+//! isolated group of networks with its own router. `mirrored_network` handles the Docker networks
+//! that the agent creates for networks that the user has registered with netpipe.
 
 mod access;
 mod address;
@@ -63,8 +71,10 @@ pub const API_UNREACHABLE_WARNING: &str =
 const NETWORK_DRIVER_API: &str = "NetworkDriver";
 const IPAM_DRIVER_API: &str = "IpamDriver";
 
-/// A cleanup that the agent retries if it fails. Docker only logs a failed removal and never
-/// repeats it. Retrying is safe, because Docker never reuses an ID.
+/// A cleanup that the agent retries if it fails.
+///
+/// Docker only logs a failed removal, and never repeats it. Retrying later is safe, because Docker
+/// never reuses an ID.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DockerCleanupTask {
     /// Cleans up after a reboot or a killed agent.
@@ -155,8 +165,10 @@ pub struct DockerDriver {
 
 impl DockerDriver {
     /// Handles one of Docker's calls, and returns the HTTP status and the response. A handler's
-    /// error gets status 200, as Docker expects. `is_repeated` means that the previous agent
-    /// process may already have handled some or all of the call.
+    /// error gets status 200, as Docker expects.
+    ///
+    /// `is_repeated` means that the agent was restarted during the call, so the previous process
+    /// may already have handled some or all of it.
     fn handle_request(
         self: &Arc<Self>,
         method: &str,
@@ -165,6 +177,7 @@ impl DockerDriver {
     ) -> (StatusCode, Value) {
         let request = match serde_json::from_slice(body) {
             Ok(request) => request,
+            // The handshake and the `Get…` calls have no arguments, so their body does not matter.
             Err(_) if method == "Plugin.Activate" || method.contains("Driver.Get") => Value::Null,
             Err(_) if body.is_empty() => {
                 let message = "netpipe: Docker retried a request without its body: try again";
@@ -201,13 +214,16 @@ impl DockerDriver {
         }
     }
 
+    /// Returns whether the agent started so recently that a `docker network create` may have sent
+    /// its first calls to the previous process.
     fn may_have_missed_start_of_network_creation(&self) -> bool {
         self.started_at.elapsed() < tenant::pending::NETWORK_CREATION_TIMEOUT
     }
 
     /// Waits up to `timeout` for the local copy of the store to catch up. The copy may lack a write
-    /// whose response a killed agent never received. Does not wait while Docker's API is
-    /// unresponsive, as it is during Docker's start.
+    /// whose response a killed agent never received.
+    ///
+    /// Does not wait while Docker's API is unresponsive, as it is during Docker's start.
     fn wait_for_current_store_copy(&self, timeout: Duration) {
         if !self.api_responds.load(Ordering::Relaxed) {
             return;
@@ -289,6 +305,8 @@ impl DockerDriver {
         Ok(Some(response))
     }
 
+    /// Handles `GwAllocCheck`, with which Docker asks whether it should allocate a gateway address
+    /// for a network that it is about to create.
     fn check_gateway_allocation(&self, body: &Value) -> Result<Value> {
         self.run_with_store_or_copy(|ctx| {
             let options = network::parse_create_network_options(ctx, &deserialize_request(body)?)?;
@@ -321,6 +339,7 @@ impl DockerDriver {
         })
     }
 
+    /// Handles `EndpointOperInfo`, which the driver uses to finish the work of `Join`.
     fn report_endpoint_info(self: &Arc<Self>, body: &Value) -> Result<Value> {
         self.run_with_store_or_copy(|ctx| {
             let request = parse_endpoint_request(body)?;
@@ -422,8 +441,10 @@ impl DockerDriver {
             .is_ok_and(|ctx| ctx.records.is_shared())
     }
 
-    /// Handles `DeleteNetwork`. If the Docker network mirrored a netpipe network and was pruned,
-    /// also tries to recreate it.
+    /// Handles `DeleteNetwork`.
+    ///
+    /// If the agent had created the Docker network for a netpipe network, and the user has merely
+    /// pruned it, this also tries to recreate it.
     fn delete_network(&self, id: String) -> Result<Value> {
         let network = self.run_with_store_or_copy(|ctx| records::load_network_record(ctx, &id));
         let response = self.clean_up_or_queue_retry(DockerCleanupTask::Network(id))?;
@@ -471,8 +492,8 @@ impl DockerDriver {
                 let _lock = network::lock_networks_and_delete_unfinished(ctx)?;
                 network::delete(ctx, id)
             }
-            // The pool of a tenant's network that had no name yet: its addresses are freed together
-            // with the network.
+            // The pool belonged to a tenant's network that had no name yet. Its addresses are freed
+            // together with that network.
             DockerCleanupTask::Pool(pool) if pool.has_placeholder_network() => Ok(()),
             DockerCleanupTask::Pool(pool) => address_owner::free_ips_and_unregister_pool(ctx, pool),
             DockerCleanupTask::Addresses => {
@@ -496,14 +517,16 @@ impl DockerDriver {
     ) -> Result<T> {
         let state_dir = &self.settings.state_dir;
         let (class, name) = STORE_SWITCH_LOCK;
-        // In a fabric, hold the lock so that `leave` cannot switch to the local store during
-        // `work`.
+        // The user may run `netpipe fabric leave` at any time, which switches the host to its local
+        // store. The lock keeps that from happening during `work`.
         let store_switch_lock = if self.settings.membership.is_some() {
             Some(lock::acquire_shared(state_dir, class, name, &interrupt)?)
         } else {
             None
         };
 
+        // The host has left its fabric since the agent loaded its settings, so those settings point
+        // at a store that the host no longer uses.
         let has_left_fabric =
             store_switch_lock.is_some() && !FabricFileName::Membership.path(state_dir).exists();
         let settings = if has_left_fabric {

@@ -1,13 +1,20 @@
-//! Handles Docker's calls that create and delete a network, including its bridge and tunnel. Start
-//! at `create` and `delete`.
+//! Handles `docker network create -d netpipe` and `docker network rm`, including the network's
+//! bridge and tunnel. Start at `create` and `delete`.
 //!
-//! A network's record is marked unfinished during its creation and deletion, so that the remains of
-//! a crash can be found.
+//! A Docker network is little more than a stored `netpipe attach` command. With
+//! `-o bridge=br0 -o vlan=10`, its record holds the link `bridge:br0` and the option `--vlan`, and
+//! each container is attached with those. Creating the network checks the options with a dry run,
+//! works out the gateways, and creates the bridge if it is missing. Options such as `vni` add a
+//! tunnel to other hosts.
 //!
-//! A managed network is a netpipe network whose gateway netpipe provides. A tenant is an isolated
-//! group of such networks; a Docker network that defines one with the `tenant` option has a
-//! `declaration`. A bridge, tunnel or network may have several users, such as Docker networks and
-//! topologies (netpipe's files that describe a whole setup). Each use is a claim.
+//! Other Docker networks may use the same bridge or tunnel, and so may *topologies*, the files of
+//! `netpipe apply`. Each such use is a *claim*, and deleting the network removes only what has no
+//! other user. The record is marked as unfinished during both creation and deletion, so that the
+//! remains of a crash can be found.
+//!
+//! A Docker network can also stand for a *managed* network, a netpipe network whose gateway netpipe
+//! provides. If it defines one itself with the option `tenant`, the module `tenant` creates it, and
+//! its record has a `declaration`. It is still deleted here.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -99,8 +106,8 @@ pub(super) fn create(
     if network.gives_addresses {
         reject_mode_sharing_parent_mac(&attach_args)?;
     }
-    // Skip the dry run for a managed network without further options: `netpipe network add` has
-    // already validated that network.
+    // A managed network without further options needs no dry run, because `netpipe network add` has
+    // already validated it.
     if has_attach_options
         || records::managed_network_named_by_link_arg(ctx, &attach_args.link)?.is_none()
     {
@@ -162,6 +169,9 @@ fn delete_or_warn(ctx: &Context, id: &str) {
 }
 
 /// Fails if netpipe's IPAM driver mistook this network for a tenant's, and gave it a gateway.
+///
+/// Docker's address requests do not say which network they are for, so that can happen when two
+/// networks are created at once.
 fn reject_pending_tenant_gateway(
     driver: &DockerDriver,
     request: &CreateNetworkRequest,
@@ -178,8 +188,10 @@ fn reject_pending_tenant_gateway(
     Ok(())
 }
 
-/// Returns the network's `LINK` argument: the link in its options, else a bridge named after its
-/// tunnel's VNI or GRE key, else a bridge named after its ID.
+/// Returns the link that the network's containers are attached to, such as `bridge:br0`.
+///
+/// That is the link in the options, else a bridge named after the tunnel's VNI or GRE key, else a
+/// bridge named after the network's ID.
 fn choose_link_arg(network_options: &DockerNetworkOptions, id: &str) -> Result<String> {
     if let Some(link) = &network_options.link {
         return Ok(link.clone());
@@ -285,8 +297,9 @@ fn validate_by_dry_run_attach(ctx: &Context, id: &str, args: AttachLinkArgs) -> 
     .map(drop)
 }
 
-/// Creates the network's bridge and tunnel, if it needs them and they are missing. The record that
-/// names them is written first, so that a crash leaves no orphaned link.
+/// Creates the network's bridge and tunnel, if it needs them and they are missing.
+///
+/// The record that names them is written first, so that a crash leaves no orphaned link.
 fn record_and_create_host_links(
     ctx: &Context,
     mut network: DockerNetworkRecord,
@@ -305,6 +318,7 @@ fn record_and_create_host_links(
         network.bridge = is_missing.then(|| name.clone());
     }
 
+    // The record distinguishes a tunnel that this network creates from one that existed before.
     if let Some(TunnelSpec { name, .. }) = &tunnel {
         if tunnel::list_recorded_and_foreign(ctx)?
             .iter()
@@ -431,7 +445,8 @@ impl CreateNetworkRequest {
             builtin_driver_options::require_subnets_in_network(ctx, name, &subnets, hint_prefix)?;
         }
 
-        // Drop the gateways that are not real.
+        // Docker reports a gateway even if nobody has chosen one, so drop the gateways that are not
+        // real.
         if let Some((name, spec)) = records::managed_network_named_by_link_arg(ctx, &args.link)? {
             // Docker's default IPAM driver invents its gateways.
             if !uses_netpipe_ipam {
@@ -504,8 +519,10 @@ fn choose_container_gateways(
     Ok(gateways)
 }
 
-/// Returns the gateway addresses that the host gets on `link`. Only a new bridge gets any; an
-/// existing bridge keeps its own.
+/// Returns the gateway addresses that the host gets on `link`.
+///
+/// The host gets any only on a new bridge of a network that imitates Docker's bridge driver. An
+/// existing bridge keeps its own addresses.
 fn choose_bridge_addresses(
     ctx: &Context,
     link: &IfName,
@@ -629,8 +646,9 @@ fn is_release_postponed(
                 .is_removed_when_released_by(user, is_creator);
             Ok(would_be_deleted && is_bridge_in_use(ctx, network, name, is_creator)?)
         }
-        // `docker_declared::remove_unused_networks` deletes a tenant's network later, once no stopped
-        // container remains in it. Only a network that a topology also uses is released now.
+        // `docker_declared::remove_unused_networks` deletes a tenant's network later, once no
+        // stopped container remains in it. Only a network that a file of `netpipe apply` also uses
+        // is released now.
         NetworkBridgeOrTunnelName::Network(name) if network.declaration.is_some() => {
             let record = ctx.registry()?.network_record(name)?;
             let is_used_by_topology =

@@ -1,10 +1,19 @@
-//! Parses the options of a Docker network and its endpoints: netpipe's options, and those of
-//! Docker's built-in drivers (moby, libnetwork/netlabel and libnetwork/drivers). Start at
-//! `DockerNetworkOptions::parse`. Each step removes the options that it understands.
+//! Parses the `-o` options of `docker network create -d netpipe`, and the options of a container's
+//! endpoint. Start at `DockerNetworkOptions::parse`.
 //!
-//! A tenant is an isolated group of networks, with its own router, access lists (firewall rules)
-//! and exit (path to external networks). The `LINK` argument of `netpipe attach` names what
-//! containers are attached to, such as `bridge:br0`.
+//! The options are a mix of three vocabularies. There are those of Docker's built-in drivers, such
+//! as `com.docker.network.bridge.name` (moby, libnetwork/netlabel and libnetwork/drivers), so that
+//! an existing network can switch to netpipe unchanged. There are those of `netpipe attach` and
+//! `netpipe tunnel add`, such as `vlan=10` or `vni=7`. And `tenant=acme` puts the network into a
+//! *tenant*, an isolated group of networks with its own router. Only a tenant's network can have
+//! access lists, which are firewall rules, and an *exit*, a path of its own to external networks.
+//!
+//! Each step of the parser removes the options that it understands, and whatever remains is an
+//! error. An option that netpipe cannot honour is rejected as well, with a hint at what to do
+//! instead.
+//!
+//! If the options name no link, the network behaves like one of Docker's bridge driver: it gets a
+//! bridge of its own, on which the host is the gateway.
 
 use serde_json::Value;
 
@@ -176,6 +185,8 @@ impl DockerNetworkOptions {
             set_bridge_option(&mut options, name.as_str(), has_parent)?;
         }
 
+        // A container's port cannot be both in one VLAN and a trunk. So with `vlan` and a tunnel,
+        // `trunk` lists the VLANs that the tunnel carries.
         let trunk_is_for_tunnel = selection.has_tunnel && options.contains_key("vlan");
         let tunnel_trunk = if trunk_is_for_tunnel {
             take_text_option(&mut options, "trunk")
@@ -427,9 +438,11 @@ pub(super) fn dhcp_unsupported_error(key: &str) -> Error {
 /// The options that imply a tunnel: a network with a tunnel has at least one of them.
 const TUNNEL_OPTION_KEYS: [&str; 4] = ["group", "key", "remote", "vni"];
 
-/// Drops `mode` from a network without a parent, so that it becomes a bridge. Docker would put such
-/// a macvlan or ipvlan on a dummy link, where containers reach only each other; a bridge has the
-/// same effect. Fails on a mode that a bridge cannot imitate.
+/// Drops `mode` from a network without a parent, so that it becomes a bridge. Fails on a mode that
+/// a bridge cannot imitate.
+///
+/// Docker would put such a macvlan or ipvlan on a dummy link, where containers reach only each
+/// other. A bridge has the same effect.
 fn drop_mode_without_parent(
     options: &mut DriverOptionMap,
     mode: NicSubinterfaceMode,
@@ -448,8 +461,9 @@ fn drop_mode_without_parent(
 }
 
 /// Removes the options of Docker's bridge driver, and the options that Docker implements itself.
-/// Fails on a value that netpipe does not support. Returns whether the host may have the IPv4 and
-/// the IPv6 gateway address.
+/// Fails on a value that netpipe does not support.
+///
+/// Returns whether the host may have the IPv4 and the IPv6 gateway address, in that order.
 fn take_bridge_driver_options(
     options: &mut DriverOptionMap,
     internal: bool,
@@ -459,6 +473,8 @@ fn take_bridge_driver_options(
     for FixedValueOption { key, allowed, hint } in FIXED_VALUE_OPTIONS {
         take_option_with_one_allowed_value(options, key, allowed, hint)?;
     }
+    // netpipe cannot turn off the NAT of Docker's `docker_gwbridge`. The option is harmless on an
+    // internal network, or on one with a `parent`.
     if take_bool_option(options, MASQUERADE_OPTION)? == Some(false) && !internal && !has_parent {
         return Err(
             unsupported_option_error(MASQUERADE_OPTION, "false", GWBRIDGE_NAT_HINT)
@@ -486,7 +502,8 @@ fn take_is_isolated(options: &mut DriverOptionMap, key: &str, internal: bool) ->
     }
 }
 
-/// Rejects options that belong to the agent, or for which Docker has its own setting.
+/// Rejects the options that belong to netpipe's daemon, such as `state-dir`, and those for which
+/// Docker has its own setting.
 fn reject_agent_or_docker_owned_options(options: &DriverOptions) -> Result<()> {
     let invalid_option =
         |key: &str| Error::usage(format!("`{key}` is not an option of a Docker network"));

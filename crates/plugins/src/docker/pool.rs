@@ -1,15 +1,20 @@
-//! Handles Docker's calls for a pool, which is one subnet of a Docker network with
-//! `--ipam-driver netpipe`.
+//! Handles Docker's calls for a *pool*, which is one subnet of a Docker network with
+//! `--ipam-driver netpipe`. Start at `handle_request_pool`.
 //!
-//! A pool's addresses are kept in a network registered with netpipe. The `users` of that network's
-//! record tell who it exists for:
-//! - empty: the network was not registered for a pool, and is never removed here;
-//! - `NEW_NETWORK_PLACEHOLDER_USER`: it was just registered for a pool;
-//! - the tokens of pools: it exists for these pools;
-//! - `NetworkRecord::PLACEHOLDER_USER`: its last pool is gone, and it goes with its last address.
+//! netpipe keeps addresses in networks that are registered with it, so each pool has to be mapped
+//! to such a network. The user can name one with `--ipam-opt network=lan`. Otherwise netpipe takes
+//! the network that has the subnet, or registers a new one, with a name such as
+//! `docker-10.0.0.0-24`. Docker networks on several hosts can then share one set of addresses.
 //!
-//! A tenant is an isolated group of networks, which may reuse other networks' subnets. A managed
-//! network is one whose gateway netpipe provides.
+//! A network that netpipe has registered for a pool should go away again, whereas one that the user
+//! has added must stay. The list `users` in the network's record tells them apart. It is empty for
+//! a network that was not registered for a pool, and such a network is never removed here. In a new
+//! network, the list holds `NEW_NETWORK_PLACEHOLDER_USER`, and later the random *token* of each
+//! pool. When the last pool is released, `NetworkRecord::PLACEHOLDER_USER` takes its place, and the
+//! network is removed together with its last address.
+//!
+//! The networks of a *tenant*, an isolated group of networks, may reuse other networks' subnets. So
+//! a subnet alone never selects one of them.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -99,8 +104,10 @@ pub struct IpamPoolRequest {
 }
 
 /// Handles `RequestPool`: uses the network named in the options, else the network that has the
-/// subnet, else a new network. `for_tenant` means that Docker is creating a tenant's network; a
-/// pool that names no network then gets its network later.
+/// subnet, else a new network.
+///
+/// `for_tenant` means that Docker is creating a tenant's network. A pool that names no network then
+/// gets its network later.
 pub fn handle_request_pool(
     ctx: &Context,
     request: &IpamPoolRequest,
@@ -162,8 +169,10 @@ fn subnet_or_wildcard(
     }
 }
 
-/// Fails unless the user specified a subnet: Docker before 27 retries forever if it rejects a subnet
-/// that the driver chose.
+/// Returns the subnet that the user specified, and fails if there is none.
+///
+/// netpipe does not choose one itself, because Docker before 27 retries forever if it rejects a
+/// subnet that the driver chose.
 fn require_explicit_subnet(
     request: &IpamPoolRequest,
     requested_subnet: Option<IpNetwork>,
@@ -254,9 +263,10 @@ fn add_pool_to_network_users(ctx: &Context, network: &NetworkName, token: &str) 
 pub(super) const COMPOSE_IPAM_OPTION_HINT: &str = "Compose 2 drops that option, so use `docker network create`, and declare the network with \
      `external: true`";
 
-/// Returns the only non-tenant network that has `subnet`, or registers a new network. Fails if the
-/// choice is ambiguous, if only a tenant's network has the subnet, or if it overlaps a non-tenant
-/// network.
+/// Returns the only network outside tenants that has `subnet`, or registers a new network.
+///
+/// Fails if the choice is ambiguous, if only a tenant's network has the subnet, or if the subnet
+/// overlaps a network outside tenants.
 fn find_or_create_network(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
     let networks = network::list(ctx)?.into_iter();
     let (plain_networks, tenant_networks): (Vec<_>, Vec<_>) =
@@ -353,9 +363,10 @@ impl DockerPool {
         self.network.as_str() == PLACEHOLDER_NETWORK_NAME
     }
 
-    /// Reserves the pool's gateway address, and returns it. Without a `requested` address, uses the
-    /// network's existing gateway, so that all hosts get the same address, or else the first free
-    /// address.
+    /// Reserves the pool's gateway address, and returns it.
+    ///
+    /// Without a `requested` address, this is the network's existing gateway, so that all hosts get
+    /// the same address, or else the first free address.
     pub fn reserve_gateway(&self, ctx: &Context, requested: Option<IpAddr>) -> Result<IpNetwork> {
         let spec = ipam::get_network_spec_or_fail(ctx, &self.network)?;
         let mut gateways = spec.gateways.iter().copied();
@@ -365,7 +376,7 @@ impl DockerPool {
             None => self.find_first_free_address(ctx, &spec)?,
         };
 
-        // A managed network's own gateway is reserved already.
+        // If netpipe itself provides the network's gateway, that address is reserved already.
         let is_managed_gateway = spec.is_managed() && existing == Some(ip);
         if !is_managed_gateway {
             // A subnet has one gateway, so a second one is only excluded from allocation.
@@ -420,8 +431,9 @@ impl DockerPool {
                 return;
             }
 
-            // Share the exclusion only if a pool made it. If the network's own definition excludes the
-            // address, that must remain after the pool is released.
+            // The address is excluded already. If another pool has excluded it, this pool joins in,
+            // so that the exclusion lasts until both are released. If the network's own definition
+            // excludes it, that must remain after the pool is released.
             let is_excluded_for_pool = engine_exclusions.iter().any(|other| other.ip == ip);
             if is_excluded_for_pool && !engine_exclusions.contains(&exclusion) {
                 engine_exclusions.push(exclusion.clone());
@@ -442,6 +454,7 @@ impl DockerPool {
                 .extract_if(.., belongs_to_pool)
                 .collect();
             for IpExcludedForEngineNetwork { ip, .. } in released {
+                // Another pool may have excluded the same address, and still needs the exclusion.
                 if !record.engine_exclusions.iter().any(|other| other.ip == ip) {
                     spec.gateways.retain(|gateway| *gateway != ip);
                     spec.exclude
@@ -467,9 +480,11 @@ pub(super) fn is_gateway_or_excluded(spec: &NetworkSpec, ip: IpAddr) -> bool {
     spec.gateways.contains(&ip) || spec.exclude.iter().any(|range| range.contains(ip))
 }
 
-/// Records `bridge` and `vlan` in each unmanaged network that has `subnet`, has no bridge yet, and
-/// was registered on behalf of a container engine. Other containers on that bridge then get their
-/// addresses from the same network.
+/// Records `bridge` and `vlan` in the networks that were registered for a container engine's
+/// `subnet`, and have no bridge yet.
+///
+/// Other containers on that bridge then get their addresses from the same network. A managed
+/// network, whose gateway netpipe provides, is left alone.
 pub fn set_network_bridge(
     ctx: &Context,
     subnet: IpNetwork,
@@ -501,6 +516,7 @@ pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
             let object = NetworkBridgeOrTunnelName::Network(name);
             let user = ObjectUser::Pool(NetworkRecord::PLACEHOLDER_USER.into());
             let is_creator = false;
+            // A conflict means that the network is still in use, so it stays for now.
             if let Err(error) = release_and_delete_if_last_user(ctx, &object, &user, is_creator)
                 && error.kind() != ErrorKind::Conflict
             {

@@ -1,6 +1,13 @@
-//! Turns Docker's port bindings into published ports: `parse_requested_ports` reads them, and
-//! `choose_host_ports_and_publish` chooses the host ports and stores them in the attachment record,
-//! netpipe's record of a container's link.
+//! Turns the `-p` options of `docker run` into the ports that netpipe publishes.
+//!
+//! Docker passes each option on as a *port binding*, and leaves it to the driver to pick the host
+//! port. `-p 8080:80` allows exactly one host port, `-p 8000-8010:80` any of a range, and `-p 80`
+//! any at all. `parse_requested_ports` reads the bindings, and `choose_host_ports_and_publish`
+//! makes the choice. It stores the result in the attachment record, netpipe's record of a
+//! container's link.
+//!
+//! Docker may pass the same bindings again while the container runs. A port that was chosen before
+//! therefore keeps its number if possible.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -174,8 +181,10 @@ pub(super) fn restrict_to_ip_family(ports: &mut Vec<RequestedPort>, ipv6: bool) 
     ports.retain(|port| port.first.address.is_some_and(|ip| ip.is_ipv6() == ipv6));
 }
 
-/// Replaces an attachment's published ports atomically. Previously chosen host ports keep their
-/// numbers if possible, and the ports from the `netpipe.publish` label are kept.
+/// Replaces an attachment's published ports atomically, and returns the updated record.
+///
+/// Previously chosen host ports keep their numbers if possible, and the ports from the
+/// `netpipe.publish` label are kept.
 pub(super) fn choose_host_ports_and_publish(
     ctx: &Context,
     record: &AttachmentRecord,

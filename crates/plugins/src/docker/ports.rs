@@ -1,14 +1,19 @@
-//! Handles published ports (`docker run -p`). For each address family, Docker chooses one endpoint
-//! of a container for outbound access, and gives it the default route and the ports.
+//! Publishes a container's ports for `docker run -p`. Start at `program_external_connectivity`.
 //!
-//! Docker passes all ports to each of these endpoints, and does not reliably say for which family.
+//! A container may have several *endpoints*, one interface for each of its networks. For IPv4 and
+//! for IPv6, Docker chooses one of them for outbound access, and gives it the default route and the
+//! ports. It makes that choice again whenever the container joins or leaves a network, so the ports
+//! can move while the container runs.
+//!
+//! Suppose a container gets IPv4 from one network and IPv6 from another. Docker passes all ports to
+//! both endpoints, and does not reliably say which family each is meant to handle.
 //! `NO_PROXY_6TO4_OPTION` marks an IPv4-only role, but nothing marks an IPv6-only role, and Docker
 //! 28 sets the option on whichever endpoint joins second (`sbJoin` in moby's
-//! libnetwork/endpoint.go). So netpipe also looks at the default routes, which Docker has set by
-//! then.
+//! libnetwork/endpoint.go). So netpipe also looks at the container's default routes, which Docker
+//! has set by then.
 //!
-//! A backend is a container behind a service, netpipe's load-balanced name. The backends of one
-//! service may publish the same host port. Start at `program_external_connectivity`.
+//! Two containers normally cannot publish the same host port. The exception are the *backends* of
+//! one *service*, the containers behind one of netpipe's load-balanced names.
 
 use std::net::IpAddr;
 
@@ -48,6 +53,7 @@ pub(super) fn program_external_connectivity(
         deserialize_request(&options.remove(PORTMAP_OPTION).unwrap_or_default())?;
     let bindings = bindings.unwrap_or_default();
 
+    // netpipe can forward ports only in a managed network, where it provides the gateway.
     let Some((record, spec)) = records::find_attachment_and_managed_network(ctx, endpoint)? else {
         if bindings.is_empty() {
             return Ok(());
@@ -64,9 +70,10 @@ pub(super) fn program_external_connectivity(
     let ports = select_ports_for_endpoint(&bindings, &record, &routes)?;
     if let Some(port) = ports.needing_ipv6.first() {
         let error = port_needs_ipv6_error(port);
-        // Fail only if the container is starting, and no network that it joins later can take the
-        // port. After a disconnect, only warn: Docker would merely log the error, and the other ports
-        // would be lost too.
+        // The user has published a port on an IPv6 address, but this network has no IPv6. That
+        // fails only if the container is starting, and no network that it joins later can take the
+        // port. After a disconnect it is only a warning, because Docker would merely log the error,
+        // and the other ports would be lost too.
         if is_container_starting(&record)
             && !may_later_join_ipv6_network(ctx, open_netns().as_ref())
         {
@@ -127,8 +134,10 @@ fn has_container_exited(ctx: &Context, record: &AttachmentRecord) -> bool {
 }
 
 /// Publishes an endpoint's ports and records its gateways. On a port conflict, warns and publishes
-/// no ports instead of failing. This suits an endpoint that cannot be a service backend: Docker may
-/// still move the ports to a later endpoint, which can share them with the other backends.
+/// no ports instead of failing.
+///
+/// This suits an endpoint that cannot be a service's backend. Docker may still move the ports to a
+/// later endpoint, which can share them with the other backends.
 fn publish_or_warn_on_conflict(
     ctx: &Context,
     endpoint: &str,
@@ -158,8 +167,10 @@ pub fn revoke_external_connectivity(ctx: &Context, endpoint: &str) -> Result<()>
 }
 
 /// Publishes a running container's ports on an endpoint that got a default route without a driver
-/// call. After a restart with `live-restore`, Docker 29 has forgotten which endpoints it joined,
-/// and makes no such call.
+/// call.
+///
+/// After a restart with `live-restore`, Docker 29 has forgotten which endpoints it joined, and
+/// makes no such call.
 pub(super) fn publish_on_new_default_route_link(
     ctx: &Context,
     container: &Container,
@@ -221,8 +232,11 @@ struct EndpointDefaultRoutes {
 }
 
 impl EndpointDefaultRoutes {
-    /// Works out which default routes Docker's call is about. `is_flagged_ipv4_only` is the value of
-    /// `NO_PROXY_6TO4_OPTION`. The namespace is opened only if the endpoint has several gateways.
+    /// Works out which default routes Docker's call is about.
+    ///
+    /// `is_flagged_ipv4_only` is the value of `NO_PROXY_6TO4_OPTION`. The namespace is opened only
+    /// if the endpoint has several gateways, because Docker may then have chosen it for just one of
+    /// them.
     fn infer(
         record: &AttachmentRecord,
         spec: &NetworkSpec,
@@ -292,6 +306,9 @@ fn select_ports_for_endpoint(
     let routes_ipv4 = routes.gateways.iter().any(IpAddr::is_ipv4);
     let routes_ipv6 = routes.gateways.iter().any(IpAddr::is_ipv6);
     let takes_only_ipv6 = routes_ipv6 && !routes_ipv4;
+    // An endpoint that routes only IPv4 leaves the IPv6 ports to another network. But if it has no
+    // IPv6 address and no other link routes IPv6, those ports are kept, so that they are reported
+    // as needing IPv6.
     let takes_only_ipv4 =
         routes_ipv4 && !routes_ipv6 && (has_ipv6_address || routes.ipv6_elsewhere);
     if takes_only_ipv6 || takes_only_ipv4 {
@@ -318,8 +335,9 @@ fn port_needs_ipv6_error(RequestedPort { first, .. }: &RequestedPort) -> Error {
 }
 
 /// Returns whether Docker may still connect the container in `sandbox` to an IPv6 network, which
-/// would then get the IPv6 ports. Docker connects a container's networks one by one. Returns `true`
-/// if Docker cannot be queried.
+/// would then get the IPv6 ports.
+///
+/// Docker connects a container's networks one by one. Returns `true` if Docker cannot be queried.
 fn may_later_join_ipv6_network(ctx: &Context, sandbox: Option<&Netns>) -> bool {
     let container = sandbox.and_then(StartingContainer::find_by_netns_or_none);
     let container = container.map(|starting| starting.container);
@@ -345,7 +363,8 @@ fn publish_ports_and_record_gateways(
     ports: &[RequestedPort],
     gateways: &[IpAddr],
 ) -> Result<()> {
-    // Loop, because the agent may rename the record before the lock is taken.
+    // netpipe's daemon renames the record once it learns the container's name. That may happen
+    // before the lock is taken, and the record then has to be looked up again.
     while let Some(unlocked) = records::find_endpoint_attachment(ctx, endpoint)? {
         let _lock = ctx.lock_target(&unlocked.owner.target)?;
         let Some(record) = ctx.registry()?.attachment(&unlocked.owner)? else {

@@ -1,6 +1,12 @@
-//! Lets Docker's containers keep their addresses across a reboot. After a power cut, for example,
-//! Docker has not released the addresses. They are still recorded as in use, so the containers
-//! would otherwise get different addresses.
+//! Lets Docker's containers keep their addresses across a reboot.
+//!
+//! When a container stops, Docker releases its address, and netpipe *retains* the address for the
+//! container's next start. After a power cut, however, Docker has released nothing. The addresses
+//! are still recorded as in use, so the containers would get different ones when they come back.
+//!
+//! The driver therefore remembers the kernel's ID of the boot in which it last ran. When that ID
+//! has changed, it does what Docker's calls would have done at a clean shutdown, before it hands
+//! out the first address.
 
 use std::fs;
 use std::path::Path;
@@ -27,8 +33,10 @@ pub struct PostRebootIpRetentionFlags {
 
 impl PostRebootIpRetentionFlags {
     /// Keeps the addresses from an earlier boot reserved for their containers' next start. Runs
-    /// once per boot. It must succeed before Docker gets any address, because reservations do not
-    /// record in which boot they were made.
+    /// once per boot.
+    ///
+    /// This must succeed before Docker gets any address, because reservations do not record in
+    /// which boot they were made.
     pub fn retain_previous_boot_addresses(&self, ctx: &Context) -> Result<()> {
         let mut is_done = lock_ignoring_poison(&self.is_done);
         if *is_done {

@@ -1,5 +1,12 @@
-//! Finds the records of Docker's networks and endpoints by Docker's IDs. A managed network is a
-//! network whose gateway netpipe provides.
+//! Finds netpipe's records for the networks and endpoints that Docker's calls name by their IDs.
+//!
+//! An *endpoint* is one interface of a container, and netpipe's record of it is an
+//! `AttachmentRecord`. Such records are normally stored under the container's name, but Docker does
+//! not tell a driver that name. The record of the endpoint `3f2a9c81d4e7…` therefore starts out
+//! under the placeholder `docker-3f2a9c81d4e7`, and is renamed once the container is known.
+//! `find_endpoint_attachment` looks in both places.
+//!
+//! Several functions look only for a *managed* network, one whose gateway netpipe provides.
 
 use std::net::IpAddr;
 
@@ -48,6 +55,7 @@ pub fn driver_call_for_unknown_container(endpoint: &str) -> Result<NetworkDriver
 }
 
 pub fn write_network_record(ctx: &Context, network: &DockerNetworkRecord) -> Result<()> {
+    // The short form is not needed here. The call only rejects a malformed ID.
     to_short_id(&network.id)?;
     let registry = ctx.registry()?;
     let key = keys::docker_network_key(&ctx.host, &network.id);

@@ -1,8 +1,14 @@
-//! The HTTP server on which the agent, netpipe's daemon, answers Docker's calls to its plugin.
+//! The HTTP server on which netpipe's daemon, the *agent*, answers Docker's calls to its plugin.
 //! Start at `start_plugin_server_thread`.
 //!
-//! Open connections are kept in systemd's file descriptor store, so that a restarted agent can
-//! answer the calls that the previous one left unfinished.
+//! Docker finds a plugin through a Unix socket, here `/run/docker/plugins/netpipe.sock`, and sends
+//! a request such as `POST /NetworkDriver.Join` for each step of a container's start. If such a
+//! call is cut off, the start fails. So the agent takes care not to lose a call, even when it is
+//! restarted for an upgrade.
+//!
+//! At shutdown it waits for the running calls. It also keeps each open connection in systemd's file
+//! descriptor store, so that a restarted agent can answer the calls that the previous one left
+//! unfinished.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
@@ -110,8 +116,9 @@ fn is_agent_in_docker_container() -> bool {
 }
 
 /// Listens on the default plugin socket, if this is the host's main agent and systemd does not own
-/// that socket. The main agent uses the default state directory, and does not run in a Docker
-/// container.
+/// that socket. Returns `None` otherwise, or if listening fails.
+///
+/// The main agent uses the default state directory, and does not run in a Docker container.
 fn listen_on_default_socket(settings: &ResolvedHostOptions) -> Option<PluginSocket> {
     let path = Path::new(DEFAULT_SOCKET);
     let is_main_agent = settings.state_dir == HostGlobalOptions::default().state_dir_or_default()
@@ -130,9 +137,10 @@ fn listen_on_default_socket(settings: &ResolvedHostOptions) -> Option<PluginSock
     })
 }
 
-/// Creates the Docker driver, and starts its server thread if a plugin socket is available: the one
-/// at `socket_path`, else one from systemd, else the default socket. `queue_cleanup` adds a cleanup
-/// to the agent's queue.
+/// Creates the Docker driver, and starts its server thread if a plugin socket is available.
+///
+/// That is the socket at `socket_path`, else one from systemd, else the default socket.
+/// `queue_cleanup` adds a cleanup to the agent's queue.
 pub fn start_plugin_server_thread(
     options: &HostGlobalOptions,
     settings: &ResolvedHostOptions,
@@ -347,14 +355,18 @@ async fn run_accept_loop(
 }
 
 /// Serves one call, without keep-alive. An idle connection would have to be closed at shutdown,
-/// possibly just as Docker writes to it. `is_repeated` is true for a connection inherited from the
-/// previous agent, which may have handled part of the call.
+/// possibly just as Docker writes to it.
+///
+/// `is_repeated` is true for a connection inherited from the previous agent, which may have handled
+/// part of the call.
 async fn serve_connection(
     stream: io::Result<ConnectionKeptAcrossRestart>,
     driver: Arc<DockerDriver>,
     is_repeated: bool,
 ) {
     let Ok(stream) = stream else { return };
+    // The driver needs the Docker daemon's PID, for example to see the namespaces that the daemon
+    // has mounted.
     if let Some(pid) = stream
         .socket
         .peer_cred()

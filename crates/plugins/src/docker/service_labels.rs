@@ -1,9 +1,15 @@
 //! Applies the labels `netpipe.service` and `netpipe.publish` to containers on Docker networks.
 //!
-//! A service is a load-balanced name and address, and a backend is a container's link that receives
-//! its connections. The offer is all services and ports in a container's labels, and a link's share
-//! is the part that belongs on that link. Each link has an `AttachmentRecord`. A fabric-wide port
-//! is published on all hosts that share netpipe's database.
+//! A container with the label `netpipe.service` becomes a *backend* of a *service*, a load-balanced
+//! name and address that spreads connections over its backends. `netpipe.publish` asks for ports on
+//! the host, or for *fabric-wide* ports on all hosts that share netpipe's database.
+//!
+//! The labels belong to the container, but netpipe records services and ports on a link, and a
+//! container has one link for each of its networks. So everything in the labels, called the
+//! *offer*, is divided up, and each link gets its *share*. If a container is in both a LAN and a
+//! tenant's routed network, for example, its service goes on the second link, because netpipe's
+//! router does the load balancing. Docker connects the networks one by one and in any order, so a
+//! share sometimes has to move to a later link.
 //!
 //! From Docker 28 on, the labels are known at `Join`, and `apply_at_join` applies them. An invalid
 //! label then fails a backend's start, and a service is recorded before Docker passes the ports
@@ -41,7 +47,7 @@ use netpipe_tenants::services;
 /// A container with service or port labels that was identified at `Join`.
 pub(super) struct JoiningContainer {
     pub starting: StartingContainer,
-    /// The cookie of the container's network namespace.
+    /// The kernel's ID of the container's network namespace.
     pub cookie: u64,
     /// The services and ports in the container's labels, or the error from parsing them.
     pub offer: Result<ServicesAndPorts>,
@@ -49,8 +55,10 @@ pub(super) struct JoiningContainer {
     pub is_backend: bool,
 }
 
-/// Returns the attachments of container `id` other than `record`. These are the links in the
-/// network namespace with `cookie`, and the links that Docker has yet to move there.
+/// Returns the records of the links of container `id`, other than `record`.
+///
+/// These are the links in the network namespace with the kernel ID `cookie`, and the links that
+/// Docker has yet to move there. Records from an earlier run of the container are left out.
 fn list_other_attachments(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -109,9 +117,11 @@ fn can_have_backends(network: &NetworkSpec) -> bool {
 }
 
 /// Registers the services and publishes the ports from the container's labels that belong on a
-/// joining link. An error fails the start of a service backend, or of a container with a
-/// fabric-wide port. Other containers start without the labelled ports. `delete_exited_endpoints`
-/// is called after a conflict, before a second attempt.
+/// joining link.
+///
+/// An error fails the start of a service backend, or of a container with a fabric-wide port. Other
+/// containers start without the labelled ports. `delete_exited_endpoints` is called after a
+/// conflict, before a second attempt.
 pub(super) fn apply_at_join(
     driver: &DockerDriver,
     ctx: &Context,
@@ -212,8 +222,10 @@ fn remember_new_services(
 }
 
 /// Warns if nothing listens on Docker's socket, because the new service backend `container` then
-/// gets no connections. A Docker daemon that is still starting causes no warning: it already
-/// listens, although it responds only after it has started its containers.
+/// gets no connections.
+///
+/// A Docker daemon that is still starting causes no warning: it already listens, although it
+/// responds only after it has started its containers.
 fn warn_if_docker_not_listening(ctx: &Context, container: &str) {
     let sockets = Vec::from_iter(engine_socket::find(ctx.engine.as_deref()));
     let is_listening = mirrored_network::running_docker_sockets(&sockets)
@@ -280,6 +292,8 @@ fn add_services_and_ports(
         }
     })?;
 
+    // The container is already running, so the new routes can be added at once. A joining link gets
+    // them after Docker has moved it.
     if let Some(sandbox) = &updated.sandbox {
         let resolved_target = ResolvedTarget::from_sandbox(
             &updated.owner.target,
@@ -369,9 +383,11 @@ fn add_reply_and_service_routes(
     first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))
 }
 
-/// Temporarily removes a backend's service routes that lie in the subnets of a joining link, until
-/// [`restore_service_routes`]. Docker refuses to give a link an address whose subnet has a route
-/// (`checkRouteConflict` in libnetwork/osl).
+/// Removes a backend's routes to service addresses that lie in the subnets of a joining link, until
+/// `restore_service_routes` puts them back.
+///
+/// Docker refuses to give a link an address whose subnet already has a route (`checkRouteConflict`
+/// in libnetwork/osl).
 pub(super) fn remove_service_routes_during_join(
     driver: &DockerDriver,
     ctx: &Context,
@@ -430,8 +446,10 @@ pub(super) fn restore_service_routes(
 }
 
 /// Moves the services and ports from a container's labels to the link that is about to get its `-p`
-/// ports. This is needed because only a service backend can share `-p` ports, and the `-p` ports
-/// may duplicate the labelled ports. `cookie` identifies the container's network namespace.
+/// ports.
+///
+/// This is needed because only a service backend can share `-p` ports, and the `-p` ports may
+/// duplicate the labelled ports. `cookie` is the kernel's ID of the container's network namespace.
 pub(super) fn move_services_and_ports_to(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -480,6 +498,8 @@ fn find_link_to_take_share_from<'a>(
     let network = service_labels::read_network_with_internal_flag(ctx, record)?;
 
     for link in other_links {
+        // Services can move only to a network of the same tenant whose traffic passes netpipe's
+        // router. Labelled ports can move without that.
         let has_movable_share = if link.backend.is_some() {
             can_have_backends(&network) && link.tenant == record.tenant
         } else {
@@ -496,10 +516,11 @@ fn find_link_to_take_share_from<'a>(
     Ok(None)
 }
 
-/// Applies the service and port labels of a container that is already running. This is needed if
-/// `Join` did not identify the container, or if it has left the network in which it was a service
-/// backend. It is too late to fail the start, so a failure to apply a label is only a warning,
-/// unless its kind is `Unreachable`.
+/// Applies the service and port labels of a container that is already running.
+///
+/// This is needed if `Join` did not identify the container, or if it has left the network in which
+/// it was a service backend. It is too late to fail the start, so a failure to apply a label is
+/// only a warning, unless its kind is `Unreachable`.
 pub(super) fn apply_to_running_container(ctx: &Context, container: &Container) -> Result<()> {
     if !container.labels.has_services_or_ports() {
         return Ok(());
@@ -535,6 +556,7 @@ pub(super) fn apply_to_running_container(ctx: &Context, container: &Container) -
             &OtherContainerLink::from_records(ctx, &other_links)?,
         );
 
+        // A container without a health check counts as healthy.
         let health = container.health.unwrap_or(BackendHealth::Healthy);
         match add_services_and_ports(ctx, &record, &other_links, &share, health) {
             Ok(updated) if !share.services.is_empty() => {

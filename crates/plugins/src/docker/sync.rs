@@ -1,11 +1,17 @@
-//! Updates netpipe's records from Docker's API, which reveals which container got a link or an
-//! address. The agent calls `compare_records_with_docker`, and then `sync_container` and
-//! `free_unclaimed` of `DockerDriver`.
+//! Completes netpipe's records from Docker's API, which reveals which container got a link or an
+//! address.
 //!
-//! A new link awaits its move: it is recorded under a placeholder name until netpipe learns into
-//! which container Docker has moved it. A link or address is unclaimed if Docker requested it, but
-//! no container has it. `converge` brings the host's routers and firewall in line with the records.
-//! An owner mark is the text on a kernel link by which netpipe recognises it.
+//! When Docker asks the driver for a link, it does not say which container the link is for. netpipe
+//! records the link under a placeholder name such as `docker-3f2a9c81d4e7`, and the record then
+//! *awaits its move*. A moment later, Docker's API shows that the link belongs to the container
+//! `web`. netpipe's daemon notices that with `compare_records_with_docker`, and calls
+//! `DockerDriver::sync_container`. That stores the record under the name `web`, updates the host's
+//! routers and firewall with `converge`, and configures in the container whatever Docker has left
+//! out. The same steps follow a `docker rename`.
+//!
+//! If Docker is killed at the wrong moment, no container ever gets the link or address that it
+//! requested. Such a link or address is *unclaimed*. It looks just like one whose container is
+//! still starting, so `free_unclaimed` frees it only after a grace period.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
@@ -82,8 +88,9 @@ fn has_docker_endpoints(ctx: &Context) -> Result<bool> {
         .has_matching_attachment(AttachmentFilter::DockerNetwork)
 }
 
-/// Returns whether a record has the details that only Docker's API provides. Records from earlier
-/// releases lack the DNS settings.
+/// Returns whether a record has the details that only Docker's API provides.
+///
+/// Records from earlier releases lack the DNS settings, even if their container is known.
 fn has_container_details_filled_in(record: &AttachmentRecord) -> bool {
     !record.awaits_engine_move() && record.dns.is_some()
 }
@@ -126,7 +133,9 @@ fn diff_records_and_containers(
 
 impl DockerDriver {
     /// Frees the links and addresses that the engine at `socket` has requested but not given to any
-    /// container, once two comparisons at least 20 seconds apart have found them unclaimed.
+    /// container.
+    ///
+    /// That happens once two comparisons at least 20 seconds apart have found them unclaimed.
     /// `endpoints` are the currently unclaimed endpoints. If `keeps_addresses` returns true, no
     /// address is freed this time. Returns the time until the next comparison, or `None` if nothing
     /// is unclaimed.
@@ -181,8 +190,10 @@ impl DockerDriver {
     }
 
     /// Updates a running container's records from Docker's API: where Docker moved its links, its
-    /// current name, and any missed disconnects. The list has an `Ok` for each renamed record, and
-    /// an `Err` for each step that failed without stopping the others.
+    /// current name, and any missed disconnects.
+    ///
+    /// The list has an `Ok` for each renamed record, and an `Err` for each step that failed without
+    /// stopping the others.
     pub fn sync_container(
         &self,
         ctx: &Context,
@@ -195,6 +206,7 @@ impl DockerDriver {
         let container = ctx
             .connect_engine()?
             .inspect_container(container_id, &ctx.interrupt)?;
+        // The container has stopped again in the meantime.
         let Some(pid) = container.pid else {
             return Ok(Vec::new());
         };
@@ -218,6 +230,8 @@ impl DockerDriver {
                 .endpoints
                 .iter()
                 .find(|endpoint| endpoint.id == endpoint_id);
+            // If a record places a link in this container, but Docker no longer lists its endpoint,
+            // netpipe has missed a disconnect. The link is then deleted.
             if let Some(endpoint) = endpoint {
                 let outcome = sync_endpoint_record_from_container(
                     ctx, &record, &container, endpoint, &sandbox,
@@ -273,6 +287,7 @@ fn sync_endpoint_record_from_container(
     let record = &access::apply_access_lists_after_start(ctx, record, container)?;
     let detailed = with_container_details(record, container, endpoint);
     let is_move_recorded = !record.awaits_engine_move() && record.owner.target == *target;
+    // The record already has the right name, and lacked only the details.
     if is_move_recorded {
         registry.update_attachment(record, &detailed)?;
         converge(ctx, ConvergeScope::Renamed(record, &detailed))?;
@@ -313,6 +328,9 @@ fn with_container_details(
 }
 
 /// Replaces the record `before` with `after`, and updates whatever refers to the old name.
+///
+/// That includes the link's *owner mark*, the text in the kernel by which netpipe recognises the
+/// link.
 fn store_under_container_name(
     ctx: &Context,
     registry: &Registry<'_>,
@@ -404,6 +422,8 @@ fn build_record_for_moved_link(
     after.netns_cookie = netns_state.cookie;
     after.boot_id = ctx.boot_id()?.to_owned();
 
+    // Docker decides which of the container's links gets the default routes, so the record follows
+    // what is in the container.
     if record.is_routed_by_docker() {
         after.gateways = netns_state
             .routes
@@ -427,10 +447,12 @@ fn build_record_for_moved_link(
     Ok(Some(after))
 }
 
-/// Renames or removes another container's record if it has the attachment ID `owner`. That
-/// container may have been renamed, which Docker will report, or may have exited without an event.
-/// Fails if the record belongs to a container that still exists and can be neither renamed nor
-/// removed.
+/// Frees the container and interface name `owner` for a record, if another container's record still
+/// has it.
+///
+/// The other container may have been renamed, which Docker will report, or may have exited without
+/// an event. Its record is renamed or removed accordingly. Fails if the record belongs to a
+/// container that still exists and can be neither renamed nor removed.
 fn rename_or_remove_conflicting_record(ctx: &Context, owner: &AttachmentId) -> Result<()> {
     let registry = ctx.registry()?;
     let Some(conflicting_record) = registry.attachment(owner)? else {

@@ -1,9 +1,19 @@
-//! netavark's `create` command: validates a new network, and fills in the defaults that Podman's
-//! built-in drivers would (containers/common, libnetwork/netavark/config.go). Podman stores the
-//! returned network. `validate_and_fill_defaults` lists the steps.
+//! Handles `podman network create -d netpipe`: validates the new network, and fills in what the
+//! user has left out. `validate_and_fill_defaults` lists the steps.
 //!
-//! The link is what containers are attached to, such as a bridge or a NIC. A registered network is
-//! a network in netpipe's own database, which supplies subnets and gateways.
+//! Podman stores the network that the plugin returns, and passes it back at each container's start.
+//! So every choice is made here, once, and written into the network.
+//!
+//! The defaults are those of Podman's built-in drivers (containers/common,
+//! libnetwork/netavark/config.go), so that a user can switch by changing only `-d`. But that also
+//! removes the only statement of which built-in driver was meant, which has to be inferred from the
+//! other options. Without any options, the network gets a bridge of its own and a random private
+//! subnet, like a `bridge` network. With `-o mode=l2`, or with a subnet that the host has on its
+//! default route's interface, the containers are meant to be on that LAN. The bridge or NIC that is
+//! chosen is called the *link*.
+//!
+//! The addresses can also come from a *registered* network, one in netpipe's own database, which
+//! then supplies the subnets and gateways.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -100,6 +110,8 @@ fn parse_as_attach_args(network: &NetavarkNetwork) -> Result<AttachLinkArgs> {
     Ok(args)
 }
 
+/// Returns the registered network that the options name, either as the link or as the source of
+/// addresses.
 fn named_registered_network(args: &AttachLinkArgs) -> Option<&NetworkName> {
     match &args.link {
         LinkArg::Network(name) => Some(name),
@@ -223,6 +235,8 @@ fn fill_link_option(ctx: &Context, network: &mut NetavarkNetwork) -> Result<Link
     let mut options = network.options.take().unwrap_or_default();
 
     let link_choice = if has_attach_point_option(&translated.options) {
+        // The user has given Podman an interface name, and also named another link with one of
+        // netpipe's options.
         if let Some(name) = &translated.interface
             && !translated
                 .options
@@ -411,9 +425,10 @@ fn link_has_registered_network(ctx: &Context, args: &AttachLinkArgs) -> Result<b
 }
 
 /// Adds a random IPv4 subnet to a bridge network without addresses, and with `--ipv6` a subnet for
-/// each missing address family. A plugin does not learn the subnets of Podman's other networks.
-/// Podman takes the lowest free subnet from 10.89.0.0 upwards, so netpipe picks its IPv4 subnets
-/// far above that address.
+/// each missing address family.
+///
+/// A plugin does not learn the subnets of Podman's other networks. Podman takes the lowest free
+/// subnet from `10.89.0.0` upwards, so netpipe picks its IPv4 subnets far above that address.
 fn fill_missing_subnets_at_random(
     ctx: &Context,
     network: &mut NetavarkNetwork,

@@ -1,10 +1,19 @@
-//! netpipe as a plugin of Podman's netavark. The command is the first argument, and the request is
-//! JSON on standard input. Start at `dispatch_command`.
+//! netpipe as a plugin of netavark, Podman's network backend. Start at `dispatch_command`.
 //!
-//! `setup` translates netavark's `ContainerRequest` into an `AttachRequest`, which creates the
-//! container's link. Access lists are a container's firewall rules. Reply routes send the replies
-//! from published ports back through the link on which the request arrived. The access mode
-//! `RESTORE` falls back on a local copy while netpipe's database is unreachable.
+//! After `podman network create -d netpipe`, netavark runs netpipe for everything that concerns
+//! that network. The command is the first argument, and the request is JSON on standard input.
+//! `create` validates a new network, `setup` connects a starting container, and `teardown`
+//! disconnects it. No daemon is needed for that.
+//!
+//! `setup` translates netavark's `ContainerRequest` into an `AttachRequest`, the equivalent of a
+//! `netpipe attach` command. The request combines the network's options, the container's own
+//! options and `-p` ports, and the container's labels, which may declare services and *access
+//! lists* (firewall rules). netavark calls the plugin separately for each of a container's
+//! networks, so `setup` also has to look at what the earlier networks have done. Normally the first
+//! network with outbound access gets the default route and the ports.
+//!
+//! Containers should start even while netpipe's database is unreachable. The access mode `RESTORE`
+//! therefore falls back on a local copy.
 
 mod create;
 mod network;
@@ -126,8 +135,10 @@ struct PerContainerOptions {
 
 impl PerContainerOptions {
     /// Adds the container's interface name, MAC, host interface name and access lists to the
-    /// network's `options`. Its access list options take precedence over `label_lists`, and those
-    /// over the network's lists.
+    /// network's `options`.
+    ///
+    /// Access lists in the container's options take precedence over `label_lists`, and those over
+    /// the network's lists.
     fn merge_into_link_config(
         &self,
         options: &mut AttachLinkOptions,
@@ -209,6 +220,8 @@ fn handle_setup(
     let ctx = host.build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
 
     let work = |ctx: &Context| {
+        // Podman passes a requested address without its prefix length, which has to come from the
+        // network's subnets.
         if request
             .network_options
             .static_ips
@@ -245,6 +258,8 @@ fn connect_and_apply_labels(
         &container.labels.parse().services_and_ports?,
         |offer| create_link(ctx, request, target.clone(), &container, offer, warn),
     );
+    // The bridge may have been created just now for this container, and must not stay behind if the
+    // start fails.
     let mut record = record.inspect_err(|_| delete_bridge_if_unused(ctx, network))?;
     save_compose_identity(ctx, &mut record, container.compose_identity());
     save_labels_unreadable_flag(ctx, &mut record, container.labels_unknown)?;
@@ -252,6 +267,8 @@ fn connect_and_apply_labels(
     if requests_discovery_api_access(&container.labels) {
         crate::discovery_client::grant_api_access_or_warn(ctx, &request.container_id, &record);
     }
+    // A service's backend with a health check depends on netpipe's daemon, which learns the check's
+    // results from Podman.
     let needs_health_watch = container.health.is_some() && record.backend.is_some();
     let default_podman_socket = None;
     if needs_health_watch && !health::agent_watches_engine(ctx, default_podman_socket) {
@@ -297,9 +314,8 @@ fn set_up_dns(
         return DnsServers::Configured(servers);
     }
 
-    // In all other cases, record the servers as the upstream servers of netpipe's DNS. The agent
-    // can enforce an access list with domain names only if it resolves those names for the
-    // container.
+    // In all other cases, record the servers as the upstream servers of netpipe's DNS. netpipe can
+    // enforce an access list with domain names only if it resolves those names for the container.
     if !servers.is_empty() {
         let docker_process = None;
         record_container_dns_servers(ctx, record, &servers, docker_process);
@@ -334,6 +350,8 @@ fn create_link(
 
     // For the labelled services and ports, the network is internal if either definition says so.
     netpipe_network.internal |= podman_network.internal;
+    // The container's last network takes all the services and ports that no earlier network has
+    // taken.
     let is_last_network = offer.is_empty()
         || count_connected_links(ctx, &request.target)? + 1 >= container.networks as usize;
     let other_links = service_labels::add_services_and_ports_to_request(
@@ -460,8 +478,10 @@ fn add_accept_ra_to_request(
     Ok(())
 }
 
-/// Adds the published ports and the default route to the request. Normally the container's first
-/// network with outbound access gets both; a later network's default route gets a higher metric.
+/// Adds the published ports and the default route to the request.
+///
+/// Normally the container's first network with outbound access gets both. A later network's default
+/// route gets a higher metric.
 fn add_ports_and_route_to_request(
     ctx: &Context,
     netavark_request: &ContainerRequest,
@@ -490,8 +510,9 @@ fn add_ports_and_route_to_request(
         request.default_route = true;
     }
 
-    // Also add reply routes if the network has IPv6: a later built-in Podman network would take
-    // over the IPv6 default route with its metric of 100.
+    // Replies from published ports must leave through this link even if the default route leads
+    // elsewhere. That may also happen later if the network has IPv6: a built-in Podman network
+    // would take over the IPv6 default route with its metric of 100.
     if fallback_metric.is_some()
         || netpipe_network
             .subnets

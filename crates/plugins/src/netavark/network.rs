@@ -1,8 +1,15 @@
-//! A Podman network (netavark's `Network`), and the attach arguments that it implies for each
-//! container; see `build_attach_args`.
+//! A Podman network as netavark passes it, and the arguments of `netpipe attach` that it implies
+//! for each container. Start at `build_attach_args`.
 //!
-//! A subnet's gateway has one of three origins. The user specified it, or netpipe assumed it when
-//! the network was created, or Podman invented it later. Only the first two are used.
+//! A network that was created with `-o bridge=br0 --subnet 10.0.0.0/24 --gateway
+//! 10.0.0.1` attaches each container to `bridge:br0`, with a free address of that subnet and a
+//! default route via `10.0.0.1`.
+//!
+//! Gateways need care, because Podman fills one in for every subnet, whether or not a router has
+//! that address. So a subnet's gateway has one of three origins. The user specified it, or netpipe
+//! assumed it when the network was created, or Podman invented it later. Only the first two are
+//! used, and a default route via an assumed gateway gets a high metric. netpipe remembers the
+//! origins in the network's `ipam_options`, which Podman stores for it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -127,8 +134,9 @@ impl NetavarkNetwork {
     pub fn translated_options(&self) -> Result<TranslatedOptions> {
         let mut options = self.options.clone().unwrap_or_default();
         if options.contains_key(TENANT_OPTION) {
-            // Reject the `tenant` option. netavark does not notify a plugin when a network is
-            // removed, so the tenant could never be cleaned up.
+            // A tenant is an isolated group of netpipe networks. A Podman network cannot create
+            // one, because netavark does not notify a plugin when a network is removed, so the
+            // tenant could never be cleaned up.
             return Err(Error::usage("a Podman network cannot create a tenant").with_hint(
                 "run `netpipe network add NAME --tenant TENANT`, which creates Podman's network \
                  too",
@@ -140,6 +148,8 @@ impl NetavarkNetwork {
             take_option_with_one_allowed_value(&mut options, key, allowed, hint)?;
         }
 
+        // For Podman's bridge driver, `mode` says who owns the bridge. That is not a mode in
+        // netpipe's sense, which selects a kind of macvlan or ipvlan.
         let mode = options.get("mode").and_then(Value::as_str);
         let is_unmanaged = mode == Some("unmanaged");
         if is_unmanaged || mode == Some("managed") {
@@ -204,6 +214,8 @@ impl NetavarkNetwork {
         Ok(())
     }
 
+    /// Returns whether the user wants no default route through this network, by `--internal` or by
+    /// the option `no_default_route`.
     pub fn is_default_route_disabled(&self) -> Result<bool> {
         Ok(self.internal || self.translated_options()?.no_default_route)
     }
@@ -227,8 +239,10 @@ impl NetavarkNetwork {
             .is_some_and(|ips| ips.contains(&ip))
     }
 
-    /// Returns a subnet's gateway, unless Podman invented it. Networks from earlier releases do not
-    /// record who chose a gateway, so their gateways are always returned.
+    /// Returns a subnet's gateway, or `None` if it has none or Podman invented it.
+    ///
+    /// Networks from earlier releases do not record who chose a gateway, so their gateways are
+    /// always returned.
     fn effective_gateway(&self, entry: &NetavarkSubnet) -> Option<IpAddr> {
         let gateway = entry.gateway?;
         let Some(user_gateways) = self.ips_in_ipam_option(USER_GATEWAYS_KEY) else {
@@ -270,9 +284,11 @@ impl NetavarkNetwork {
             .collect()
     }
 
-    /// Builds the attach arguments for a container with the static `ips`. Address families without
-    /// a static address use `auto`, unless the IPAM driver is `dhcp` or `none`. Also returns the
+    /// Builds the attach arguments for a container with the static `ips`. Also returns the
     /// network's global options.
+    ///
+    /// An address family without a static address gets one allocated, unless the IPAM driver is
+    /// `dhcp` or `none`.
     pub fn build_attach_args(
         &self,
         ips: &[IpAddr],
@@ -333,10 +349,11 @@ impl NetavarkNetwork {
         gateways
     }
 
-    /// Adds the network's routes to `options`, and one default route per address family. The
-    /// default route comes from the network's routes if they have one, and otherwise goes via the
-    /// family's first address in `gateways`. With `no_default_route` or `--internal`, `gateways` is
-    /// ignored.
+    /// Adds the network's routes to `options`, and one default route per address family.
+    ///
+    /// The default route comes from the network's routes if they have one, and otherwise goes via
+    /// the family's first address in `gateways`. With `no_default_route` or `--internal`,
+    /// `gateways` is ignored.
     fn add_routes_to_link_config(
         &self,
         options: &mut AttachLinkOptions,
@@ -366,6 +383,8 @@ impl NetavarkNetwork {
         }
 
         let gateways = first_of_each_family(gateways);
+        // A gateway that may lead nowhere must not take the traffic away from the container's other
+        // networks.
         if options.metric.is_none() && self.may_all_lead_nowhere(&gateways) {
             options.metric = Some(fallback_metric_for_interface(ifname));
         }

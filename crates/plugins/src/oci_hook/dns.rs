@@ -1,12 +1,17 @@
-//! Sets the DNS servers of containers that the OCI hook connects. Start at
-//! `set_agent_as_first_nameserver`. The agent's nameserver is netpipe's own DNS server, which
-//! resolves the names of containers.
+//! Makes a container that the OCI hook has connected use netpipe's DNS server, which resolves the
+//! names of other containers. Start at `set_agent_as_first_nameserver`.
 //!
-//! Docker 26 and later write their embedded server to a container's resolv.conf after the hook, and
-//! only if the file is unmodified (`rebuildDNS` in libnetwork/sandbox_dns_unix.go). Podman 5 has an
-//! empty file during the hook, and overwrites it later (`completeNetworkSetup` in
-//! libpod/container_internal.go). For these containers, the hook leaves a background process that
-//! waits for the engine's write.
+//! The idea is simple: put a line for netpipe's server, also called the *agent's nameserver*, at
+//! the top of the container's `resolv.conf`. If the user has chosen DNS servers, the file is
+//! normally left alone. The engine does not always say whether that is so, and the hook then
+//! compares the file with the host's own.
+//!
+//! The timing is harder, because the engine may not have written the file yet. Docker 26 and later
+//! write their embedded server to it after the hook, and only if the file is unmodified
+//! (`rebuildDNS` in libnetwork/sandbox_dns_unix.go). Podman 5 has an empty file during the hook,
+//! and overwrites it later (`completeNetworkSetup` in libpod/container_internal.go). For these
+//! containers, the hook leaves a background process behind that waits for the engine's write, and
+//! then applies the `PrependAgentNameserverEdit`.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -95,8 +100,11 @@ pub fn set_agent_as_first_nameserver(
     }
 }
 
-/// Puts the links to a tenant's network first, because only a tenant's DNS server resolves the names
-/// in that group of networks. These links are ordered by metric, which puts internal networks last.
+/// Orders a container's links by how well their DNS servers suit it.
+///
+/// Links into a *tenant*, an isolated group of networks, come first, because only the tenant's DNS
+/// server resolves the names in it. These links are ordered by metric, which puts internal networks
+/// last.
 fn sort_by_dns_preference<'a>(records: &[&'a AttachmentRecord]) -> Vec<&'a AttachmentRecord> {
     let (mut sorted, other_links): (Vec<&AttachmentRecord>, Vec<&AttachmentRecord>) = records
         .iter()
@@ -139,8 +147,10 @@ fn record_container_servers_if_needed(
 }
 
 /// Returns whether the nameservers in `text` look like an engine's defaults rather than a user's
-/// choice. `host_files` are the contents of the host's resolv.conf files. An engine copies the
-/// host's servers without loopback addresses, and possibly without IPv6 addresses.
+/// choice.
+///
+/// `host_files` are the contents of the host's `resolv.conf` files. An engine copies the host's
+/// servers without loopback addresses, and possibly without IPv6 addresses.
 fn has_only_inherited_nameservers(text: &str, host_files: &[String]) -> bool {
     let listed = resolv_conf::parse_nameservers(text);
     if listed.is_empty() {
@@ -305,9 +315,10 @@ impl PrependAgentNameserverEdit {
     }
 }
 
-/// Returns the DNS search list for a container whose only nameserver is netpipe. It has netpipe's
-/// domain first, then the `leased` domains from DHCP, or the host's search domains if `leased` is
-/// empty.
+/// Returns the DNS search list for a container whose only nameserver is netpipe.
+///
+/// The list has netpipe's domain first, then the `leased` domains from DHCP, or the host's search
+/// domains if `leased` is empty.
 pub fn choose_search_domains(leased: &[String]) -> Vec<String> {
     let text = match leased {
         [] => fs::read_to_string(HOST_RESOLV_CONF_FILES[0]).unwrap_or_default(),

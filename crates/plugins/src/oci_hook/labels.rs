@@ -1,9 +1,15 @@
 //! Parses the labels with which a container requests links from the OCI hook, and turns them into
 //! attach requests. Start at `OciHookLabels::parse`.
 //!
-//! A service is a load-balanced name, and a backend is a link that receives its connections. The
-//! offer is all services and ports in the labels, and a link's share is the part that belongs on
-//! that link. A tenant is an isolated group of networks.
+//! Each line of the label `netpipe.attach`, such as `br0 10.0.0.5/24`, has the arguments of one
+//! `netpipe attach` command, and is parsed by the same code. A device such as
+//! `--device netpipe/net=lan` counts as the line `net:lan auto`, unless the label `netpipe.address`
+//! supplies the address.
+//!
+//! The labels `netpipe.service` and `netpipe.publish` make the container a *backend* of a
+//! *service*, a load-balanced name, and publish ports. Together they are the container's *offer*.
+//! netpipe records such things on a link, so the offer has to be divided among the container's
+//! links, and each takes the *share* that suits its network.
 
 use std::collections::BTreeMap;
 
@@ -105,9 +111,10 @@ impl<'l> OciHookLabels<'l> {
         Ok(requests)
     }
 
-    /// Builds one attach request for each network that the container selects with `--device`. Each
-    /// address in `netpipe.address` goes to the first network that contains it; any other is an
-    /// error.
+    /// Builds one attach request for each network that the container selects with `--device`.
+    ///
+    /// Each address in `netpipe.address` goes to the first network that contains it. An address
+    /// that fits no network is an error.
     pub fn build_device_network_requests(
         &self,
         ctx: &Context,
@@ -190,6 +197,8 @@ pub(super) fn add_services_and_ports_to_requests(
         return Ok(());
     }
 
+    // A container with several links needs extra routes, so that replies from a published port
+    // leave through the link on which the request arrived.
     let is_multihomed = requests.len() > 1 || starting.container.networks > 0;
     let mut served_links = list_links_from_engine(ctx, starting)?;
     let mut new_links = order_by_preference(ctx, requests)?;
@@ -236,6 +245,8 @@ impl NewLink<'_> {
         is_multihomed: bool,
     ) -> Result<()> {
         let share = service_labels::select_for_link(offer, &self.network, served_links);
+        // The label's services do not override a `--service` option on this link, or a backend that
+        // another of the container's links already provides for this network.
         if self.request.services.is_empty()
             && !served_links
                 .iter()
@@ -283,7 +294,7 @@ fn order_by_preference<'a>(
     }
 
     // Requests with `--service` come first, because that option overrides the label within its
-    // tenant. Then come the networks with outbound NAT.
+    // tenant, an isolated group of networks. Then come the networks with outbound NAT.
     links.sort_by_key(|link| {
         let has_service_option = !link.request.services.is_empty();
         std::cmp::Reverse((has_service_option, link.network.has_outbound_nat()))

@@ -1,9 +1,19 @@
-//! The OCI hook for the `createRuntime` stage: connects a container before its process starts.
+//! The OCI hook that connects a container before its process starts. Start at
+//! `connect_starting_container`.
 //!
-//! A container requests links with labels, or with a CDI device such as
-//! `--device netpipe/net=NAME`, which passes no hardware and only names a netpipe network. Access
-//! lists are firewall rules from the container's labels, and the offer is the services and ports in
-//! them. Start at `connect_starting_container`.
+//! With `netpipe attach`, a container gets its link only once it is running, which is too late for
+//! a program that needs the network at once. So a container can request links up front. It does
+//! that with a label such as `netpipe.attach='br0 10.0.0.5/24'`, or with
+//! `--device netpipe/net=lan`, a CDI device that passes no hardware and only names a netpipe
+//! network. The container runtime then runs netpipe at the `createRuntime` stage, with the
+//! container's state on standard input, and waits for it.
+//!
+//! Besides creating the links, the hook applies the container's other labels. These can set *access
+//! lists*, which are firewall rules, and an *offer* of services and published ports.
+//!
+//! An error from the hook fails the container's start. That is right if the container cannot get
+//! the links that it has asked for, but the hook must not get in the way of a container that has
+//! asked for nothing.
 
 pub mod dns;
 mod labels;
@@ -39,8 +49,10 @@ const RUN_TIMEOUT_SECS: u32 = HOOK_TIMEOUT_SECS - 10;
 const STDIN_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects the container whose OCI state is on standard input. `network` is the network of the
-/// device that triggered the hook. A returned error fails the container's start, so a failure is
-/// normally only logged if the container requests no link or marks its links as optional.
+/// device that triggered the hook.
+///
+/// A returned error fails the container's start. So a failure is normally only logged if the
+/// container requests no link, or marks its links as optional.
 pub fn connect_starting_container(
     host: &HostGlobalOptions,
     network: Option<&NetworkName>,
@@ -72,8 +84,9 @@ pub fn connect_starting_container(
     });
     let Err(error) = result else { return result };
 
-    // Invalid access lists are fatal even for an optional attach: the container may still have
-    // other networks, or get its recorded links from the agent.
+    // Invalid access lists are fatal even if the links are optional. The container may still have
+    // other networks, or get its recorded links from netpipe's daemon, and would then run without
+    // the lists.
     if starting.container.labels.has_access_lists() && error.kind() == ErrorKind::Usage {
         return Err(error);
     }
@@ -112,7 +125,8 @@ fn run_attach_operation(
     network: Option<&NetworkName>,
     warn: WarningPrinter<'_>,
 ) -> Result<Vec<AttachOutcome>> {
-    // Only a container's first start fails on an entry that parses but is probably a mistake.
+    // An access list may have an entry that parses, but is probably a mistake. Only a container's
+    // first start fails on such an entry.
     if starting.is_new {
         labels.lists.clone().reject_misleading()?;
     }
@@ -141,8 +155,10 @@ pub fn run_deferred_resolv_conf_edit(json: &str) -> Result<()> {
     result.inspect_err(|error| syslog::send_warning(&format!("{error}: {json}")))
 }
 
-/// If `HOOK_IGNORE_ERRORS_ENV_VAR` is set, logs `error` to syslog and returns true. The variable
-/// marks the hook of a container that requests no links, which must start despite any failure.
+/// If `HOOK_IGNORE_ERRORS_ENV_VAR` is set, logs `error` to syslog and returns true.
+///
+/// The variable marks the hook of a container that requests no links, which must start despite any
+/// failure.
 pub fn log_if_ignore_errors_env_is_set(error: &str) -> bool {
     let Ok(id) = std::env::var(HOOK_IGNORE_ERRORS_ENV_VAR) else {
         return false;
@@ -153,9 +169,10 @@ pub fn log_if_ignore_errors_env_is_set(error: &str) -> bool {
 }
 
 /// Corrects a Podman container's network count, which is derived from its interfaces, by excluding
-/// links that netpipe attached earlier. Such links exist because Podman runs this hook once per
-/// device and once for the annotations, and because a pod keeps its links while a container
-/// restarts.
+/// links that netpipe attached earlier.
+///
+/// Such links exist because Podman runs this hook once per device and once for the annotations, and
+/// because a pod keeps its links while a container restarts.
 fn recount_networks_without_own_links(
     ctx: &Context,
     starting: &mut StartingContainer,
@@ -245,8 +262,9 @@ fn attach_with_offer(
 ) -> Result<Vec<AttachOutcome>> {
     labels::add_services_and_ports_to_requests(ctx, offer, starting, &mut requests)?;
 
-    // Even without requests, a container may have recorded links to restore. It has none if it has
-    // never run, and nothing is recorded under its name.
+    // Even a container that requests nothing may have recorded links to restore, for example from a
+    // `netpipe attach` during its previous run. It has none if it has never run, and nothing is
+    // recorded under its name.
     let requests_nothing = requests.is_empty() && labels.lists.is_empty();
     if requests_nothing && starting.is_new && !ctx.registry()?.target_has_attachments(target)? {
         return Ok(Vec::new());

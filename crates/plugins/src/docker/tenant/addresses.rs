@@ -1,10 +1,14 @@
-//! Chooses a container's addresses in a tenant's network when the Docker network does not use
-//! netpipe's IPAM driver. A tenant is an isolated group of networks, which may span several hosts.
+//! Chooses a container's addresses in a tenant's network, when the Docker network does not use
+//! netpipe's IPAM driver.
 //!
-//! Docker's default IPAM driver knows only one host, and a network driver cannot change its choice.
-//! So netpipe keeps Docker's address only if it is free in the tenant's network. Otherwise netpipe
-//! picks another address, and sets it after Docker has configured the link and before the
-//! container's process starts.
+//! A *tenant* is an isolated group of networks, which may span several hosts. Docker's default IPAM
+//! driver knows only its own host. On two hosts with the subnet `10.5.0.0/24`, each Docker would
+//! give `10.5.0.2` to its first container, and a network driver cannot change that choice.
+//!
+//! So netpipe treats Docker's address as an offer, and keeps it only if it is free in the tenant's
+//! network. Otherwise it records another address. After Docker has configured the link, and before
+//! the container's process starts, `replace_docker_ips_with_recorded` swaps the two inside the
+//! container.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -26,10 +30,11 @@ use netpipe_spec::{IfName, NetworkName, NetworkSpec, subnets_overlap};
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::services::allocate::retry_after_reclaiming_addresses;
 
-/// Chooses a container's addresses, preferring those that Docker `offered`. Skips an offered
-/// address of a family that the network lacks. If the network is full, first frees the addresses of
-/// unused services (the "gc"). `conflicts` counts the earlier attempts that lost their address to
-/// another container.
+/// Chooses a container's addresses, preferring those that Docker `offered`.
+///
+/// An offered address of a family that the network lacks is skipped. If the network is full, the
+/// addresses of unused services are freed first, which is the "gc" in the name. `conflicts` counts
+/// the earlier attempts that lost their address to another container.
 pub fn pick_offered_or_free_ips_with_gc(
     driver: &DockerDriver,
     ctx: &Context,
@@ -62,9 +67,10 @@ pub fn pick_offered_or_free_ips_with_gc(
             reject_replacing_static_ip(driver, ctx, name, ip)?;
         }
 
-        // If Docker allocates from the same subnet, leave the low addresses to each host's Docker
-        // IPAM and to static addresses. After the store was restored, it may not yet know which low
-        // addresses other hosts use.
+        // If Docker allocates from the same subnet, netpipe takes addresses from the top, and
+        // leaves the low ones to each host's Docker and to static addresses. It does the same after
+        // its database was restored from a backup, because it may not yet know which low addresses
+        // other hosts use.
         let from_top = is_in_network || ctx.records.is_awaiting_hosts_after_restore()?;
         let single_subnet_spec = NetworkSpec {
             subnets: vec![*subnet],
@@ -138,9 +144,10 @@ fn is_requested_static_ip(
 }
 
 /// Returns Docker's IPv4 address if the container can keep it as a second address, so that the
-/// address shown by Docker's API works on this host. That requires a routed network, and an address
-/// outside the tenant's subnets. An IPv6 address is never kept, because the kernel could choose it
-/// as the source for other hosts.
+/// address shown by Docker's API works on this host.
+///
+/// That requires a routed network, and an address outside the tenant's subnets. An IPv6 address is
+/// never kept, because the kernel could choose it as the source for other hosts.
 pub fn docker_address_to_keep(
     ctx: &Context,
     spec: &NetworkSpec,

@@ -1,8 +1,12 @@
-//! Distinguishes a subnet that the user specified from one that Docker's default IPAM driver chose.
-//! Docker's calls do not say which it is.
+//! Tells a subnet that the user specified from one that Docker's default IPAM driver chose.
 //!
-//! That driver takes the first free subnet of its default pools (moby,
-//! libnetwork/ipams/defaultipam), so any other subnet must be the user's.
+//! If the user creates a tenant's network with `--subnet 10.5.0.0/24`, netpipe must use that
+//! subnet. Without `--subnet`, Docker picks one such as `172.18.0.0/16`, which is free on this host
+//! but means nothing to the others. Docker's calls look the same in both cases.
+//!
+//! So this file repeats Docker's choice. Its driver takes the first free subnet of its default
+//! pools (moby, libnetwork/ipams/defaultipam), and any other subnet must be the user's. A user who
+//! happens to specify that very subnet is mistaken for Docker.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -30,8 +34,10 @@ const BUILTIN_IPV4_POOLS: [(&str, u8); 5] = [
 const MAX_SUBNET_BITS: u8 = 12;
 
 /// Guesses whether Docker, not the user, chose `subnet`: true if Docker would have picked that
-/// subnet itself. `other_pending` is the number of other networks that Docker is creating
-/// concurrently, whose subnets are unknown.
+/// subnet itself.
+///
+/// `other_pending` is the number of other networks that Docker is creating concurrently. Their
+/// subnets are unknown, so each of them lets one more free subnet count as Docker's choice.
 pub(super) fn is_subnet_chosen_by_docker(
     ctx: &Context,
     subnet: IpNetwork,

@@ -1,10 +1,14 @@
-//! Docker networks with `-o tenant=NAME`. Each creates or joins the tenant's network that has the
-//! same name as the Docker network. A tenant is an isolated group of networks, with its own router
-//! and exit (path to external networks). The declaration in a Docker network's record is what its
-//! options and subnets ask of the tenant's network.
+//! Docker networks that belong to a *tenant*, an isolated group of networks with its own router.
 //!
-//! Docker does not pass a network's name to the driver, so `CreateNetwork` only records the
-//! request. netpipe reads the name from Docker's API once the network exists. This happens on
+//! `docker network create -d netpipe -o tenant=acme
+//! vault` gives the tenant `acme` a network called `vault`. If another host has created that
+//! network already, this host's containers join it. The options and subnets that the user has asked
+//! for are stored in the Docker network's record, as its *declaration*. They may include access
+//! lists, and an *exit*, the tenant's own path to external networks.
+//!
+//! The catch is that Docker does not pass a network's name to the driver. So `CreateNetwork` only
+//! records the declaration, under a placeholder name. netpipe reads the name from Docker's API once
+//! the network exists, and `create_or_join_network` then does the real work. That happens on
 //! Docker's event, or at the first container's start if that comes earlier.
 
 pub(super) mod addresses;
@@ -84,9 +88,11 @@ fn record_declaration(
     records::write_network_record(ctx, &network)
 }
 
-/// Builds the declaration of a tenant's network from the subnets in `CreateNetwork`, and takes over
-/// the tokens (IDs) of the pools that netpipe's IPAM driver issued for them. `other_pending` is the
-/// number of other networks that Docker is creating concurrently.
+/// Builds the declaration of a tenant's network from the subnets in `CreateNetwork`.
+///
+/// The declaration takes over the tokens (IDs) of the pools that netpipe's IPAM driver issued for
+/// those subnets. `other_pending` is the number of other networks that Docker is creating
+/// concurrently.
 fn build_declaration_taking_pool_tokens(
     driver: &DockerDriver,
     ctx: &Context,
@@ -124,7 +130,8 @@ fn build_declaration_taking_pool_tokens(
             declaration.pools.extend(subnet);
         }
 
-        // Only a subnet that the user chose becomes part of the tenant's network.
+        // Only a subnet that the user chose becomes part of the tenant's network. One that Docker
+        // has picked by itself is free only on this host.
         if let Some(subnet) = subnet
             && is_chosen_by_user(ctx, ipam_data, subnet, other_pending)?
         {
@@ -240,8 +247,9 @@ fn update_docker_network_record(
 }
 
 /// Compares the network records with Docker's list: new networks join their tenants, and networks
-/// whose `DeleteNetwork` never arrived are deleted. Returns a problem report for each network that
-/// cannot join.
+/// whose `DeleteNetwork` never arrived are deleted.
+///
+/// Returns a problem report for each network that cannot join.
 pub fn join_new_and_delete_gone_networks(ctx: &Context) -> Result<Vec<UnrepairedProblemReport>> {
     let mut problems = Vec::new();
     // Read the records before listing Docker's networks. A record gets its network name only after
@@ -266,7 +274,8 @@ pub fn join_new_and_delete_gone_networks(ctx: &Context) -> Result<Vec<Unrepaired
             .find(|docker_network| docker_network.id == network.id);
         let has_name = network.tenant_network_name().is_some();
         if let Some(docker_network) = docker_network {
-            // Only report an error: Docker also shows it at each start of a container.
+            // A network that cannot join its tenant is only reported. Docker also shows the error
+            // at each start of a container.
             if !has_name && let Err(error) = create_or_join_network(ctx, &mut network) {
                 problems.push(report_failed_join(&docker_network.name, error));
             }

@@ -1,9 +1,17 @@
-//! Correlates the calls that Docker makes for a new network with `-o tenant`, which becomes part of
-//! a tenant, an isolated group of netpipe networks. These calls have no ID in common.
+//! Works out which of Docker's calls belong together while Docker creates a network with
+//! `-o tenant`.
 //!
-//! `GwAllocCheck` comes first, and has the options. With `--ipam-driver netpipe`, the requests for
-//! pools and their gateways follow. These cannot name the tenant's network, so the pool gets only a
-//! token. `CreateNetwork` finds the token by the gateway address, and records it.
+//! Such a network becomes part of a *tenant*, an isolated group of netpipe networks. Docker creates
+//! it with several calls, which have no ID in common. `GwAllocCheck` comes first, and has the
+//! options. With `--ipam-driver netpipe`, the requests for each address *pool* and its gateway
+//! follow. Those say nothing about the tenant, so the driver has to remember that a tenant's
+//! network is under way.
+//!
+//! The pool cannot be tied to the tenant's network yet, because its name is unknown. So it gets a
+//! placeholder name and a random *token*. The final call, `CreateNetwork`, does not mention the
+//! pool's ID, but does repeat the gateway's address. The driver finds the token by that address,
+//! and stores it in the Docker network's record. When a container later asks the pool for an
+//! address, `resolve_or_create_pool_network` follows the token back to the real network.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Mutex;
@@ -53,8 +61,8 @@ impl PendingTenantNetworks {
     /// creation has presumably failed.
     pub(in super::super) fn mark_creation_started(&self, options: &DockerNetworkOptions) {
         let mut start_times = lock_ignoring_poison(&self.start_times);
-        // A network on a `net:` link, such as Docker's copy of a netpipe network, must not expire
-        // the pending entries. The agent creates such copies at any time, and their pools name
+        // netpipe's daemon creates Docker networks for netpipe's own networks at any time, with a
+        // `net:` link. Those must not expire the pending entries, and need not: their pools name
         // their network explicitly.
         let names_netpipe_network = options
             .link
@@ -166,7 +174,9 @@ fn find_docker_network_by_pool_token(
 }
 
 /// Resolves a placeholder pool, which has only a token, to the matching pool of the tenant's
-/// network. Returns any other pool unchanged. With `may_create`, a missing network is created.
+/// network. Returns any other pool unchanged.
+///
+/// With `may_create`, a missing network is created.
 pub fn resolve_or_create_pool_network(
     ctx: &Context,
     pool: &DockerPool,
