@@ -1,12 +1,18 @@
-//! Saves the mesh (the other hosts' records) to disk, and publishes how far this host has applied
-//! the other hosts' changes.
+//! Tells the other hosts how far this host has applied their changes, and saves its copy of their
+//! records (the mesh) to disk.
 //!
-//! This runs on its own thread, so that neither the disk nor the store can delay a route update.
+//! Suppose that a container on `h2` gives up `10.1.0.5`. Until this host's routers have caught up,
+//! they may still list that address under the container's DNS name, or as a backend of a service.
+//! If another container got the address now, it could receive traffic that was meant for the old
+//! one. The hosts therefore need to know each other's progress.
 //!
-//! A host publishes two store revisions. `members` says up to where its routers have the other
-//! hosts' names and backends; a freed address may be reused once all hosts are past its record.
-//! `networks` says up to where they have the changes of networks. 0 means that nothing was
-//! published yet.
+//! Each host's agent publishes two store revisions for that purpose. `members` says up to where its
+//! routers have the other hosts' names and backends; a freed address may be reused once all hosts
+//! are past the record of its release. `networks` says up to where the routers have the changes of
+//! networks. A revision of 0 means that nothing has been published yet.
+//!
+//! All of this runs on its own thread, so that neither the disk nor the store can delay a route
+//! update.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -45,6 +51,8 @@ pub(super) struct AppliedRevisionPublisher {
 }
 
 impl AppliedRevisionPublisher {
+    /// Publishes and saves after each wake-up, until the senders of `wake_rx` are gone. Work that
+    /// is unfinished or has failed is retried with a growing delay.
     pub(super) fn run(self, wake_rx: &Receiver<()>) {
         let mut retry_delay = MIN_RETRY_DELAY;
         let mut wait = Duration::MAX;
@@ -56,6 +64,8 @@ impl AppliedRevisionPublisher {
             });
 
             if is_done {
+                // Nothing is left to publish, so the thread sleeps until it is woken, unless the
+                // mesh still has changes that have to be saved to disk.
                 let is_unsaved = self.shared.is_unsaved.load(SeqCst);
                 wait = if is_unsaved {
                     MIN_SAVE_INTERVAL
@@ -117,6 +127,8 @@ impl AppliedRevisionPublisher {
         let mut changed_networks = cache.get_prefix(&keys::networks_prefix())?;
         let published = AppliedRevisionsByHost::read(&*cache)?.revisions_reported_by(&ctx.host);
         changed_networks.retain(|pair| pair.mod_revision > published.networks);
+        // Apart from the first report, `members` is advanced just when an address has been freed
+        // since the last report.
         let is_first_report = published.members == 0;
         let members_are_due = is_first_report
             || freed
@@ -173,6 +185,8 @@ impl AppliedRevisionPublisher {
         // Nothing is ever sent. `recv` returns once each worker has dropped its copy of the sender.
         let _ = done_rx.recv();
 
+        // The routers are compared with the records just when `needs_verification` asks for it. The
+        // flag is set again below unless the comparison succeeds.
         if !self.shared.needs_verification.swap(false, SeqCst) {
             return Ok(true);
         }

@@ -1,9 +1,15 @@
-//! The agent's handling of a store outage: it detects the outage, signals it to other processes,
-//! and catches up afterwards.
+//! What the agent, netpipe's daemon, does when the store with its records stops responding.
 //!
-//! `Unreachable` is the error of a single request. A context is offline once it has fallen back on
-//! the local copy of the records. The store is marked unresponsive, for the whole agent, after a
-//! context has waited for it in vain.
+//! Suppose that several hosts share an etcd, and this host loses its route to it. Each piece of the
+//! agent's work opens its own `Context`, whose request then fails with `Unreachable`. The context
+//! may fall back on the host's local copy of the records, and is called offline from then on.
+//!
+//! Once a context has waited for the store in vain, the agent as a whole marks the store as
+//! unresponsive. It also takes a lock in the state directory, which tells the other netpipe
+//! processes on the host about the outage, and queues a probe of the store (`resync_with_store`).
+//!
+//! When a probe gets an answer again, the changes that were made offline are replayed, the lock is
+//! released, and the agent checks all of its objects.
 
 use std::time::{Duration, Instant};
 
@@ -25,6 +31,8 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long the cache may take to reconnect to a store that is reachable again.
 const WATCH_RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Keeps a backup of the CDI (Container Device Interface) file, which offers netpipe's networks to
+/// container engines as devices. A failure is just a warning.
 fn back_up_cdi_file_or_warn(ctx: &Context) {
     let warning = "cannot back up the CDI file";
     let backup = cdi_devices::ensure_spec_backup_in_state_dir(ctx);
@@ -42,6 +50,8 @@ impl AgentSharedResources {
         let ctx = self.open_context(StoreAccessMode::restore_with_timeout(timeout), None)?;
         back_up_cdi_file_or_warn(&ctx);
         self.probe_store(&ctx)?;
+        // The probe was served from the local copy of the records, so the outage goes on. A broken
+        // watch is no separate problem during an outage, so its timer is reset.
         if let Some(outage) = ctx.records.outage_error() {
             *lock_ignoring_poison(&self.memory.watch_failing_since) = None;
             return Err(outage);
@@ -78,7 +88,8 @@ impl AgentSharedResources {
         }
     }
 
-    /// Has this host's agent key written again, if it is missing after a restore of the store.
+    /// Queues a rewrite of the key that announces this host's running agent, if the store has been
+    /// restored from a backup and lacks that key.
     fn queue_heartbeat_if_lost_in_restore(&self, ctx: &Context) {
         let has_been_restored = ctx.records.last_handled_restore_time() > 0;
         let lacks_agent_key =
@@ -88,7 +99,10 @@ impl AgentSharedResources {
         }
     }
 
-    /// Fails if the store responds, but the cache's watch has been failing for a while.
+    /// Checks the watch that feeds the agent's cache, after the store has responded.
+    ///
+    /// A disconnected watch gets `WATCH_RECONNECT_TIMEOUT` to recover, during which the outcome
+    /// asks for a retry. After that, the disconnection is an error.
     fn track_store_watch_failure(&self) -> Result<WorkOutcome> {
         let mut since = lock_ignoring_poison(&self.memory.watch_failing_since);
         let Some(reason) = self.cache.disconnect_reason() else {
@@ -133,6 +147,7 @@ impl AgentSharedResources {
             was_known_unresponsive = self.cache.set_store_unresponsive(true);
         }
 
+        // The outage is news to the agent, so a probe of the store is queued.
         if !was_known_unresponsive {
             self.inbox.add(WorkKey::Store, Duration::ZERO);
         }
@@ -148,6 +163,8 @@ impl AgentSharedResources {
         let has_responded = outcome.is_some();
         let was_responding = !self.cache.is_store_unresponsive();
         let contradicts_known_state = has_responded != was_responding;
+        // The store has answered although it is marked as unresponsive, or the other way round. A
+        // probe of the store settles which is right.
         if contradicts_known_state && ctx.records.is_shared() {
             self.inbox.add(WorkKey::Store, Duration::ZERO);
         }
