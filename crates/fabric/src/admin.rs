@@ -1,8 +1,16 @@
-//! A manager's administrative operations on the fabric's store: the hosts' users and roles, and the
-//! Raft members.
+//! The client with which a manager administers the fabric's store.
 //!
-//! A fabric is a cluster of hosts. Its managers are the hosts that may change its membership, and
-//! that run its store unless that is an external etcd.
+//! A fabric is a cluster of hosts that share their records in one store. Its managers are the hosts
+//! that may change its membership. They also run the store, as members of a Raft group, unless the
+//! fabric uses an external etcd.
+//!
+//! An ordinary host should not be able to overwrite another host's records. So when `h4` joins, a
+//! manager creates a store user for it, with two roles. The common role `hosts` reads everything,
+//! and writes the records that all hosts share, such as networks and addresses. A role of its own
+//! writes the records of `h4`. `netpipe host del h4` deletes that user again.
+//!
+//! This file has those operations on users and roles, and the ones on Raft members. Other files of
+//! the crate add larger procedures to `FabricAdminClient`, such as admitting a host.
 
 use std::path::Path;
 use std::time::Duration;
@@ -32,6 +40,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of attempts at a compare-and-swap.
 pub(super) const MAX_CAS_ATTEMPTS: usize = 16;
 
+/// A connection to the fabric's store with a manager's permissions.
 pub struct FabricAdminClient {
     pub(super) kv: EtcdKv,
     /// Whether the fabric runs its own store. In an external etcd, netpipe manages no users or
@@ -97,8 +106,9 @@ impl FabricAdminClient {
         let mut access = remote.access.clone();
         access.request_timeout = access.request_timeout.min(REQUEST_TIMEOUT);
         let kv = EtcdKv::open(&access)?.with_key_prefix(remote.prefix.as_str());
-        // Use a last-write marker key that belongs to no host, so that these writes do not count as
-        // any host's writes.
+        // Each writing transaction also puts a marker key, so that its outcome can be looked up if
+        // the response is lost. The marker `@managers` belongs to no host, so administrative writes
+        // do not count as any host's writes.
         let kv = kv.with_marker_key(keys::host_last_write_key("@managers"));
         Ok(Self { kv, runs_own_store })
     }
@@ -113,6 +123,8 @@ impl FabricAdminClient {
         if ctx.records.is_host_removed() {
             return Err(removed_hosts::host_removed_error().into_generic_failure());
         }
+        // Without a manager's certificate, this host is an ordinary member. It can still read the
+        // store, so the error can name the hosts on which the command would work.
         if !FabricFileName::ManagerCertificate
             .path(&ctx.state_dir)
             .exists()
@@ -160,6 +172,7 @@ impl FabricAdminClient {
         update_record_with_cas(&self.kv, key, change)
     }
 
+    /// Creates the store role `name` unless it exists, and grants it `permissions`.
     fn add_role(&self, name: &str, permissions: Vec<Permission>) -> Result<()> {
         let role = pb::AuthRoleAddRequest { name: name.into() };
         ignore_exists_or_not_found(call_store_rpc!(self, auth.role_add(role)))?;
@@ -174,6 +187,7 @@ impl FabricAdminClient {
         Ok(())
     }
 
+    /// Creates the store user `name`, without a password, unless it exists, and grants it `roles`.
     fn add_user(&self, name: &str, roles: &[&str]) -> Result<()> {
         let user = pb::AuthUserAddRequest {
             name: name.into(),
@@ -257,6 +271,9 @@ impl FabricAdminClient {
             return Ok(());
         }
 
+        // `holders` lists the hosts that have been managers under the current certificate
+        // authority. For each removed one, an empty role with a special name marks its key as
+        // revoked.
         for key in removed.0.keys().filter(|key| holders.contains(key)) {
             let role = netpipe_store::local_member::revoked_key_marker_role_name(&key.to_string());
             self.add_role(&role, Vec::new())?;

@@ -1,9 +1,19 @@
-//! Adds a host and its records to the fabric (a cluster of hosts), and rolls both back after a
-//! failure. This runs on a manager, a host that keeps a copy of the store. Start at
-//! `add_joining_host`.
+//! Admits a host to the fabric (a cluster of hosts), and undoes the admission after a failure.
 //!
-//! Each host has a `NodeRecord` with its number and key, and a `VtepRecord` with its tunnel
-//! endpoint and what its release supports. `FabricHosts` maps each name to that pair.
+//! When a user runs `netpipe fabric join` with a token on `h4`, that host contacts a manager, one
+//! of the hosts that may change the fabric's membership. This code runs on the manager. `h4` may
+//! already have networks and containers, so it brings records that must be merged into the fabric's
+//! store.
+//!
+//! `validate_join_hello` first checks the token, the host's clock and its name. `add_joining_host`
+//! then looks for conflicts among the records while nothing has changed yet. After that it
+//! registers the host, lets it write to the store, and imports its records. Those are separate
+//! writes, so an `AdmissionUndoLog` remembers what to take back.
+//!
+//! Registering writes two records: a `NodeRecord` with the host's number and key, and a
+//! `VtepRecord` with its tunnel endpoint and what its release supports. `FabricHosts` maps each
+//! name to that pair. A host that presents the same name and key again is repeating its join, and
+//! keeps its number.
 
 use std::sync::Mutex;
 
@@ -77,6 +87,8 @@ fn check_join_token_usable(
     Err(Error::failed(message).with_hint("get a new one on a manager: netpipe fabric token"))
 }
 
+/// Fails if the joining host's clock differs from the manager's, `now`, by more than
+/// `MAX_CLOCK_SKEW_SECS`. Both are Unix times in seconds.
 fn check_clock_skew(host_clock: u64, now: u64) -> Result<()> {
     let direction = if host_clock < now {
         "behind"
@@ -196,6 +208,8 @@ impl FabricAdminClient {
         )?;
         let node: Option<NodeRecord> =
             fabric::get_and_decode_by_key(&self.kv, &keys::node_enrolment_key(&hello.name))?;
+        // A host that is registered under this name and key is resuming its join, and its first
+        // attempt may have used up the token. Any other host needs a usable token.
         if node.is_none_or(|node| node.key != key) {
             check_join_token_usable(token.as_ref(), hello.expires, now)?;
         }
@@ -269,11 +283,13 @@ impl FabricAdminClient {
         host_records: &KeyValueMap,
         stored_records: &KeyValueMap,
     ) -> Result<()> {
+        // The joining host runs an old release, and a network of the fabric needs a newer one.
         if !vtep.supports_access_lists()
             && let Some(network) = find_network_with_acl_or_exit(stored_records)
         {
             FabricHosts::require_access_list_support(&[joining_host.name.to_owned()], &network)?;
         }
+        // The joining host brings a network that hosts with an old release could not handle.
         if let Some(network) = find_network_with_acl_or_exit(host_records) {
             let old_hosts = self.read_hosts()?.hosts_on_old_release();
             FabricHosts::require_access_list_support(&old_hosts, &network)?;
@@ -289,6 +305,8 @@ impl FabricAdminClient {
         vtep: &VtepRecord,
         host_records: &KeyValueMap,
     ) -> Result<()> {
+        // The joining host brings a service, so each host that is already in the fabric must
+        // support services.
         if let Some(service) = services::find_first_service_name(host_records.keys()) {
             FabricHosts::require_service_support(
                 &self.read_hosts()?.hosts_on_old_release(),
@@ -300,6 +318,8 @@ impl FabricAdminClient {
             return Ok(());
         }
 
+        // The joining host runs a release without services, so neither the fabric nor the host
+        // itself may have one.
         let stored = self
             .kv
             .get_prefix(&keys::services_ports_and_drains_prefix())?;
@@ -417,6 +437,9 @@ impl FabricAdminClient {
         undo_log: &AdmissionUndoLog,
     ) -> Result<()> {
         let delete_records = |registry: &Registry<'_>| {
+            // In an external etcd, the host may have had records before the join, which must
+            // survive. All of its records are deleted there only if the import did nothing but
+            // create keys.
             if self.runs_own_store || undo_log.imported.has_only_new_keys() {
                 self.delete_host_records(registry, joining_host.name)?;
             }

@@ -1,8 +1,17 @@
 //! The fabric's certificate authority (CA), as each host stores it in its state directory.
 //!
-//! A host trusts exactly one CA. Each CA signs the key of its successor, and every host presents
-//! these cross-signatures in its TLS chain. A host that still trusts an earlier CA can therefore
-//! verify a host with a later CA, but not the reverse.
+//! The hosts of a fabric (a cluster of netpipe hosts) recognize each other by TLS certificates from
+//! one CA. Each host has the CA's certificate. The managers, the hosts that may change the fabric's
+//! membership, have its private key too.
+//!
+//! `netpipe fabric rotate-ca` replaces the CA, and a host that is switched off at the time misses
+//! that. It trusts exactly one CA, the old one, and yet has to recognize a manager when it returns.
+//! So each CA signs the key of its successor, and hosts present these cross-signatures in their TLS
+//! chains. A host that still trusts an earlier CA can then verify a host with a later CA, but not
+//! the reverse.
+//!
+//! Installing a CA changes several files that have to match. The new CA is therefore first saved in
+//! one pending file, from which the installation is finished after a crash.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -72,6 +81,8 @@ pub fn read_current_and_past_ca_chain(state_dir: &Path) -> Result<CertificateCha
     build_current_and_past_ca_chain(&FabricFileName::Ca.read(state_dir)?, &history)
 }
 
+/// Builds the chain of the current CA's `certificate`, followed, for each earlier CA, by the
+/// cross-signature that it issued and by its own certificate.
 fn build_current_and_past_ca_chain(
     certificate: &str,
     history: &CaRotationHistory,
@@ -88,6 +99,8 @@ fn build_current_and_past_ca_chain(
 }
 
 impl CaRotationHistory {
+    /// Saves the history in the state directory. An empty history is represented by the absence of
+    /// the file.
     pub fn write(&self, state_dir: &Path) -> Result<()> {
         if self.earlier.is_empty() {
             FabricFileName::CaHistory.remove(state_dir)
@@ -107,6 +120,7 @@ impl FabricCa {
         }
     }
 
+    /// Reads this host's copy of the CA, after finishing any installation that was interrupted.
     pub fn recover_and_read(state_dir: &Path) -> Result<Self> {
         LockedCaFiles::lock_and_recover(state_dir)?.read()
     }
@@ -134,6 +148,8 @@ impl FabricCa {
         })
     }
 
+    /// Returns whether the host with the public key digest `manager` was a manager when this CA
+    /// replaced its predecessor.
     pub(super) fn was_manager_at_rotation(&self, manager: HexBytes32) -> bool {
         self.history.managers.contains(&manager)
     }
@@ -212,10 +228,14 @@ impl<'d> LockedCaFiles<'d> {
 
         if let Some(authority) = ca.signer()? {
             FabricFileName::CaKey.write(state_dir, authority.private_key_pem())?;
+            // A host without a membership file is not in the fabric yet, and has no recorded
+            // address to put into a manager's certificate.
             if let Some(membership) = FabricMembership::read(state_dir)? {
                 self.renew_due_certificates(&authority, &membership)?;
             }
         } else {
+            // The new CA comes without its key, so this host is no manager under it. Any manager's
+            // credentials from the previous CA are deleted.
             FabricFileName::ManagerCertificate.remove(state_dir)?;
             FabricFileName::CaKey.remove(state_dir)?;
             if let Some(pem) = certificate {

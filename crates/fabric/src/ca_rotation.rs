@@ -1,6 +1,17 @@
-//! Rotates the fabric's CA. A command (`rotate_ca`) only marks the rotation as due. The acting
-//! manager, the one that currently maintains the fabric, creates the new CA between two changes of
-//! the store's voting members (`reconcile_ca`). The other hosts fetch it (see `membership_check`).
+//! Replaces the certificate authority (CA) of a fabric, a cluster of netpipe hosts.
+//!
+//! The user runs `netpipe fabric rotate-ca` on a manager, one of the hosts that hold the CA's key.
+//! The command (`rotate_ca`) does not create the CA itself. It sets `due` in the store's
+//! `CaRecord`, and waits until the running hosts report that they have a new CA.
+//!
+//! The work is done by the acting manager, the one that currently maintains the fabric, between two
+//! changes of the store's voting members (`reconcile_ca`). It generates the new CA, writes the CA's
+//! digest and its own name into the record, and installs the CA on its own disk. The other hosts
+//! then fetch the CA (see `membership_check`).
+//!
+//! The record holds a digest, but not the CA. If the manager that made the CA is removed before it
+//! has passed the CA on, the record names a CA that is lost. The acting manager then rotates once
+//! more.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -32,6 +43,7 @@ pub struct CaRotationOutcome {
     pub outdated_hosts: Vec<String>,
 }
 
+/// Returns the digests of the managers' public keys.
 fn manager_key_digests(hosts: &FabricHosts) -> BTreeSet<HexBytes32> {
     hosts
         .0
@@ -48,6 +60,8 @@ fn should_rotate_now(
     local_ca: &FabricCa,
     hosts: &FabricHosts,
 ) -> Result<bool> {
+    // In the usual case, this manager has the recorded CA. A requested rotation is put off while
+    // any host runs a release that could not follow it.
     if record.digest == local_ca.digest()? {
         return Ok(record.due && hosts.hosts_on_old_release().is_empty());
     }
@@ -78,6 +92,8 @@ fn require_rotation_support(hosts: &FabricHosts) -> Result<()> {
 }
 
 impl FabricAdminClient {
+    /// Reads the CA record, and the revision of its last change. If none is stored, returns a
+    /// record for the fabric's first CA and revision 0.
     fn read_ca_record_with_revision(&self) -> Result<(CaRecord, Revision)> {
         match self.kv.get(&keys::ca_record_key())? {
             Some(pair) => Ok((decode(&pair.key, &pair.value)?, pair.mod_revision)),
@@ -236,9 +252,12 @@ fn wait_for_rollout(
         .retry_timer(ROLLOUT_TIMEOUT, ROLLOUT_POLL_INTERVAL);
     let mut outcome = None;
     while retry_timer.sleep_before_retry()? {
+        // A failed read is no reason to give up, because the rotation closes connections to the
+        // store.
         let Ok((progress, agents)) = read_rotation_progress(ctx) else {
             continue;
         };
+        // The acting manager has not created the new CA yet.
         if progress.ca == old_ca {
             outcome = None;
             continue;

@@ -1,5 +1,14 @@
-//! The keys and certificates of a fabric. A host is identified by its public key; the private key
-//! never leaves the host.
+//! The keys and certificates of a *fabric*, a group of hosts that netpipe has joined with tunnels
+//! and a shared store.
+//!
+//! Each fabric has its own certificate authority (CA), whose key is kept by the *managers*, the
+//! hosts that admit others. A host that runs `netpipe fabric join` generates a key, and presents it
+//! in a self-signed certificate. A manager then issues a real certificate for that key. The host is
+//! identified by its public key from then on, and the private key never leaves the host.
+//!
+//! A certificate's common name is also a user name in the store: `host-` and 32 digits of the key's
+//! digest for an ordinary host, and `root` for a manager. Certificates last 90 days, and are
+//! renewed after 45.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -74,6 +83,7 @@ impl PublicKey {
         let info = EndEntityCert::try_from(certificate)
             .ok()?
             .subject_public_key_info();
+        // Take the last bytes as a P-256 point, and confirm the guess by encoding that point again.
         let key = Self(info.last_chunk::<P256_POINT_BYTES>()?.into());
         (key.subject_public_key_info() == *info).then_some(key)
     }

@@ -1,6 +1,14 @@
-//! The protocol between fabric controllers: length-prefixed JSON over TLS. A *fabric* is a group of
-//! hosts that share a store and a CA. A *controller* is the process that keeps a host in its
-//! fabric, and a *manager* is a host that admits other hosts.
+//! The protocol with which the hosts of a fabric talk to each other: length-prefixed JSON over TLS.
+//!
+//! A *fabric* is a group of hosts that share a store and a certificate authority (CA). Most
+//! coordination goes through that store. This protocol is for what cannot, such as joining in the
+//! first place or renewing a certificate. Each host's *controller*, the process that keeps it in
+//! its fabric, answers these requests. When the user runs `netpipe fabric join` on `h4`, for
+//! example, `h4` sends `ControlRequest::Join` with the token's secret to a *manager*, a host that
+//! admits others, and in the end gets a certificate.
+//!
+//! Anybody who can reach the port can connect. A connection therefore starts with an allowance of
+//! 16 KiB and five seconds, which is raised once the peer has been authenticated.
 //!
 //! The file has three parts: the messages, starting with `ControlRequest`; `ControlChannel`, a
 //! connection with limits on size and time; and the client's functions, such as
@@ -199,6 +207,8 @@ const MAX_ERROR_HINTS: usize = 8;
 
 impl From<ErrorResponse> for Error {
     fn from(response: ErrorResponse) -> Self {
+        // The text comes from another host and goes to a terminal, so drop control characters and
+        // limit its length.
         let sanitize = |text: &str| {
             let printable = text.chars().filter(|c| !c.is_control() || *c == '\n');
             String::from_iter(printable.take(MAX_ERROR_TEXT_CHARS))
@@ -244,6 +254,7 @@ impl Read for LimitedTcpStream {
         let max_length = buffer.len().min(self.bytes_left);
         let read = self.tcp.read(&mut buffer[..max_length]);
         let length = read.map_err(|error| match error.kind() {
+            // Linux reports an expired read timeout as `WouldBlock`.
             io::ErrorKind::WouldBlock => io::ErrorKind::TimedOut.into(),
             _ => error,
         })?;
@@ -468,6 +479,8 @@ pub fn call_first_reachable_manager<T: DeserializeOwned>(
             Err(error) if error.kind() == ErrorKind::Unreachable => {
                 unreachable.push(format!("{address}: {error}"));
             }
+            // A manager has answered with a real refusal, which is passed on rather than asking the
+            // next one.
             Err(error) => return Err(error),
         }
     }

@@ -1,4 +1,15 @@
-//! `netpipe fabric init --recover`: continues with this host's store member as the only voter.
+//! `netpipe fabric init --recover`: revives a fabric's store after most of its servers have been
+//! lost for good.
+//!
+//! A *fabric* is a group of hosts with a shared store. Some hosts, the *managers*, each run a
+//! server (*member*) of that store, and a majority of the voting members is needed for it to work.
+//! Suppose that `h1` and `h2` are destroyed and only `h3` is left. The user runs this command on
+//! `h3`, whose member then continues with its own copy of the data, as the only voter.
+//!
+//! Doing that to a healthy store would split it in two, so the command first makes sure that no
+//! member responds. The member belongs to the host's *controller*, the process that keeps the host
+//! in its fabric. The command therefore just leaves a request file for the controller, and waits
+//! until that file is gone.
 
 use std::path::Path;
 use std::time::Duration;
@@ -58,6 +69,7 @@ pub(super) fn recover_as_sole_voter(
     membership: &FabricMembership,
 ) -> Result<()> {
     let state_dir = host.state_dir();
+    // The fabric uses an external etcd, so no host runs a member that could be recovered.
     if membership.etcd.is_some() {
         return Err(
             Error::failed("this fabric is in an etcd, so no host has a copy of the store")

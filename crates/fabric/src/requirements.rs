@@ -1,5 +1,11 @@
-//! Checks whether a host could enter a fabric, without changing the host. A *fabric* is a group of
-//! hosts that share a store and are connected by tunnels. A *manager* is a host that admits others.
+//! Checks whether a host could enter a fabric, without changing the host.
+//!
+//! A *fabric* is a group of hosts that share a store and are connected by tunnels, and a *manager*
+//! is a host that admits others. `netpipe fabric add h2` installs netpipe on another host over SSH
+//! and joins it. Problems should show before anything has been installed: a kernel without the
+//! tunnel's module, a port that is in use, a firewall that drops the traffic, or a manager that
+//! cannot be reached. The checks reuse the code of a real join, on a trial *membership* (a host's
+//! settings for its fabric) that is never saved.
 //!
 //! The checks are methods of `FabricPreflightConfig`. It describes either an existing fabric
 //! (`from_membership`) or a planned one (`plan_fabric_and_listen`). Once the hosts have passed the

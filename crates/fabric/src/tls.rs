@@ -1,6 +1,15 @@
-//! TLS between controllers. The handshake only proves that each side has the key of its
-//! certificate. The code that uses the connection authenticates the peer afterwards, where the
-//! request needs it, so that a rejection can name its cause.
+//! TLS between the hosts of a *fabric*, a group of hosts that share a store and a certificate
+//! authority (CA).
+//!
+//! The handshake accepts every certificate, and only proves that each side has the key of the one
+//! that it presents. That is deliberate. A host that runs `netpipe fabric join` has no certificate
+//! from the CA yet, and a host that was switched off for months has an expired one, but both must
+//! be able to talk to a *manager*, a host that admits others. A failed handshake would also tell
+//! the user very little.
+//!
+//! So the code that uses the connection authenticates the peer afterwards, where the request needs
+//! it. `verify_manager_chain` does so for a manager, and can name the cause of a rejection, such as
+//! another fabric or a wrong clock.
 
 use std::sync::Arc;
 
@@ -135,6 +144,8 @@ pub fn verify_manager_chain(
     trusted: HexBytes32,
     now: u64,
 ) -> Result<()> {
+    // This host may know its CA just by a digest, as from a join token, so the CA's certificate is
+    // taken from the peer's chain.
     let ca = chain
         .iter()
         .skip(1)
@@ -150,10 +161,14 @@ pub fn verify_manager_chain(
         Ok(()) => Ok(()),
         Err(webpki::Error::CertExpired { .. }) => Err(clock_skew_error("far ahead of")),
         Err(webpki::Error::CertNotValidYet { .. }) => Err(clock_skew_error("far behind")),
+        // The host is in the fabric, or claims to be, but has no manager's certificate. It counts
+        // as unreachable, so that the caller tries the next manager.
         Err(_) => Err(Error::unreachable("it is not a manager of the fabric")),
     }
 }
 
+/// Returns the error for clocks that disagree. `direction` completes the message, as in
+/// `far behind`.
 pub fn clock_skew_error(direction: &str) -> Error {
     Error::failed(format!("this host's clock is {direction} the manager's"))
         .with_hint("set both clocks, as with `timedatectl set-ntp true`, and try again")

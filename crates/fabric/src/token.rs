@@ -1,4 +1,13 @@
-//! The join token: the managers' addresses, the digest of their CA, and a secret.
+//! The token with which a host joins a *fabric*, a group of hosts that share tunnels and a store.
+//!
+//! `netpipe fabric token` prints one line that starts with `npf1-`, and the user passes it to
+//! `netpipe fabric join` on the new host. That line has all that the host needs. The addresses and
+//! the port say where to find the *managers*, the hosts that admit others. The digest of the
+//! fabric's CA certificate lets the host check that it has reached a real manager. And the secret
+//! proves to that manager that the host was invited.
+//!
+//! Tokens are copied by hand, so they end with a checksum, which tells a truncated or mistyped
+//! token from a wrong one. They are secrets, so neither `Debug` nor error messages show them.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -81,6 +90,8 @@ impl JoinToken {
             .collect()
     }
 
+    /// Parses the decoded bytes of a token. Returns `None` if the checksum or the layout is wrong,
+    /// or there is no manager.
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (body, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
         if !HexBytes32::sha256(body).0.starts_with(checksum) {
