@@ -1,7 +1,13 @@
-//! The replicated commands, and their results.
+//! The commands that the members of a cluster replicate, and their results.
 //!
-//! A `RaftCommand` is a `StateMachineOperation` plus its user. Applying it gives an `ApplyOutcome`:
-//! the store's revision, plus an `ApplyResponse` or an error.
+//! Each `netpipe kv serve` process, called a *member*, has its own copy of the data. The copies
+//! stay the same because every change is first written to the Raft log, which all members then
+//! apply in the same order.
+//!
+//! When `alice` runs `netpipe kv put greeting hello`, the log gets a `RaftCommand` with her
+//! identity and a `StateMachineOperation::Txn` that contains the put. Applying the command gives an
+//! `ApplyOutcome`: the store's *revision*, which is a counter of the changes to keys, plus an
+//! `ApplyResponse` or an error.
 
 use std::fmt;
 use std::sync::Arc;
@@ -33,8 +39,10 @@ pub enum StateMachineOperation {
         /// The lease's time to live, in seconds.
         ttl: i64,
     },
+    /// Ends a lease and deletes the keys that are attached to it.
     LeaseRevoke(LeaseId),
     Auth(AuthCommand),
+    /// Lists, raises or clears alarms, such as the alarm for a full database.
     Alarm(AlarmRequest),
     /// Records that a downgrade of the cluster to the previous version is enabled (`true`) or
     /// cancelled.

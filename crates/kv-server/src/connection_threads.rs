@@ -1,7 +1,12 @@
-//! Threads that serve client connections in addition to the Raft thread.
+//! Extra threads on which `netpipe kv serve` serves client connections.
 //!
-//! Each thread has its own runtime, so a connection's tasks stay on one thread. In exchange, a
-//! request that needs Raft must go to the Raft thread and back. Those two wake-ups cost little
+//! The server runs Raft on a single thread, which also serves the first few clients. With many
+//! clients that thread would be the bottleneck, so further connections can be given to the threads
+//! that are started here. A machine with four processors gets three of them, and a machine with one
+//! processor gets none.
+//!
+//! Each thread has its own Tokio runtime, so a connection's tasks stay on one thread. In exchange,
+//! a request that needs Raft must go to the Raft thread and back. Those two wake-ups cost little
 //! under load, when both threads are already awake.
 
 use std::thread::JoinHandle;

@@ -1,4 +1,11 @@
-//! `EtcdError`: the errors that a member returns to clients, with etcd's gRPC codes and messages.
+//! The errors that `netpipe kv serve` returns to its clients.
+//!
+//! The server stands in for etcd, and etcd's client libraries recognise an error by its gRPC code
+//! and its exact text. A client that reads a revision whose history has been discarded, for
+//! example, expects the code `OutOfRange` with the text `etcdserver: mvcc: required revision has
+//! been compacted`. `EtcdError` therefore has a variant for each of etcd's fixed errors, and
+//! `Other` for the rest. The conversions at the end of the file turn netpipe's own errors into that
+//! form.
 
 use std::fmt;
 

@@ -1,5 +1,12 @@
-//! Member and cluster ids, derived as in etcd, so that all members that bootstrap a cluster from
-//! identical flags agree (`server/etcdserver/api/membership/member.go`, `cluster.go`).
+//! Computes the ids of a cluster and of its members, the `netpipe kv serve` processes.
+//!
+//! When three members found a cluster, they must agree on everybody's id before they have talked to
+//! each other. So an id is a hash of flags that all of them were given: the member's peer URLs, and
+//! the token from `--initial-cluster-token`. The URL `http://localhost:2380` and the token
+//! `etcd-cluster` give `8e9e05c52164694d`. The cluster's id is in turn a hash of the founding
+//! members' ids.
+//!
+//! The derivation is etcd's (`server/etcdserver/api/membership/member.go`, `cluster.go`).
 
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 

@@ -1,4 +1,11 @@
-//! Process-wide counters and latency histograms for the member's metrics.
+//! Counters and latency histograms for the metrics of `netpipe kv serve`.
+//!
+//! The measurements are taken in many places, such as the Raft log and the gRPC services, and are
+//! read when a monitoring system fetches `/metrics`. They are therefore process-wide statics,
+//! mostly atomics that any thread can update without a lock.
+//!
+//! The histograms are cumulative, as Prometheus expects. With the bounds 1 ms, 2 ms and 4 ms, a
+//! duration of 2 ms is counted in both the second and the third bucket.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -35,6 +42,7 @@ impl AtomicCounter {
     }
 }
 
+/// A guard that takes back one increment of a counter when it is dropped.
 pub struct DecrementOnDrop(&'static AtomicCounter);
 
 impl Drop for DecrementOnDrop {

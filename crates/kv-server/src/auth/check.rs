@@ -1,4 +1,12 @@
-//! Checks the permissions of a request: when it arrives, and again when it is applied.
+//! Decides whether a user may make a request, once `netpipe kv auth enable` has been run.
+//!
+//! Suppose that `alice` has a role that may read the keys under `app/`. She may get or watch
+//! `app/port`, but may not put it, and may not get a range that reaches beyond `app/`. A user with
+//! the role `root` is an administrator and may access every key.
+//!
+//! A change is checked when it arrives, and again when it is applied from the Raft log, because
+//! users and roles can change in between. To notice that, a request's identity carries the *auth
+//! revision*, a counter of such changes, at which the user was authenticated.
 //!
 //! Every check passes while authentication is off. The rules follow etcd's
 //! `server/etcdserver/apply_auth.go` and `server/auth/range_perm_cache.go`.
@@ -144,6 +152,7 @@ impl AuthState {
     ) -> EtcdResult {
         // An empty range end selects the single key.
         self.check_range(identity, &put.key, &[], PermissionType::Write)?;
+        // The lease id 0 means that the key is put without a lease.
         if self.enabled && put.lease != 0 {
             self.check_lease_write(identity, &keys_of_lease(put.lease)?)?;
         }

@@ -1,4 +1,9 @@
-//! The credentials that a client presents with a request.
+//! Extracts the credentials that a client presents with a request to `netpipe kv serve`.
+//!
+//! A client can identify itself with a token that it got for its password, as in the header
+//! `authorization: Bearer abc.1`, or with a TLS client certificate whose common name is the user's
+//! name. This file collects both. `AuthStore::identify_user` later verifies the token and decides
+//! which of the two counts.
 
 use tonic::metadata::MetadataMap;
 
@@ -27,7 +32,8 @@ impl RequestCredentials {
     }
 }
 
-/// Returns the token without any `Bearer` prefix. A value that is not ASCII gives an empty token.
+/// Returns the request's token without any `Bearer` prefix, or `None` if no token was sent. A value
+/// that is not ASCII gives an empty token.
 fn read_token(metadata: &MetadataMap) -> Option<String> {
     let value = metadata
         .get("token")

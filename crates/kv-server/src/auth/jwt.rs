@@ -1,5 +1,13 @@
-//! JSON Web Tokens. A token names its user and its expiry, and any member that has the key can
-//! verify it without the Raft log (RFC 7519; etcd: `server/auth/jwt.go`).
+//! Issues and verifies JSON Web Tokens, for `netpipe kv serve --auth-token jwt,…`.
+//!
+//! A client that has sent the right password gets a token for its later requests. By default that
+//! is a random string, which has to be announced to all servers (*members*) of the cluster through
+//! the Raft log. A JWT needs no announcement: it names its user and its expiry, and any member that
+//! has the key can verify it.
+//!
+//! A token is `HEADER.CLAIMS.SIGNATURE`, each part in base64url. The claims look like
+//! `{"username":"alice","revision":3,"exp":1800000000}`, where `revision` is the *auth revision*, a
+//! counter of the changes to users and roles. See RFC 7519, and etcd's `server/auth/jwt.go`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -81,6 +89,7 @@ impl JwtTokenProvider {
     }
 
     fn new(options: &BTreeMap<&str, &str>) -> Result<Self> {
+        // An option with an empty value, such as `ttl=`, counts as not given.
         let option = |name: &str| options.get(name).copied().filter(|value| !value.is_empty());
 
         let ttl = match option("ttl") {
@@ -138,7 +147,8 @@ impl JwtTokenProvider {
             user: claims.username,
             auth_revision: claims.revision,
         };
-        // No token may claim the server's internal identity.
+        // The server marks its own requests, which pass every permission check, with a special auth
+        // revision. No token may claim that identity.
         if identity.user.is_empty() || identity.is_internal() {
             return None;
         }

@@ -1,7 +1,14 @@
-//! The keys and algorithms that sign JWTs (RFC 7518, section 3), limited to what etcd accepts.
+//! Loads the keys with which `netpipe kv serve` signs and verifies JSON Web Tokens.
 //!
-//! Start at `JwtKey::new`. `sign-method`, `priv-key` and `pub-key` in the messages are the options
-//! of `--auth-token jwt,…`.
+//! The user chooses them with a flag such as `--auth-token
+//! jwt,sign-method=RS256,priv-key=jwt.key`. The `HS…` methods take one shared secret. The other
+//! methods take a PEM key pair, where the public key can be derived from the private key, and a
+//! server that is given just `pub-key` can verify tokens but not issue them. The algorithms are
+//! those of RFC 7518, section 3, limited to what etcd accepts.
+//!
+//! The `ring` crate does the cryptography, but takes public keys and SEC1 private keys as raw
+//! bytes. The second half of the file extracts those bytes from the ASN.1 structures. Start at
+//! `JwtKey::new`.
 
 use ring::hmac;
 use ring::rand::SystemRandom;
@@ -242,7 +249,8 @@ struct PublicKeyInfo {
     key: Vec<u8>,
 }
 
-/// Parses a PEM public key, or the public key in a PEM certificate.
+/// Parses a PEM public key, or the public key in a PEM certificate. Returns `None` if `pem` is
+/// neither.
 fn parse_public_key_info(pem: &[u8]) -> Option<PublicKeyInfo> {
     let der = match CertificateDer::from_pem_slice(pem) {
         Ok(certificate) => EndEntityCert::try_from(&certificate)

@@ -1,5 +1,10 @@
 //! The ranges of keys that a user may read or write: all permissions of all roles, merged.
 //!
+//! Suppose that one of a user's roles permits the keys from `a` up to `c`, and another those from
+//! `c` up to `e`. A request for `b` up to `d` fits neither permission, yet the user may access
+//! every key in it. So the permissions are merged first, here into `a` up to `e`, and a request is
+//! allowed if a single merged interval contains it.
+//!
 //! etcd gives a range as `key` and `range_end`. An empty `range_end` means the single key `key`,
 //! `"\0"` means all keys from `key` on, and any other value is the first key after the range.
 
@@ -61,7 +66,8 @@ pub(super) fn is_valid_permission_range(key: &[u8], range_end: &[u8]) -> bool {
 
 fn key_range_to_interval(key: &[u8], range_end: &[u8]) -> Interval {
     let end = match range_end {
-        // A single key ends at the next possible key.
+        // A single key ends at the next possible key, which is the same key with a zero byte
+        // appended.
         [] => KeyBound([key, &[0]].concat()),
         [0] => KeyBound::INFINITY,
         end => KeyBound(end.to_vec()),

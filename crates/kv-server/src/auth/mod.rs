@@ -1,8 +1,14 @@
 //! A cluster's users, roles, permissions and tokens, compatible with etcd's.
 //!
-//! [`AuthState`] is the replicated part: users and roles, changed only by [`AuthCommand`]s from the
-//! log. Its *auth revision* is a counter of those changes. [`AuthStore`] holds that state and the
-//! *simple tokens* (random strings, unlike JWTs) in a member's memory.
+//! After `netpipe kv auth enable`, clients have to say who they are. A user such as `alice` sends
+//! her password once and gets a token, which she presents with later requests to any member, that
+//! is, any `netpipe kv serve` process of the cluster. Her roles decide which keys she may read and
+//! write.
+//!
+//! All members must agree on the users and roles. These are therefore kept in `AuthState`, which is
+//! changed by `AuthCommand`s from the Raft log. Its *auth revision* is a counter of those changes.
+//! `AuthStore` holds that state in a member's memory, together with the *simple tokens*, which are
+//! random strings rather than signed JWTs.
 //!
 //! # Use by the state machine
 //!
@@ -206,6 +212,7 @@ impl AuthStore {
     }
 
     async fn identify_by_token(&self, token: &str) -> EtcdResult<UserIdentity> {
+        // A member that issues JWTs needs no table of tokens, because a JWT names its own user.
         if let Some(signer) = &self.signer {
             return signer
                 .verify_token(token)
@@ -235,6 +242,8 @@ impl AuthStore {
             return Ok(user);
         }
 
+        // The client may have logged in at another member a moment ago, and this member may not
+        // have applied that login yet.
         let mut applied_index = self.applied_index.subscribe();
         let caught_up = applied_index.wait_for(|applied_index| *applied_index >= index);
         // Ignore a timeout: the lookup below then fails and rejects the token.
@@ -254,6 +263,7 @@ impl AuthStore {
 
     /// Checks a user's password, and returns the auth revision at which the password was valid.
     pub async fn check_password(&self, name: &str, password: String) -> EtcdResult<u64> {
+        // Copy the hash, so that the lock on the users is released before the slow bcrypt check.
         let (hash, revision) = {
             let state = self.state();
             if !state.enabled() {

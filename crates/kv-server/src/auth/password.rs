@@ -1,4 +1,8 @@
-//! Hashes and verifies passwords with bcrypt, on blocking threads.
+//! Hashes and verifies the passwords of the users of `netpipe kv serve`, with bcrypt.
+//!
+//! bcrypt is slow on purpose. If it ran on a thread that serves requests, each login would stall
+//! the other clients on that thread. The work is therefore done on Tokio's blocking threads, and a
+//! semaphore limits how many passwords are processed at once.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;

@@ -1,7 +1,11 @@
-//! Encodes users and roles as key-value rows, which the state machine stores and includes in
-//! snapshots.
+//! Encodes a cluster's users and roles as key-value rows, and decodes them again.
 //!
-//! The values of users and roles are etcd's `authpb` messages.
+//! `netpipe kv serve` checks permissions against `AuthState` in memory, but the users must also
+//! survive a restart and be included in snapshots. So each change yields rows for the server's
+//! database. The user `alice` is stored under `user/alice`, and the role `reader` under
+//! `role/reader`, with etcd's `authpb` messages as values. One more row, `settings`, says whether
+//! authentication is on, and holds the *auth revision*, a counter of the changes to users and
+//! roles.
 
 use prost::Message;
 
@@ -47,6 +51,8 @@ impl AuthState {
             }
         }
 
+        // Each user's merged permissions are not stored, so compute them now that all roles are
+        // loaded.
         let names: Vec<_> = state.users.keys().cloned().collect();
         for name in &names {
             state.rebuild_user_permissions(name);

@@ -1,7 +1,12 @@
-//! Simple tokens: random strings that are replicated through the Raft log, kept in memory, and
-//! renewed on every use (etcd: `server/auth/simple_token.go`).
+//! The tokens that `netpipe kv serve` gives to clients that log in, unless it is set up for JWTs.
 //!
-//! A token has the form `PREFIX.INDEX`: random letters, and the log index at which it was issued.
+//! A *simple token* is a random string that says nothing about its user. The login is therefore
+//! replicated through the Raft log, and every server of the cluster remembers in memory whose token
+//! it is. Each use renews the token (etcd: `server/auth/simple_token.go`).
+//!
+//! A token such as `qYhWcTzKpLmNaBdE.17` consists of random letters, and the log index at which it
+//! was issued. A server that has applied the log up to 15 can tell from the 17 that it should wait
+//! for the token rather than refuse it.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -22,6 +27,7 @@ const UNBIASED_BYTE_LIMIT: usize = 4 * TOKEN_ALPHABET.len();
 /// The maximum number of tokens checked for expiry each time a token is added.
 const MAX_TOKENS_PER_SWEEP: usize = 64;
 
+/// The simple tokens that this server knows.
 #[derive(Debug)]
 pub(super) struct SimpleTokens {
     ttl: Duration,
@@ -77,6 +83,7 @@ impl SimpleTokens {
                 return;
             };
             match self.users.get(&token) {
+                // The token is still valid, so it goes to the back of the queue for a later sweep.
                 Some((_, expiry)) if *expiry > now => self.order.push_back(token),
                 Some(_) => {
                     self.users.remove(&token);

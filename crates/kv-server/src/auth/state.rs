@@ -1,4 +1,14 @@
-//! The replicated users and roles, and how commands change them.
+//! The replicated users and roles, and how commands such as `netpipe kv auth enable` change them.
+//!
+//! A user has roles, and a role has permissions for ranges of keys. Every server of the cluster
+//! applies the same `AuthCommand`s from the Raft log to its `AuthState`, so all reach the same
+//! result.
+//!
+//! Suppose that the role `reader` is granted to `alice`. The command is validated first, so that a
+//! rejected command changes nothing. Then `finish_change` merges the permissions of her roles for
+//! quick lookup, and increments the *auth revision*, the counter by which requests that were
+//! authenticated before the change are recognised. It returns the database rows that the caller has
+//! to write.
 //!
 //! The rules and the order of the errors follow etcd's `server/auth/store.go`.
 
@@ -92,6 +102,7 @@ impl AuthState {
         identity: &UserIdentity,
         command: &AuthCommand,
     ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+        // Anybody may log in, but the other commands are for administrators.
         if !matches!(command, AuthCommand::Authenticate { .. }) {
             self.check_admin(identity)?;
         }
@@ -125,6 +136,7 @@ impl AuthState {
             return Ok(NO_CHANGE);
         }
 
+        // Without an administrator, nobody could manage users or turn authentication off again.
         let root = self
             .users
             .get(ROOT_NAME)
@@ -190,6 +202,8 @@ impl AuthState {
     }
 
     fn delete_user(&mut self, name: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+        // Deleting `root` while authentication is on could leave the cluster without an
+        // administrator.
         if self.enabled && name == ROOT_NAME {
             return Err(EtcdError::InvalidAuthMgmt);
         }
@@ -203,6 +217,8 @@ impl AuthState {
         hash: &[u8],
     ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         let user = self.user_mut(name)?;
+        // A user who was created without a password stays without one, although the command
+        // succeeds.
         if !user.no_password {
             hash.clone_into(&mut user.hash);
         }
@@ -226,6 +242,7 @@ impl AuthState {
     }
 
     fn revoke_role(&mut self, name: &str, role: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+        // The user `root` has to remain an administrator for as long as authentication is on.
         if self.enabled && name == ROOT_NAME && role == ROOT_NAME {
             return Err(EtcdError::InvalidAuthMgmt);
         }
@@ -253,6 +270,7 @@ impl AuthState {
     }
 
     fn delete_role(&mut self, role: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+        // Deleting the role `root` would take it from every administrator.
         if self.enabled && role == ROOT_NAME {
             return Err(EtcdError::InvalidAuthMgmt);
         }
@@ -288,6 +306,7 @@ impl AuthState {
             return Err(EtcdError::RequestTooLarge);
         }
 
+        // Granting the same range again replaces its access, as from read-only to read-write.
         let existing = permissions.iter_mut().find(|granted| {
             granted.key == permission.key && granted.range_end == permission.range_end
         });
@@ -396,6 +415,8 @@ impl AuthState {
         let ranges = user
             .roles
             .iter()
+            // A user can have the role `root` without that role having been added, so the lookup
+            // may find nothing.
             .filter_map(|role| self.roles.get(role))
             .flatten()
             .filter(|permission| allows(permission.access))

@@ -1,4 +1,12 @@
-//! The cluster's certificate authority: creates or loads the CA, and signs certificates.
+//! The certificate authority (CA) with which `netpipe kv certs` signs a cluster's certificates.
+//!
+//! The first run in a directory creates the CA as `ca.crt` and `ca.key`. Later runs, which renew
+//! certificates or add a user, load those files, so that hosts that already trust `ca.crt` accept
+//! the new certificates too.
+//!
+//! When a CA is loaded, its issuer fields are rebuilt from its common name rather than copied from
+//! the certificate. For a CA from another tool the result may be wrong, so each new certificate is
+//! verified against `ca.crt` before it is returned.
 
 use std::time::Duration;
 
@@ -55,6 +63,8 @@ impl ClusterCa {
         match (has_cert, has_key) {
             (true, true) => Self::load(directory),
             (false, false) => Self::create(directory),
+            // The user may have copied `ca.crt` to this host without its key. A new CA would not be
+            // trusted by the hosts that have the old one.
             (true, false) => Err(Error::conflict(format!(
                 "there is a CA, {}, but not its key, {}",
                 cert_path.display(),
@@ -142,6 +152,7 @@ impl ClusterCa {
         Ok(certificate)
     }
 
+    /// Checks that `certificate` verifies against this CA when it is used as a client certificate.
     fn verify_issued_cert(
         &self,
         certificate: &CertificateDer<'_>,

@@ -1,9 +1,16 @@
-//! Creates a cluster's CA, and the server, peer and client certificates that the CA signs (the
-//! "leaves"). Start at `create_certificates`. `ensure_self_signed` serves `--auto-tls`, without a
-//! CA.
+//! Creates the TLS certificates of a cluster, for `netpipe kv certs`.
 //!
-//! All files are in one directory, and only their owner can read the keys. The CA is created once
-//! and never replaced: renewed certificates come from that CA, so that clients need no new files.
+//! `netpipe kv certs tls --host 10.0.0.1 --host 10.0.0.2` fills the directory `tls` with a
+//! certificate authority (CA) and three certificates that the CA signs, the *leaves*. The cluster's
+//! servers, called *members*, present `server.crt` to clients and `peer.crt` to each other.
+//! `client.crt` identifies the administrator `root`. A certificate for a further user, such as
+//! `client-alice.crt`, can be added later.
+//!
+//! Only their owner can read the keys. The CA is created once and never replaced: renewed
+//! certificates come from that CA, so that clients need no new files.
+//!
+//! Start at `create_certificates`. `ensure_self_signed` serves `--auto-tls`, which works without a
+//! CA.
 
 mod authority;
 mod files;
@@ -163,6 +170,7 @@ fn find_existing_file(directory: &CertDirectory, leaves: &[LeafCertSpec]) -> Opt
                 directory.key_path(&leaf.file_stem),
             ]
         })
+        // Unlike `exists`, `symlink_metadata` also finds a symbolic link whose target is missing.
         .find(|path| path.symlink_metadata().is_ok())
 }
 

@@ -1,6 +1,14 @@
-//! Discovers a new cluster's founding members as an alternative to `--initial-cluster`: through
-//! keys in another store, the discovery store (etcd 3.6: `v3discovery`), or through DNS SRV
-//! records. Start at `register_and_discover_members`.
+//! Lets the servers of a new cluster find each other without `--initial-cluster`.
+//!
+//! Each founding *member* (a `netpipe kv serve` process) needs the URLs of all the others, which
+//! the user may not know in advance. So the user runs `netpipe kv discovery new --size 3` against a
+//! store that already runs, the *discovery store*, and passes the printed value to each member as
+//! `--discovery`. A member writes a registration such as `a=https://10.0.0.1:2380` to that store,
+//! and waits until there are three. The three oldest registrations are the founders, so all members
+//! arrive at the same list (etcd 3.6: `v3discovery`).
+//!
+//! With `--discovery-srv`, the list comes from DNS SRV records instead. Either way, discovery is
+//! skipped once a member has been bootstrapped. Start at `register_and_discover_members`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -61,10 +69,12 @@ impl RawFlagValueParser<'_> {
         let domain = self.value_or_default("discovery-srv");
         let discovery_store = self.parse_discovery_flags()?;
         let is_configured = !domain.is_empty() || discovery_store.is_some();
+        // A member that restarts already knows its cluster from its data directory.
         if !is_configured || MemberBootstrapRecord::read(data_dir)?.is_some() {
             return Ok(None);
         }
 
+        // Port 0 lets the kernel choose a port later, which is too late to tell the other members.
         if own_urls.iter().any(|url| url.port == 0) {
             return Err(Error::usage("the other members must know this one's port")
                 .with_hint("pass --advertise-peer"));
@@ -187,6 +197,8 @@ impl ClusterDiscoveryClient {
         })
     }
 
+    /// Returns the number of founding members. Fails if the store has no positive number for this
+    /// token.
     fn read_cluster_size(&self) -> Result<usize> {
         let size = self.kv.get(cluster_size_key(&self.token).as_bytes())?;
         let size = size.and_then(|kv| std::str::from_utf8(&kv.value).ok()?.trim().parse().ok());
@@ -217,6 +229,8 @@ impl ClusterDiscoveryClient {
             .map(|url| format!("{name}={url}"))
             .collect::<Vec<_>>()
             .join(",");
+        // The key is a hash of the registration, so a member that is restarted while waiting finds
+        // its own earlier entry.
         let key = format!("{prefix}{:x}", xxh3_64(registration.as_bytes()));
 
         let registered = self
@@ -248,6 +262,7 @@ impl ClusterDiscoveryClient {
             let founders = &response.kvs[..size.min(response.kvs.len())];
 
             let is_founder = founders.iter().any(|kv| kv.key == key.as_bytes());
+            // Enough other members registered earlier, so this member is one too many.
             if !is_founder {
                 return Err(
                     Error::conflict(format!("the cluster already has its {size} members"))

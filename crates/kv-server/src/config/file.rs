@@ -1,5 +1,10 @@
-//! Parses etcd's YAML configuration file (`server/embed/config.go`). Its keys are flag names,
-//! except that the TLS settings are in two nested sections.
+//! Parses etcd's YAML configuration file, for `netpipe kv serve --config-file`.
+//!
+//! The file is translated into the flags that it stands for, so that the rest of the server has one
+//! form of configuration to deal with. Most keys are simply flag names: `name: a` means `--name a`.
+//! The TLS settings are in two nested sections, where `cert-file` under `peer-transport-security`
+//! means `--peer-cert-file`. A YAML list such as `[x, y]` becomes the value `x,y`. The format is
+//! defined by etcd's `server/embed/config.go`.
 
 use saphyr_parser::{Event, Parser};
 
@@ -20,6 +25,7 @@ const DURATION_KEYS: [&str; 7] = [
     "corrupt-check-time",
 ];
 
+/// Returns the flags that the configuration file `text` sets. Fails on an unknown key.
 pub fn parse_etcd_yaml_to_flags(text: &str) -> Result<RawFlags> {
     // Skip a byte-order mark, which is not part of the YAML document.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
@@ -100,6 +106,7 @@ impl ConfigFileParser {
         let is_switch = flag.kind == FlagValueKind::Switch;
         let is_bare_duration = DURATION_KEYS.contains(&flag.name) && value.parse::<u64>().is_ok();
         let value = match value {
+            // YAML's null becomes an empty value, which leaves the flag at its default.
             "~" | "null" => "",
             _ if is_bare_duration => &format!("{value}ns"),
             // etcd's parser also accepts these YAML 1.1 spellings of booleans.

@@ -1,5 +1,14 @@
-//! Parses the server's raw flag values into typed settings. A parameter called `name` is a flag's
-//! name in etcd, without the dashes.
+//! Parses the flag values of `netpipe kv serve` into typed settings.
+//!
+//! The flags arrive as a map of strings, whether they came from the command line or from a
+//! configuration file. The map is keyed by etcd's flag names without the leading dashes, which is
+//! what a parameter called `name` means here. So `parse_duration("corrupt-check-time")` looks that
+//! flag up, falls back on its default if it is unset or empty, and fails with a message that names
+//! the flag.
+//!
+//! A few defaults depend on the *profile*, which says whether the server runs as netpipe or as a
+//! stand-in for etcd. Without `--name`, for example, the server is named after the host in the
+//! first case, and `default` in the second.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -221,6 +230,8 @@ impl RawFlagValueParser<'_> {
             (None, FlagDefaultsProfile::Netpipe { host, .. }) => host,
         };
 
+        // A name has to fit into `--initial-cluster NAME=URL,…` and into the directory name
+        // `NAME.etcd`.
         if name.len() > url::MAX_HOST_NAME_LEN
             || name.contains(['=', ',', '/'])
             || name.contains(char::is_control)
@@ -275,6 +286,7 @@ impl RawFlagValueParser<'_> {
             let (name, url) = part.split_once('=').ok_or_else(|| {
                 Self::invalid_value_error("initial-cluster", part, "is not of the form NAME=URL")
             })?;
+            // A member with several peer URLs is listed once for each of them.
             members.entry(name.into()).or_default().push(url.parse()?);
         }
         Ok(members)

@@ -1,8 +1,15 @@
-//! A member's configuration, parsed from its flags and validated. A member is one server process of
-//! the etcd-compatible cluster. Start at `MemberConfig::load_and_discover`.
+//! Turns the flags of `netpipe kv serve` into a validated `MemberConfig`.
 //!
-//! Client URLs serve the etcd API, and peer URLs carry the traffic between members. The server can
-//! also run "as etcd", with etcd's defaults and log format.
+//! The command runs a *member*, one server process of an etcd-compatible cluster, and takes etcd's
+//! flags. A member serves the etcd API on its client URLs, such as `https://10.0.0.1:2379`, and
+//! talks to the other members on its peer URLs, such as `https://10.0.0.1:2380`. For both kinds, it
+//! *listens* on one list of URLs and *advertises* another, at which others are to reach it. The
+//! server can also run "as etcd", with etcd's defaults and log format.
+//!
+//! Parsing has three steps. The member's own name, directory and URLs come first, because the
+//! second step may need them: finding the cluster's founding members, either in `--initial-cluster`
+//! or through *discovery*. The remaining flags come last. Start at
+//! `MemberConfig::load_and_discover`.
 
 mod discovery;
 pub mod file;
@@ -221,6 +228,8 @@ impl MemberConfig {
         member: LocalMember,
         initial_cluster: BTreeMap<String, Vec<MemberUrl>>,
     ) -> Result<Self> {
+        // A user who passes `--data-dir` runs a separate server, which must not take over this
+        // host's embedded store.
         let has_custom_data_dir = parser.parse_path("data-dir").is_some();
         let local_state_dir = if has_custom_data_dir {
             None
@@ -305,6 +314,8 @@ impl MemberConfig {
         let heartbeat = self.heartbeat_interval.as_millis();
         let election = self.election_timeout.as_millis();
         let min_election = MIN_HEARTBEATS_PER_ELECTION_TIMEOUT * heartbeat;
+        // The election timeout has to span several heartbeats, or one late heartbeat would start an
+        // election.
         if heartbeat == 0 || !(min_election..=MAX_ELECTION_TIMEOUT_MILLIS).contains(&election) {
             return Err(Error::usage(format!(
                 "--election-timeout[{election}ms] should be at least as 5 times as \

@@ -1,4 +1,9 @@
-//! The URLs that a member listens on and advertises.
+//! The URLs on which `netpipe kv serve` listens, and which it advertises to others.
+//!
+//! They come from flags such as `--listen-client https://10.0.0.1:2379`, which take comma-separated
+//! lists. The scheme says whether TLS is used, and a bare `10.0.0.1:2379` gets a default scheme
+//! from the caller. Clients can also be served on a Unix socket, as in `unix:///run/etcd.sock`. A
+//! *member* is one such server in a cluster.
 
 use std::fmt;
 use std::path::Path;

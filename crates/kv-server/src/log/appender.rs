@@ -1,8 +1,15 @@
-//! Assigns new records to positions in the Raft log's segments, and writes them in batches.
+//! Assigns new records to positions in the Raft log's files, and writes them in batches.
 //!
-//! A record goes through `queue_record`, `take_batch`, `LogWriteBatch::write` and `mark_written`.
+//! `netpipe kv serve` has to sync each log entry to disk before acknowledging it. Syncs are slow,
+//! so records are collected in memory and written together. `queue_record` gives a record its
+//! place, and `take_batch` hands over everything queued so far. `LogWriteBatch::write` then does
+//! the I/O without needing the `Appender`, so that more records can be queued meanwhile, and
+//! `mark_written` notes the result.
 //!
-//! A segment is one file of the log, and a spare is a preallocated file that will become a segment.
+//! Each file of the log, called a *segment*, has a fixed size. When a record does not fit in the
+//! current segment, the log continues in a *spare*, a file that was allocated in advance. One batch
+//! can therefore span both: the old segment is synced first, then the spare is written and synced,
+//! and finally renamed, say from `spare-3` to `0000000002.log`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -215,6 +222,7 @@ impl Appender {
         self.queue.iter().any(SegmentWrite::starts_new_segment)
     }
 
+    /// Removes all queued records from the queue, and returns them as a batch for writing.
     pub(super) fn take_batch(&mut self) -> LogWriteBatch {
         LogWriteBatch {
             writes: std::mem::take(&mut self.queue),
@@ -287,6 +295,8 @@ impl LogWriteBatch {
         owner: Option<ClusterAndMemberId>,
         sync: bool,
     ) -> io::Result<()> {
+        // A new segment must be durable before it gets its final name, even if the caller wants no
+        // sync.
         let sync = sync || self.has_new_segment();
 
         for write in &mut self.writes {

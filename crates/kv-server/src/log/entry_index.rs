@@ -1,9 +1,13 @@
 //! The in-memory index of the Raft log's entries: each entry's location on disk, and a cache of the
 //! newest entries.
 //!
-//! An entry's *index* is its number in Raft. Its *location* is the segment file, offset and length
-//! of its record. A *position* is a segment and an offset packed into a `u64`, so that later
-//! records compare greater.
+//! Raft asks for entries by their *index*, a consecutive number, for example to send them to a
+//! server that lags behind. Suppose that the log has the entries 100 to 199, of which the last 20
+//! are cached. A request for 170 to 189 is then answered with ten *locations*, which the caller
+//! reads from disk, and ten entries from the cache.
+//!
+//! A location is the log file (*segment*), offset and length of an entry's record. A *position* is
+//! a segment number and an offset packed into a `u64`, so that later records compare greater.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -41,6 +45,7 @@ pub(super) struct EntryIndex {
 }
 
 impl EntryIndex {
+    /// Returns the Raft index of the oldest entry, or `None` if the log has no entries.
     pub(super) fn first_index(&self) -> Option<u64> {
         (!self.locations.is_empty()).then_some(self.first_index)
     }
@@ -145,6 +150,8 @@ impl EntryIndex {
     }
 
     fn evict_first_if_cached(&mut self) {
+        // The cache holds the newest entries, so the log's first entry is cached just when all
+        // entries are.
         if self.uncached_count() == 0 {
             self.evict_oldest_cached();
         }
@@ -210,6 +217,7 @@ impl EntryIndex {
         }
 
         let slots = self.slot_of(start_index)..self.slot_of(end_index);
+        // `u64::MAX` stands for no limit, which saves adding up the sizes.
         if limit == u64::MAX {
             return slots;
         }

@@ -1,5 +1,10 @@
-//! The directory operations that the log needs, as a trait, so that tests can substitute a file
-//! system that fails, loses or tears writes.
+//! The directory in which `netpipe kv serve` keeps its Raft log.
+//!
+//! The log has to survive full disks and power cuts, which are hard to arrange on a real disk. It
+//! therefore reaches its files through the trait `LogFileSystem`, so that tests can substitute a
+//! file system that fails, loses or tears writes. `LogDirectory` is the real implementation. It
+//! locks the directory, so that a second server that is started with the same data directory fails
+//! instead of writing to the same log.
 
 use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions, TryLockError};

@@ -1,6 +1,10 @@
 //! Decides when, and on which thread, the Raft log's queued records are written and synced.
 //!
-//! One sync covers all waiting appends, and appends that arrive during a sync share the next sync.
+//! `netpipe kv serve` may acknowledge a write only once it is on disk. With one client, the sync
+//! should start at once. With a hundred clients, it should not be repeated a hundred times. So
+//! changes are queued as records, and a *flush* writes the whole queue with one sync. Appends that
+//! arrive during a sync share the next one.
+//!
 //! Handing a sync to another thread takes 160–250 µs, about as long as the sync itself (110–300
 //! µs), but syncing on the Raft thread delays incoming requests. So `schedule_flush` only spawns a
 //! task, which first yields to all runnable tasks. If few entries are then queued and the disk is
@@ -141,6 +145,8 @@ impl RaftLogInner {
                 };
                 drop(handle.spawn(yield_then_flush(flush)));
             }
+            // There is no Tokio runtime, or the log is configured not to use one, so the calling
+            // thread flushes.
             _ => self.flush_all_blocking(),
         }
     }
@@ -176,6 +182,8 @@ impl RaftLogInner {
         flush.waiters.notify_all(&result);
 
         let mut state = self.lock_state();
+        // Keep the right to flush if more records were queued during the write, unless the log has
+        // failed.
         state.flushing = state.failed.is_none() && state.dirty;
         if state.flushing {
             FlushOutcome::MoreQueued
@@ -270,11 +278,14 @@ impl RaftLogInner {
         }
     }
 
-    /// Writes the commit hint if it is still pending. Returns whether the timer is done: `Continue`
-    /// means that another flush is running or scheduled, so the timer must try again later.
+    /// Writes the commit hint, the record with the committed index, if it is still pending.
+    ///
+    /// `Break` means that the timer is done. `Continue` means that another flush is running or
+    /// scheduled, so the timer must try again later.
     fn try_write_commit_hint(self: &Arc<Self>) -> ControlFlow<()> {
         {
             let mut state = self.lock_state();
+            // Another flush has already taken the hint along, or the log accepts no more writes.
             if !state.commit_hint_pending || state.failed.is_some() {
                 state.commit_hint_timer_running = false;
                 return ControlFlow::Break(());
@@ -331,6 +342,7 @@ async fn yield_then_flush(flush: RunOnDrop) {
 async fn write_commit_hint_after_delay(log: Weak<RaftLogInner>) {
     loop {
         tokio::time::sleep(COMMIT_HINT_DELAY).await;
+        // The log was closed while the timer slept. Closing writes a pending hint itself.
         let Some(log) = log.upgrade() else {
             return;
         };

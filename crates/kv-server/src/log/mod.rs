@@ -1,16 +1,18 @@
-//! The on-disk Raft log: the entries and votes that a member must make durable before it
-//! acknowledges them.
+//! The on-disk Raft log: the entries and votes that a server of a cluster must make durable before
+//! it acknowledges them.
 //!
-//! Start at `RaftLog::open`.
+//! When a client runs `netpipe kv put greeting hello`, the openraft library turns the put into a
+//! log entry, and waits until a majority of the servers (*members*) have it on disk. This module is
+//! that disk storage. Start at `RaftLog::open`.
 //!
-//! # Terms
+//! Everything that openraft asks for is appended as a *record*: an entry, a vote, a *truncation*
+//! that drops the newest entries, or a *purge* that drops the oldest. Records are in the order in
+//! which openraft requested them, so a vote is never reordered with entries. A *commit hint* is one
+//! more kind of record, which notes how far the log is committed.
 //!
-//! - A *record* stores one change, such as an entry, a vote, a truncation or a purge. These are in
-//!   the order in which openraft requested them, so a vote is never reordered with entries.
-//! - A *segment* is one file of records.
-//! - A *spare* is a preallocated file that will become a segment.
-//! - A *position* is a segment number and an offset, packed into a `u64`.
-//! - A *commit hint* is a record with the committed index.
+//! The records fill files called *segments*, such as `0000000001.log`, and a segment's number and
+//! an offset in it are packed into a `u64` *position*. The next file is allocated ahead of time, as
+//! a *spare*.
 //!
 //! # Modules
 //!
@@ -97,6 +99,8 @@ impl RaftLog {
         Ok(Self(Arc::new(inner)))
     }
 
+    /// Returns the member and cluster that own the log, or `None` until `persist_owner` has been
+    /// called.
     pub fn owner(&self) -> Option<ClusterAndMemberId> {
         self.0.lock_state().metadata.owner
     }

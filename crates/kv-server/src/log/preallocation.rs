@@ -1,9 +1,13 @@
-//! Manages the Raft log's segments (its files) in the background; see
-//! `schedule_segment_maintenance`.
+//! Creates and removes the Raft log's files, called *segments*, in the background.
 //!
-//! - A *spare* is a preallocated file for the log to continue in. It is allocated before it is
-//!   needed.
-//! - A *retired* segment has only purged entries. It is recycled as a spare, or deleted.
+//! A segment is allocated at its full size before use, which is too slow to do while a client of
+//! `netpipe kv serve` waits. So once the current segment is over half full, the next file is
+//! prepared as a *spare*, with a name such as `spare-3`. A write waits for an allocation when no
+//! spare is ready, as on a full disk.
+//!
+//! At the other end of the log, Raft *purges* entries that it no longer needs. A segment that has
+//! nothing but purged entries is *retired*. As soon as the purge is on disk, that file is deleted,
+//! or renamed to serve as the next spare. Start at `schedule_segment_maintenance`.
 
 use std::io;
 use std::sync::Arc;
@@ -58,6 +62,7 @@ impl RaftLogInner {
         }
     }
 
+    /// Allocates a spare file of `size` bytes. A failure is also remembered for the log's status.
     fn preallocate_segment(&self, size: u64) -> io::Result<()> {
         let name = self.lock_state().next_spare_name();
         let result = PreallocatedSegment::create(&*self.files, name, size);
@@ -70,6 +75,7 @@ impl RaftLogInner {
             }
             Err(error) => {
                 let error = self.cannot_write_error(&error);
+                // A full disk is retried again and again, so log just the first failure.
                 if state.allocation_error.is_none() {
                     tracing::error!("{error}");
                 }

@@ -1,4 +1,11 @@
-//! Reads log entries: the newest from the cache, and the others from the segment files.
+//! Reads entries from the Raft log: the newest from the cache, and the others from the log's files,
+//! called *segments*.
+//!
+//! `netpipe kv serve` needs older entries when it applies the log again after a restart, or when
+//! another server of the cluster has fallen behind. That can be thousands of small records, so
+//! neighbouring records are grouped into *spans* of up to 256 KiB, and each span is loaded with one
+//! read. The log's lock is released before the disk is touched, so that new entries can be appended
+//! meanwhile.
 
 use std::io;
 use std::ops::Range;
@@ -26,6 +33,7 @@ impl RaftLogInner {
     pub(super) fn read_entries(&self, range: &Range<u64>, limit: u64) -> io::Result<Vec<Entry>> {
         let state = self.lock_state();
         let (locations, mut cached) = state.entries.lookup_range(range, limit);
+        // No entry has to come from disk.
         if locations.is_empty() {
             return Ok(cached);
         }
@@ -41,6 +49,8 @@ impl RaftLogInner {
             span.load_into(&*self.files, &mut entries)?;
         }
 
+        // A valid checksum does not show that a record is the entry that was asked for, so check
+        // the indexes too.
         let is_consecutive = (first_index..)
             .zip(&entries)
             .all(|(index, entry)| entry.index() == index);

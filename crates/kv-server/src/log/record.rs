@@ -1,4 +1,9 @@
-//! The format of a record in a log segment.
+//! The format of a record in the Raft log of `netpipe kv serve`.
+//!
+//! A record stores one change, such as a new entry or a vote, in one of the log's files
+//! (*segments*). After a power cut, the end of a segment may hold a half-written record, or
+//! leftovers from an earlier use of the file. The header lets recovery tell those from real
+//! records:
 //!
 //! ```text
 //! checksum (8), previous record's checksum (8), durable position (8), segment number (4),
@@ -6,11 +11,14 @@
 //! ```
 //!
 //! Numbers are big-endian. The checksum covers the rest of the record, and is seeded with the
-//! segment's salt and the record's offset. So each record can be verified alone, and data from
-//! another offset or an earlier use of the file is never accepted. The previous checksum chains the
-//! records. The durable position (see [`pack_segment_and_offset`]) is how far the log had been
-//! synced when the record was written, and proves that everything before that position was once
-//! intact.
+//! record's offset and the segment's *salt*, a random number. So each record can be verified alone,
+//! and data from another offset or an earlier use of the file is never accepted. The previous
+//! checksum chains the records.
+//!
+//! The durable position (see `pack_segment_and_offset`) is how far the log had been synced when the
+//! record was written. Suppose that record 7 is invalid, but record 8 says that the log had been
+//! synced beyond it. Record 7 was then once intact, so the disk has lost data, rather than a write
+//! having been interrupted.
 
 use std::io;
 
@@ -165,6 +173,8 @@ pub(super) fn parse_and_verify_checksum(
 
 /// Returns the kind and the total length, with header and padding, of the record at the start of
 /// `bytes`.
+///
+/// Returns `None` if the header is cut short, or the space has not been written.
 fn parse_kind_and_total_len(bytes: &[u8]) -> Option<(LogRecordKind, usize)> {
     let kind_and_len = u32::from_be_bytes(read_field(bytes, KIND_AND_LEN_OFFSET)?);
     let kind = LogRecordKind::from_number(kind_and_len >> BODY_LEN_BITS)?;

@@ -1,10 +1,16 @@
-//! Recovers the Raft log's state at startup by replaying its segments (the log's files). Start at
-//! `replay_or_create_log`.
+//! Rebuilds the Raft log's state from its files when `netpipe kv serve` starts.
 //!
-//! - A *spare* is a preallocated file that has not become a segment yet.
-//! - The *chain*: each record stores the checksum of the previous record, also across segments.
-//! - The *salt* is a random number in a metadata record, which makes the chain after it unique.
-//! - A *torn write* is an incomplete last write. It was never synced, so it may be discarded.
+//! The numbered files, called *segments*, are replayed in order, record by record. Each record
+//! stores the checksum of the previous one, also across segments, and the log ends where this
+//! *chain* breaks. A file such as `spare-3` was allocated for later use, and is not replayed.
+//!
+//! The hard part is to decide what a break means. Suppose that record 7 has a wrong checksum. If
+//! the power failed while it was being written (a *torn write*), it was never synced or
+//! acknowledged, and may be discarded. But if record 8 is intact and says that the log had been
+//! synced beyond 7, the disk has lost acknowledged data, and the server refuses to start.
+//!
+//! Discarded records stay in the file. So that they cannot rejoin the chain later, the first new
+//! record contains a random number, the *salt*. Start at `replay_or_create_log`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,6 +43,7 @@ pub(super) fn replay_or_create_log(
     let mut segment_numbers = sorted_segment_numbers(&names);
     let mut last_spare_number = highest_spare_number(&names);
 
+    // The member is new, or its directory has been wiped.
     if segment_numbers.is_empty() {
         last_spare_number += 1;
         let spare_name = preallocated_file_name(last_spare_number);
@@ -211,6 +218,7 @@ impl<'f> ReplayState<'f> {
     /// Reads the segment `number`, checks that it continues the previous segment, and replays its
     /// records.
     fn replay_segment(&mut self, number: u32) -> netpipe_base::Result<()> {
+        // Segments are numbered consecutively, so a gap means that a file has been lost.
         if let Some(previous) = self.last_segment_number()
             && previous + 1 != number
         {
@@ -318,6 +326,8 @@ impl<'f> ReplayState<'f> {
             LogRecordKind::Entry => {
                 // An encoded entry starts with its log id, which is all that recovery needs.
                 let (id, _) = postcard::take_from_bytes::<LogId>(body).ok()?;
+                // An empty index accepts any first entry here, because older segments may have been
+                // deleted. `check_first_segment_present` looks for missing entries afterwards.
                 let purged = None;
                 if !self.entries.is_next_index(id.index, purged) {
                     return None;
@@ -437,6 +447,8 @@ fn parse_record_at<'b>(
 
 /// Returns whether a valid record after `offset` proves that the log was once durable beyond
 /// `offset`.
+///
+/// The lengths of damaged records cannot be trusted, so every aligned offset is tried.
 fn was_synced_beyond_offset(bytes: &[u8], segment: &LogSegment, offset: usize) -> bool {
     let position = pack_segment_and_offset(segment.number, offset as u64);
     possible_record_offsets(bytes, offset)

@@ -1,4 +1,8 @@
-//! The format of a segment, which is one file of the log.
+//! The format of a *segment*, which is one file of the Raft log of `netpipe kv serve`.
+//!
+//! The log is split into files such as `0000000001.log`, so that old entries can be dropped by
+//! removing whole files. A segment starts with a header that says which file it is and which server
+//! (*member*) of which cluster wrote it. The records follow at byte 512:
 //!
 //! ```text
 //!   0  magic (8), format version (4), number (4), size (8), salt (8), cluster (8), member (8),
@@ -85,6 +89,8 @@ impl LogSegment {
         format!("{number:010}.log")
     }
 
+    /// Returns the number in a segment's file name, or `None` for any other file, even one such as
+    /// `7.log`.
     pub(super) fn number_from_file_name(name: &str) -> Option<u32> {
         let number = name.strip_suffix(".log")?.parse().ok()?;
         (Self::file_name(number) == name).then_some(number)

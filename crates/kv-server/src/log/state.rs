@@ -1,7 +1,13 @@
-//! The Raft log's in-memory state. Changes queue records, which the module `flush` writes later.
+//! The in-memory state of the Raft log of `netpipe kv serve`.
 //!
-//! A segment is one file of the log, and a spare is a preallocated file that will become a segment.
-//! The commit hint is a lazily written record with the committed index.
+//! A change such as a new entry takes effect here at once, and also queues a record for the disk.
+//! The module `flush` later takes the whole queue with `take_pending_flush`, writes it, and reports
+//! back with `mark_written`. In between, memory is ahead of the disk. If the write fails,
+//! `mark_failed_and_roll_back` takes back what was not written, and the log refuses further writes.
+//!
+//! The records go into files called *segments*, and a *spare* is a preallocated file that will
+//! become the next one. The committed index is not worth a sync of its own, so it is written
+//! lazily, in a record called the *commit hint*.
 
 use std::collections::VecDeque;
 use std::io;
@@ -112,6 +118,8 @@ pub(super) struct FlushBatchWithWaiters {
 }
 
 impl FlushBatchWithWaiters {
+    /// Returns whether the batch has entries, or somebody waits for it. A lone commit hint needs no
+    /// sync.
     pub(super) fn needs_sync(&self) -> bool {
         self.entry_count > 0 || !self.waiters.is_empty()
     }
@@ -310,6 +318,8 @@ impl RaftLogState {
         };
 
         let durable = self.appender.durable_position;
+        // The entries that were not synced are dropped. If the new last entry is not cached, the
+        // caller rereads its id from disk.
         if self.entries.truncate_from_position(durable) {
             self.entries
                 .set_last_log_id(self.entries.last_cached_log_id());

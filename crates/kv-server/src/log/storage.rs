@@ -1,4 +1,9 @@
-//! Implements openraft's log storage traits for `RaftLog`.
+//! Connects netpipe's on-disk `RaftLog` to openraft, the Raft library of `netpipe kv serve`.
+//!
+//! The methods differ mainly in how long they wait for the disk. `save_vote` returns once the vote
+//! is durable. `append` returns as soon as the entries are queued, and openraft learns through a
+//! callback that they are durable. Truncations and purges schedule a write without waiting for it,
+//! and the committed index is written whenever it is convenient.
 
 use std::fmt::Debug;
 use std::io;
@@ -53,6 +58,8 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         let purged = state.metadata.purged;
         Ok(LogState {
             last_purged_log_id: purged,
+            // When all entries have been purged, openraft expects the last purged id as the log's
+            // last id.
             last_log_id: state.entries.last_log_id().or(purged),
         })
     }

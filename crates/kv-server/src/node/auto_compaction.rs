@@ -1,5 +1,13 @@
-//! Compacts old revisions automatically, as `--auto-compaction-retention` specifies. The intervals
-//! are etcd's (`server/etcdserver/api/v3compactor`).
+//! Discards old versions of keys automatically, for `netpipe kv serve --auto-compaction-retention`.
+//!
+//! Every change creates a new *revision* of the store, and the old ones stay readable until they
+//! are *compacted*, so without compaction the database keeps growing. In `revision` mode, the
+//! retention is simply the number of revisions to keep. In `periodic` mode it is a time, but
+//! revisions carry no timestamps. So each server samples its current revision regularly. With a
+//! retention of `10m`, it takes a sample every minute, and every ten minutes the leader compacts up
+//! to the revision that was current ten minutes earlier.
+//!
+//! The intervals are etcd's (`server/etcdserver/api/v3compactor`).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -45,6 +53,8 @@ impl RaftNode {
             };
 
             let due_revision = history.record_and_get_due_revision(Instant::now(), revision);
+            // Followers just keep sampling. The leader compacts, unless a client has already
+            // compacted that far. After a failure, the compaction is due again at the next sample.
             if let Some(due_revision) = due_revision
                 && due_revision > compacted
                 && self.is_leader()
@@ -62,6 +72,7 @@ impl RaftNode {
             .propose(RaftCommand::with_internal_identity(compact))
             .await;
         match result.and_then(|outcome| outcome.result) {
+            // `Compacted` means that somebody else got there first, which is just as good.
             Ok(_) | Err(EtcdError::Compacted) => {
                 tracing::info!("compacted up to revision {due_revision}");
                 true

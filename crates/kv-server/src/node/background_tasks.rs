@@ -1,9 +1,18 @@
-//! A member's background tasks: tracking the leader, expiring leases and promoting members while
-//! leading, publishing the member's name and URLs, and detecting the member's removal from the
-//! cluster. Start at `spawn_background_tasks`.
+//! The background tasks of a cluster *member*, that is, of one `netpipe kv serve` process.
 //!
-//! `is_leader()` is openraft's own view. `leader()` is what `track_leader_changes` publishes, and
-//! is stricter: it omits a leader that is silent or has lost its quorum.
+//! The openraft library replicates the log, but leaves several things undone that etcd's clients
+//! rely on. `spawn_background_tasks` starts the loops that do them.
+//!
+//! One loop tracks the leader. When a member is cut off from the others, openraft keeps reporting
+//! the last leader that it knew, and clients would wait in vain. So there are two views:
+//! `is_leader()` is openraft's own, and `leader()` is what `track_leader_changes` publishes, which
+//! omits a leader that is silent or has lost its quorum. The same loop starts the timers that
+//! expire leases when this member becomes the leader.
+//!
+//! Another loop looks after the member list. It publishes this member's name and client URLs, and
+//! on the leader promotes new members that have caught up. It also notices when the user has run
+//! `netpipe kv member remove` for this member: if most of the peers that respond no longer list it,
+//! it stops.
 
 use std::time::Duration;
 
@@ -179,6 +188,8 @@ impl RaftNode {
         let raft = &self.inner.raft;
         while self.is_leader() && self.term() == term {
             let read = raft.ensure_linearizable(openraft::ReadPolicy::ReadIndex);
+            // Check the leadership again, because it may have been lost while the majority was
+            // being asked.
             if read.await.is_ok() && self.is_leader() && self.term() == term {
                 self.inner
                     .state_machine
@@ -204,6 +215,8 @@ impl RaftNode {
             .members()
             .into_iter()
             .find(|(id, _)| *id == self.inner.id);
+        // This member has just joined and has not received the member list yet, or it has been
+        // removed.
         let Some((id, member)) = own_entry else {
             return false;
         };

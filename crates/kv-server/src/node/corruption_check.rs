@@ -1,6 +1,13 @@
-//! Detects corruption by comparing hashes of the members' data (etcd:
-//! `server/etcdserver/corrupt.go`). The leader does so periodically (`run_corruption_checks`), and
-//! any member may do so at startup (`check_kv_hash_matches_peers`).
+//! Detects that the servers of a cluster (its *members*) no longer have the same data.
+//!
+//! All members apply the same log, so their data should be identical, but a bad disk or a bug can
+//! make one differ silently. To find out, a member hashes its keys up to some revision, and asks
+//! each peer for its hash up to the same revision (etcd: `server/etcdserver/corrupt.go`).
+//!
+//! With `netpipe kv serve --corrupt-check-time 1h`, the leader does so every hour. It cannot know
+//! which side is right, so it raises an alarm that stops all writes (`run_corruption_checks`). With
+//! `--initial-corrupt-check`, a member compares at startup, and refuses to start if it differs
+//! (`check_kv_hash_matches_peers`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -112,6 +119,8 @@ async fn find_hash_mismatches(
         let Ok(PeerResponse::Hash(peer_hash, compacted_revision)) = response else {
             continue;
         };
+        // A hash covers the history since the last compaction, so two hashes are comparable only if
+        // both members have compacted equally far.
         if compacted_revision == local_hash.compacted && peer_hash != local_hash.hash {
             mismatches.push(id);
         }

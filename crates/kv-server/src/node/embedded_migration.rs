@@ -1,5 +1,9 @@
-//! Migrates a host's embedded store (the local file that netpipe uses without a server) into the
-//! first member of a cluster, and back.
+//! Moves a host's data from its embedded store into the first server of a cluster, and back.
+//!
+//! A host that uses netpipe without a server keeps its records in a local file, the *embedded
+//! store*. When the user runs `netpipe kv serve` there without `--data-dir`, the new server
+//! (*member*) takes over those records. From then on no command may use the file, or the host would
+//! have two stores that drift apart.
 //!
 //! `migrate_store_to_first_member` takes these steps. After a crash, it continues where it stopped.
 //!
@@ -9,7 +13,7 @@
 //! 2. It gives the old file its usual name again, in `MIGRATED_STORE_DIR`.
 //! 3. It imports that file as the member's state.
 //!
-//! `migrate_to_embedded_store` is the way back.
+//! `migrate_to_embedded_store` is the way back, for `netpipe kv take-back`.
 
 use std::fs;
 use std::path::Path;
@@ -44,13 +48,18 @@ pub(super) fn migrate_store_to_first_member(
         return Ok(());
     };
 
+    // If the placeholder is there already, an earlier start has got past the exchange.
     if !is_taken_over_by_member(state_dir) {
+        // A member that joins a cluster, or founds one together with others, must start with the
+        // same data as they do, so it cannot bring records of its own.
         let is_sole_founder =
             config.bootstrap == InitialClusterState::New && identity.initial_members.len() == 1;
         if !is_sole_founder {
             discard_store_or_refuse(state_dir)?;
         }
 
+        // Swap an existing store out. Otherwise refuse to replace anything, in case another process
+        // has just created a store.
         let rename_flags = if is_sole_founder && state_dir.join(STORE_FILE_NAME).exists() {
             RenameFlags::RENAME_EXCHANGE
         } else {

@@ -1,5 +1,12 @@
-//! A member's identity file, `member.json`, which is written once, and the lock on its data
-//! directory.
+//! Records which server a data directory belongs to, and locks that directory.
+//!
+//! On its first start, `netpipe kv serve` becomes a *member* of a cluster (it is *bootstrapped*),
+//! and writes its member and cluster ids to `member.json`. Later starts read the ids from that file
+//! rather than deriving them from the flags again.
+//!
+//! The checks here catch mistakes that would lose data: starting the member `b` on the directory of
+//! `a`, starting two processes on one directory, and pointing netpipe at the directory of a real
+//! etcd.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions, TryLockError};
@@ -89,6 +96,8 @@ impl MemberBootstrapRecord {
     /// Fails if the data belongs to another member, that is, if neither the name nor any peer URL
     /// matches `config`.
     pub(crate) fn check_matches_config(&self, config: &MemberConfig) -> Result<()> {
+        // One match is enough, so that the user can either rename a member or give it a new
+        // address.
         let is_same_member = self.name == config.name
             || config
                 .advertise_peer

@@ -1,8 +1,16 @@
-//! Keeps the Raft log short, by taking snapshots and purging the entries that they cover. Start at
-//! `run_log_compaction`.
+//! Keeps the Raft log of `netpipe kv serve` short, and watches the disk space.
 //!
-//! The same loop watches the disk space and the quota (the database's maximum size). Exceeding the
-//! quota compacts the history of the keys, which is unrelated to the log.
+//! Every write adds an entry to the log. Once a *snapshot* of the state includes those entries,
+//! they can be *purged*. Purging has a price, though: a server of the cluster (a *member*) that
+//! lags behind can then no longer catch up from the log, and needs a whole snapshot.
+//!
+//! So `run_log_compaction` gets stricter as the log grows. Normally it takes a snapshot every
+//! `--snapshot-count` entries, and the newest entries are kept. Above 64 MiB, it purges all that
+//! the snapshot covers, but waits while a member is receiving a snapshot. Above 1 GiB, or on a full
+//! disk, it waits for nobody.
+//!
+//! The same loop watches the *quota*, the database's maximum size. Exceeding the quota compacts the
+//! history of the keys, which is unrelated to the log, or raises an alarm.
 
 use std::time::Duration;
 

@@ -1,7 +1,12 @@
-//! Locates a member's log: in its data directory, or in an external directory behind a symlink
-//! there (etcd: `--wal-dir`). With the symlink, every program that opens the data finds the log. A
-//! forgotten flag or an unmounted disk cannot make a member start with an empty log, which would
-//! lose acknowledged entries and votes.
+//! Locates the Raft log of a server (a *member*), which may be on a different disk from its data.
+//!
+//! With `netpipe kv serve --wal-dir /mnt/fast`, the log goes to `/mnt/fast/log`. If that were known
+//! from the flag alone, a forgotten flag or an unmounted disk would make the member start with an
+//! empty log, and lose acknowledged entries and votes. So the data directory gets a symlink to the
+//! log, through which every program that opens the data finds it.
+//!
+//! A copy of the data directory has the same symlink, and would write to the original's log. An
+//! *owner file* next to the log therefore names the directory that it belongs to:
 //!
 //! ```text
 //! DATA_DIR/log          the log, or a symlink to EXTERNAL_DIR/log
@@ -81,6 +86,7 @@ pub(super) fn ensure_external_log_dir(data_dir: &Path, external_dir: &Path) -> R
     let external_dir = external_dir.canonicalize().or_fail_with(error_message)?;
     let log = external_dir.join(LOG_DIR_NAME);
 
+    // The member has a log already, and `--wal-dir` does not move it.
     if let Some(current_log) = current_log {
         if current_log == log {
             return Ok(());
@@ -93,6 +99,7 @@ pub(super) fn ensure_external_log_dir(data_dir: &Path, external_dir: &Path) -> R
         .with_hint("omit --wal-dir: the member finds its log"));
     }
 
+    // This member has no log yet, so the files there belong to another member.
     if fs::read_dir(&log).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(
             Error::conflict(format!("there is a log already: {}", log.display()))

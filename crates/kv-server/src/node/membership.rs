@@ -1,13 +1,18 @@
-//! Membership changes, which the leader makes one at a time. The checks and error messages follow
-//! etcd (`server/etcdserver/server.go`).
+//! Adds, promotes, updates and removes a cluster's servers (*members*), as for
+//! `netpipe kv member add`.
 //!
-//! Start at `apply_membership_change`.
+//! The leader makes these changes one at a time; start at `apply_membership_change`. The danger is
+//! losing the majority. If a cluster of one gained a second voter that is not running yet, it would
+//! need both for every write, and would be stuck.
 //!
-//! - A member's *intended* role is the one that it was added or promoted to (`RaftMember::learner`).
-//!   The quorum checks count intended voters.
-//! - Its *actual* role is the one in Raft (`voter_ids`). An intended voter begins as an actual
-//!   learner, and is promoted automatically once it has caught up.
-//! - A member has *started* once it has a name.
+//! So a new member begins as a *learner*, which receives the log but does not vote. If the user
+//! asked for a voter, that is the member's *intended* role (`RaftMember::learner` is false), while
+//! its *actual* role in Raft (`voter_ids`) is still learner. Once the member has *started*, which
+//! shows in its having a name, and has caught up, `promote_caught_up_members` makes it an actual
+//! voter.
+//!
+//! The checks of the quorum count intended voters. They and the error messages follow etcd
+//! (`server/etcdserver/server.go`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -83,6 +88,8 @@ impl RaftNode {
         }
     }
 
+    /// Adds a member at `peer_urls`, and returns its new id. In Raft it begins as a learner,
+    /// whatever `as_learner` says.
     async fn add_member(&self, peer_urls: Vec<String>, as_learner: bool) -> EtcdResult<MemberId> {
         let peer_urls = normalize_peer_urls(&peer_urls)?;
         let members = self.members();
@@ -128,6 +135,8 @@ impl RaftNode {
         let voters = intended_voters(members);
         let started = count_started_members(&voters);
         let voters_after = voters.len() + 1;
+        // A cluster of one has to be able to grow, although one started member is no majority of
+        // two.
         let is_single_member = started == 1 && voters.len() == 1;
         let is_exempt = as_learner || is_single_member;
         if !is_exempt && started < quorum_size(voters_after) {
@@ -140,6 +149,8 @@ impl RaftNode {
         Ok(())
     }
 
+    /// Makes a voter of a member that the user added as a learner, provided that it has nearly all
+    /// of the log.
     async fn promote_learner(&self, id: MemberId) -> EtcdResult<MemberId> {
         let members = self.members();
         let member = find_member_or_fail(&members, id)?;
@@ -207,6 +218,8 @@ impl RaftNode {
         };
         self.commit_membership_change(change).await?;
 
+        // The leader has removed itself, and now has to find out when to stop. Any other member has
+        // to be told, because it gets no more log entries.
         if id == self.inner.id {
             self.spawn_removal_check();
         } else {
@@ -283,6 +296,8 @@ impl RaftNode {
             let progress = self.replication_progress(id);
             let has_caught_up =
                 progress.matched_index + MAX_NEW_VOTER_LAG_ENTRIES >= progress.last_index;
+            // Promote a member that was added as a voter, is running, does not vote yet, and is
+            // close enough to the leader not to hold up commits.
             if !awaits_promotion || !has_caught_up || !self.is_connected(id) {
                 continue;
             }

@@ -1,5 +1,15 @@
-//! A running member of the etcd-compatible cluster: `RaftNode` proposes changes, serves reads, and
-//! forwards requests to the leader. Start at `RaftNode::propose` and `send_to_leader`.
+//! A running *member* of the etcd-compatible cluster, that is, one `netpipe kv serve` process.
+//!
+//! Clients may talk to any member, but Raft lets just the leader append to the log. `RaftNode`
+//! hides that from the gRPC services. Suppose that `netpipe kv put greeting hello` reaches the
+//! follower `b`. `RaftNode::propose` forwards the command to the leader `a`, which replicates it.
+//! `b` then waits until it has applied the entry itself, so that the client can read its own write
+//! from `b`.
+//!
+//! The leader can change or fail at any moment, so `send_to_leader` retries. It must not repeat a
+//! put that the old leader may have received, because the put could then take effect twice. In that
+//! case the client gets a timeout error. Requests that are harmless to repeat, such as renewing a
+//! lease, are simply sent again.
 
 mod auto_compaction;
 mod background_tasks;
@@ -135,6 +145,7 @@ impl RaftNode {
     /// Waits until the local state machine has every change that any member acknowledged before
     /// this call, and returns the state machine.
     pub async fn wait_for_linearizable_state(&self) -> EtcdResult<&StateMachine> {
+        // A leader that is the only voter has every change already, and has nobody to ask.
         if !self.is_sole_voter_and_leader() {
             self.inner.read_index_queue.wait_until_current().await?;
         }
@@ -216,6 +227,8 @@ impl RaftNode {
                     return;
                 }
 
+                // The leader is gone. If a new one appears in time, start over and wait for the
+                // next loss.
                 let new_leader = leader_changes.wait_for(Option::is_some);
                 let is_still_leaderless = tokio::time::timeout(duration, new_leader).await.is_err();
                 if is_still_leaderless {

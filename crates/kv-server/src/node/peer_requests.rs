@@ -1,4 +1,13 @@
-//! Answers the requests of other members.
+//! Answers the requests that the other servers of the cluster (its *members*) send to this one.
+//!
+//! The module `peer` handles the connections and openraft's own messages, and calls this file for
+//! everything else. A few requests can be answered by any member, such as one for the member list.
+//! Most are work that a follower passes on to the leader: a client's put, the renewal of a lease,
+//! or a change of membership. A member that does not lead answers those with `NotLeader`, and the
+//! sender tries again.
+//!
+//! This file also decides who may connect, so that a member that was removed with
+//! `netpipe kv member remove` but still runs is turned away.
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::RaftError;
@@ -96,7 +105,8 @@ impl RaftNode {
             metrics.state == ServerState::Leader
                 && metrics.membership_config.voter_ids().eq([self.inner.id])
         };
-        // The lease timers (the primary lessor) start only once those entries are applied.
+        // The lease timers start once the entries of earlier leaders are applied, so being the
+        // *primary lessor*, which runs those timers, proves that they are.
         is_sole_voter && self.inner.state_machine.is_primary_lessor()
     }
 
@@ -116,7 +126,8 @@ impl RaftNode {
                 Err(EtcdError::NotLeader) => PeerResponse::NotLeader,
                 Err(error) => PeerResponse::Refused(error),
             },
-            // Only the primary lessor, a confirmed leader, knows the leases' deadlines.
+            // Lease deadlines exist only in the memory of the *primary lessor*, a leader that a
+            // majority has confirmed.
             PeerRequest::TimeToLive(..) if !machine.is_primary_lessor() => PeerResponse::NotLeader,
             PeerRequest::TimeToLive(id, with_keys) => {
                 match machine.lease_time_to_live(id, with_keys) {

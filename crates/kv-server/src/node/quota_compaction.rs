@@ -1,6 +1,15 @@
-//! Compacts the keys' history ahead of the configured retention when the member would otherwise
-//! reach its quota (the database's maximum size). etcd raises an alarm instead, which an
-//! administrator must clear.
+//! Discards old versions of keys early, when the database would otherwise reach its *quota*, its
+//! maximum size.
+//!
+//! Suppose that `netpipe kv serve` runs with `--auto-compaction-retention 1h`, and a burst of
+//! writes fills the quota in ten minutes. etcd would raise an alarm and refuse writes until an
+//! administrator clears it. netpipe gives up some history instead, which is called *compacting*. It
+//! first keeps half of the history, then an eighth of what is left, and then nothing, and stops as
+//! soon as the write fits and a quarter of the quota is free.
+//!
+//! If current values fill the quota, compacting does not help and merely breaks watches. The code
+//! recognises that case by the usage having hardly changed from its low point since the last
+//! attempt.
 
 use std::time::Duration;
 
@@ -86,6 +95,7 @@ impl RaftNode {
         // fill the quota, so compacting would free nothing and only break watches.
         let usage_change = machine.count_used_bytes().abs_diff(*lowest_used);
         let is_futile = usage_change < machine.quota() / MIN_CHANGE_DIVISOR;
+        // Deleting those rows, or another caller's compaction, may have made enough room already.
         if machine.fits_quota(bytes) || is_futile {
             return;
         }

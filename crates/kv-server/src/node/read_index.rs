@@ -1,5 +1,12 @@
-//! Batches linearizable reads, so that all waiting reads share one read index request to the
-//! leader.
+//! Makes reads *linearizable*: a read sees every write that was acknowledged before it began.
+//!
+//! The server that gets `netpipe kv get greeting` may lag behind the leader. So it first asks the
+//! leader for the *read index*, the log index up to which writes may have been acknowledged, and
+//! waits until it has applied the log that far. The leader in turn has to confirm with a majority
+//! that it still leads.
+//!
+//! That round trip is too expensive to make for each read. Reads therefore wait in a queue, and all
+//! that are waiting share one request to the leader.
 
 use tokio::sync::{mpsc, oneshot};
 

@@ -1,7 +1,13 @@
-//! Disaster recovery for the etcd-compatible cluster:
+//! Disaster recovery for a cluster that has lost the majority of its servers (*members*).
 //!
-//! - `restore_member_from_snapshot` creates a cluster from a snapshot file.
-//! - `force_single_member_cluster` creates one from a member's data after the quorum is lost.
+//! If the user has a backup, `netpipe kv snapshot restore` calls `restore_member_from_snapshot` for
+//! each member of a new cluster. That writes a data directory with the snapshot's keys and the new
+//! member list, as if both were the result of log entry 1.
+//!
+//! If one member has survived, `netpipe kv serve --force-new-cluster` calls
+//! `force_single_member_cluster`. That applies the member's whole log, stores a member list with
+//! this member alone, and purges the log. The member is then a majority by itself, and others can
+//! be added again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -106,6 +112,7 @@ pub(super) async fn force_single_member_cluster(
         .rewrite_applied_position(position)
         .await
         .or_fail_with(|| format!("cannot write the state in {}", config.data_dir.display()))?;
+    // The log's entries name the other members, so they must not be read again.
     log.purge(last_log_id)
         .await
         .or_fail_with(|| "cannot cut the log".into())

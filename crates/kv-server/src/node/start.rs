@@ -1,9 +1,18 @@
-//! Starts a member: determines its identity, opens its storage, and bootstraps or joins the
-//! cluster. `RaftNode::start` lists the steps.
+//! Starts a *member*, the server of `netpipe kv serve`. `RaftNode::start` lists the steps.
 //!
-//! A member's identity is its member and cluster id, stored in `member.json`. The founders are the
-//! members that bootstrap a new cluster together. The embedded store is the database file that
-//! netpipe uses without a server.
+//! The first job is to find the member's *identity*, its member and cluster id. A member that has
+//! run before reads them from `member.json`. The *founders*, which bootstrap a new cluster
+//! together, derive them from `--initial-cluster`. A member that joins later, with
+//! `--initial-cluster-state existing`, asks the others, which know it from `netpipe kv member add`.
+//! On its first start, a member may also take over the host's *embedded store*, the database file
+//! that netpipe uses without a server.
+//!
+//! Suppose that the founder `b` loses its disk, and is restarted with its old flags. It would
+//! derive its old id, but would have forgotten its votes and the entries that it acknowledged,
+//! which Raft cannot tolerate. So a member without data first asks its peers, and refuses to start
+//! if they have seen it run.
+//!
+//! After that, the member opens its storage, starts Raft, and spawns its background tasks.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -126,6 +135,7 @@ impl RaftNode {
         if is_initialized {
             self.elect_if_sole_voter().await
         } else if founders.is_empty() {
+            // This member is joining, and waits for the leader to send it the log.
             Ok(())
         } else {
             self.bootstrap_cluster(founders).await
@@ -262,6 +272,7 @@ pub(super) fn own_id_and_initial_members(
     let members = build_initial_members(config);
     let urls = urls_to_sorted_strings(&config.advertise_peer);
     let is_own = |member: &RaftMember| {
+        // DNS has no member names, so this member recognises itself by its URLs.
         if config.discovered_by_srv {
             member.peer_urls == urls
         } else {
@@ -341,6 +352,7 @@ async fn reject_repeated_bootstrap(
     own_id: MemberId,
 ) -> Result<()> {
     for url in list_other_peer_urls(config) {
+        // A peer that is not running yet is normal while a cluster is being founded.
         let Ok(PeerResponse::Members(peer_cluster, members)) =
             peer::fetch_member_list(connector, url).await
         else {

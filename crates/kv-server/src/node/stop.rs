@@ -1,5 +1,15 @@
-//! Stops a member (`stop`), and transfers its Raft leadership, either first or on request
-//! (`move_leader`).
+//! Stops a server of the cluster (a *member*) gracefully, and hands over the Raft leadership.
+//!
+//! If the leader simply exited when the user restarts `netpipe kv serve`, the cluster would accept
+//! no writes until an election timeout had passed. So `stop` first offers the leadership to the
+//! other voters, beginning with the one that has the longest log.
+//!
+//! Followers may have forwarded writes to the old leader just before that. The old leader therefore
+//! sends each of them `PeerRequest::Leaving`, and a follower replies once its requests have been
+//! answered (`drain_requests_to_old_leader`). These waits have timeouts, so a dead peer cannot hold
+//! up the exit.
+//!
+//! `move_leader` transfers the leadership at a client's request, without stopping.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -44,6 +54,7 @@ impl RaftNode {
     /// Gives up leadership, and then waits until the connected peers have no requests in flight to
     /// this member.
     async fn resign_and_drain_requests(&self) {
+        // List the peers first, because it takes a leader's heartbeats to know which are connected.
         let connected_peers: Vec<MemberId> = self
             .members()
             .into_iter()

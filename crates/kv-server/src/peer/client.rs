@@ -1,10 +1,14 @@
-//! Outgoing connections to the cluster's other members, and their pool.
+//! The connections that `netpipe kv serve` opens to the cluster's other servers, its *members*.
 //!
-//! `PeerConnectionPool` keeps one `PeerConnection` for each member and purpose; start at its
-//! `send_request`. A connection carries many requests at once, and matches responses by frame id.
+//! `PeerConnectionPool` keeps one `PeerConnection` for each member and purpose, so that a heartbeat
+//! does not wait behind a large snapshot. A connection is opened on first use, and replaced when it
+//! breaks or falls silent. It carries many requests at once: each gets a frame id, and the response
+//! with that id is passed to the waiting caller. Start at `send_request`.
 //!
-//! A failed call says how far it got: `PeerCallError::NotSent` never left this member, `Unknown`
-//! may have arrived but got no response, and `Failed` got an error or an invalid response.
+//! A failed call says how far it got, because a follower that forwards a client's put may repeat it
+//! only if the leader cannot have received it. `PeerCallError::NotSent` never left this member,
+//! `Unknown` may have arrived but got no response, and `Failed` got an error or an invalid
+//! response.
 
 use std::collections::HashMap;
 use std::io;
@@ -101,6 +105,7 @@ impl PeerConnectionPool {
             Arc::clone(slots.entry((to, purpose)).or_default())
         };
 
+        // Usually the connection is open already, and no task has to be spawned.
         if let Ok(slot) = slot_mutex.try_lock()
             && let Some(connection) = slot.live_connection()
         {
@@ -338,12 +343,15 @@ impl PeerConnection {
         })
     }
 
+    /// Returns whether the connection has ended, or the peer has left a request unanswered and been
+    /// silent for too long.
     fn is_closed_or_stale(&self) -> bool {
         let stale = lock_ignoring_poison(&self.pending.unanswered_since)
             .is_some_and(|since| since.elapsed() > STALE_CONNECTION_TIMEOUT);
         stale || self.pending.closed.load(Ordering::Relaxed)
     }
 
+    /// Starts an exchange with several requests and responses under one frame id.
     pub(super) fn open_stream(&self) -> MultiplexedRequestStream {
         let (sender, responses) = mpsc::unbounded_channel();
         MultiplexedRequestStream {

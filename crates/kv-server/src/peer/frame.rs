@@ -1,4 +1,8 @@
-//! The frames on a connection between members, each with its length and a checksum.
+//! The *frames* in which the servers of a cluster (its *members*) exchange messages.
+//!
+//! `netpipe kv serve` speaks etcd's protocol to clients, but its own to other members. A connection
+//! is a byte stream, so each message gets a header with its length, its kind and a checksum. The
+//! header's id pairs a response with its request, so that many requests can be under way at once:
 //!
 //! ```text
 //! body length (4), kind (1), 3 zeroes, id (4), checksum of the body, kind and id (4), body
@@ -167,6 +171,7 @@ pub(super) async fn receive(
         return Err(invalid_data("a frame is too long"));
     }
 
+    // The length is just the peer's claim, so let the buffer grow as the bytes really arrive.
     let mut body = Vec::with_capacity(length.min(MAX_PREALLOCATED_BODY_BYTES));
     let bytes_read = reader.take(length as u64).read_to_end(&mut body).await?;
     if bytes_read < length {
@@ -185,6 +190,7 @@ pub(super) async fn send_queued_frames(
     mut frames: mpsc::Receiver<Vec<u8>>,
 ) -> io::Result<()> {
     while let Some(mut bytes) = frames.recv().await {
+        // Add the frames that are already waiting, so that they share one write.
         while bytes.len() < WRITE_BATCH_BYTES
             && let Ok(frame) = frames.try_recv()
         {

@@ -1,5 +1,13 @@
-//! The messages between members. They are encoded with postcard, so variants and fields must keep
-//! their order.
+//! The messages that the servers of a cluster, its *members*, send to each other.
+//!
+//! A connection between two `netpipe kv serve` processes begins with a `PeerHello`, which says who
+//! is calling whom, so that a wrong address or a member of another cluster is noticed at once.
+//! After that come openraft's own messages, and the `PeerRequest`s that are defined here. A
+//! follower that receives a client's put, for example, sends `PeerRequest::Propose` to the leader,
+//! and gets `PeerResponse::Proposed` back.
+//!
+//! The messages are encoded with postcard, which stores no names, and members of different releases
+//! talk to each other during an upgrade. Variants and fields must therefore keep their order.
 
 use openraft::alias::{SnapshotMetaOf, VoteOf};
 use serde::{Deserialize, Serialize};

@@ -1,8 +1,14 @@
-//! Implements openraft's network traits over the peer protocol.
+//! Carries openraft's messages to the other servers (*members*) of a `netpipe kv serve` cluster.
 //!
-//! `RaftClientFactory` gives openraft a `RaftPeerClient` for each member and purpose. Entries and
-//! heartbeats go through an `AppendPipeline`, which sends requests without waiting for earlier
-//! responses.
+//! The openraft library decides what to send, and leaves the sending to the traits that are
+//! implemented here. `RaftClientFactory` gives it a `RaftPeerClient` for each member and purpose.
+//! Log entries, heartbeats and snapshots use separate connections, so that a large snapshot cannot
+//! delay a heartbeat and cause an election.
+//!
+//! A vote is a simple request and response, and a snapshot is a series of chunks. Entries and
+//! heartbeats go through an `AppendPipeline`. If the leader waited for each batch of entries to
+//! reach the follower's disk before sending the next, replication would be slow, so the pipeline
+//! keeps up to 32 requests under way.
 
 use std::future::Future;
 use std::io;
@@ -262,6 +268,8 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
     /// conflict ends it, because later responses would be meaningless.
     async fn step(mut self) -> Option<(AppendResult, Option<Self>)> {
         let response = self.send_until_next_response().await?;
+        // The outer result is the network's. The inner one says whether the follower has accepted
+        // the entries.
         let is_accepted = response.as_ref().is_ok_and(Result::is_ok);
         let rest = if is_accepted { Some(self) } else { None };
         Some((response, rest))
@@ -324,6 +332,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
     /// get a snapshot. That ends the stream, so that the entries can be purged; openraft then has
     /// only the snapshot to send.
     async fn send_request(&mut self, request: AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
+        // The pipeline was idle, so the timeout for a response starts now.
         if self.in_flight == 0 {
             self.last_progress = Instant::now();
         }

@@ -1,7 +1,14 @@
-//! Serves incoming connections from the cluster's other members. Start at `serve_peers`.
+//! Serves the connections that the other servers of the cluster (its *members*) open to this one.
 //!
-//! After a handshake (the hello), a `PeerSession` handles the connection's frames. A *joining* peer
-//! is not a member yet, and may only ask for the member list.
+//! `netpipe kv serve` runs `serve_peers` on each `--listen-peer` address. A connection begins with
+//! a handshake, the *hello*, in which the caller names its cluster, itself and the member that it
+//! wants to reach. If that is acceptable, a `PeerSession` handles the connection's frames. Log
+//! entries go to Raft in order, and the chunks of a snapshot are collected until it is complete.
+//! Votes and other requests each run in a task of their own, so that a slow one holds up nothing
+//! else.
+//!
+//! A server that starts for the first time needs the member list before it has an identity. Such a
+//! *joining* peer sends the cluster id 0, and may ask for that list but nothing else.
 
 use std::future::Future;
 use std::io;
@@ -154,6 +161,7 @@ async fn receive_hello(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Opti
     Ok((hello.magic == MAGIC).then_some(hello))
 }
 
+/// Returns why the sender of `hello` has to be turned away, or `None` if it may connect.
 fn find_handshake_rejection(
     handler: &impl PeerRequestHandler,
     hello: &PeerHello,
@@ -163,12 +171,14 @@ fn find_handshake_rejection(
         return Some(HandshakeRejectionReason::Version(PROTOCOL_VERSION));
     }
     if is_from_joining_peer(hello) {
-        // Its session only allows listing the members.
+        // A joining peer has no ids to check. Its session is limited to listing the members.
         return None;
     }
     if hello.cluster != cluster {
         return Some(HandshakeRejectionReason::Cluster(cluster));
     }
+    // The caller has an outdated address for some other member, or has reached itself or a copy of
+    // itself.
     if hello.to != own_id || hello.from == own_id {
         return Some(HandshakeRejectionReason::Member(own_id));
     }
@@ -249,6 +259,8 @@ impl<Handler: PeerRequestHandler> PeerSession<Handler> {
                 PeerFrameKind::Vote | PeerFrameKind::PreVote => self.handle_vote(&frame).await?,
                 PeerFrameKind::Transfer => self.handle_leader_transfer(&frame).await?,
                 PeerFrameKind::Request => self.handle_request(&frame).await?,
+                // The side that opened the connection never sends these frames after the handshake,
+                // so hang up.
                 PeerFrameKind::Hello | PeerFrameKind::Response | PeerFrameKind::Failed => {
                     return Ok(());
                 }

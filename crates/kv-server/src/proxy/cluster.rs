@@ -1,4 +1,9 @@
-//! The `Cluster` service of a proxy that advertises itself to clients in place of the members.
+//! The `Cluster` service of a `netpipe kv proxy` that advertises itself to clients.
+//!
+//! etcd clients can refresh their endpoints from the list of the cluster's servers, its *members*.
+//! Given the real list, they would bypass the proxy from then on. So a proxy that has an advertised
+//! URL answers `MemberList` with itself, and with any other proxies that have registered in the
+//! store. Requests to change the membership are passed on as they are.
 
 use tonic::{Request, Response, Status};
 
@@ -77,6 +82,8 @@ impl Cluster for ProxyClusterService {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> GrpcResult<pb::MemberListResponse> {
+        // Ask a real member anyway. That checks the client's credentials, and provides the
+        // response's header.
         let mut response = self.upstream_client().member_list(request).await?;
 
         let mut proxies = self.list_registered_proxies().await;

@@ -1,5 +1,14 @@
-//! The core of the gRPC proxy: forwards a client's request to a member of the cluster, and retries
-//! at another member if that is safe. Start at `RequestForwarder::forward`.
+//! The core of `netpipe kv proxy`: passes a client's request to one of the cluster's servers, its
+//! *members*.
+//!
+//! The request is forwarded as bytes, and the method's path says how to treat it. The difficult
+//! part is what to do when a member fails. A read can simply be sent to the next member. A put
+//! cannot: if the connection broke after the put was sent, the put may have taken effect, and would
+//! then be applied twice. So a write is retried only if the error shows that it was not executed,
+//! as with `etcdserver: no leader`. Otherwise the client gets the error.
+//!
+//! A member that fails or is slow is marked as unreachable, so that later requests avoid it. Start
+//! at `RequestForwarder::forward`.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -131,6 +140,7 @@ impl RequestForwarder {
             let request = http::Request::from_parts(head.clone(), body);
             last_result = self.send_to_member(&member, request, is_read).await;
 
+            // The call has succeeded.
             let Some(failure) = failure_status(&last_result) else {
                 break;
             };
@@ -170,6 +180,8 @@ impl RequestForwarder {
         // The member is slow to respond, so send other requests elsewhere. If it is still working,
         // the next probe marks it reachable again.
         self.members.mark_unreachable(member);
+        // A read can be abandoned and repeated elsewhere. A write may be taking effect, so keep
+        // waiting for it.
         if is_read {
             wait_while_member_responds(member, exchange).await
         } else {
@@ -204,7 +216,8 @@ fn choose_policy(path: &str, body: &[u8], is_read: bool) -> MemberSelectionPolic
     if !is_read {
         return MemberSelectionPolicy::Leader;
     }
-    // Serializable reads stay with one member, because another member could return older data.
+    // A serializable read is answered from a member's local data. Such reads stay with one member,
+    // because another member could return older data.
     if path == RANGE_METHOD && may_be_serializable_range(body) {
         return MemberSelectionPolicy::Sticky;
     }
@@ -236,6 +249,7 @@ async fn wait_while_member_responds(
 }
 
 /// Returns the error of a call, whether it came from the transport or in the response's headers.
+/// `None` means that the call has not failed so far.
 fn failure_status(result: &Result<RouterHttpResponse, Status>) -> Option<Status> {
     let status = match result {
         Ok(response) => Status::from_header_map(response.headers())?,

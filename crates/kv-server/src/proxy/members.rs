@@ -1,6 +1,13 @@
-//! The pool of cluster members behind the gRPC proxy, and their health.
+//! Keeps track of the servers (*members*) behind `netpipe kv proxy`, and of which ones respond.
 //!
-//! `pick_next_member` chooses where a request goes, and `run_member_sync` keeps the pool current.
+//! The user may name a single member, as in `--endpoints https://10.0.0.1:2379`. `run_member_sync`
+//! regularly asks each known member for the cluster's member list. That one request, the *probe*,
+//! both reveals new members and shows whether the member works. A member that fails a request is
+//! avoided at once, and is probed again and again until it responds.
+//!
+//! `pick_next_member` chooses where a request goes. Writes prefer the leader, and reads are spread
+//! when the leader is busy. An unreachable member is still tried when no other is left, because it
+//! may have recovered.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
@@ -278,6 +285,7 @@ impl UpstreamMemberPool {
                     .map(|member| member.probe_and_update_health()),
             )
             .await;
+            // Any one member list will do, so take the first that arrived in the pool's order.
             if let Some(response) = responses.into_iter().flatten().next() {
                 self.apply_member_list(&response).await;
                 self.refresh_leader_id().await;
@@ -312,6 +320,7 @@ impl UpstreamMemberPool {
     async fn apply_member_list(&self, response: &pb::MemberListResponse) {
         let mut discovered = Vec::new();
         for listed in &response.members {
+            // A learner is a member that is still catching up, and refuses most client requests.
             if listed.is_learner || self.has_member(listed.id) {
                 continue;
             }
@@ -354,6 +363,8 @@ impl UpstreamMemberPool {
             let Some(member_list) = candidate.probe_and_update_health().await else {
                 continue;
             };
+            // An advertised URL such as `http://localhost:2379` may lead to an entirely different
+            // server from here.
             if cluster_id(&member_list) == expected_cluster && candidate.id() == listed.id {
                 tracing::info!("{url} is a member, too");
                 return Some(candidate);

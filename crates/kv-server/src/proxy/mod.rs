@@ -1,5 +1,13 @@
-//! A gRPC proxy for hosts without a member: a single address for the whole cluster. Start at
-//! `run_proxy`.
+//! `netpipe kv proxy`, which serves a whole etcd-compatible cluster at one local address.
+//!
+//! A program on a host that runs none of the cluster's servers (its *members*) would otherwise have
+//! to know all their addresses, and cope with their failures. With
+//! `netpipe kv proxy --endpoints https://10.0.0.1:2379`, it can simply talk to `127.0.0.1:23790`.
+//! The proxy stores nothing. It finds the other members by itself, and passes each request to one
+//! that responds.
+//!
+//! This file binds the listeners and runs the servers; start at `run_proxy`. The submodules do the
+//! rest:
 //!
 //! - `members`: tracks the cluster's members, and which are reachable.
 //! - `forwarder`: forwards a request to a member, and retries at another member if that is safe.
@@ -105,6 +113,7 @@ pub async fn run_proxy(mut config: ProxyConfig) -> Result<()> {
     };
     sd_notify::send_stopping();
 
+    // No server has ended, so the proxy was told to stop.
     let Some(join_result) = ended_server else {
         return Ok(());
     };

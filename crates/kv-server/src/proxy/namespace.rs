@@ -1,7 +1,13 @@
-//! Restricts a proxy's clients to the keys under a prefix (`--namespace`).
+//! Restricts the clients of `netpipe kv proxy --namespace` to the keys under a prefix.
 //!
-//! All of etcd's messages use the same field names for keys, so one reflective walk over a
-//! message's fields handles every call.
+//! With `--namespace app/`, a client that puts `port` really writes `app/port`, and sees that key
+//! as `port` again in responses. Several programs can thus share a cluster without seeing each
+//! other's keys.
+//!
+//! Keys occur in many kinds of messages, some deeply nested, as in a transaction. All of etcd's
+//! messages use the same field names for them, though: `key`, `range_end`, `keys`, and `name` for a
+//! lock or election. So the messages are decoded by protobuf reflection, and one walk over their
+//! fields handles every call.
 
 use std::task::{Context, Poll};
 
@@ -183,6 +189,7 @@ fn prefix_key_range(namespace: &KeyNamespace, message: &mut DynamicMessage) -> R
         .add_prefix_to_range(&mut key, &mut range_end)
         .map_err(EtcdError::from)?;
     set_bytes_field(message, "key", key);
+    // An empty range end selects a single key. Many messages have no such field at all.
     if !range_end.is_empty() {
         set_bytes_field(message, "range_end", range_end);
     }

@@ -1,6 +1,12 @@
-//! Registers proxies in the store, so that a client of one proxy discovers all of them
-//! (`--resolver-prefix`). The keys and values follow etcd's `client/v3/naming/endpoints`, so etcd's
-//! proxies can take part.
+//! Registers each `netpipe kv proxy` in the store, so that a client of one proxy discovers all of
+//! them.
+//!
+//! With `--resolver-prefix proxies`, a proxy writes a key that consists of `proxies/` and its
+//! advertised address. The key has a lease, which the proxy keeps renewing, so the key disappears
+//! by itself some time after the proxy has stopped. When a client asks for the cluster's members,
+//! the proxy lists the keys under that prefix instead.
+//!
+//! The keys and values follow etcd's `client/v3/naming/endpoints`, so etcd's proxies can take part.
 
 use std::time::Duration;
 
@@ -100,6 +106,7 @@ impl ProxyRegistrar {
                     connection.renew_lease(id, SLOW_MEMBER_TIMEOUT).await
                 })
                 .await?;
+            // A time to live of 0 means that the lease has expired, and the proxy's key with it.
             if renewal.get_ref().ttl > 0 {
                 return Ok(id);
             }
@@ -166,6 +173,7 @@ async fn put_unless_present(
     put_call.await.map(drop)
 }
 
+/// Parses the value of a proxy's key. Returns `None` if something else is stored under the prefix.
 fn parse_registered_proxy(value: &[u8]) -> Option<pb::Member> {
     let endpoint: RegisteredEndpoint = serde_json::from_slice(value).ok()?;
     let metadata: Value = serde_json::from_str(&endpoint.metadata).ok()?;

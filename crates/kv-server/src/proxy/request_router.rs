@@ -1,5 +1,13 @@
-//! Dispatches a proxy's requests: to the watch or cluster service, the forwarder, the JSON gateway,
-//! or health checks and metrics. Start at `Service::call`.
+//! Decides which part of `netpipe kv proxy` handles a request. Start at `Service::call`.
+//!
+//! One port serves both gRPC and plain HTTP. Most gRPC calls are simply forwarded to a server
+//! (*member*) of the cluster. The proxy handles watches itself, in order to share them among
+//! clients, and also the member list if it advertises itself. Plain HTTP is for `/health`,
+//! `/metrics`, and the JSON form of the gRPC calls under `/v3/`.
+//!
+//! A request can pass through here several times. A `POST` to `/v3/kv/put` is translated into a
+//! gRPC call, which comes back to this dispatcher. With `--namespace`, that call then has a prefix
+//! added to its key, and comes back once more to be forwarded.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -68,6 +76,7 @@ impl Service<http::Request<Body>> for ProxyServiceDispatcher {
             return Box::pin(async move { Ok(dispatcher.handle_plain_http(request).await) });
         }
 
+        // gRPC health checks contain no keys, so they need no rewriting.
         if let ServingMode::Namespaced(namespace) = &self.mode
             && !request.uri().path().starts_with("/grpc.health.")
         {
@@ -183,6 +192,7 @@ impl ProxyServiceDispatcher {
         }
     }
 
+    /// Reports whether the cluster responds, by reading an arbitrary key from it.
     async fn handle_health_check(&self) -> RouterHttpResponse {
         let mut client = KvClient::new(self.services.forwarder.clone());
         let request = pb::RangeRequest {

@@ -1,9 +1,18 @@
-//! The proxy's watches at members, called upstream watches. Clients that watch the same keys with
-//! the same options and credentials can share one upstream watch, as its subscribers.
+//! The watches that `netpipe kv proxy` opens at the cluster's servers (*members*), called *upstream
+//! watches*.
+//!
+//! If a hundred clients watch `config/` with the same options and credentials, one upstream watch
+//! serves them all, as its *subscribers*. If its member fails, it resumes at another member from
+//! the first revision that it has not passed on, and the clients notice nothing.
+//!
+//! Clients can be at different points in history, though. Suppose that the store is at revision
+//! 500, and an upstream watch is *live*, which means that it has no history left to replay. A
+//! client that wants the events from 501 on can join it. A client that asks for those from 200 on
+//! needs an upstream watch of its own. When both watches have reached the same revision, they are
+//! merged.
 //!
 //! Start at `SharedUpstreamWatches::subscribe`. Each upstream watch is a task that runs
-//! `watch_with_failover`. A watch is *live* if it has no history left to replay, because it has
-//! caught up or starts in the future.
+//! `watch_with_failover`.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -91,6 +100,8 @@ impl SharedUpstreamWatches {
 
         let mut watches_by_spec = lock_ignoring_poison(&self.watches);
         let watches = watches_by_spec.entry(Arc::clone(spec)).or_default();
+        // A watch that has passed `start` would leave out events. One that is still replaying older
+        // history would keep the subscriber waiting.
         let can_join = |watch: &&mut UpstreamWatch| {
             watch.next_revision == start || (watch.is_live && watch.next_revision <= start)
         };
@@ -144,6 +155,8 @@ impl SharedUpstreamWatches {
 
             tracing::debug!("a watch is lost: {status}");
             let is_lost_too_long = failures.record() > NO_LEADER_TIMEOUT;
+            // After a long outage, tell the subscribers, because some want an error if there is no
+            // leader. Stop if none of them is left.
             if is_lost_too_long
                 && self
                     .broadcast(&spec, id, &UpstreamWatchUpdate::Lost)
@@ -230,6 +243,7 @@ impl SharedUpstreamWatches {
             if response.canceled {
                 return Ok(WatchEndReason::Refused(response));
             }
+            // The response that confirms the watch's creation is of no interest to the subscribers.
             if !response.created && self.broadcast_response(spec, id, response).is_break() {
                 return Ok(WatchEndReason::Unwanted);
             }
@@ -263,6 +277,8 @@ impl SharedUpstreamWatches {
             return self.broadcast(spec, id, &update);
         }
 
+        // A response without events is the member's periodic notice that everything up to the
+        // header's revision has been sent.
         let position = WatchPosition {
             next_revision: header.revision + 1,
             is_live: true,
@@ -306,6 +322,8 @@ impl SharedUpstreamWatches {
 
         if let Some(position) = new_position {
             watch.advance_to(position);
+            // Two watches that have reached the same revision would deliver the same events from
+            // now on.
             let twin = watches
                 .iter_mut()
                 .find(|other| other.next_revision == watch.next_revision);

@@ -1,8 +1,17 @@
-//! The proxy's `Watch` service. It serves clients' watches from upstream watches, which are the
-//! proxy's shared watches at members.
+//! The `Watch` service of `netpipe kv proxy`, which tells clients about changes to keys.
 //!
-//! Each gRPC call has one `ClientWatchStream`, which handles the client's requests. It spawns a
-//! `ClientWatcher` task for each watch, and controls that task through a `WatcherHandle`.
+//! The proxy does not open a watch at a server (*member*) for each client. It subscribes the client
+//! to a shared *upstream watch*, and makes that look like a watch of the client's own. If a client
+//! wants the events from revision 510 on, and the shared watch delivers 505 to 512, the client is
+//! sent just 510 to 512, under its own watch id. Because the member never sees the client's watch,
+//! the proxy checks the client's permission by reading the range with the client's credentials.
+//!
+//! A gRPC call can carry many watches. Each call has one `ClientWatchStream`, which handles the
+//! client's requests. It spawns a `ClientWatcher` task for each watch, and controls that task
+//! through a `WatcherHandle`.
+//!
+//! A client can also ask up to which revision all watches of its call are complete. These may use
+//! different members, so a `ProgressRound` asks each of them, and reports the lowest answer.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::ControlFlow;
@@ -135,6 +144,7 @@ impl ProgressRound {
         id: i64,
         header: Option<pb::ResponseHeader>,
     ) -> Option<pb::WatchResponse> {
+        // No progress request is waiting for this watch.
         if !self.waiting_for.remove(&id) {
             return None;
         }
@@ -214,6 +224,7 @@ impl ClientWatchStream {
                 StreamEvent::WatcherEnded(Ok((task_id, watch_id))) => {
                     self.remove_ended_watch(task_id, watch_id).await;
                 }
+                // The task was aborted because the client cancelled its watch, or it panicked.
                 StreamEvent::WatcherEnded(Err(_)) => {}
             }
         }
@@ -351,6 +362,7 @@ impl ClientWatchStream {
         current_revision: Revision,
     ) {
         let progress_requested = Arc::new(Notify::new());
+        // The start revision 0 means "from now on".
         let next_revision = match create.start_revision {
             0 => current_revision + 1,
             start => start,
@@ -440,6 +452,8 @@ impl ClientWatchStream {
                 Err(status) if !is_member_unavailable(&status) => {
                     return Ok(PermissionCheck::Rejected(status));
                 }
+                // No member can answer at the moment. A client that requires a leader gets an error
+                // in the end, and any other keeps waiting.
                 Err(status) if self.needs_leader && start.elapsed() > NO_LEADER_TIMEOUT => {
                     tracing::debug!("no leader: {status}");
                     return Err(EtcdError::NoLeader.into());

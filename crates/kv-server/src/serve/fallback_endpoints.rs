@@ -1,5 +1,11 @@
-//! Saves the other members' client URLs, so that netpipe on this host can use them while the local
-//! member is stopped.
+//! Saves the other servers' client URLs, so that netpipe on this host keeps working while its own
+//! server is stopped.
+//!
+//! On a host that runs `netpipe kv serve`, commands reach that server, the local *member* of the
+//! cluster, through a Unix socket, and need no endpoints in their settings. When the member is
+//! down, say for an upgrade, they would have nowhere to go although the cluster is fine. So the
+//! running member keeps a file next to the socket up to date, with URLs such as
+//! `https://10.0.0.2:2379` and the paths of the certificate to use there.
 
 use std::path::{Path, PathBuf};
 

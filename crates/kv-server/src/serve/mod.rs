@@ -1,8 +1,16 @@
-//! Runs a member of the etcd-compatible cluster as a server: binds its listeners, starts it, and
-//! shuts it down. Start reading at `run_member`.
+//! `netpipe kv serve`: runs a *member*, one server of an etcd-compatible cluster, from start to
+//! exit.
 //!
-//! A server that runs "as etcd" uses etcd's defaults and log format. The host socket is the Unix
-//! socket through which netpipe on this host reaches the member.
+//! `run_member` binds the listeners first, so that a port that is in use is reported before Raft
+//! starts. It then starts Raft, waits until the cluster has a leader and this member is up to date,
+//! and serves clients until a signal arrives, the member is removed from the cluster, or something
+//! fails.
+//!
+//! Besides the addresses in the flags, a member listens on the *host socket*, a Unix socket through
+//! which netpipe commands on the same host reach it.
+//!
+//! The server can also run "as etcd", in place of the real program. It then uses etcd's defaults,
+//! and prints the log lines for which scripts written for etcd wait.
 
 mod fallback_endpoints;
 
@@ -265,6 +273,8 @@ fn bind_unix_socket(path: &Path) -> Result<ConnectionListener> {
         UnixStream::connect(path).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
     let is_socket =
         std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket());
+    // A killed server leaves its socket file behind. A regular file, or a socket that is in use,
+    // stays, and binding then fails.
     if is_socket && is_stale {
         std::fs::remove_file(path).or_fail_with(error_message)?;
     }

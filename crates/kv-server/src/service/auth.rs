@@ -1,7 +1,12 @@
-//! etcd's gRPC service `Auth`: users, roles, permissions and tokens.
+//! etcd's gRPC service `Auth`, behind commands such as `netpipe kv auth enable`.
 //!
-//! A change is proposed to Raft, and the state machine checks that its user is an administrator. A
-//! *simple token* is etcd's default alternative to a JWT: a random text that all members store.
+//! Most handlers turn their request into an `AuthCommand` and propose it to Raft. Every server of
+//! the cluster (*member*) then applies it, and checks at that point that its sender is an
+//! administrator. Passwords are hashed beforehand, so that they never enter the log. Queries, such
+//! as for a user's roles, are answered locally, once this member has caught up with the leader.
+//!
+//! `authenticate` exchanges a password for a token. That is either a signed JWT, or by default a
+//! *simple token*, a random text that all members store.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;

@@ -1,6 +1,12 @@
-//! The shared basis of locks and elections. Each candidate (a client that wants the lock or the
-//! leadership) creates a key with a lease under `name/`, and the oldest key wins (etcd:
-//! `client/v3/concurrency`). That lease is the candidate's *session*: if it expires, the key goes.
+//! The queue of keys on which etcd's lock and election services are both built.
+//!
+//! Suppose that three clients, the *candidates*, want the lock `nightly`. Each creates a key under
+//! `nightly/` that is named after its lease, such as `nightly/1f`. The oldest key wins. Each of the
+//! others watches just the key that was created before its own, so that a release wakes one
+//! candidate rather than all (etcd: `client/v3/concurrency`).
+//!
+//! The lease is the candidate's *session*. If a client dies, its lease expires and its key is
+//! deleted, so it cannot block the queue forever.
 
 use futures_util::StreamExt as _;
 use tonic::Status;
@@ -181,6 +187,8 @@ impl EtcdServices {
         let mut events = WatchResponseStream::watch_key(self, kv.key, start_revision)?;
         while let Some(response) = events.next().await {
             let response = response?;
+            // The history since `start_revision` has been discarded, so the deletion may have been
+            // missed.
             if response.compact_revision != 0 {
                 return Err(error_to_unknown_status(&EtcdError::Compacted));
             }

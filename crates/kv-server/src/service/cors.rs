@@ -1,6 +1,14 @@
-//! Restricts HTTP requests from browsers, where any web page could otherwise use this member on its
-//! visitor's behalf (etcd: `accessController` in `server/embed/serve.go`). Applies to all requests
-//! except gRPC.
+//! Protects `netpipe kv serve` from web pages that are open in a browser.
+//!
+//! The server accepts writes as JSON over plain HTTP. So any page that the user visits could send a
+//! `POST` to `http://127.0.0.1:2379/v3/kv/put`, and change the store on the visitor's behalf.
+//! Browsers mark such requests with an `Origin` header. While no origin is allowed, as without
+//! `--cors`, everything but a `GET` from a browser is refused. Otherwise the allowed origins get
+//! the CORS headers that let them read the response.
+//!
+//! A page can also point its own host name at this server (*DNS rebinding*), which
+//! `--host-whitelist` guards against. The checks apply to all requests except gRPC (etcd:
+//! `accessController` in `server/embed/serve.go`).
 
 use std::ops::ControlFlow;
 
@@ -41,6 +49,8 @@ impl EtcdServices {
         check_browser_write(request, &config.cors_origins)?;
 
         let origin = AllowedCorsOrigin::from_request(request, &config.cors_origins);
+        // A browser sends `OPTIONS` first to ask whether the real request is allowed. The headers
+        // are the whole answer.
         if request.method() == Method::OPTIONS {
             return ControlFlow::Break(
                 origin.add_cors_headers(RouterHttpResponse::new(Body::empty())),
@@ -135,6 +145,7 @@ fn extract_host_name(request: &Request<Body>) -> String {
         .headers()
         .get(header::HOST)
         .and_then(|value| value.to_str().ok()?.parse::<Authority>().ok());
+    // HTTP/2 carries the host in the request's URI, and HTTP/1.1 usually in the `Host` header.
     let authority = request.uri().authority().or(header_authority.as_ref());
     let host = authority.map_or("", Authority::host);
     host.trim_matches(['[', ']']).to_owned()

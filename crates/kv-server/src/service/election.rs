@@ -1,7 +1,13 @@
-//! The service `Election` (etcd: `server/etcdserver/api/v3election` on `concurrency.Election`).
+//! etcd's gRPC service `Election`, with which clients choose a leader among themselves.
 //!
-//! The leader here is the client whose key under the election's name is the oldest, not the Raft
-//! leader.
+//! Suppose that three programs *campaign* in the election `gateway`. Each creates a key under
+//! `gateway/`, with a lease and a value such as its host name. The client with the oldest key
+//! leads, and the calls of the others block. When the leader *resigns*, or dies so that its lease
+//! expires, its key is deleted and the next oldest takes over. A leader can *proclaim* a new value,
+//! and anybody can *observe* who leads.
+//!
+//! The leader here is thus a client, and has nothing to do with the Raft leader. The behaviour
+//! follows etcd's `server/etcdserver/api/v3election` on `concurrency.Election`.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -131,6 +137,8 @@ impl pb::election_server::Election for EtcdServices {
         self.renew_or_grant_session_lease(&credentials, leader.lease)
             .await?;
 
+        // Leave the key alone if it has been deleted and created again, because it then belongs to
+        // a later campaign.
         let is_same_key = Compare::create_revision_equals(leader.key.clone(), leader.rev);
         let resign = Txn::when([is_same_key]).then([Op::delete(leader.key)]);
         let (revision, _) = self.propose_txn_as_user(&credentials, resign).await?;
@@ -249,6 +257,8 @@ impl ElectionObserver {
         })
     }
 
+    /// Waits until somebody campaigns, and returns that key with its revision. Returns `None` if
+    /// the watch ends first.
     async fn wait_for_first_candidate(
         &self,
         start_revision: Revision,

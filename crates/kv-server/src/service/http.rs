@@ -1,5 +1,14 @@
-//! The plain HTTP endpoints: health checks, metrics and the version (etcd:
-//! `server/etcdserver/api/etcdhttp`).
+//! The plain HTTP endpoints of `netpipe kv serve`: health checks, metrics and the version.
+//!
+//! Load balancers and monitoring systems that were set up for etcd poll these paths, so the answers
+//! have etcd's formats (`server/etcdserver/api/etcdhttp`). `/livez` asks whether this server works
+//! at all, for which a read of its local data (a *serializable* read) is enough. `/readyz` asks
+//! whether it should get clients, which also takes a *linearizable* read, one that the leader has
+//! confirmed to be current. A server that is cut off from its cluster is therefore live but not
+//! ready.
+//!
+//! `/health` is a similar check with a JSON answer, which also fails on any alarm. A query such as
+//! `/health?exclude=NOSPACE` ignores one.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};

@@ -1,4 +1,14 @@
-//! etcd's gRPC service `KV`, and the helpers with which all services read, check limits, and
+//! etcd's gRPC service `KV`, which serves commands such as `netpipe kv put` and `netpipe kv get`.
+//!
+//! A write is validated, checked against the limit on a request's size and against the *quota* (the
+//! database's maximum size), and then *proposed*, which means sent through the Raft log. Puts and
+//! deletes travel as transactions with a single operation. Clients compare the errors with etcd's,
+//! so the order of the checks matters.
+//!
+//! A read needs no log entry. By default it is *linearizable*: this server first waits until it has
+//! every acknowledged write. A *serializable* read skips that wait, and may return old data.
+//!
+//! The second half of the file has the helpers with which all services read, check limits, and
 //! propose changes.
 
 use prost::Message as _;
@@ -36,6 +46,8 @@ impl pb::kv_server::Kv for EtcdServices {
 
         let identity = self.identify_user(&request).await?;
         let range = RangeRequest::try_from(request.into_inner()).map_err(EtcdError::from)?;
+        // A learner is a server that does not vote yet. As in etcd, it serves just those reads that
+        // may be stale.
         if !range.serializable && self.is_learner() {
             return Err(EtcdError::NotSupportedForLearner.into());
         }
@@ -127,6 +139,8 @@ impl pb::kv_server::Kv for EtcdServices {
             .await?;
         outcome.result?;
 
+        // A compaction normally just hides the old revisions, and their rows are deleted later.
+        // This client wants to wait for that.
         if compact.physical {
             self.node
                 .state_machine()
@@ -216,6 +230,8 @@ impl EtcdServices {
     /// Checks the limits for a writing transaction of `size` bytes, and that it is well formed.
     async fn check_write_txn(&self, txn: &Txn, size: usize, has_put: bool) -> EtcdResult {
         self.check_request_size(size)?;
+        // A transaction without puts skips the quota, so that keys can still be deleted from a full
+        // database.
         if has_put {
             self.ensure_quota_or_raise_alarm(KV_OVERHEAD_BYTES + size)
                 .await?;

@@ -1,4 +1,11 @@
-//! The service `Lease`.
+//! etcd's gRPC service `Lease`, as `netpipe kv serve` provides it.
+//!
+//! A lease lets keys disappear when their owner dies. A client is *granted* a lease with a time to
+//! live (TTL) of, say, 60 seconds, attaches keys to it, and keeps renewing it over a
+//! `LeaseKeepAlive` stream. If the renewals stop, the lease is revoked, and its keys are deleted.
+//!
+//! Granting and revoking go through the Raft log. Renewing does not: the deadlines exist only in
+//! the leader's memory, so renewals and questions about the remaining time are sent to the leader.
 
 use std::pin::Pin;
 

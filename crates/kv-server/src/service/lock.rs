@@ -1,4 +1,13 @@
-//! The service `Lock` (etcd: `server/etcdserver/api/v3lock` on `concurrency.Mutex`).
+//! etcd's gRPC service `Lock`, a mutex for clients on different hosts.
+//!
+//! A client that wants the lock `nightly`, called a *candidate*, gets a key under `nightly/` that
+//! is attached to its lease. The keys form a queue in the order of their creation, and the oldest
+//! has the lock. `lock` returns the client's key once all older keys are gone, and `unlock` deletes
+//! that key. If the holder dies, its lease expires, which releases the lock as well.
+//!
+//! If the client gives up while it waits, a `CandidateKeyGuard` deletes its key. The guard is
+//! therefore *disarmed* when the lock is handed over. The behaviour follows etcd's
+//! `server/etcdserver/api/v3lock` on `concurrency.Mutex`.
 
 use tonic::{Request, Response, Status};
 
@@ -96,6 +105,7 @@ impl EtcdServices {
 
         let create_revision = match put_or_get {
             OpResponse::Put(_) => store_revision,
+            // The same lease has asked for this lock before, and keeps its place in the queue.
             get => {
                 let existing = first_kv_of_range(get).ok_or_else(wrong_apply_response_error)?;
                 existing.create_revision

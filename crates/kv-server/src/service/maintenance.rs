@@ -1,5 +1,10 @@
 //! etcd's gRPC service `Maintenance`: alarms, status, hashes, snapshots and leader transfer.
 //!
+//! These are the calls with which an operator looks after `netpipe kv serve`, for example to save a
+//! backup, or to clear the alarm that a full database has raised. Most concern just the server that
+//! receives them. Alarms and the downgrade flag apply to the whole cluster, and go through the Raft
+//! log.
+//!
 //! All calls except listing the alarms need an administrator. Those that work on the whole database
 //! report a refusal in another format, as in etcd; see `require_maintenance_admin`.
 

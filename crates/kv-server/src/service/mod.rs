@@ -1,5 +1,10 @@
-//! etcd's gRPC services, one per file. Each validates a request, turns it into a Raft command or a
-//! read, and responds with etcd's messages and codes.
+//! The services that `netpipe kv serve` offers to clients, which are those of etcd 3.5.
+//!
+//! Each gRPC service is in a file of its own, and all are implemented on `EtcdServices`. A handler
+//! validates its request, and turns it into a command for the Raft log, as for a put, or into a
+//! read of the data on this server (*member*). It responds with etcd's messages and codes, so that
+//! `etcdctl` and etcd's client libraries work unchanged. This file holds the state that the
+//! services share, and runs the servers on their listeners.
 //!
 //! - `request_router`: separates gRPC from plain HTTP on one port.
 //! - `require_leader`: ends streams when the member has no leader.

@@ -1,5 +1,14 @@
-//! Serves gRPC and plain HTTP on one port, over HTTP/2 and HTTP/1.1, and routes each request by its
-//! content type and path.
+//! Routes the requests on a client port of `netpipe kv serve`, which serves gRPC and plain HTTP
+//! together.
+//!
+//! An HTTP/2 request with gRPC's content type goes to the service that its path names, as
+//! `/etcdserverpb.KV/Put` does. Anything else is plain HTTP. A path such as `/v3/kv/put` goes to
+//! the JSON *gateway*, which translates the request into a gRPC call and passes that back to this
+//! router. The remaining paths, such as `/health`, are for monitoring.
+//!
+//! Rules that apply to all gRPC calls are enforced here too. A call can demand that this server
+//! (*member*) has a leader. A *learner*, a member that does not vote yet, serves just a few
+//! methods. And each call is counted for the metrics.
 
 use std::convert::Infallible;
 use std::future::{Future, ready};
@@ -129,6 +138,8 @@ impl MemberRequestRouter {
         let response_future: GrpcResponseFuture =
             if let Err(error) = services.check_leader_and_learner(path, request.headers()) {
                 respond_with_error(error.into())
+            // A stream such as a watch can outlive the leader, so checking once at its start is not
+            // enough.
             } else if is_streaming && has_require_leader_header(request.headers()) {
                 let call = self.call_grpc_service(request);
                 let services = services.clone();

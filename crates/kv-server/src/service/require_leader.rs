@@ -1,5 +1,11 @@
-//! Ends streams that require a leader when the member has none, so that their clients switch to
-//! another member.
+//! Ends a client's stream when this server (*member*) has lost its leader, if the client asked for
+//! that.
+//!
+//! Suppose that a client watches a key at a `netpipe kv serve` that is then cut off from the rest
+//! of the cluster. The connection stays healthy, but no event will arrive, and the client cannot
+//! tell that from a key that does not change. A client can therefore send the header
+//! `hasleader: true`. Its stream then ends with `etcdserver: no leader` after three election
+//! timeouts without a leader, so that it switches to another member.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

@@ -1,8 +1,14 @@
-//! Applies Raft commands to the state; see `AppliedStoreData::apply`. A system row is a stored
-//! value that is not a key of the clients, such as the alarms or a user.
+//! Applies one command from the Raft log to the data of `netpipe kv serve`. Start at
+//! `AppliedStoreData::apply`.
 //!
-//! A command succeeds or is rejected identically on every member. A disk error is local, so it
-//! stops this member, whose state would otherwise diverge.
+//! A command such as a put is first checked against its user's permissions and the active alarms.
+//! It then changes the tables, and the *observer*, which serves watches, is told of the events.
+//! Commands that concern no key, such as adding a user, are stored as *system rows*.
+//!
+//! There are two very different ways to fail. A put with an unknown lease is *rejected*. That
+//! happens identically on every server (*member*) of the cluster, and the client gets the error. A
+//! disk error is local, and the other members have applied the command. It therefore stops this
+//! member, whose data would otherwise diverge.
 
 use std::cell::Cell;
 use std::io;
@@ -136,11 +142,13 @@ impl AppliedStoreData {
 
     /// Applies a change to keys or leases atomically, and notifies the observer of its events.
     fn apply_kv_change(&mut self, change: &StateMachineOperation) -> KvResult<ApplyResponse> {
+        // Collecting events takes time, so skip it while nobody watches.
         let observer = self
             .observer
             .clone()
             .filter(|observer| observer.needs_events());
-        // No lease may expire here. Only the leader expires leases, by proposing `LeaseRevoke`.
+        // The tables can expire leases by the clock, but the members' clocks differ. So pass a time
+        // before every deadline. The leader expires leases instead, by proposing `LeaseRevoke`.
         let before_any_expiry = 0;
         let mut writer = MvccWriter::begin_and_expire_leases(&mut self.tables, before_any_expiry)?;
         if observer.is_some() {

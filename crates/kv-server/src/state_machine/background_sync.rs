@@ -1,5 +1,10 @@
-//! Syncs a new file on a background thread while it is being written. Only the final sync is waited
-//! for, because a partial file is discarded after a crash.
+//! Syncs a new file on a background thread while it is being written.
+//!
+//! `netpipe kv serve` builds a whole new database file when it receives a snapshot or is
+//! defragmented. That takes many commits, and the database library syncs at each of them. Waiting
+//! for those syncs is pointless, because a partial file is discarded after a crash. Here `sync`
+//! merely asks another thread to sync, so that the disk works while the writer carries on. Only the
+//! final sync is waited for.
 
 use std::fs::File;
 use std::io;

@@ -1,8 +1,14 @@
-//! Checkpoints: writes the applied changes to the database on a blocking thread, so that commands
-//! do not wait for the disk.
+//! Writes the changes that `netpipe kv serve` has applied to its database, in batches called
+//! *checkpoints*.
 //!
-//! Changes stay in memory, and are read from there, until a checkpoint has written them. A
-//! checkpoint also *sweeps*: it deletes a batch of compacted rows. Start at `checkpoint_if_due`.
+//! Applied commands are already durable in the Raft log, so their changes can stay in memory, and
+//! are read from there. Once they amount to 16 MiB, `checkpoint_if_due` *freezes* them and has a
+//! blocking thread write them, while new commands collect in a fresh set. Commands wait only if
+//! that set reaches 32 MiB before the write is done. Afterwards the state switches to a new *view*
+//! of the database, which includes the frozen changes.
+//!
+//! A checkpoint also *sweeps*: it deletes a batch of the old rows that a compaction has made
+//! obsolete. Flags in the state coordinate all this:
 //!
 //! - `checkpointing` is the lock on the database: only the task that set it may write or replace
 //!   the database. The channel `checkpoints` signals each release.
@@ -53,6 +59,7 @@ impl CheckpointJob {
             .view
             .checkpoint_db
             .write_checkpoint(&self.frozen, &self.position);
+        // The state machine was dropped during the write, so there is nothing left to update.
         let Some(inner) = inner.upgrade() else {
             return;
         };
@@ -131,6 +138,8 @@ impl StateMachine {
         is_done: impl Fn(&AppliedStoreData) -> bool,
     ) -> io::Result<()> {
         loop {
+            // Subscribe before looking at the state, so that a checkpoint that ends in between is
+            // not missed.
             let mut checkpoints = self.inner.checkpoints.subscribe();
             {
                 let mut state = self.inner.lock_state();

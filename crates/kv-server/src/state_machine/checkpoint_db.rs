@@ -1,9 +1,13 @@
-//! The state machine's database: redb in a [`ChecksummedFile`], with the applied log position
-//! committed together with the rows.
+//! The database file of `netpipe kv serve`: redb, an embedded database, inside a `ChecksummedFile`.
 //!
-//! The database always lags, and only the log makes a command durable. A checkpoint writes all
-//! changes since the previous checkpoint in one commit, and later entries are replayed from the log
-//! at startup. So a crash or power cut during a checkpoint only lengthens the next start.
+//! The database lags behind, and it is the Raft log that makes a command durable. A *checkpoint*
+//! writes all changes since the previous one in a single commit, together with the position in the
+//! log that they reach. If the database is at entry 9000 and the server crashes at 9500, it replays
+//! those 500 entries at startup. So a crash or power cut during a checkpoint only lengthens the
+//! next start.
+//!
+//! The second way to write is a *bulk load*, which fills a new file from scratch, as for a snapshot
+//! from another server of the cluster (a *member*). It uses a larger cache and syncs less often.
 
 use std::fs::File;
 use std::io;

@@ -1,5 +1,10 @@
-//! redb's storage backend, with a checksum for each block, so that a read returns either the
-//! written data or an error. redb has its own checksums, but verifies them only after a crash.
+//! The file under the database of `netpipe kv serve`, with a checksum for each block.
+//!
+//! The database library, redb, has its own checksums, but verifies them only after a crash. A
+//! flipped bit could otherwise be served to clients, or copied to the rest of the cluster in a
+//! snapshot. `ChecksummedFile` looks like a plain file to redb, but a read returns either the
+//! written data or an error. The checksums are kept in memory, and written out at each of redb's
+//! syncs. The real file looks like this:
 //!
 //! ```text
 //! 0      magic (8), format version (4), zeroes
@@ -399,6 +404,8 @@ impl StorageBackend for ChecksummedFile {
                         .write(data_block_offset(block) + offset_in_block as u64, data)
                 })?;
             } else {
+                // The checksum covers the whole block, so a partial write has to read the rest
+                // first.
                 let mut block_buffer = vec![0; BLOCK_SIZE];
                 self.read_block(block, &mut block_buffer)?;
                 let part = block_buffer.get_mut(offset_in_block..offset_in_block + data.len());

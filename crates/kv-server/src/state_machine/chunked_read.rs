@@ -1,5 +1,12 @@
-//! Range reads. A long read is done in chunks, all at one revision, and releases the state's lock
-//! and the thread between chunks.
+//! Reads ranges of keys in `netpipe kv serve` without holding up other requests.
+//!
+//! A client may list a million keys. Doing that in one go would hold the state's lock, and perhaps
+//! Raft's thread, for so long that writes and heartbeats stall. A long read is therefore done in
+//! chunks, and releases both in between. Writes may happen meanwhile, but all chunks are read at
+//! the revision at which the read began, so the result is consistent.
+//!
+//! That revision can be discarded (*compacted*) during the read, which then starts again. After
+//! three such attempts it is done in one piece, so that it finishes for certain.
 
 use super::StateMachine;
 use netpipe_store::state::{MvccReader, RangeScan};

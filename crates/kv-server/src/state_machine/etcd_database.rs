@@ -1,5 +1,10 @@
-//! Converts the state to and from etcd's bbolt database, the format of `snapshot save` and
-//! `snapshot restore`.
+//! Converts a server's data to and from etcd's database format, bbolt.
+//!
+//! `netpipe kv snapshot save` and `snapshot restore` use that format rather than netpipe's own, so
+//! that a user can move between etcd and netpipe by restoring a snapshot of one with the other. A
+//! bbolt file consists of *buckets*, which are sorted tables. The keys' history is in the bucket
+//! `key`, and leases, users, roles and alarms have buckets of their own. There is a function to
+//! write each, and one to import each that a restore needs.
 //!
 //! The buckets and their rows follow etcd 3.5 (`server/mvcc/buckets`, `mvcc/kvstore.go`,
 //! `lease/lessor.go`, `auth/store.go`, `etcdserver/api/v3alarm`, `etcdserver/api/membership`,
@@ -53,6 +58,8 @@ struct LeaseProto {
 /// Writes a checkpoint as a bbolt database into an empty file, and returns the file's length.
 pub(super) fn export_checkpoint_to_bolt_file(view: &CheckpointView, file: &File) -> KvResult<u64> {
     let mut state = LoadedCheckpoint::new(view)?;
+    // The reader treats leases as expired by the time that it is given, and the export must include
+    // them all.
     let before_any_expiry = 0;
     let reader = MvccReader::begin(&state.tables, before_any_expiry)?;
     let mut out = BoltWriter::new(file);

@@ -1,8 +1,13 @@
-//! Creates and exports state files while no member is running: for `snapshot restore`, and to
-//! migrate between an embedded store and a cluster.
+//! Creates and exports a server's database, the *state file*, while the server (*member*) is not
+//! running.
 //!
-//! The state file is the member's database. A partial file is a temporary file that is still being
-//! written. The embedded store is the database file that netpipe uses without a cluster.
+//! `netpipe kv snapshot restore` creates one from a backup. The first `netpipe kv serve` on a host
+//! creates one from the *embedded store*, the database file that netpipe uses without a cluster,
+//! and `netpipe kv take-back` goes the other way.
+//!
+//! A new state file is written under a temporary name, as a *partial file*, and is renamed only
+//! after it has been opened and loaded once. An interrupted import thus leaves nothing that could
+//! be mistaken for real data.
 
 use std::ffi::OsStr;
 use std::io;

@@ -1,4 +1,10 @@
-//! The state machine's lease operations: renewal, remaining time, and expiry.
+//! Renews and expires leases in `netpipe kv serve`.
+//!
+//! A lease has a time to live (TTL), and its keys are deleted unless a client keeps renewing it.
+//! All servers of the cluster (*members*) store the lease, but only the leader runs a timer for it,
+//! in its `Lessor`. A renewal just restarts that timer. When a timer runs out, the leader proposes
+//! the lease's revocation through the Raft log, so that all members delete the keys at the same
+//! revision, whatever their clocks say. This file is the state machine's interface to those timers.
 
 use std::future::Future;
 use std::time::{Duration, Instant};

@@ -1,11 +1,14 @@
-//! Lease deadlines, which only the leader keeps, in memory and on a monotonic clock (etcd:
-//! `server/lease/lessor.go`).
+//! The timers of the leases in `netpipe kv serve` (etcd: `server/lease/lessor.go`).
 //!
-//! The store has each lease and its granted TTL. A renewal only moves the leader's deadline and
-//! writes nothing, and an expired lease is revoked by a command in the log. A new leader does not
-//! know of earlier renewals, so it restarts every lease with its full TTL.
+//! A client holds a lease with a time to live (TTL) of, say, 60 seconds, and has to renew it in
+//! time or lose the keys that are attached to it. Renewals are frequent, so they write nothing. The
+//! store has just each lease and its granted TTL. The deadline is in the leader's memory, on a
+//! monotonic clock, and an expired lease is revoked by a command in the log. As in etcd, the
+//! leader's `Lessor` is called the *primary*.
 //!
-//! As in etcd, the leader's lessor is called the *primary*.
+//! A new leader does not know of earlier renewals, so it restarts every lease with its full TTL. If
+//! 5000 leases of 60 seconds then all expired in the same second, revoking them would swamp the
+//! cluster. `spread_deadlines` therefore postpones some of them.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -200,6 +203,7 @@ impl Lessor {
         let Some(lease) = self.leases.get(&id) else {
             return KeepAliveOutcome::Unknown;
         };
+        // It is too late to renew: the revocation may already be on its way through the log.
         if lease.deadline.is_some_and(|deadline| deadline <= now) {
             return KeepAliveOutcome::Expired;
         }

@@ -1,7 +1,13 @@
-//! The state machine's maintenance operations: database sizes, the quota, hashes and
-//! defragmentation.
+//! Sizes, hashes and defragmentation of the database of `netpipe kv serve`.
 //!
-//! A view is the database as of one checkpoint. Changes since then are only in memory.
+//! The sizes are for the status, and for the *quota*, the limit above which writes are refused.
+//! Hashes let the servers of a cluster (*members*) check that they have the same data.
+//! Defragmentation gives free pages back to the file system, by copying the live rows into a new
+//! file.
+//!
+//! Recent changes are only in memory until a *checkpoint* writes them, and a *view* is the database
+//! as of one checkpoint. That is why clients can keep writing during a hash or a defragmentation:
+//! the slow work is done on a view, on another thread.
 
 use std::io;
 use std::sync::mpsc::{self, SyncSender};

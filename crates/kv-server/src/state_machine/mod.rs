@@ -1,9 +1,14 @@
-//! The Raft state machine: applies the log's commands to the tables (keys, history and leases),
-//! identically on every member. Changes are kept in memory until a checkpoint writes them to the
-//! database.
+//! The data of `netpipe kv serve`: the Raft state machine, which applies the log's commands.
 //!
-//! A *view* is the database as of one checkpoint. A *system row* is a stored value that is not a
-//! client's key, such as the alarms or a user.
+//! Every server of the cluster (*member*) applies the same commands in the same order to its
+//! *tables* of keys, history and leases, and so gets the same data. The log has already made a
+//! command durable, so applying it need not wait for the disk. A put changes the tables in memory,
+//! and from time to time a *checkpoint* writes all such changes to the database file. After a
+//! crash, the log is applied again from the last checkpoint.
+//!
+//! A read sees the changes in memory on top of a *view*, which is the database as of one
+//! checkpoint. Besides the clients' keys, the database has *system rows*, such as the alarms or a
+//! user.
 //!
 //! - `apply`: applies one command; `state`: the in-memory result of all commands so far.
 //! - `lessor`, `leases`: lease expiry, which only the leader decides.

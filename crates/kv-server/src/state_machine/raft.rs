@@ -1,4 +1,10 @@
-//! Implements openraft's state machine and snapshot traits.
+//! Connects the data of `netpipe kv serve` to openraft, the Raft library.
+//!
+//! openraft calls `apply` with the log entries that have been committed. It also asks for
+//! *snapshots*, so that it can drop old entries, and can bring up to date a server that needs those
+//! entries. netpipe writes no separate snapshot file for that. Applied changes collect in memory
+//! until a *checkpoint* writes them to the database, and the database as of the last checkpoint
+//! serves as the snapshot.
 
 use std::io;
 
@@ -39,6 +45,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if let Some(responder) = responder {
                 responder.send(outcome);
             }
+            // Commands arrive faster than the disk can take them, so hold them back before they
+            // fill the memory.
             if must_wait {
                 self.wait_for_running_checkpoint().await?;
             }
@@ -68,6 +76,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         &mut self,
     ) -> io::Result<Option<SnapshotOf<TypeConfig, LocalOrReceivedSnapshot>>> {
         let snapshot = self.current_snapshot();
+        // Before the first checkpoint there is no snapshot.
         Ok(snapshot.meta.last_log_id.is_some().then_some(snapshot))
     }
 }
@@ -80,6 +89,7 @@ fn apply_entry(
     let log_id = entry.log_id;
     let outcome = match entry.payload {
         EntryPayload::Normal(command) => state.apply(log_id.index, &command)?,
+        // A new leader appends an empty entry at the start of its term.
         EntryPayload::Blank => ApplyOutcome::empty(),
         EntryPayload::Membership(membership) => {
             state.position.membership =

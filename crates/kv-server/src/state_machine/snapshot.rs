@@ -1,11 +1,19 @@
-//! Snapshots of the state machine. There are three flows:
+//! Sends, receives and saves snapshots, which are complete copies of the data of
+//! `netpipe kv serve`.
+//!
+//! A server of the cluster (*member*) that is new, or has been down for long, needs entries that
+//! the leader's log no longer has, and gets a snapshot instead. A user takes one as a backup, with
+//! `netpipe kv snapshot save`. A snapshot can be gigabytes, so it is handled in chunks, and never
+//! held in memory. There are three flows:
 //!
 //! - Sending to another member: `LocalOrReceivedSnapshot::into_chunks`.
 //! - Receiving: `start_receiving_snapshot` collects the chunks in a temporary file, from which
 //!   `install_snapshot_data` builds a new database.
 //! - Saving in etcd's format for a client: `save_etcd_snapshot`.
 //!
-//! A view is this member's database as of one checkpoint.
+//! Snapshots are read from a *view*, which is this member's database as it was last written to disk
+//! (at a *checkpoint*), so writes can continue meanwhile. A received snapshot becomes a new
+//! database file, which is renamed over the old one once it is complete.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read as _, Seek as _, Write as _};

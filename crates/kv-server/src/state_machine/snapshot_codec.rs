@@ -1,4 +1,9 @@
-//! The wire format of the snapshot that a member gets when it is far behind.
+//! The format in which the leader of a cluster sends its whole database to another server
+//! (*member*).
+//!
+//! A `netpipe kv serve` that is too far behind to catch up from the Raft log gets such a
+//! *snapshot*. The stream contains the database's rows rather than its file, so free pages are not
+//! sent. A header says which position in the log the rows correspond to:
 //!
 //! ```text
 //! magic (8), format (4), header length (4), checksum (8), header

@@ -1,8 +1,13 @@
-//! The state machine's in-memory state.
+//! The data that `netpipe kv serve` has in memory as a result of applying the Raft log.
 //!
-//! The *lessor* keeps the lease timers. A *checkpoint* writes the changes to the database. A
-//! *system row* is a stored value that is not a client's key; the constants below are the keys of
-//! such rows.
+//! `AppliedStoreData` is what the state machine's lock protects. Its `tables` hold the recent
+//! changes on top of the database, until a *checkpoint* writes them there. The alarms and the users
+//! are needed for every command, so they are kept in decoded form as well, and the *lessor* keeps
+//! the timers of the leases. `LoadedCheckpoint` reads all that from a database, at startup or after
+//! a snapshot from another server has replaced it.
+//!
+//! Alarms and users are stored as *system rows*, values that are not a client's keys. The constants
+//! below are the keys of such rows.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,11 @@
 //! Reads a certificate's common name, and checks certificates against the allowed names.
+//!
+//! A company's CA may sign certificates for many services, and not all of them should be able to
+//! talk to `netpipe kv serve`. Flags such as `--peer-cert-allowed-cn` therefore narrow down which
+//! of the CA's certificates are accepted. The common name (CN) matters for clients too, because
+//! `CN=alice` can identify the user `alice`.
+//!
+//! The certificate library returns a subject as raw DER, so the common name is extracted here.
 
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use webpki::EndEntityCert;

@@ -1,4 +1,11 @@
-//! Opens TCP or TLS connections to other members.
+//! Opens TCP or TLS connections from `netpipe kv serve` to the other servers (*members*) of its
+//! cluster.
+//!
+//! The TLS handshake is done here rather than left to tonic, for two reasons. Each connection
+//! should use the certificate files as they are at that moment, because they can be renewed while
+//! the server runs. And the other side's certificate may have to match `--peer-cert-allowed-cn`,
+//! which is checked after the handshake. `connect` returns a plain byte stream, and
+//! `lazy_grpc_channel` puts gRPC on top of one.
 
 use std::future::Future;
 use std::io;

@@ -1,8 +1,12 @@
-//! Reads the certificate, key, CA and revocation files, and builds rustls configurations from them.
-//! Start at `RustlsConfigs::read`.
+//! Reads the TLS files of `netpipe kv serve`, and builds rustls configurations from them.
 //!
-//! For incoming connections, this process is the server and verifies clients. For outgoing
-//! connections, it is the client and verifies servers.
+//! One set of files, such as `peer.crt`, `peer.key` and `ca.crt`, serves both directions. For
+//! incoming connections, this process is the server and verifies clients. For outgoing connections,
+//! it is the client and verifies servers. `RustlsConfigs::read` builds both, and
+//! `TlsFileChangeStamps` notices when that has to be repeated because the files were renewed.
+//!
+//! As in etcd, a single self-signed certificate may serve as CA, server and client at once. rustls
+//! alone would refuse that, so its verifiers are wrapped in a `SelfSignedAwareVerifier`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -311,6 +315,7 @@ fn read_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>> 
     let crls = CertificateRevocationListDer::pem_slice_iter(&bytes)
         .collect::<std::result::Result<Vec<_>, _>>()
         .map_err(|cause| unusable_file_error(path, cause))?;
+    // The file has no PEM section, so take it as one list in DER format.
     Ok(if crls.is_empty() {
         vec![bytes.into()]
     } else {

@@ -1,4 +1,13 @@
-//! Validates the TLS flags, and loads the TLS configuration that they describe.
+//! Validates the TLS flags of `netpipe kv serve`, and loads the configuration that they describe.
+//!
+//! As in etcd, there are two sets of flags: `--cert-file` and its relatives for clients, and
+//! `--peer-cert-file` and its relatives for the cluster's other servers, its *peers*. The same code
+//! handles both.
+//!
+//! The checks catch a setup that looks protected but is not. `--client-cert-auth` without
+//! `--trusted-ca-file` would have nothing to verify clients against. And a plain
+//! `http://10.0.0.1:2379` would be open to the whole network, so a listener without TLS has to be
+//! on a loopback address, unless the user passes `--insecure`.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

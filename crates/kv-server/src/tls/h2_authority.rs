@@ -1,9 +1,15 @@
 //! Repairs HTTP/2 requests whose `:authority` is a URL.
 //!
-//! etcd's 3.4 client sends its endpoint as written in `:authority`: with the scheme, or as a
-//! socket's path. Go servers ignore that, but the `h2` crate always rejects such a request (RFC
-//! 3986, section 3.2). gRPC does not need the authority, so it is overwritten with filler of equal
-//! length before `h2` sees it.
+//! When a user runs etcdctl 3.4 against `netpipe kv serve`, the client sends its endpoint as
+//! written in `:authority`: `http://127.0.0.1:2379` rather than `127.0.0.1:2379`, or a socket's
+//! path. Go servers ignore that, but the `h2` crate always rejects such a request (RFC 3986,
+//! section 3.2).
+//!
+//! gRPC does not need the authority, so it is overwritten with filler before `h2` sees it. That has
+//! to be done on the raw bytes of the connection. `AuthorityRewriter` follows the frame boundaries,
+//! holds back a `HEADERS` frame until it is complete, and decodes just enough of HPACK, HTTP/2's
+//! header compression, to find the value. The filler has the same length, so nothing else in the
+//! frame has to change.
 
 use std::io;
 use std::ops::Range;
@@ -164,6 +170,7 @@ impl FrameScanState {
         if bytes.starts_with(HTTP2_PREFACE) {
             // The preface is skipped like the rest of a frame.
             Self::Frames(HTTP2_PREFACE.len())
+        // What has arrived so far could still turn out to be the preface.
         } else if HTTP2_PREFACE.starts_with(bytes) {
             Self::Unknown
         } else {
@@ -184,6 +191,7 @@ fn rewrite_frames(bytes: &mut [u8], remaining: &mut usize) -> usize {
         frame_start += frame_len;
     }
 
+    // The last frame is not a `HEADERS` frame that needs rewriting, and continues in the next read.
     *remaining = frame_start - bytes.len();
     bytes.len()
 }

@@ -1,5 +1,11 @@
-//! Accepts client and peer connections, performs the TLS handshake, and distributes the connections
-//! among runtimes. A connection passes through these stages:
+//! Accepts the connections to `netpipe kv serve`, from clients and from the cluster's other servers
+//! (*peers*).
+//!
+//! The server has several threads, each with its own Tokio runtime, and a connection stays on one
+//! of them. The first runtime also runs Raft. It gets the first few clients, because their requests
+//! then need not pass between threads, and further clients go to the runtime with the fewest
+//! connections. Handshakes run in tasks of their own, so that a client that stalls in one does not
+//! keep others from connecting. A connection passes through these stages:
 //!
 //! 1. `ConnectionListener::run_accept_loop` accepts an `AcceptedSocket`, which belongs to no
 //!    runtime yet, and picks the runtime's `RuntimeAcceptQueue`.
@@ -133,6 +139,7 @@ impl ConnectionListener {
         while let Some(queue) = RuntimeAcceptQueue::least_loaded(&queues) {
             let accepted = tokio::select! {
                 accepted = self.socket.accept() => accepted,
+                // The server that takes the connections has stopped.
                 () = queue.sender.closed() => return,
             };
             let socket = match accepted {

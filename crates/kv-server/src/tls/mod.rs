@@ -1,5 +1,12 @@
-//! TLS for client and peer connections, with rustls. The files are reloaded when they change, so
-//! that certificates can be renewed without a restart.
+//! TLS for the connections of `netpipe kv serve`, both to clients and to its *peers*, the other
+//! servers (*members*) of the cluster.
+//!
+//! Certificates expire, and restarting a whole cluster to renew them is a nuisance. So after
+//! `netpipe kv certs --force`, the user just replaces the files. Each new connection checks whether
+//! they have changed, and reloads them if so. If the new certificate is in place but its key is not
+//! yet, loading fails, and the old pair stays in use. Each successful reload increments a
+//! *generation* counter, from which open connections learn that they have to check their client
+//! again.
 //!
 //! [`load_or_create_from_flags`] turns the flags into a [`ReloadingTls`], which holds the paths and
 //! the rustls configurations. [`require_https_cert_or_loopback`] decides whether a listener uses

@@ -1,4 +1,10 @@
-//! The allowed TLS versions and cipher suites.
+//! The TLS versions and cipher suites that `netpipe kv serve` allows.
+//!
+//! They come from `--tls-min-version`, `--tls-max-version` and `--cipher-suites`, whose values a
+//! user may have copied from an etcd configuration. etcd is written in Go, which knows more cipher
+//! suites than rustls offers. So a name such as `TLS_RSA_WITH_AES_128_CBC_SHA` is accepted but
+//! ignored, as long as the list also has a suite that is supported. A name that is not one of Go's
+//! is probably a typing mistake, and is an error.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,8 +1,14 @@
-//! Closes an open connection once its client certificate would no longer be accepted; see
-//! `ClientCertRevalidator::revalidate`.
+//! Closes an open connection to `netpipe kv serve` once its client certificate would no longer be
+//! accepted.
 //!
-//! Besides revocation lists, netpipe revokes a single key by creating an auth role whose name
-//! contains the key's fingerprint. That role is only a marker.
+//! TLS checks a certificate just once, in the handshake, but a client that watches keys may stay
+//! connected for months. If its certificate is revoked, it should not keep receiving data. So the
+//! certificate is kept, and `ClientCertRevalidator::revalidate` runs before each read and write. It
+//! verifies the certificate again whenever the CA or the revocation list has been reloaded.
+//!
+//! With `--known-users-only`, the certificate's user must also still exist, and its key must not be
+//! revoked. netpipe revokes a single key by creating an auth role whose name contains the key's
+//! fingerprint, which all servers of the cluster then know. That role is only a marker.
 
 use std::fmt;
 use std::io;

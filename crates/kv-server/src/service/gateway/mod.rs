@@ -1,5 +1,12 @@
-//! etcd's JSON gateway (grpc-gateway): turns a POST of JSON to `/v3/…` into an in-process gRPC
-//! call.
+//! etcd's JSON gateway (grpc-gateway), for clients such as `curl` that do not speak gRPC.
+//!
+//! A `POST` of `{"key":"Zm9v"}` to `/v3/kv/range` reads the key `foo`, because bytes are written in
+//! base64. The gateway looks up the gRPC method for the path, converts the JSON into that method's
+//! request, calls the gRPC service within this process, and converts the answer back. It works from
+//! the protobuf descriptors of etcd's API, so it has no code for individual methods.
+//!
+//! A streaming call, such as a watch, takes a series of JSON values and answers with one line for
+//! each message. `netpipe kv serve` and `netpipe kv proxy` both use the gateway.
 
 mod codec;
 mod request_body;
@@ -65,6 +72,8 @@ impl JsonGateway {
         }
     }
 
+    /// Returns the descriptor of the method at a path such as `/etcdserverpb.KV/Put`, or `None` if
+    /// etcd's API has no such method.
     pub fn find_method(&self, grpc_path: &str) -> Option<MethodDescriptor> {
         let (service, name) = grpc_path.get(1..)?.split_once('/')?;
         let service = self.descriptors.get_service_by_name(service)?;

@@ -1,4 +1,11 @@
-//! Parses a request body as a sequence of JSON messages.
+//! Parses the body of a request to the JSON gateway of `netpipe kv serve` as a sequence of
+//! messages.
+//!
+//! Most requests contain one JSON value. But a client of a streaming call such as
+//! `/v3/lease/keepalive` keeps its request open, and sends `{"ID":"7"}` again every few seconds.
+//! Each value must be handled when it arrives, and HTTP may deliver it in pieces, or together with
+//! the next one. So `JsonMessageReader` collects bytes in a buffer, and takes a message from the
+//! front whenever a complete value is there.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -46,6 +53,7 @@ impl JsonValueScanner {
                 _ => {}
             }
             self.offset += 1;
+            // Outside all brackets and strings, any byte but whitespace may have ended the value.
             if self.depth == 0 && !self.in_string && !byte.is_ascii_whitespace() {
                 return true;
             }

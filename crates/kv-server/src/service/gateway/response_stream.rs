@@ -1,4 +1,8 @@
-//! The JSON body of a streaming response.
+//! The response of the JSON gateway to a streaming call, such as a `POST` to `/v3/watch`.
+//!
+//! Such a call may go on for hours, so its messages cannot be collected into one JSON document.
+//! Each becomes a line of its own as soon as it arrives. The HTTP status has been sent by then, so
+//! a later failure is reported as a last line.
 
 use std::convert::Infallible;
 use std::pin::Pin;

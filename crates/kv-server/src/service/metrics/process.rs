@@ -1,5 +1,9 @@
-//! Process metrics from `/proc` (proc_pid_stat(5), proc_pid_fd(5)), with the names that
-//! Prometheus's client libraries use.
+//! The CPU, memory and file descriptor metrics that `netpipe kv serve` reports at `/metrics`.
+//!
+//! Prometheus's client libraries add metrics such as `process_resident_memory_bytes` to a program,
+//! and dashboards for etcd expect them. This file produces them under the same names, from `/proc`
+//! (proc_pid_stat(5), proc_pid_fd(5)). A value that cannot be read is omitted or reported as 0,
+//! rather than failing the request.
 
 use std::fs;
 
@@ -63,6 +67,7 @@ fn write_cpu_and_memory_metrics(text: &mut MetricsTextBuilder) {
         Gauge "process_virtual_memory_bytes" = field(STAT_VSIZE_INDEX),
             "Virtual memory size in bytes.";
     }
+    // The kernel gives the start time in ticks since the boot, and Prometheus wants a Unix time.
     if let Some(boot) = read_boot_time() {
         text.write_gauge(
             "process_start_time_seconds",

@@ -1,4 +1,10 @@
-//! Collects a member's metrics, and formats them for Prometheus.
+//! Builds the page that `netpipe kv serve` returns for `/metrics`, in Prometheus's text format.
+//!
+//! The metrics have etcd's names, such as `etcd_server_has_leader`, so that dashboards and alerts
+//! made for etcd work unchanged. Counters and histograms are collected as requests run, mostly in
+//! the module `stats`. Everything else is read from Raft and from the database when the page is
+//! requested. A *member* is one server of the cluster, and a *proposal* is a write that is
+//! submitted to Raft.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,10 +1,14 @@
-//! Dispatches the state machine's events to watchers.
+//! Passes each change to the keys on to the clients that watch them, in `netpipe kv serve`.
 //!
-//! A stream is one client's `Watch` call, with any number of watchers. As in etcd
-//! (`server/storage/mvcc/watchable_store.go`), a *synced* watcher has new events put straight into
-//! its stream's queue. An *unsynced* watcher reads the store's history, because it started at
-//! an old revision, its stream's queue was full, or a snapshot was installed. No watcher blocks the
-//! others, and each stream's memory is bounded.
+//! A *stream* is one client's `Watch` call, with any number of *watchers*. When a put of
+//! `config/port` is applied, the dispatcher finds the watchers of that key, and puts the event
+//! straight into their streams' queues. Watchers that are served in this way are *synced*.
+//!
+//! A slow client must neither hold up writes nor use up memory. So when a stream's queue is full,
+//! the watcher is marked as *unsynced*, and later reads what it has missed from the store's
+//! history. The same goes for a watcher that starts at an old revision, and for all watchers after
+//! a snapshot has been installed. etcd works the same way
+//! (`server/storage/mvcc/watchable_store.go`).
 //!
 //! The state machine calls the dispatcher while holding its lock, so code in `with_reader` runs
 //! entirely before or after a change. The lock order is state machine, dispatcher, stream.
@@ -196,6 +200,8 @@ impl ApplyObserver for WatchDispatcher {
     }
 
     fn on_snapshot_installed(&self, _revision: Revision) {
+        // A snapshot replaces the data without producing events, so the watchers have to find the
+        // changes in the history.
         for stream in lock_ignoring_poison(&self.inner).streams.values() {
             stream.mark_all_unsynced();
         }

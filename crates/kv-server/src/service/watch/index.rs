@@ -1,4 +1,10 @@
 //! An index that finds the watchers of a changed key.
+//!
+//! `netpipe kv serve` consults it for every write, and may have thousands of watchers, so comparing
+//! the key with each of them would be too slow. Most watchers want either a single key or a prefix,
+//! and both can be found by hashing. If the watched prefixes are `app/`, `web/` and `config/`, a
+//! put of `config/port` looks up the whole key, its first four bytes, and its first seven. Other
+//! ranges are kept in a sorted map and scanned.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -23,6 +29,8 @@ impl WatchedKeyRange {
             [] => Some(Self::Key(key)),
             [0] => Some(Self::Range(key, None)),
             end if key.as_slice() >= end => None,
+            // etcd's API has no notion of a prefix. A client asks for `app/` as the range from
+            // `app/` up to `app0`.
             end if prefix_range_end(&key) == end => Some(Self::Prefix(key)),
             _ => Some(Self::Range(key, Some(range_end))),
         }
@@ -135,6 +143,8 @@ impl<Id: std::hash::Hash + Eq, Watcher> WatcherIndex<Id, Watcher> {
         }
 
         for ((start, end), watchers) in &self.ranges {
+            // The ranges are sorted by their start, so none of the remaining ones can contain the
+            // key.
             if start.as_slice() > key {
                 break;
             }

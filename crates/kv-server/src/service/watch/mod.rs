@@ -1,8 +1,14 @@
-//! The service `Watch`.
+//! etcd's gRPC service `Watch`, which tells clients such as `netpipe kv watch` about changes to
+//! keys.
 //!
-//! A stream is one gRPC call, and carries any number of watchers. This file handles a stream's
-//! requests, `dispatcher` passes new events to the streams, and `response_stream` sends the
-//! responses.
+//! A client opens a *stream*, which is one gRPC call, and creates any number of *watchers* on it:
+//! for example one for the prefix `config/` from now on, and one for the key `leader` from revision
+//! 200. All their events come back on that stream, marked with the watcher's id. A watcher that is
+//! refused, say for lack of permission, gets a response that is both `created` and `canceled`, and
+//! the stream carries on.
+//!
+//! This file handles a stream's requests, `dispatcher` passes new events to the streams, and
+//! `response_stream` sends the responses.
 
 mod dispatcher;
 mod index;
@@ -67,6 +73,8 @@ impl WatchRequestHandler {
     /// its side.
     async fn serve_requests(self, mut requests: Streaming<WatchRequest>) {
         loop {
+            // Stop reading requests from a client that does not read the responses, which would
+            // otherwise pile up.
             self.stream.wait_for_queue_space().await;
             let result = match requests.message().await {
                 Ok(Some(request)) => self.handle_request(request).await,

@@ -1,8 +1,15 @@
-//! The response side of a watch stream, which produces responses only as fast as the client reads
-//! them. Start at `poll_next`.
+//! Produces the responses of a client's `Watch` call, only as fast as the client reads them.
 //!
-//! A synced watcher gets new events through the stream's queue. An unsynced watcher is behind, and
-//! catches up by reading the store's history.
+//! One call (a *stream*) to `netpipe kv serve` can have many *watchers*. A *synced* watcher is up
+//! to date, and gets new events through the stream's queue. An *unsynced* watcher is behind, and
+//! catches up by reading the store's history. Suppose that a client watches from revision 200 while
+//! the store is at 5000. It is sent the history in batches, taking turns with the stream's other
+//! unsynced watchers, and becomes synced when a batch reaches the current revision. If revision 200
+//! has been discarded (*compacted*), the watcher is cancelled instead.
+//!
+//! A *progress notification* is a response without events, which promises that everything up to its
+//! revision has been sent. It therefore has to wait until nothing is queued or behind. Start at
+//! `poll_next`.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -213,6 +220,7 @@ impl WatchResponseStream {
                     return Some(response);
                 }
                 WatchQueueItem::Events(id, batch, selection) => {
+                    // The watcher was cancelled after these events were queued.
                     let Some(watcher) = state.watchers.get_mut(&id) else {
                         continue;
                     };
@@ -260,6 +268,7 @@ impl WatchResponseStream {
             let Some(id) = state.unsynced.pop_front() else {
                 return CatchUpStep::AllSynced;
             };
+            // The watcher was cancelled while it waited for its turn.
             let Some(watcher) = state.watchers.get(&id) else {
                 return CatchUpStep::NoResponse;
             };
@@ -397,6 +406,8 @@ impl WatchResponseStream {
                 if idle && has_started && watcher.is_progress_due() {
                     due_ids.push(*id);
                 }
+                // Assume that the next interval will be quiet. Sending an event to the watcher
+                // clears the flag again.
                 watcher.set_progress_due(true);
             }
             Ok((revision, due_ids))
@@ -535,6 +546,7 @@ pub fn split_into_fragments(
         }
     }
 
+    // The flag means that more fragments follow, so the last one must not have it.
     if let Some(last_fragment) = fragments.back_mut() {
         last_fragment.fragment = false;
     }

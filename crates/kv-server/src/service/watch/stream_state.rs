@@ -1,8 +1,15 @@
-//! The state of one client's watch stream: its watchers, and the queue of responses to send.
+//! The state of one client's `Watch` call to `netpipe kv serve`: its watchers, and the queue of
+//! responses to send.
 //!
-//! A synced watcher gets new events through the queue. An unsynced watcher is behind, and reads the
-//! store's history instead. Control responses report that a watch was created, rejected or
-//! cancelled. The dispatcher passes each new event to the streams that watch its key.
+//! Three parties share this state, which is called a *stream*. The request handler creates and
+//! cancels watchers, and queues the *control responses* that confirm or refuse that. The
+//! *dispatcher* queues an event whenever a watched key changes. The response side takes items off
+//! the queue as fast as the client reads them.
+//!
+//! The queue is bounded, because a client may stop reading. A watcher that gets its events through
+//! the queue is *synced*. If the queue is full when revision 730 arrives, the watcher becomes
+//! *unsynced*, and just remembers 730 as its `next_revision`. It later reads the store's history
+//! from there, so the client misses nothing.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -104,6 +111,7 @@ impl Watcher {
             } else {
                 spec.start_revision
             },
+            // A watcher that starts now or in the future has no history to read first.
             synced: from_now || spec.start_revision > current_revision,
             spec: Arc::new(spec),
             compacted: false,
@@ -304,6 +312,8 @@ impl SharedWatchStream {
     pub fn cancel_watcher(&self, dispatcher: &WatchDispatcher, id: i64) -> bool {
         let removed = self.lock_state().remove_watcher(id);
         let Some(watcher) = removed else { return false };
+        // A watcher whose start revision was discarded by a compaction has left the dispatcher
+        // already.
         if !watcher.compacted {
             dispatcher.remove_watcher(self.stream_id, id, &watcher.spec.key_range);
         }
@@ -326,7 +336,8 @@ impl SharedWatchStream {
         let Some(watcher) = watchers.get_mut(&id) else {
             return;
         };
-        // An unsynced watcher finds these events in the history, and others may start later.
+        // An unsynced watcher finds these events in the history. A synced one may have asked to
+        // start at a later revision.
         if !watcher.synced || batch.revision < watcher.next_revision {
             return;
         }
