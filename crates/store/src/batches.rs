@@ -1,4 +1,9 @@
 //! Splits many changes into transactions that a store accepts.
+//!
+//! Like etcd, the key-value store limits both the number of operations in a transaction and the
+//! size of a request. A caller that has a thousand records to write therefore needs several
+//! transactions. With a limit of three items, seven small ones become batches of 3, 3 and 1, and
+//! large values end a batch earlier. The batches are not atomic as a whole.
 
 use crate::Op;
 use crate::state::MAX_REQUEST_BYTES;

@@ -1,5 +1,10 @@
 //! Reads the names and expiry times of X.509 certificates (RFC 5280, section 4.1), without
 //! verifying them.
+//!
+//! An expired certificate cuts hosts off from their shared store, so `netpipe status` warns ahead
+//! of time. For that it needs the expiry of each certificate, and the issuer, in order to find the
+//! CA's certificate too. These few fields are near the start of a certificate, so a small reader of
+//! its binary encoding, DER, is enough. Each DER element is a tag, a length and the contents.
 
 const DER_TAG_INTEGER: u8 = 2;
 const DER_TAG_UTC_TIME: u8 = 0x17;
@@ -22,10 +27,12 @@ pub struct CertNamesAndExpiry {
 }
 
 impl CertNamesAndExpiry {
+    /// Parses a certificate in DER format. Returns `None` if it is malformed.
     pub fn from_der(der: &[u8]) -> Option<Self> {
         let mut certificate = DerReader { rest: der }.enter_sequence()?;
         let mut fields = certificate.enter_sequence()?;
 
+        // The fields have to be read in order, including those that are of no interest.
         let _optional_version = fields.read(&[DER_TAG_VERSION]);
         let _serial = fields.read(&[DER_TAG_INTEGER])?;
         let _algorithm = fields.read(&[DER_TAG_SEQUENCE])?;

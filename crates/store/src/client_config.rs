@@ -1,4 +1,12 @@
 //! The settings for connecting to a shared store: its endpoints, TLS files and user.
+//!
+//! A host keeps its records in a local file, unless it has been pointed at a store that many hosts
+//! share, as with `netpipe setup --kv https://10.0.0.1:2379,https://10.0.0.2:2379`. That store is
+//! an etcd or a cluster of netpipe's own servers, and each of its servers is a *member*.
+//! `KvClientConfig::open_store` turns the settings into a usable store.
+//!
+//! The client itself is behind the Cargo feature `etcd`. The settings exist without that feature
+//! too, and opening the store then fails with a hint.
 
 use std::fmt;
 use std::path::PathBuf;

@@ -1,4 +1,10 @@
-//! The store's errors, with etcd's messages.
+//! The errors of netpipe's key-value store.
+//!
+//! The store is either a local file or an etcd-compatible server, and callers should not have to
+//! care which. So both report a mistake such as an unknown lease with the same `KvError`. Its
+//! message is etcd's, here `etcdserver: requested lease not found`, which is also how an error from
+//! a server is recognised. Failures of the storage itself, such as a full disk, are
+//! `KvError::Storage`, and carry a message and hints for the user.
 
 use std::fmt;
 

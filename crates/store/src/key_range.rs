@@ -1,4 +1,9 @@
-//! A range of keys.
+//! A range of keys in the key-value store, in etcd's notation.
+//!
+//! etcd describes a single key, a prefix and an open range all by one pair of `key` and `end`. The
+//! prefix `a/` is the range from `a/` up to `a0`, because `0` is the character after `/`. Two
+//! values of `end` are special, the empty one and a single zero byte, so ranges cannot simply be
+//! compared by their ends. The methods here take care of those cases.
 
 use crate::RangeRequest;
 use crate::state::KeySpan;
@@ -39,9 +44,12 @@ impl KeyRange {
         }
 
         let is_single_key = end.is_empty();
+        // The first key is inside. That settles it if there are no other keys, or if this range has
+        // no end.
         if is_single_key || self.end == UNBOUNDED_END {
             return true;
         }
+        // A single key cannot contain a range, and a bounded range cannot contain an endless one.
         if self.end.is_empty() || end == UNBOUNDED_END {
             return false;
         }

@@ -1,6 +1,11 @@
 //! The key-value store: etcd v3's data model behind one trait. This crate stores only bytes; it
 //! must not depend on what netpipe keeps in them, such as networks.
 //!
+//! netpipe remembers what it has set up, such as which container has `10.1.0.5`. A single host
+//! keeps that in a file. Hosts that share addresses need a common store, which is an etcd or a
+//! cluster of `netpipe kv serve`. Both behave alike, so the rest of netpipe is written once: to
+//! reserve an address, it sends a transaction that puts a key only if that key is missing.
+//!
 //! Start reading at [`Kv`], the trait that the rest of netpipe calls. [`LocalKv`] is the embedded
 //! store (one file, no server), and [`KvClientConfig`] opens a store that many hosts share. `state`
 //! implements the data model on redb transactions, without files or locks, so that the server can

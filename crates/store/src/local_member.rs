@@ -1,5 +1,9 @@
-//! Finds the cluster member on this host: its Unix socket, and the members file next to it, which
-//! lists the other members:
+//! Lets netpipe's commands find the store's server, if one runs on this host.
+//!
+//! `netpipe kv serve` is one *member* of a cluster, and listens on a Unix socket in the host's
+//! state directory. Commands use that socket, but should keep working while the local member is
+//! being restarted. So the member writes a *members file* next to the socket, such as `kv.members`
+//! for `kv.sock`. It lists the other members, and the TLS files for connecting to them:
 //!
 //! ```text
 //! member https://b:2379
@@ -51,6 +55,7 @@ pub fn save_member_urls_and_tls_paths(
     }
 
     let path = members_file_path(socket);
+    // This runs whenever the membership may have changed, which usually leaves the text the same.
     if fs::read_to_string(&path).is_ok_and(|current| current == text) {
         return Ok(());
     }

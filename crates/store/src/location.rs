@@ -1,8 +1,13 @@
-//! A store's location, and a handle that reopens the store when it moves.
+//! Where a host's key-value store is, and a handle that follows the store when it moves.
 //!
-//! The embedded store is a file in a host's state directory. A member of a cluster on that host can
-//! take it over: the member then has the data, and clients must talk to it. The member can also
-//! give the data back.
+//! By default the store is *embedded*: a file in the host's state directory. When the user starts
+//! `netpipe kv serve` on that host, the new server (a *member* of a cluster) *takes over* the data,
+//! and clients must from then on talk to it through its socket. `netpipe kv take-back` reverses
+//! that.
+//!
+//! A long-running process, such as netpipe's agent, may have the store open during such a move.
+//! `LazyStoreHandle` therefore checks at each use whether the store has been taken over, and opens
+//! it again if the answer has changed.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -57,6 +62,8 @@ impl LazyStoreHandle {
         let takeover_endpoints = takeover_config
             .as_ref()
             .map(|config| config.endpoints.clone());
+        // The open store is still right if nobody has taken it over or given it back, and the
+        // member's endpoints are the same.
         if let Some(cached) = &*lock_ignoring_poison(&self.cached)
             && cached.takeover_endpoints == takeover_endpoints
         {

@@ -1,5 +1,10 @@
-//! The text format of Prometheus, for the metrics of hosts and of members
+//! Writes metrics in the text format of Prometheus
 //! (<https://prometheus.io/docs/instrumenting/exposition_formats/>).
+//!
+//! Both a host's own metrics and those of the store's server, `netpipe kv serve`, are built with
+//! this. A metric is a header with its help text and type, followed by *samples* such as
+//! `up{name="web"} 1`. A label's value can be a name that somebody else has chosen, so it is
+//! escaped, and cannot end its line and forge another sample.
 
 use std::fmt::{Display, Write as _};
 

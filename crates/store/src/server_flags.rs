@@ -1,5 +1,13 @@
-//! The server's flags: etcd's (`server/etcdmain/help.go`, 3.4 to 3.7), with shorter netpipe aliases
-//! for the most common, and a few that only netpipe has.
+//! The table of the flags of `netpipe kv serve`, which runs one server (*member*) of a cluster.
+//!
+//! The server should start with a command line or configuration that was written for etcd. So the
+//! table has all of etcd's flags (`server/etcdmain/help.go`, 3.4 to 3.7), and a few that only
+//! netpipe has. The most common also get a shorter alias, such as `--listen-client` for
+//! `--listen-client-urls`.
+//!
+//! There are three sorts of flag. Listed flags appear in the help. Hidden flags work, but are
+//! rarely needed. Ignored flags, such as `--enable-pprof`, concern features that netpipe lacks, and
+//! are accepted so that the server still starts.
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FlagValueKind {

@@ -1,4 +1,13 @@
-//! Transactions: compares, operations and what they return.
+//! The transactions of the key-value store: compares, operations and what they return.
+//!
+//! As in etcd, a transaction is a single atomic if-then-else, which is how processes and hosts
+//! avoid overwriting each other. `Txn::when([Compare::key_missing(key)]).then([Op::put(key,
+//! value)])` creates a key unless somebody else has, and `TxnResponse::succeeded` tells which
+//! happened.
+//!
+//! Every change gives the store a new *revision*, and a key remembers the revisions at which it was
+//! created and last modified. To update a key safely, a caller reads it, and then writes on the
+//! condition `Compare::mod_revision_equals`. That fails if the key was changed in between.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,11 @@
-//! The types of etcd v3's data model for keys, reads and leases.
+//! The types for keys, reads and leases in netpipe's key-value store, which has etcd v3's data
+//! model.
+//!
+//! The store is a sorted map of byte strings with a history. Each transaction that changes keys
+//! creates a new *revision*. If `greeting` is put at revision 5 and again at revision 9, it has the
+//! `create_revision` 5, the `mod_revision` 9 and the `version` 2, and a read at revision 7 still
+//! returns the first value. A key can also be attached to a *lease*, a timer that deletes the key
+//! unless it is renewed.
 
 use serde::{Deserialize, Serialize};
 

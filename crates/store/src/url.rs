@@ -1,4 +1,10 @@
-//! The client URL of a store's member: parsing and formatting.
+//! Parses and formats the address at which a client reaches a server (*member*) of a shared store.
+//!
+//! Users write these in options such as `--kv` and `--endpoints`, and the syntax is that of
+//! etcdctl. `https://db.example:2379` says everything. A bare `10.0.0.1` gets the port 2379, but
+//! whether it uses TLS depends on the other options, so that question stays open until `format_url`
+//! is called. An address can also be a Unix socket, or `srv:example.com`, which stands for the
+//! members that DNS lists for the domain.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,12 @@
-//! Watches, which deliver the changes to a key range in order, from the embedded store or any etcd.
+//! Watches, which deliver the changes to a key range in order, from a local store or any etcd.
+//!
+//! netpipe's agent keeps records in memory, and uses a watch to learn when a command or another
+//! host changes them. The interface is blocking: a thread calls `next_batch` in a loop, and may
+//! sleep there for hours.
+//!
+//! Other threads sometimes need that thread's attention, for example to ask how current it is. A
+//! `WatchWaker` is a pair of sockets for that purpose, so that a watch can wait for it and for the
+//! store at the same time.
 
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd};

@@ -1,5 +1,11 @@
-//! Reads a bbolt database, the format of etcd's snapshots. The file is untrusted, so every offset
-//! is checked, and a walk reads no more pages than the file has.
+//! Reads a bbolt database, the format of etcd's snapshots, as for `netpipe kv snapshot restore`.
+//!
+//! The file is an array of pages. It starts with two *meta pages*, of which the newer valid one
+//! points to the root of a B+ tree. That tree lists the *buckets*, named tables such as `key` and
+//! `lease`, each of which is a tree again. The reader just walks these trees in order.
+//!
+//! The file is untrusted, so every offset is checked, and a walk reads no more pages than the file
+//! has. A page that points back to its parent thus causes an error rather than an endless loop.
 //!
 //! ```text
 //! page            id (8), flags (2), element count (2), overflow pages (4), elements, data
@@ -228,6 +234,8 @@ impl<'r> TreeWalk<'r> {
         let mut header = [0; PAGE_HEADER_BYTES];
         reader.read_at_page(id, &mut header)?;
 
+        // Data that does not fit into one page continues in the following pages, its overflow
+        // pages.
         let count = u64::from(u32_at(&header, PAGE_OVERFLOW_OFFSET)?) + 1;
         let has_wrong_id = u64_at(&header, PAGE_ID_OFFSET)? != id;
         let ends_beyond_file = id + count > reader.page_count;

@@ -1,6 +1,13 @@
-//! Writes a bbolt database, the format of etcd's snapshots, from sorted pairs. Each page is written
-//! once, when it is full, so only one page per tree level is in memory. The module `read` describes
-//! the layout.
+//! Writes a bbolt database, the format of etcd's snapshots, for `netpipe kv snapshot save`.
+//!
+//! A database consists of *buckets*, which are named tables, and each bucket is a B+ tree of pages.
+//! The caller supplies the pairs in sorted order, so a tree can be built from the bottom up,
+//! without ever changing a page. Pairs are collected until a *leaf* page is full. That page is
+//! written, and its first key goes into a *branch* page one level up, which is written in turn when
+//! it is full. So only one page per tree level is in memory, however large the database is.
+//!
+//! The two *meta pages* at the start of the file point to the root, and are written last. The
+//! module `read` describes the layout.
 
 use std::fs::File;
 use std::io;
@@ -74,6 +81,8 @@ impl<'f> BoltWriter<'f> {
             return Ok(());
         };
 
+        // A small bucket that has not written a page yet is stored inside its entry in the root
+        // tree.
         let fits_inline = bucket_tree.parent.is_none()
             && PAGE_HEADER_BYTES + bucket_tree.size <= MAX_INLINE_BUCKET_BYTES;
         let value = if fits_inline {
@@ -221,6 +230,7 @@ impl TreeLevel {
     fn write_remaining_pages(self, pages: &mut PageWriter<'_>) -> io::Result<u64> {
         let id = pages.next_id;
         let branch_element = pages.write_elements(&self.elements)?;
+        // The top level has a single page, which is the root.
         let Some(mut parent) = self.parent else {
             return Ok(id);
         };

@@ -1,7 +1,15 @@
-//! Waits until a cache has caught up with a revision of its store.
+//! Waits until an in-memory cache has caught up with its store.
 //!
-//! A cache holds some key ranges in memory. Its own thread follows the store with a watch, and
-//! passes the changes to the cache's subscribers.
+//! The cache holds some key ranges. Its own thread follows the store with a watch, and passes the
+//! changes to the cache's subscribers. A caller that is about to make a decision wants to be sure
+//! that nothing is missing, so it reads the store's *revision* (its counter of changes), say 900,
+//! and waits for the cache to get there.
+//!
+//! The catch is that the cache may be at 850 and yet complete, because the last 50 changes
+//! concerned keys that it does not watch. No event will then come. So the watch is woken to ask the
+//! store how far it has got. Older etcd releases cannot answer that reliably. If no answer comes in
+//! time, `advance_if_unchanged` asks the store directly whether any cached key was written or
+//! deleted after 850.
 
 use std::sync::PoisonError;
 use std::thread;

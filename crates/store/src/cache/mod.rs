@@ -1,5 +1,14 @@
-//! An in-memory cache of key ranges. The cache first lists them (reads all their keys from the
-//! store), and then keeps them current with a watch.
+//! An in-memory copy of some key ranges of netpipe's store, which keeps itself current.
+//!
+//! netpipe's daemon, the agent, answers things such as DNS queries from the records in the store.
+//! It cannot ask a remote store each time, and has to keep answering while that store is down. So a
+//! background thread first *lists* the ranges, which means reading all their keys, and then follows
+//! a watch for changes. *Subscribers* are called with each change.
+//!
+//! The copy lags slightly behind the store. Its progress is measured in *revisions*, the store's
+//! counter of changes. Suppose that a write through the cache returns revision 812 while the copy
+//! is at 810. The next read waits until the watch has delivered 812, so that a caller sees its own
+//! writes. To see everybody else's as well, it calls `KvCache::wait_until_current` first.
 
 mod catch_up;
 mod compressed_value;
@@ -93,8 +102,11 @@ impl SyncProgress {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ConnectionState {
+    /// The first attempt to load the keys has not finished.
     Starting,
+    /// The keys have been loaded, and the store is considered reachable.
     Current,
+    /// The last attempt to connect to the store failed.
     Lost,
 }
 
@@ -256,6 +268,8 @@ impl KvCache {
         }
 
         let lacks_own_write = progress.min_read_revision > progress.revision;
+        // Wait for the caller's own write to come back through the watch, unless the store is down
+        // and it cannot arrive. If the wait fails, the read goes to the store.
         if lacks_own_write && progress.state != ConnectionState::Lost {
             self.inner
                 .wait_for_revision(progress.min_read_revision)

@@ -1,5 +1,13 @@
-//! A cache's background thread, which lists the keys, applies their changes, and reconnects. To
-//! *list* is to load all cached keys from the store.
+//! The background thread that keeps an in-memory cache in step with netpipe's store.
+//!
+//! The thread opens a watch, *lists* the keys (loads them all from the store), and then applies the
+//! changes that the watch delivers. If the connection breaks, the cache keeps its contents, and the
+//! thread tries again with a growing delay.
+//!
+//! Suppose that the cache was at revision 850 when that happened. Normally the new watch just
+//! continues from 851. But the store may have discarded (*compacted*) that part of its history
+//! meanwhile. Or it may have been restored from a backup and have reached 850 again by other
+//! changes, which `history_matches` detects. In both cases the keys are listed anew.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -55,6 +63,8 @@ pub(super) fn keep_cache_synced_until_stopped(cache: &CacheInner) {
             error => cache.mark_disconnected(&error),
         }
 
+        // A connection that has worked for a while is retried at once. One that keeps breaking is
+        // retried less and less often.
         let was_stable = was_connected && start.elapsed() > MAX_RECONNECT_DELAY;
         delay = if was_stable {
             MIN_RECONNECT_DELAY
@@ -207,11 +217,15 @@ impl CacheInner {
     fn apply_batch(&self, mut batch: WatchBatch) {
         let mut subscribers = lock_ignoring_poison(&self.subscribers);
         let mut contents = self.contents_mut();
+        // The batch is empty because the watch was just woken, or the listing has already covered
+        // it.
         if batch.revision <= contents.revision {
             return;
         }
 
         let is_cached = |key: &[u8]| self.ranges.iter().any(|range| range.contains(key));
+        // The watch was opened before the listing, so its first events may be old. It also covers
+        // the gaps between the cached ranges.
         batch
             .events
             .retain(|event| event.kv.mod_revision > contents.revision && is_cached(&event.kv.key));

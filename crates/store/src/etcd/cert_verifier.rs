@@ -1,8 +1,11 @@
 //! Certificate verification that also accepts a trusted CA certificate as a server's or client's
 //! own.
 //!
-//! `openssl req -x509` creates a certificate that is both a server's and a CA's. etcd accepts it if
-//! it is among the trusted CAs, but webpki never accepts a CA as an end entity.
+//! The quickest way to set up TLS for a store is `openssl req -x509`, which creates one certificate
+//! that is both a server's and a CA's. The user then passes that file as the server's certificate
+//! and as the trusted CA. etcd accepts that, but webpki, on which rustls relies, never accepts a CA
+//! as an end entity. `SelfSignedAwareVerifier` lets the normal verifier decide, and overrules
+//! exactly that one error, for a certificate that is itself among the trusted CAs.
 
 use std::sync::Arc;
 
@@ -111,6 +114,7 @@ impl ServerCertVerifier for SelfSignedAwareVerifier<dyn ServerCertVerifier> {
         let inner = &self.inner;
         match inner.verify_server_cert(certificate, intermediates, name, ocsp, now) {
             Err(error) if self.is_trusted_self_signed(certificate, &error) => {
+                // webpki gave up before it compared the server's name, so that is still to be done.
                 verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
                 Ok(ServerCertVerified::assertion())
             }

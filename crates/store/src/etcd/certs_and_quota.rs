@@ -1,4 +1,9 @@
-//! Reads a member's database size, quota and certificates with one request for `/metrics`.
+//! Finds out whether a shared store is about to fill up, or its certificates to expire.
+//!
+//! `netpipe status` warns of both in advance. For that, each server of the store (*member*) is sent
+//! one plain HTTP request for `/metrics`. The response has the database's size and its *quota*, the
+//! size at which writes are refused. The TLS handshake before it yields the member's certificates.
+//! All this is just advice, so a member that does not answer in time is left out.
 //!
 //! The gRPC call `Status` cannot replace this: it has no quota before etcd 3.6, and some releases
 //! allow it only for root.
@@ -93,7 +98,7 @@ impl KvClientConfig {
         ClientConnection::new(Arc::new(config), server_name).ok()
     }
 
-    /// Returns `None` if a TLS file is unusable.
+    /// Builds the TLS settings for the request. Returns `None` if a TLS file is unusable.
     fn build_rustls_config(&self) -> Option<ClientConfig> {
         let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()
@@ -140,6 +145,8 @@ fn fetch_quota_usage(mut stream: impl Read + Write, host: &str) -> Option<QuotaU
     parse_quota_usage(&String::from_utf8_lossy(&response))
 }
 
+/// Extracts the used bytes and the quota from a metrics page. Returns `None` if either is missing,
+/// or the quota is not positive.
 fn parse_quota_usage(metrics: &str) -> Option<QuotaUsage> {
     let read_gauge = |name: &str| {
         let (_, rest) = metrics.split_once(&format!("\n{name} "))?;

@@ -1,7 +1,12 @@
 //! A stream wrapper that tries to send the HTTP/2 frames of one message in one packet.
 //!
-//! `h2` flushes after a request's headers, and again between a response and its trailers. Each
-//! packet wakes the receiver, which costs more than everything else that a proxy does for a call.
+//! The `h2` crate flushes after a request's headers, and again between a response and its trailers,
+//! so one small gRPC call becomes several packets. Each packet wakes the receiver, which costs more
+//! than everything else that `netpipe kv proxy` does for a call.
+//!
+//! `WriteCoalescingStream` buffers the writes, and answers a flush with `Pending` while asking to
+//! be polled again at once. That gives the task with the next frame a chance to add it. No timer is
+//! involved, so a lone frame is hardly delayed.
 
 use std::io;
 use std::pin::Pin;

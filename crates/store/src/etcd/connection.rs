@@ -1,5 +1,13 @@
-//! A connection to a shared store: its gRPC clients, and the handling of auth tokens. Most calls go
-//! through `EtcdConnection::call_with_reauth`.
+//! A connection to a shared store, which is an etcd or a cluster of `netpipe kv serve`.
+//!
+//! `EtcdConnection` hands out a gRPC client for each of etcd's services. They all use one
+//! transport, which talks to one server (*member*) at a time.
+//!
+//! The rest of the file is about logging in. With `--kv-user`, the client exchanges its password
+//! for a token, which the transport adds to each call. A token can become invalid at any time, for
+//! example after a period without use. The store rejects such a call before executing it, so
+//! `call_with_reauth`, through which most calls go, can log in again and repeat the call without
+//! the caller noticing.
 
 use std::time::Duration;
 

@@ -1,8 +1,14 @@
-//! Connects to a store's members: resolves their addresses, and sets up timeouts and TLS. Start at
-//! `KvClientConfig::connect`.
+//! Connects to a shared store, given its settings. Start at `KvClientConfig::connect`.
 //!
-//! A `FailoverTransport` has one gRPC `Endpoint` for each member, and talks to one of them at a
-//! time.
+//! A setting such as `--kv https://10.0.0.1:2379,https://10.0.0.2:2379` names several servers, the
+//! store's *members*, and any of them will do. This file looks up `srv:` addresses in DNS, reads
+//! the TLS files, and builds a `FailoverTransport`, which has one gRPC `Endpoint` for each member
+//! and talks to one of them at a time.
+//!
+//! A caller that can work without the store wants to know quickly whether it is usable. An accepted
+//! connection does not prove that, because a member that is cut off from the majority accepts too.
+//! With `probe_timeout`, the member must therefore answer a read. If `10.0.0.1` stays silent for at
+//! most 200 ms, `10.0.0.2` is tried in parallel, and the first attempt to finish decides.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

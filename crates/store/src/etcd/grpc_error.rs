@@ -1,8 +1,13 @@
-//! Classifies a store's gRPC errors, and converts them to netpipe's errors.
+//! Classifies the gRPC errors of a shared store, and converts them to netpipe's errors.
 //!
-//! Three predicates decide about retries, and each includes the one before: `was_not_sent` (no
-//! member got the call), `was_not_executed` (a member may also have refused it), and
-//! `is_member_unavailable` (the call may also have run).
+//! When a call to one server (*member*) of the store fails, the client has to decide whether to try
+//! another. For a write, that depends on whether the call may have taken effect. Three predicates
+//! answer that, and each includes the one before. `was_not_sent` means that no member got the call,
+//! as when the connection was refused. `was_not_executed` adds calls that a member turned away,
+//! such as with `too many requests`. `is_member_unavailable` adds timeouts and broken connections,
+//! after which the call may have run.
+//!
+//! etcd gives many different errors the same gRPC code, so most are recognised by their text.
 
 use tonic::{Code, Status};
 

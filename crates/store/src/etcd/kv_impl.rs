@@ -1,8 +1,13 @@
-//! Implements [`Kv`] for `EtcdKv`, the client for a store that serves etcd's API.
+//! Implements netpipe's store interface, `Kv`, for a remote store that serves etcd's API.
 //!
-//! A compaction, or a lease's grant or revocation, is sent again if its response is lost. If the
-//! first attempt has run, the retry fails with an error such as `LeaseNotFound`. That error counts
-//! as success, except for the grant of a lease whose id the caller chose.
+//! Each method blocks on a gRPC call, and adds and strips the client's key prefix where keys are
+//! involved. The subtle part is a response that gets lost. Reads are simply repeated, and
+//! transactions have a mechanism of their own in `run_txn_at_most_once`.
+//!
+//! A compaction, or a lease's grant or revocation, is sent again. Suppose that the first attempt to
+//! revoke a lease did run. The retry then fails with `LeaseNotFound`, and that counts as success.
+//! The exception is the grant of a lease whose id the caller chose: `LeaseExists` could then also
+//! mean that somebody else has that id, so the outcome is reported as unknown.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -47,6 +52,7 @@ impl Kv for EtcdKv {
         match result {
             Ok(response) => Ok(header_to_revision(response.header.as_ref())),
             Err(failure) => match self.status_to_kv_error(&failure.status) {
+                // An earlier attempt, whose response was lost, has probably done the compaction.
                 KvError::Compacted if failure.maybe_executed => self.current_revision(),
                 error => Err(error),
             },
@@ -95,6 +101,7 @@ impl Kv for EtcdKv {
         match result {
             Ok(response) => Ok(header_to_revision(response.header.as_ref())),
             Err(failure) => match self.status_to_kv_error(&failure.status) {
+                // An earlier attempt, whose response was lost, has probably revoked the lease.
                 KvError::LeaseNotFound if failure.maybe_executed => self.current_revision(),
                 error => Err(error),
             },

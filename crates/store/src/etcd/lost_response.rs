@@ -1,15 +1,18 @@
-//! Determines the outcome of a write whose response was lost. Start at `TxnWithCommitMarker::new`
-//! and `fence_and_recover_response`.
+//! Finds out whether a write to a shared store took effect, after its response was lost.
 //!
-//! Each writing branch of a transaction also puts a marker: a key that all its writer's
-//! transactions share, with a value unique to the transaction. The key's history shows whether the
-//! transaction wrote, at which revision, and with which branch. Reading the changed keys could not
-//! show that, because another writer may have written equal values or overwritten them.
+//! Suppose that the host `h1` reserves an address, and the connection breaks before the answer.
+//! Sending the transaction again might apply it twice. Reading the changed keys does not help,
+//! because another writer may have written equal values or overwritten them.
 //!
-//! A transaction that has not run may still be in flight, and could run later. The fence prevents
-//! that. Where possible, the transaction requires that a key unique to it, the fence key, is
-//! missing. Before looking up the outcome, the writer creates that key, so a late transaction
-//! fails.
+//! So each writing branch of a transaction also puts a *marker*: a key that all of this writer's
+//! transactions share, such as `/marks/h1`, with a value unique to the transaction. That key's
+//! history shows whether the transaction wrote, at which revision, and with which branch. The
+//! response is then rebuilt from the store's history.
+//!
+//! A transaction that has not run may still be in flight, and could run after the search. The
+//! *fence* prevents that. Where possible, the transaction requires that a key unique to it, the
+//! fence key, is missing. Before searching, the writer creates that key, so a late transaction
+//! fails. Start at `TxnWithCommitMarker::new` and `fence_and_recover_response`.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -179,6 +182,8 @@ impl EtcdKv {
         }
 
         match self.find_response_by_marker(sent).await? {
+            // The transaction has not run so far, but without a fence nothing keeps it from running
+            // later.
             None if sent.fence_key.is_none() => {
                 Err(unknown_outcome_error("the change may still be made"))
             }
@@ -219,6 +224,7 @@ impl EtcdKv {
     ) -> KvResult<Option<TxnResponse>> {
         let marker = match &sent.marker {
             Some(marker) if sent.can_mark_all_writes() => marker,
+            // Without a marker in every writing branch, not finding the marker would prove nothing.
             _ => return Err(unknown_outcome_error("the change has no mark")),
         };
 
@@ -238,6 +244,7 @@ impl EtcdKv {
                 return Ok(Some(response));
             }
 
+            // Another transaction wrote this version. Look at the one before, if there is one.
             let is_first_version = pair.version <= 1;
             if is_first_version {
                 return Ok(None);

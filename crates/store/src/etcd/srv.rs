@@ -1,4 +1,13 @@
-//! Finds members through DNS SRV records (RFC 2782), using etcd's service names.
+//! Finds the servers (*members*) of a shared store through DNS SRV records (RFC 2782).
+//!
+//! With `--kv srv:example.com`, a host needs no list of addresses. The client looks up
+//! `_etcd-client-ssl._tcp.example.com` for members with TLS, and `_etcd-client._tcp.example.com`
+//! for those without, as etcd does. Each record gives a host and a port, which become a URL such as
+//! `https://db1.example.com:2379`. `netpipe kv serve --discovery-srv` finds its peers in the same
+//! way.
+//!
+//! Rust's standard library cannot look up SRV records, so this file queries the name servers in
+//! `/etc/resolv.conf` itself.
 
 use std::cmp::Reverse;
 use std::hash::{BuildHasher as _, RandomState};
@@ -79,6 +88,7 @@ fn lookup_srv_targets(name: &str) -> Result<Vec<String>> {
         }
     }
 
+    // Every server has answered, and each with a refusal, so there are no such records.
     if refused && last_error.is_none() {
         return Ok(Vec::new());
     }
@@ -144,6 +154,7 @@ fn query_over_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     loop {
         socket.set_read_timeout(Some(time_until(deadline)?))?;
         let length = socket.recv(&mut response)?;
+        // Ignore a datagram that answers some other query, and keep waiting until the deadline.
         if response.get(..DNS_ID_BYTES) == query.get(..DNS_ID_BYTES) {
             response.truncate(length);
             return Ok(response);

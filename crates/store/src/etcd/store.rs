@@ -1,7 +1,14 @@
-//! `EtcdKv`, a blocking [`Kv`] on a store that serves etcd's API, with its retry logic.
+//! `EtcdKv`, netpipe's client for a shared store: an etcd, or a cluster of `netpipe kv serve`.
 //!
-//! The *marker key* is an extra key that each writing transaction puts. Its history shows whether a
-//! transaction ran even if the response was lost; see `lost_response`.
+//! The callers are synchronous, while gRPC is asynchronous, so the client has a private Tokio
+//! runtime and blocks on it. It also hides the failure of a single server (*member*). While the
+//! cluster elects a new leader, calls are retried with a growing delay, for up to three times the
+//! request timeout.
+//!
+//! A read can just be repeated. A transaction that reserves an address cannot, because it may have
+//! run although its response never came. So each writing transaction also puts an extra key, the
+//! *marker key*, whose history shows whether it ran; see `lost_response`. `run_txn_at_most_once`
+//! sends it again only if it did not.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -171,6 +178,8 @@ impl EtcdKv {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => status,
             };
+            // The store has given a real answer, such as an unknown lease, which another attempt
+            // would not change.
             if !grpc_error::is_member_unavailable(&status) {
                 return Err(self.status_to_kv_error(&status));
             }
@@ -233,6 +242,8 @@ impl EtcdKv {
                 return Err(self.status_to_kv_error(&status));
             }
 
+            // The member failed, but the write may have gone through first. Find out before sending
+            // it again.
             if is_write
                 && let Some(response) = self.find_lost_response(&marked_txn, &status).await?
             {

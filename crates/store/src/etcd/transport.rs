@@ -1,7 +1,12 @@
-//! A gRPC transport that uses one member at a time, and fails over to the next member.
+//! The gRPC transport to a shared store, which uses one of its servers (*members*) at a time.
 //!
-//! It never resends a request, because only the caller knows whether that is safe. [`was_not_sent`]
-//! identifies failures in which the request cannot have reached a member.
+//! Suppose that the store has the members `a`, `b` and `c`. The transport connects to the first
+//! that accepts, say `a`, and sends all requests there. When a request times out, breaks, or is
+//! answered with `Unavailable`, that request fails and the connection is dropped. The next request
+//! goes to `b`.
+//!
+//! The transport never resends a request, because only the caller knows whether that is safe.
+//! `was_not_sent` identifies failures in which the request cannot have reached a member.
 
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -223,6 +228,7 @@ impl TransportInner {
 
         let mut failures = Vec::new();
         for _ in 0..members.len() {
+            // The index may have run past the end, and the list may have become shorter.
             connection.member_index %= members.len();
             let (url, endpoint) = &members[connection.member_index];
             match self.connect_with_timeout(url, endpoint).await {

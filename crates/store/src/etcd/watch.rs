@@ -1,4 +1,13 @@
-//! Watches on a store that serves etcd's API. Each watch is one stream to one member.
+//! Watches a range of keys in a shared store, an etcd or a cluster of `netpipe kv serve`.
+//!
+//! Each watch is one gRPC stream to one server (*member*). The stream requires that member to have
+//! a leader, because a member that is cut off from the others would otherwise just stay silent. A
+//! watch does not reconnect: after an error, the caller opens a new one, which goes to the next
+//! member if this one has failed.
+//!
+//! `next_batch` blocks until there are events. A large response arrives in *fragments*, which are
+//! joined here. Another thread can wake the watch to learn how current it is. The watch then sends
+//! a *progress request*, which the member answers with its revision and no events.
 
 use std::sync::Arc;
 

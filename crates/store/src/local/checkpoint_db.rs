@@ -1,8 +1,12 @@
-//! The redb database within the embedded store's file, at an offset after the journal.
+//! The redb database within the file of the embedded store, netpipe's store for a single host.
 //!
-//! The database is normally opened read-only. It is opened for writing only to checkpoint the
-//! journal (move its changes into redb), or to recover from a crash. A checkpoint takes two syncs
-//! for the commit, and a few more to open and close the database. redb's quick repair keeps the
+//! A commit in redb takes two syncs, and opening and closing the database for writing take a few
+//! more. That is too slow to do for each change. So changes are first appended to a *journal* near
+//! the start of the file, and the database follows at a fixed offset. `RedbFileRegion` presents
+//! that part of the file to redb as if it were a whole file.
+//!
+//! The database is normally opened read-only. It is opened for writing only for a *checkpoint*,
+//! which moves a full journal into it, or to recover from a crash. redb's quick repair keeps the
 //! allocator's state in the file, so that recovery time does not grow with the data.
 
 use std::io;

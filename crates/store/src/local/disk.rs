@@ -1,5 +1,9 @@
-//! The file operations that the store needs, as a trait, so that tests can substitute a file that
-//! fails, loses or tears writes.
+//! The file operations that netpipe's key-value store needs, as a trait.
+//!
+//! The store promises that an acknowledged change survives a power cut or a full disk, which is
+//! hard to test on a real file. It therefore does its I/O through `StorageFile`, so that tests can
+//! substitute a file that fails, loses or tears writes. The implementation for real files is plain,
+//! except that a growing file is filled with zeroes, so that its blocks are really allocated.
 
 use std::fmt::Debug;
 use std::fs::File;

@@ -1,9 +1,14 @@
-//! The embedded store's engine: opens, recovers, reads and writes a file that the caller has
-//! locked.
+//! Opens, recovers, reads and writes the embedded store, the file in which a single host keeps its
+//! records. The caller has locked the file.
 //!
-//! A change is a journal entry, synced before it is acknowledged (except by `write_unsynced`). When
-//! the journal is full, a checkpoint writes all of it into redb, and increments redb's generation
-//! number. No synced change is ever lost:
+//! Committing to the database, redb, takes several syncs, which would be most of the time of a
+//! `netpipe attach`. So a change is just an entry in a *journal* within the same file, synced
+//! before it is acknowledged (except by `write_unsynced`). Opening the store replays the journal in
+//! memory, on top of the database.
+//!
+//! When the journal is full, a *checkpoint* writes all of it into redb, and increments a
+//! *generation* number there. The journal's checksums depend on that number, so the same commit
+//! also empties the journal. No synced change is ever lost:
 //!
 //! *If a process dies*, the page cache has its writes in order, so an entry is either complete or
 //! has a wrong checksum. A checkpoint is a redb commit: redb recovers either to before it, where
@@ -142,6 +147,8 @@ impl<D: StorageFile> StorageEngine<D> {
             return Ok(false);
         }
 
+        // Another process has made a checkpoint, or the journal no longer has the entry that this
+        // engine read last.
         if !self.has_latest_checkpoint()? || !self.journal.matches_disk(&*self.disk)? {
             return Ok(false);
         }
@@ -157,6 +164,8 @@ impl<D: StorageFile> StorageEngine<D> {
             return Ok(checkpoint_db::read_redb_header_bytes(&*self.disk)? == redb_header);
         }
 
+        // This engine knows of no database, so check that the file's header still says that there
+        // is none.
         let has_database = false;
         let expected_header = StoreFileHeaderKind::Store(FORMAT_VERSION, has_database);
         Ok(self.is_initialized && file_header::read(&*self.disk)? == expected_header)
@@ -262,6 +271,8 @@ impl<D: StorageFile> StorageEngine<D> {
 
         let sync = mode == WriteMode::Synced;
         let was_appended = self.journal.append(&*self.disk, &self.tables, sync)?;
+        // The journal has no room for this change, so the checkpoint writes it together with all
+        // earlier ones.
         if !was_appended {
             return self.checkpoint_and_reload();
         }

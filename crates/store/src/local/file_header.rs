@@ -1,4 +1,9 @@
-//! The layout and the header of the embedded store's file.
+//! The layout and the header of `kv.redb`, the file in which a single host keeps its records (the
+//! *embedded store*).
+//!
+//! The file has three parts at fixed offsets. Changes are appended to the *journal*, which is
+//! quick. When that is full, a *checkpoint* moves them into a database of the redb library. A young
+//! store has no database yet, which the header records:
 //!
 //! ```text
 //!      0  magic (8), format version (4), whether there is a redb database (4)

@@ -1,15 +1,21 @@
-//! The journal of changes that are not in redb yet, with one entry per transaction. It lives in
-//! preallocated space, so a typical commit is one write of a kilobyte or two and one sync.
+//! The journal of the embedded store, the file in which a single host keeps its records.
+//!
+//! A commit to the store's database, redb, takes several syncs. So a command such as
+//! `netpipe attach` appends each transaction to the journal instead, as one entry. The journal
+//! lives in preallocated space, so that is typically one write of a kilobyte or two and one sync.
+//! When it is full, a *checkpoint* moves its contents into redb, and it is overwritten from the
+//! start. An entry lists the changed rows:
 //!
 //! ```text
 //! checksum (8), body length (4), salt (4), then for each changed row:
 //! table (1), key length (4), row length (4; all ones if deleted), key, row
 //! ```
 //!
-//! An entry is valid if its checksum matches. The checksum covers the rest of the entry, and is
-//! seeded with the previous entry's checksum; the first is seeded with redb's generation, which
-//! every checkpoint changes. So entries from an older generation, or after an entry lost in a power
-//! cut, are never accepted.
+//! Nothing marks the journal's end, and old entries may follow the new ones. An entry is valid if
+//! its checksum matches. The checksum covers the rest of the entry, and is seeded with the previous
+//! entry's checksum. The first is seeded with redb's *generation*, a number that every checkpoint
+//! changes. So entries from an older generation, or after an entry lost in a power cut, are never
+//! accepted.
 //!
 //! The salt is random. If entry A is lost and its successor B survives, writing the same changes as
 //! A again thus gives another checksum, and B stays invalid.

@@ -1,5 +1,11 @@
-//! The inter-process lock: `flock` on the store's file, for one writer or many readers, with a
-//! timeout.
+//! The lock that lets several netpipe processes share the file of a host's embedded store.
+//!
+//! It is an `flock` on the file itself, for one writer or many readers, so the kernel releases it
+//! if a process dies. Two things need extra care. `flock` has no timeout, but a command should not
+//! hang forever behind a stopped process, so the wait happens on a helper thread, and the error
+//! names the holder. And the file may be replaced while a process waits, as when the user restores
+//! a backup. The lock would then be on a file that nobody else uses, so the inode is compared with
+//! the path afterwards.
 
 use std::fs::{File, Metadata, TryLockError};
 use std::io::{self, ErrorKind};

@@ -1,7 +1,15 @@
 //! The embedded store: one file and no server, shared by any number of netpipe processes.
 //!
-//! The file holds a journal of recent changes, and a redb database into which a checkpoint moves
-//! them. `engine` has the logic; this file adds locking.
+//! This is where a host keeps its records, unless it uses a shared store. A `netpipe attach`, a
+//! second command and the long-running agent may all use `kv.redb` at the same time. So each call
+//! locks the file with `flock`, shared for a read and exclusive for a write, and releases it before
+//! returning.
+//!
+//! The file holds a *journal* of recent changes, and a redb database into which a *checkpoint*
+//! moves them. The *engine* has the logic for that, and this file adds the locking. An engine is
+//! kept in memory between calls. At the next call it reads just the journal entries that other
+//! processes have added, and it is loaded afresh if they have made a checkpoint or replaced the
+//! file.
 
 mod checkpoint_db;
 pub mod disk;

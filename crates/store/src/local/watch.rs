@@ -1,8 +1,14 @@
-//! Watches on the embedded store: inotify reports each write, and the events are then read from the
-//! history.
+//! Watches the embedded store, the file in which a single host keeps its records, for changes by
+//! other processes.
 //!
-//! The watch listens for `IN_MODIFY`, because readers also open the file for writing, and would
-//! trigger `IN_CLOSE_WRITE`.
+//! When the user runs `netpipe attach`, the command writes to the file directly, and no server
+//! exists that could tell netpipe's long-running agent. So the agent has inotify report each write,
+//! and then reads the new events from the store's history. It first waits until the writes pause,
+//! so as not to compete with the command for the file's lock.
+//!
+//! The file, and even its directory, may not exist yet. The nearest existing directory is therefore
+//! watched too. On the file, the watch listens for `IN_MODIFY`, because readers also open the file
+//! for writing, and would trigger `IN_CLOSE_WRITE`.
 
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixDatagram;
@@ -69,6 +75,7 @@ impl WatchableKv for LocalKv {
         };
 
         watch.refresh_inotify_watches()?;
+        // The start revision 0 means "from the next change on".
         if start_revision <= 0 {
             watch.request.start_revision =
                 watch.kv.with_reader(|reader| Ok(reader.revision()))? + 1;
@@ -189,6 +196,8 @@ impl KvWatch for LocalWatch {
         }
 
         self.request.start_revision = history.next_revision;
+        // One read is limited in size. If it has not reached the current revision, the next call
+        // continues without waiting.
         self.has_unread_events = history.next_revision <= history.revision;
         Ok(WatchBatch {
             events: history.events,

@@ -1,5 +1,9 @@
-//! Conversions between etcd's protobuf messages and the store's own types, for both servers and
-//! clients.
+//! Converts between etcd's protobuf messages and the types of netpipe's own store.
+//!
+//! The store has its own types, such as `Txn`, so that it works without gRPC, and so that a sort
+//! order is an enum rather than any integer. netpipe's client for a shared store converts its
+//! requests to protobuf and the responses back, and the server, `netpipe kv serve`, does the
+//! reverse. Many types have identical fields on both sides, and are handled by the macros here.
 //!
 //! Invalid values in a message, such as an unknown sort order, fail with etcd's error. A header
 //! created here has only the revision; a server adds its ids.

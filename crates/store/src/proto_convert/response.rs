@@ -1,4 +1,9 @@
-//! Conversions between etcd's response messages and the store's response types.
+//! Converts between etcd's protobuf responses and the response types of netpipe's store.
+//!
+//! The server, `netpipe kv serve`, converts to protobuf, and netpipe's client for a shared store
+//! converts back. The main difference is the header. In protobuf, each response has one, with the
+//! store's revision and the ids of the server and its cluster. The store's own types keep just the
+//! revision.
 
 use pb::response_op::Response;
 

@@ -1,7 +1,14 @@
-//! Writes checkpoints to redb, deletes compacted rows, and accesses the metadata table.
+//! Writes the store's changes to its redb database, and deletes the rows that a compaction has made
+//! obsolete.
 //!
-//! Changes to the tables collect in memory. A checkpoint sets them aside ("freezes" them) and
-//! writes them to redb. The `tables` module describes the tables and their rows.
+//! Changes to the tables collect in memory. From time to time a *checkpoint* sets them aside
+//! (*freezes* them) and writes them to redb in one commit.
+//!
+//! A *compaction* at revision 500 discards the history before 500, which may be millions of rows.
+//! To be quick, it can just record the number 500, which readers respect. Later checkpoints then
+//! call `purge_compacted_rows`, which deletes a limited batch each time. That history is in two
+//! tables: `changes` has a row for each put or delete, and `history` points from each old version
+//! of a key to the change that replaced it. The `tables` module describes the rows.
 
 use std::ops::Bound;
 use std::sync::Arc;

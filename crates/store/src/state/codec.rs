@@ -1,6 +1,14 @@
-//! The encodings of table keys and rows; the `tables` module lists the tables. Numbers are
-//! big-endian, so that byte order matches numeric order. An MVCC version is a key's value as
-//! written at one revision, with its metadata.
+//! How the key-value store encodes the keys and rows of its tables, which the `tables` module
+//! lists.
+//!
+//! The database underneath sorts keys as plain bytes, so the encodings are chosen to make that
+//! order useful. Numbers are big-endian, so that byte order matches numeric order.
+//!
+//! A *version* is a key's value as written at one revision, with its metadata. The `history` table
+//! is keyed by a user's key followed by a revision. Simply joining the two could sort a version of
+//! `a` among the versions of a longer key that starts with `a`, because keys may contain any byte.
+//! So the key is escaped and terminated first: `a` at revision 5 becomes `61 00 01`, followed by
+//! the 5 in eight bytes.
 
 use crate::{KeyValue, KvError, KvResult, LeaseId, Revision};
 

@@ -1,6 +1,8 @@
-//! Key events, and reading past events; see `MvccReader::read_events`.
+//! The events that a watch reports, and how past events are read from the store's tables.
 //!
-//! A *version* is a key's value as written at one revision. Three tables are involved:
+//! A client that watches from revision 200 must first be told of every put and deletion since then.
+//! `MvccReader::read_events` finds those. A *version* is a key's value as written at one revision,
+//! and three tables are involved:
 //!
 //! - `current` has each key's latest version.
 //! - `changes` has each put and deletion in revision order, with the version that it replaced.
@@ -180,6 +182,8 @@ impl MvccReader<'_> {
             let (change_key, row) = entry?;
             let (revision, _) = split_leading_i64(change_key.value())?;
             let starts_revision = revision != last_revision;
+            // Stop once enough work has been done, but never within a revision, whose events belong
+            // together.
             if starts_revision && cost >= request.limit {
                 first_unscanned_revision = Some(revision);
                 break;
@@ -221,6 +225,8 @@ impl MvccReader<'_> {
 
         match change.kind {
             CHANGE_KIND_PUT => {
+                // A change stores the value that it replaced, not the new one. The new value is in
+                // `current`, or in the later change that replaced it.
                 let kv = self.find_key_version(change.key, revision)?;
                 let kv = kv.ok_or_else(|| damaged_store_error("a version of a key is missing"))?;
                 Ok(KvEvent::new_put(kv, prev_kv))

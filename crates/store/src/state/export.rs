@@ -1,8 +1,14 @@
-//! Exports the uncompacted history in revision order, as etcd stores it. Start at
-//! `MvccReader::for_each_change`.
+//! Lists the store's history in revision order, which is how etcd's database stores it.
 //!
-//! A version is a key's value as written at one revision, and `sub` is a change's index within its
-//! revision. The module `events` describes the tables.
+//! `netpipe kv snapshot save` writes etcd's format, where the data is simply a sequence of puts and
+//! deletions. Each is identified by its revision and by `sub`, its index within that revision.
+//! Start at `MvccReader::for_each_change`.
+//!
+//! Suppose that the history before revision 500 has been discarded (*compacted*). From 500 on, the
+//! table `changes` has everything in the right order. But a key that was last written at revision
+//! 20 still exists, and has to be exported first, as a put at 20. Such *versions* (a key's value as
+//! written at one revision) are stored by key, so they are collected and sorted here, in several
+//! passes if they do not fit into memory. The module `events` describes the tables.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;

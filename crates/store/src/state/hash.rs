@@ -1,8 +1,14 @@
-//! The hash by which members compare their data (etcd: `mvcc/hash.go`). Start at
-//! `MvccReader::hash_kv`.
+//! The hash by which the servers (*members*) of a cluster check that they have the same data (etcd:
+//! `mvcc/hash.go`).
 //!
-//! A version is a key's value as written at one revision. The `current` table has each key's latest
-//! version. The `changes` table has a row for each put or delete, with the version that it replaced.
+//! The members are rarely at exactly the same point, so the leader asks each for its hash up to
+//! some revision, say 900. One member may be at 900, and another at 905, where a key has since been
+//! overwritten. The hash must come out the same.
+//!
+//! A *version* is a key's value as written at one revision. The `current` table has each key's
+//! latest version, and the `changes` table has a row for each put or delete, with the version that
+//! it replaced. So each version up to 900 is hashed alike in whichever table it is, and the hashes
+//! are added up, which makes their order irrelevant. Start at `MvccReader::hash_kv`.
 
 use std::ops::Bound;
 

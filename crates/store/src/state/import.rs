@@ -1,5 +1,11 @@
-//! Builds a database from another store's history, by writing redb's tables directly. The `tables`
-//! module describes their rows.
+//! Builds the store's database from another store's history, for `netpipe kv snapshot restore`.
+//!
+//! An etcd snapshot is a sequence of puts and deletions, each with its revision. Running them as
+//! ordinary transactions would number them anew, but clients rely on the revisions. So
+//! `HistoryImporter` writes the tables of the redb database directly. For each change, it updates
+//! the key's row in `current`, and records the replaced version in `changes` and `history`. Changes
+//! from before the source's last *compaction*, which discarded the older history, just fill
+//! `current`. The `tables` module describes the rows.
 
 use redb::{ReadableTable as _, Table, WriteTransaction};
 

@@ -1,6 +1,14 @@
-//! One table: redb's rows, overlaid with the changes that are not checkpointed (written to redb)
-//! yet. During a checkpoint there are two layers of changes: the frozen layer being written, and a
-//! top layer for new changes.
+//! One table of the key-value store: the rows in the redb database, overlaid with recent changes in
+//! memory.
+//!
+//! Committing to redb is slow, so changes collect in a *top layer* until a *checkpoint* writes them
+//! all. A read looks at that layer first, and then at redb, the *base*. If redb has the rows `a`
+//! and `b`, and the layer says that `b` was deleted and `c` was added, the table has `a` and `c`. A
+//! deletion is thus an entry too, called a *tombstone*.
+//!
+//! A server keeps taking writes during a checkpoint. The layer being written is then *frozen*, and
+//! a new top layer goes over it, so there are three levels for a while. A table can also keep an
+//! undo log, with which the changes of a failed write are taken back.
 
 use std::cell::OnceCell;
 use std::cmp::Ordering;
@@ -140,6 +148,8 @@ impl LayeredTable {
 
     fn set_with_undo(&mut self, key: &[u8], change: ValueOrTombstone) {
         let previous = self.set_in_top_layer(key.to_vec(), change);
+        // Keep just the first previous value of a row, which is the one that a rollback has to
+        // restore.
         if let Some(undo_log) = &mut self.undo_log
             && !undo_log.contains_key(key)
         {

@@ -1,6 +1,10 @@
-//! The `leases` table: each lease's TTL and deadline, and the keys attached to it.
+//! The store's `leases` table: each lease's time to live (TTL) and deadline, and the keys attached
+//! to it.
 //!
-//! The first byte of a table key tells the kind of row:
+//! A lease is a timer whose keys are deleted when it runs out. The store has to answer three
+//! questions quickly: what a lease's deadline is, which leases have expired, and which keys a lease
+//! has. One sorted table serves all three, because the first byte of a table key tells the kind of
+//! row:
 //!
 //! - `l`, lease ID: the lease itself, as a `LeaseRow`.
 //! - `d`, deadline, lease ID: an empty row that orders the leases by deadline.
@@ -135,6 +139,8 @@ fn strip_row_kind(key: &[u8]) -> &[u8] {
 impl MvccTables {
     /// Stores a lease, replacing any lease with the same ID.
     pub(super) fn put_lease(&mut self, id: LeaseId, lease: LeaseRow) -> KvResult<()> {
+        // The old row in the index of deadlines has to go, or the renewed lease would still expire
+        // at that time.
         self.delete_lease(id)?;
         self.leases.insert(&encode_lease_key(id), lease.encode());
         let deadline_key = encode_lease_deadline_key(lease.deadline, id);

@@ -1,8 +1,12 @@
-//! The MVCC state machine: etcd's data model without locks, files or a clock.
+//! etcd's data model, without locks, files or a clock.
 //!
-//! [`MvccTables`] are redb's rows, overlaid with the changes that are not checkpointed (written to
-//! redb) yet. [`MvccReader`] reads them, and [`MvccWriter`] changes them. The caller supplies the
-//! current time, so that the embedded and the replicated store respond identically. An operation's
+//! The store keeps several versions of each key (*MVCC*). Each change gets a new *revision*, and
+//! earlier revisions can be read or watched until a *compaction* discards them. The store in a
+//! single host's file and the replicated store of `netpipe kv serve` both use this module, so that
+//! they respond identically. That is also why the caller supplies the current time.
+//!
+//! `MvccTables` are the rows of the redb database, overlaid with the changes that no *checkpoint*
+//! has written there yet. `MvccReader` reads them, and `MvccWriter` changes them. An operation's
 //! cost depends mainly on the rows that it touches, not on the size of the store; see `tables` for
 //! the layout.
 

@@ -1,9 +1,16 @@
-//! Reads a key range in chunks. All chunks show the same revision, whatever is written between
-//! them. Start at `RangeScan::read_next_chunk`.
+//! Reads a range of keys in chunks, all of which show the same revision, whatever is written
+//! between them.
+//!
+//! `netpipe kv serve` must not block writes while a client lists a million keys. So a `RangeScan`
+//! reads until a budget is used up, and remembers where to resume. Start at
+//! `RangeScan::read_next_chunk`.
 //!
 //! The table `current` has each key's latest version, and `history` points to its older versions.
-//! A read of a past revision merges both, and keeps a position in each. A write between two chunks
-//! moves a version from `current` to `history`, so the two positions must agree:
+//! Suppose that a read begins at revision 100. While the store stays at 100, `current` is all that
+//! is needed. If a key is overwritten at 101, its row in `current` is too new, and the right
+//! version has to be found through `history`. From then on the scan merges both tables, and keeps a
+//! position in each. A write between two chunks moves a version from `current` to `history`, so the
+//! two positions must agree:
 //!
 //! - If `b` is not read yet, the `history` position must not be past `b`, or `b` would be missed.
 //! - If `a` has been read, the `history` position must be past `a`, or `a` would be read twice.
@@ -141,6 +148,7 @@ impl<'a> RangeScan<'a> {
         for entry in tables.current.range((Bound::Included(&from), end))? {
             let (key, row) = entry?;
             if *budget == 0 {
+                // The next chunk may have to read `history` too, so keep that position in step.
                 self.history_resume_key = escape_key_preserving_order(key.value());
                 self.set_resume_key(key.value());
                 return Ok(false);
@@ -208,6 +216,8 @@ impl<'a> RangeScan<'a> {
         if *budget == 0 {
             return Ok(false);
         }
+        // The key was written after the revision being read. If it existed then, `history` supplies
+        // that version.
         if decode_version_metadata(row)?.mod_revision > self.read_revision {
             *budget = budget.saturating_sub(ROW_LOOKUP_COST_BYTES);
             return Ok(true);

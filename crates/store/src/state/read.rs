@@ -1,4 +1,12 @@
-//! Reads ranges of keys, and leases, at a given revision.
+//! Reads keys and leases from the store's tables, as for `netpipe kv get`.
+//!
+//! A read can ask for a past *revision*, and can filter, sort and limit its result. `RangeScan`
+//! finds the rows in key order, and `RangeResponseBuilder` applies those options exactly as etcd
+//! does, including its quirks.
+//!
+//! A reader changes nothing, so it cannot revoke a lease that has run out. In a host's own store,
+//! that is left to the next write, which may be hours away. Until then, the reader hides such a
+//! lease and its keys.
 
 use std::cmp::Ordering;
 use std::collections::HashSet;
@@ -157,6 +165,8 @@ impl<'a> RangeResponseBuilder<'a> {
             return Ok(0);
         }
 
+        // A client that wants just the keys may still want them sorted by value. The values are
+        // then dropped after sorting.
         let with_value = !self.request.keys_only || self.request.sort_target == SortTarget::Value;
         let kv = decode_mvcc_version(key, row, with_value)?;
         let copied = kv.key.len() + kv.value.len();
@@ -187,6 +197,7 @@ impl<'a> RangeResponseBuilder<'a> {
     pub(super) fn finish(mut self, revision: Revision) -> RangeResponse {
         let target = self.request.sort_target;
         let order = self.request.sort_order;
+        // The rows arrive in key order, so the default order needs no sorting.
         if (target, order) != (SortTarget::Key, SortOrder::None) {
             // Use a stable sort, so that ties stay in key order in both directions.
             self.kvs.sort_by(|a, b| match order {

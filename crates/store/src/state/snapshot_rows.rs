@@ -1,7 +1,13 @@
-//! Exports all rows of the store as a snapshot, and imports them again.
+//! Copies the whole key-value store, by exporting all its rows and importing them into a new
+//! database.
 //!
-//! A row is one entry of one of the tables in `tables`. Where a key and a `row` appear together,
-//! `row` is the entry's value.
+//! That is needed when the leader of a cluster sends a *snapshot* to a server (*member*) that lags
+//! far behind, when a database is defragmented, and when a host's own store moves into a cluster or
+//! back. The rows are copied as they are, table by table, so keys keep their revisions and history.
+//! A `SnapshotCursor` lets an export proceed in chunks, because a store may not fit into memory.
+//!
+//! A *row* is one entry of one of the tables that the module `tables` describes. Where a key and a
+//! `row` appear together, `row` is the entry's value.
 
 use std::ops::Bound;
 
@@ -57,6 +63,7 @@ pub fn encode_next_rows(
     while let Some(name) = TABLE_NAMES.get(cursor.table) {
         let table = match txn.open_table(redb_table_definition(name)) {
             Ok(table) => table,
+            // redb creates a table at its first write, so a table that was never used is missing.
             Err(TableError::TableDoesNotExist(_)) => {
                 cursor.table += 1;
                 cursor.after = None;

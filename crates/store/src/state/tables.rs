@@ -1,4 +1,13 @@
-//! The store's MVCC tables, and the row that holds its current and compacted revisions.
+//! The tables in which the key-value store keeps its keys, their history and the leases.
+//!
+//! Each change gives the store a new *revision*, and earlier revisions stay readable until a
+//! *compaction* discards them. Suppose that `greeting` is put at revision 5 and again at 9.
+//! `current` then has the value from 9. The row of `changes` for revision 9 has the value from 5,
+//! which it replaced. And `history` has a row for `greeting` and 5 that points there, by which a
+//! read at revision 7 finds the old value.
+//!
+//! The tables live in a redb database. Changes collect in memory on top of it, until a *checkpoint*
+//! writes them.
 //!
 //! | table     | key                       | row                                              |
 //! |-----------|---------------------------|--------------------------------------------------|

@@ -1,5 +1,11 @@
-//! Decides which branches a transaction takes. All compares, including nested ones, see the state
-//! before the transaction, as in etcd's `compareToPath`.
+//! Evaluates the conditions (*compares*) of a transaction in the key-value store, to decide which
+//! branches it takes.
+//!
+//! A transaction runs its `success` operations if all its compares hold, and otherwise its
+//! `failure` operations. An operation may itself be a transaction. All these decisions are made
+//! first, before anything is written, as in etcd's `compareToPath`. So if a transaction puts `a`,
+//! and a nested one then asks whether `a` exists, the answer reflects the state before the put. It
+//! also means that the chosen operations can all be validated before the first of them runs.
 
 use std::cmp::Ordering;
 use std::collections::HashSet;
@@ -51,6 +57,7 @@ pub(super) fn success_or_failure_ops(txn: &Txn, succeeded: bool) -> &[Op] {
     }
 }
 
+/// Returns whether every key in the compare's range meets its condition.
 fn evaluate_compare(
     tables: &MvccTables,
     meta: StoreRevisions,

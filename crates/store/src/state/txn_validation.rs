@@ -1,5 +1,10 @@
-//! The checks of a transaction that need no lookup in the store (etcd:
-//! `server/etcdserver/api/v3rpc/key.go`).
+//! The checks of a transaction that need no lookup in the key-value store.
+//!
+//! They follow etcd's `server/etcdserver/api/v3rpc/key.go`, so that a transaction that works on a
+//! host's own store also works on an etcd. Besides the limits on size, and the rule that a key must
+//! not be empty, a transaction must not change one key twice. All its changes share one revision,
+//! at which a key can have just one value. Putting `a/x` and deleting the prefix `a/` in the same
+//! branch is therefore refused, whichever comes first.
 
 use std::collections::HashSet;
 

@@ -1,7 +1,14 @@
-//! Applies changes to the MVCC tables: transactions, and the start and end of a write. Start at
-//! `MvccWriter::txn`.
+//! Applies transactions to the tables of the key-value store, as for `netpipe kv put`.
 //!
-//! A version is a key's value as written at one revision. The module `events` describes the tables.
+//! `MvccWriter::txn` first chooses the branches, then checks everything that could be refused, such
+//! as an unknown lease, and only then changes the tables. A refused transaction thus leaves no
+//! trace, which matters because a cluster's server cannot roll back. All changes of a transaction
+//! share one new *revision*.
+//!
+//! A *version* is a key's value as written at one revision. When `greeting` is overwritten at
+//! revision 9, the new version goes into the table `current`. The old one moves into the row of
+//! `changes` that records this put, and a row of `history` points there, so that earlier revisions
+//! stay readable. The module `events` describes the tables.
 
 use std::collections::HashSet;
 
