@@ -1,5 +1,13 @@
-//! The objects that a hook's command adds to the host, and set operations on lists of such objects.
-//! A hook is a netpipe command that a Compose project runs for its containers. Does no I/O.
+//! Lists the objects that a Compose project's hooks add to the host, and compares such lists.
+//!
+//! A *hook* is a netpipe command that a Compose file runs in `post_start`, such as
+//! `netpipe bridge add br0`. When the user later deletes that line, netpipe should remove what it
+//! added, but not what another hook still needs. So each command is broken down into *objects*. A
+//! tunnel, for example, yields the tunnel itself, each of its peers, its bridge and its VLANs.
+//! Working out what may go is then a matter of subtracting lists.
+//!
+//! Most objects are simply equal or not, but VLANs count one by one. The VLANs 10 to 12 of the port
+//! `wan`, minus the VLANs 10 and 12 of that port, leave VLAN 11. This file does no I/O.
 
 use netpipe_host::direct_route;
 use netpipe_registry::compose_hooks::HookHostObjectId;
@@ -126,6 +134,7 @@ pub(super) fn describe_object(object: &HookHostObjectId) -> String {
     }
 }
 
+/// Returns what is left of `objects` when those in `removed` are taken away.
 pub(super) fn subtract_objects(
     objects: &[HookHostObjectId],
     removed: &[HookHostObjectId],

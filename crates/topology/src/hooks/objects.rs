@@ -1,8 +1,16 @@
-//! Finds and releases the networks, bridges, tunnels, peers, VLANs, ports and routes that hooks
-//! have added. A hook is a netpipe command that Compose runs in a project's sidecar container.
+//! Finds and releases the networks, bridges, tunnels, peers, VLANs, ports and routes that Compose
+//! hooks have added.
 //!
-//! Networks, bridges and tunnels record their users themselves. All other objects are called parts,
-//! and only the hook records of the projects say who needs them.
+//! A *hook* is a netpipe command that Compose runs in `post_start` of a project's helper container,
+//! the *sidecar*. When the user deletes a hook from the Compose file, what it added should go,
+//! unless somebody else needs it. Suppose that the projects `shop` and `blog` both add VLAN 10 to
+//! the tunnel `wan`. If `shop` drops its hook, the VLAN has to stay for `blog`.
+//!
+//! There are two ways to know that. Networks, bridges and tunnels list their users in their own
+//! records, so the project just gives up its claim. All other objects are called *parts*, and have
+//! no such list. For a part, the hook records of all other projects are searched. And if a plain
+//! command asks for the same part, `exempt_objects_from_hook_cleanup` makes the projects forget
+//! that they own it.
 
 use std::net::IpAddr;
 use std::slice::from_ref;
@@ -161,6 +169,8 @@ impl LockedProjectHooks {
         ))
     }
 
+    /// Returns the name under which this project appears among the users of a network, bridge or
+    /// tunnel.
     pub fn as_object_user(&self) -> ObjectUser {
         ObjectUser::Topology(self.record.topology.clone())
     }
@@ -224,11 +234,14 @@ impl LockedProjectHooks {
         let user = self.as_object_user();
         let _lock = object_claims::lock_all_claims_on_host(&self.ctx)?;
         let usage = ObjectUsageReader::new(&self.ctx).read_usage(object)?;
+        // The project does not use the object (any more), so it has nothing to give up.
         if !usage.users().contains(&user) {
             return Ok(false);
         }
 
         let is_creator = usage.recorded.owner.as_ref() == Some(&self.record.topology);
+        // The network is about to be deleted. That is refused while there are stray links in it,
+        // which no record accounts for.
         if let NetworkBridgeOrTunnelName::Network(name) = object
             && usage.is_removed_when_released_by(&user, is_creator)
         {
@@ -246,6 +259,8 @@ fn remove_part(ctx: &Context, part: HookHostObjectId) -> Result<bool> {
         }
         HookHostObjectId::Port { bridge, nic } => port::delete(ctx, &bridge, &nic),
         HookHostObjectId::Peer { tunnel, address } => {
+            // Keep a peer that a Docker network or a Compose provider may need, and the tunnel's
+            // last remote host.
             if is_tunnel_used_by_engine(ctx, &tunnel)? || is_only_remote(ctx, &tunnel, address)? {
                 return Ok(false);
             }

@@ -1,8 +1,15 @@
-//! A Compose project's hook record, held under the project's lock, together with the project's
-//! containers. A hook is a netpipe command that the project runs for its containers.
+//! What netpipe knows about one Compose project's hooks, held under that project's lock.
 //!
-//! The objects that the project's hooks create belong to a topology name, which is derived from the
-//! project and the host, such as `compose.shop.h1a2b3c4d`.
+//! A *hook* is a netpipe command in a Compose file, such as `post_start: [{command: netpipe attach
+//! web br0 10.0.0.5/24}]`. Compose runs the hooks one by one, and tells netpipe nothing about the
+//! list as a whole. netpipe therefore keeps a *record* for each project and host, with the hooks,
+//! the interfaces to which they were applied, and the objects that they created. The hooks and
+//! netpipe's daemon both change that record, so they work on a `LockedProjectHooks`, which also has
+//! the project's containers.
+//!
+//! What the hooks create needs an owner. The project is treated like a *topology*, a file for
+//! `netpipe apply`, and gets a name that is derived from the project and the host, such as
+//! `compose.shop.h1a2b3c4d`.
 
 use super::runs::does_run_supersede;
 use netpipe_base::Result;
@@ -95,6 +102,8 @@ impl LockedProjectHooks {
         Ok(())
     }
 
+    /// Returns the project's container that `target` names, or `None` if there is none or `target`
+    /// is no container.
     pub fn find_container(&self, target: &Target) -> Option<&ProjectContainer> {
         self.containers
             .iter()
@@ -117,8 +126,10 @@ impl LockedProjectHooks {
         Ok(attachments)
     }
 
-    /// Returns the other hooks whose effects the hook at `position` must not undo: those that have
-    /// not expired, and whose run is not superseded by that hook's run.
+    /// Returns the other hooks whose effects the hook at `position` must not undo.
+    ///
+    /// That leaves out hooks that the Compose file no longer has (*expired* ones), and those from
+    /// an earlier start (*run*) of the container that runs the hooks, which this hook may override.
     pub fn list_other_current_hooks(&self, position: usize) -> impl Iterator<Item = &RecordedHook> {
         let run = &self.record.hooks[position].run;
         self.record

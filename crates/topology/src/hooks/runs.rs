@@ -1,8 +1,17 @@
-//! Decides which recorded hooks a new run of a sidecar replaces. The sidecar is the Compose service
-//! whose `post_start` hooks call netpipe, and a run is one start of its container. Does no I/O.
+//! Works out from a Compose project's hooks what the user has changed in the Compose file.
 //!
-//! Each hook of a run goes through `upsert_hook_in_list`. After the last one,
-//! `mark_unrepeated_hooks_expired` finds the hooks that the run has left out.
+//! A *hook* is a netpipe command in `post_start` of a helper service, the *sidecar*, and a *run* is
+//! one start of the sidecar's container. netpipe never sees the list of hooks, just the commands as
+//! they arrive. So it records each hook with its run, and compares one run with the next.
+//!
+//! Suppose that the first run had the hooks `a`, `b` and `c`. The user edits the file, and the
+//! second run calls `c`, `d` and `a`. Each of those goes through `upsert_hook_in_list`, which
+//! recognises `c` and `a` as repeats. After the last one, `mark_unrepeated_hooks_expired` finds
+//! that `b` still belongs to the first run, and marks it as *expired*, so that its effects get
+//! undone.
+//!
+//! A project may have several sidecars, a sidecar may have replicas, and the user may rename it, so
+//! not every older hook is replaced. This file does no I/O.
 
 use netpipe_containers::compose::{OwnSidecarContainer, ProjectContainer};
 use netpipe_registry::compose_hooks::{HookCommand, RecordedHook, SidecarRun};
@@ -138,6 +147,7 @@ pub(super) fn mark_unrepeated_hooks_expired(
     own_names.push(run.service.clone());
 
     for hook in hooks {
+        // Leave alone the hooks that this run has repeated, and those of other sidecars.
         if hook.run == *run || !own_names.contains(&hook.run.service) {
             continue;
         }

@@ -1,11 +1,20 @@
-//! The part of netpipe that runs inside a Compose sidecar: runs and records each hook, and finishes
-//! the run after the last hook. The sidecar is the Compose service whose `post_start` hooks call
-//! netpipe, and a run is one start of its container.
+//! The part of netpipe that runs inside a Compose project's sidecar: runs and records each hook,
+//! and cleans up after the last.
 //!
-//! Each hook goes through `apply_and_record_link_hook` or `apply_and_record_object_hook`. The
-//! sidecar's main process calls `wait_for_last_hook`, and then `finish_run_and_prune`. To prune is
-//! to undo the earlier hooks that the run has not repeated; the record's flag `prunes` says that
-//! this is due. The agent is netpipe's daemon on the host.
+//! The *sidecar* is a helper service with lines such as `post_start: [{command: netpipe attach web
+//! br0 10.0.0.5/24}]`. Each such *hook* is a process of its own, and goes through
+//! `apply_and_record_link_hook` or `apply_and_record_object_hook`. Hooks are recorded, so that
+//! netpipe's daemon on the host, the *agent*, can apply them to containers that start later. A hook
+//! that fails is rolled back.
+//!
+//! When the user deletes a hook and runs `docker compose up`, the sidecar starts again (a new
+//! *run*), and that hook simply does not come. Nothing marks the last hook, so the sidecar's main
+//! process waits in `wait_for_last_hook` until none has arrived for ten seconds.
+//! `finish_run_and_prune` then *prunes*: it undoes the earlier hooks that the run has not repeated.
+//! The record's flag `prunes` says that this is due.
+//!
+//! Hooks can also be missing because `up` was interrupted, or because `docker restart` runs none.
+//! Much of this file is about not pruning in those cases.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -118,6 +127,8 @@ impl OwnComposeSidecarContext {
     }
 
     fn read_hooks(&self, ctx: &Context) -> Result<Vec<RecordedHook>> {
+        // The host has no store yet, so no hooks are recorded. Opening the registry might create
+        // the store, which a mere lookup has no need for.
         if !ctx.records.store_exists() {
             return Ok(Vec::new());
         }
@@ -210,6 +221,8 @@ impl OwnComposeSidecarContext {
             position,
             ..
         } = self.lock_project_and_add_hook(ctx, request)?;
+        // An earlier hook may have made the NIC that this hook needs a bridge's port. That port is
+        // removed now, and restored if this hook fails.
         let displaced = project.remove_conflicting_bridge_port(position)?;
 
         project
@@ -268,6 +281,8 @@ impl OwnComposeSidecarContext {
     /// Fails if a hook has failed or was skipped, so that the sidecar stops and the next `up` runs
     /// all hooks again.
     pub fn wait_for_last_hook(&self, ctx: &Context) -> Result<bool> {
+        // A `docker compose run` container may exit before its last hook, so its hooks prove
+        // nothing about the list.
         if self.sidecar.is_one_off {
             return Ok(false);
         }
@@ -299,6 +314,8 @@ impl OwnComposeSidecarContext {
         }
     }
 
+    /// Returns whether a recorded hook comes from a sidecar with the same Compose definition as
+    /// this one.
     fn is_config_hash_recorded(&self, ctx: &Context) -> Result<bool> {
         let hooks = self.read_hooks(ctx)?;
         Ok(hooks
@@ -378,6 +395,8 @@ impl LockedProjectHooks {
         Ok(!hook.links.is_empty() && !has_any_interface)
     }
 
+    /// Applies the hook at `position` to its running containers, saves the record, and returns what
+    /// was done to each.
     fn apply_hook_to_all_targets(&mut self, position: usize) -> Result<Vec<AttachOrShapeOutcome>> {
         let targets = self.select_targets_and_trim_links(position)?;
         let mut effects = Vec::new();
@@ -426,6 +445,8 @@ impl LockedProjectHooks {
         Ok(())
     }
 
+    /// Undoes the failed hook at `position`, and returns `error`, with a hint added if the rollback
+    /// fails too.
     fn roll_back_after_error(
         &mut self,
         before: ProjectHooksRecord,
@@ -443,6 +464,8 @@ impl LockedProjectHooks {
     /// Rolls back the hook at `position`, by applying the earlier hooks again to the interfaces
     /// that the failed hook changed.
     fn roll_back(&mut self, before: ProjectHooksRecord, position: usize) -> Result<()> {
+        // The hook may have failed because of Ctrl-C or SIGTERM, which must not abort the rollback
+        // as well.
         self.ctx.interrupt.clear_received_signal();
         let mut failed_record = std::mem::replace(&mut self.record, before);
         let failed_hook = failed_record.hooks.swap_remove(position);

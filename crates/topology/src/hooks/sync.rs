@@ -1,10 +1,16 @@
-//! Makes the host match a Compose project's hook record: attaches new containers, undoes expired
-//! hooks, and deletes the record of a removed project. The public functions all lead to
-//! `LockedProjectHooks::sync`.
+//! Makes the host match the recorded hooks of a Compose project.
 //!
-//! A hook is a netpipe command that Compose runs in the project's sidecar container, and a run is
-//! one start of that container. A hook is expired once a later run has replaced or omitted it. The
-//! record's flag `prunes` says that the last run has finished, so expired hooks may be undone.
+//! A *hook* is a netpipe command, such as `netpipe attach web br0 10.0.0.5/24`, that Compose runs
+//! when the project's helper container, the *sidecar*, starts. Each such start is a *run*. But a
+//! project keeps changing between runs, and Compose then runs no hook. So netpipe records the
+//! hooks, and its daemon, the *agent*, comes here whenever one of the project's containers starts,
+//! stops or is removed.
+//!
+//! The public functions all lead to `LockedProjectHooks::sync`, which handles three situations. If
+//! `web` has a new container, the hooks are applied to it. If the user has deleted or edited a
+//! hook, the old one is *expired*, and is undone once the record's flag `prunes` says that the last
+//! run has finished. And after `docker compose down`, the containers are detached, which frees
+//! their addresses, while tunnels and bridges that hooks have added stay.
 
 use std::slice::from_ref;
 
@@ -68,6 +74,8 @@ impl LockedProjectHooks {
             report.errors.extend(targets.rejections);
             for target in targets.selected {
                 self.ctx.interrupt.fail_if_interrupted()?;
+                // An earlier hook has just failed for this container, so hold back the hooks that
+                // it has never had.
                 let is_blocked = failed_targets.contains(&target)
                     && self.is_container_new_to_hook(position, &target);
                 if is_blocked || !self.is_hook_pending_for(position, &target) {
@@ -136,6 +144,7 @@ impl LockedProjectHooks {
         Ok(())
     }
 
+    /// Detaches the project's interfaces that none of its hooks asks for any more.
     fn detach_unrequested_attachments(&self, report: &mut SyncReport) -> Result<()> {
         for attachment in self.list_attachments()? {
             let is_requested = self
@@ -166,12 +175,16 @@ impl LockedProjectHooks {
         for link in &expired.links {
             match expired.request {
                 HookCommand::Shape(_) => self.remove_traffic_shaping(link, valid)?,
+                // An interface that stays may still have settings from the expired hook. Marking it
+                // as stale has the remaining hooks applied to it again.
                 _ => self.mark_link_stale(&self.ctx.attachment_id(&link.target, &link.ifname)),
             }
         }
         Ok(())
     }
 
+    /// Gives up the objects that the project's hooks have created but no longer name, such as the
+    /// bridge of a deleted hook.
     fn release_unreferenced_objects(&mut self, report: &mut SyncReport) -> Result<()> {
         let mut unreferenced = subtract_objects(
             &self.record.objects,
