@@ -1,8 +1,12 @@
-//! Saves the mesh (the other hosts' records) to disk, so that the agent can start without the
-//! store.
+//! Saves the other hosts' records to disk, so that the agent, netpipe's daemon, can start without
+//! the store.
+//!
+//! The hosts of a fabric share a store, whose records about the hosts, the *mesh*, say where the
+//! tunnels lead. A host may reboot while that store is unreachable, and still needs its tunnels. So
+//! the agent copies the mesh from its in-memory cache to the state directory after it has changed.
 //!
 //! After the store was restored from a backup, each host republishes its own records. The hosts
-//! that have yet to do so are the awaited hosts, and their list is saved too.
+//! that have yet to do so are the *awaited* hosts, and their list is saved too.
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::SeqCst;
@@ -52,6 +56,8 @@ impl MeshSaver {
         }
     }
 
+    /// Returns whether `MIN_SAVE_INTERVAL` has passed since the last attempt to save, or there was
+    /// none yet.
     pub(super) fn is_due(&self) -> bool {
         lock_ignoring_poison(&self.last)
             .at
@@ -88,6 +94,7 @@ impl MeshSaver {
         );
         raise_or_clear_save_warning(result.as_ref().err());
         if let Err(error) = result {
+            // Mark the records as unsaved again, so that the next call retries.
             self.shared.is_unsaved.store(true, SeqCst);
             return Err(error);
         }

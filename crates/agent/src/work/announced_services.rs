@@ -1,7 +1,17 @@
-//! Collects the services that this host's containers announce by label
-//! (`netpipe.service=NAME:PORT`), for publishing in a shared store. An announced service, or
-//! endpoint, is a name with the container's address and port. Start at
-//! `rescan_engine_and_queue_publish`.
+//! Collects the services that this host's containers announce by label, for publishing in a shared
+//! store.
+//!
+//! Suppose a container has the label `netpipe.service=db:5432`, and netpipe has given it the
+//! address `10.1.0.5`. It then *announces* the *endpoint* `db` at `10.1.0.5:5432`. The agent,
+//! netpipe's daemon, scans each container engine for such labels, and has the result published when
+//! it changes.
+//!
+//! Most containers announce nothing. So after one full scan, the engine is asked just about the
+//! *candidates*: the containers that had such a label, and those that have started since. While an
+//! engine is down, its containers may keep running, so an endpoint stays as long as its address is
+//! in a live network namespace.
+//!
+//! Start at `rescan_engine_and_queue_publish`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -81,6 +91,7 @@ impl AnnouncedEndpointsByEngine {
             .flat_map(|container| [&*container.id, &*container.name]);
         let filters = Vec::from_iter(ids_and_names.map(AttachmentFilter::AnyId));
         let mut records = ctx.registry()?.find_attachments(&filters)?;
+        // A container of another engine may have the same name, so drop that engine's records.
         records.retain(|record| {
             record
                 .engine
@@ -144,6 +155,8 @@ pub(super) fn rescan_engine_and_queue_publish(
     let mut outcome = WorkOutcome::Done;
     let current_services = match rescan_if_engine_is_up(shared, &ctx, socket)? {
         Some(services) => services,
+        // The engine is down. If it had announced services, check from time to time which of their
+        // containers are still there.
         None if previous_services.is_empty() => return Ok(WorkOutcome::Done),
         None => {
             outcome = WorkOutcome::Again(ENGINE_DOWN_POLL_INTERVAL);

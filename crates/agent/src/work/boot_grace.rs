@@ -1,6 +1,11 @@
-//! Decides how long the agent keeps the addresses of removed containers around a reboot. A service
-//! such as a Quadlet removes its container at shutdown, and creates a new one at some point during
-//! the next boot.
+//! Decides how long the agent, netpipe's daemon, keeps the addresses of removed containers around a
+//! reboot.
+//!
+//! The agent normally frees a container's addresses soon after the container is removed. But a
+//! systemd service such as a Podman Quadlet removes its container at shutdown, and creates a new
+//! one at some point during the next boot. That container should get the same addresses. So they
+//! are kept while systemd is stopping or starting, and a little longer. Without systemd, a boot is
+//! assumed to take five minutes.
 
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};

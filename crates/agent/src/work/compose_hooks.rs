@@ -1,4 +1,9 @@
 //! Applies the recorded hooks of Compose projects to the containers that start later.
+//!
+//! netpipe keeps a record of each project's hooks in its store. A container of the project may be
+//! started or replaced after that record was written, so the agent, netpipe's daemon, applies the
+//! record again. `queue_projects_with_hooks` is part of the agent's periodic check of everything,
+//! the *full pass*, and `apply_project_hooks` handles one project.
 
 use std::time::Duration;
 
@@ -45,6 +50,7 @@ pub(super) fn apply_project_hooks(
     let Some(record) = reader.registry()?.find_hooks(project)? else {
         return Ok(WorkOutcome::Done);
     };
+    // The project's engine is stopped or hung. The full pass that follows its return tries again.
     if !shared.probe_engine_or_queue_recheck(reader.resolve_engine_socket(&record.engine).as_ref())
     {
         return Ok(WorkOutcome::Done);

@@ -1,9 +1,15 @@
-//! Renews DHCP leases, with one thread per attachment (a container's interface). Skips an
-//! attachment that has a renewer process, a separate netpipe process that does the same job. Start
-//! at `start_or_stop_renewer`.
+//! Renews the DHCP leases of containers from within the agent, netpipe's daemon.
 //!
-//! A thread takes its timers from the attachment record, so the agent may stop and start at any
-//! moment.
+//! When netpipe gets an address by DHCP for a container's interface, an *attachment*, the command
+//! exits, but the lease must still be renewed. The agent runs one thread per attachment for that.
+//! It skips an attachment that has a *renewer process*, a separate netpipe process that does the
+//! same job.
+//!
+//! A thread takes its timers from the attachment's record, so the agent may stop and start at any
+//! moment. When the record changes, for example because the container has restarted in a new
+//! namespace, the thread is replaced.
+//!
+//! Start at `start_or_stop_renewer`.
 
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixStream;
@@ -96,6 +102,8 @@ pub(super) fn start_or_stop_renewer(
     let record = object
         .as_ref()
         .and_then(|object| object.attachment_record());
+    // The attachment is gone, or has no lease to renew. Returning drops `previous`, which stops its
+    // thread.
     let Some(record) = record.filter(|record| record.leasing.needs_renewal()) else {
         return Ok(WorkOutcome::Done);
     };

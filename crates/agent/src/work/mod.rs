@@ -1,10 +1,18 @@
-//! The work that the agent does for each key of its queue. Each run has its own thread, and opens
-//! its own contexts. Start at `AgentSharedResources::dispatch`.
+//! The work that the agent, netpipe's daemon, does for each key of its queue.
 //!
-//! The local copy is this host's copy of the records on disk, which is used during a store outage.
-//! A topic names something whose change queues the keys that subscribe to it. A fabric is a group
-//! of hosts with one store, which its managers run. The `engine` argument of the `open_*_context`
-//! methods is the socket of the engine to query, or `None` for the configured one.
+//! The agent keeps the host as its records describe it. A `WorkKey` names one thing to look at,
+//! such as a bridge or a container engine. A key subscribes to *topics*, things like a file or a
+//! link whose change puts the key into the queue. For example, when the user deletes one of
+//! netpipe's bridges by hand, the bridge's key is queued, and its run repairs the bridge. Not every
+//! change raises an event, so a *full pass* queues everything every five minutes.
+//!
+//! Each run has its own thread, and opens its own *contexts*, which give access to the store and to
+//! an engine. The store may be shared by a *fabric*, a group of hosts, and is then run by some of
+//! them, the *managers*. During an outage a context uses the *local copy*, this host's copy of the
+//! records on disk. The `engine` argument of the `open_*_context` methods is the socket of the
+//! engine to query, or `None` for the configured one.
+//!
+//! Start at `AgentSharedResources::dispatch`.
 
 mod announced_services;
 mod boot_grace;
@@ -109,6 +117,7 @@ impl WorkRunner<WorkKey> for Arc<AgentSharedResources> {
             return (fallback_subject, WorkOutcome::Failed(error.to_string()));
         }
 
+        // The thread drops the sender without an outcome if it panics.
         let crashed = WorkOutcome::Failed("the worker has crashed".into());
         outcome_rx.await.unwrap_or((fallback_subject, crashed))
     }
@@ -118,6 +127,7 @@ impl WorkRunner<WorkKey> for Arc<AgentSharedResources> {
     }
 }
 
+/// Returns the kind and the name under which problems with `key` are reported.
 fn describe_work_key(key: &WorkKey) -> WorkSubject {
     match key {
         WorkKey::All | WorkKey::Kind(_) | WorkKey::Store | WorkKey::Presence => {
@@ -216,6 +226,8 @@ impl AgentSharedResources {
             WorkKey::HostQuery(query) => Ok(self.respond_to_host_query(*query)),
         };
 
+        // An interruption means that the agent is stopping, and an engine or store that is still
+        // starting is tried again soon. Neither is reported as a failure.
         let outcome = outcome.unwrap_or_else(|error| {
             subject.hint = error.hints().join("; ");
             match error.kind() {

@@ -1,8 +1,13 @@
-//! Cleans up what the previous boot left in the service records: backends still marked healthy, and
-//! the drain that its shutdown began.
+//! Cleans up what the previous boot left in the service records, when the agent, netpipe's daemon,
+//! starts after a reboot.
 //!
-//! A backend is a container's link in a load-balanced service. While a host is drained, its
-//! backends get no new connections.
+//! A *backend* is a container's link in a load-balanced service. The records survive a reboot and
+//! the containers do not, so a backend may still be marked healthy although nothing answers there.
+//! Such backends are marked as stopped.
+//!
+//! Until that is done, the host should get no connections. Its shutdown may have *drained* it, so
+//! that its backends get no new ones, and it answers the other hosts' probes with "not ready". Both
+//! end here, once no record has a health from the previous boot. A drain that the user began stays.
 
 use std::time::Duration;
 
