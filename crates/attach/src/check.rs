@@ -1,9 +1,17 @@
-//! Detects and repairs *drift*: differences between an attachment's record and the kernel, its
-//! network's current settings, or its DHCP renewer process.
+//! Finds out whether an interface that netpipe gave to a container is still as it should be, and
+//! repairs it. This is the part of `netpipe check` that deals with such *attachments*.
+//!
+//! After `netpipe attach web br0 10.0.0.5/24`, netpipe keeps a *record* of what it has set up in
+//! `web`, the *target* (a container, process or namespace). Later someone may delete the address by
+//! hand, the network's settings may change, or the process that renews a DHCP lease may die. Each
+//! such difference from the record is called *drift*.
+//!
+//! A host can have many attachments, and reading a target may take a request to the container
+//! *engine*, such as Docker. So `DriftChecker` reads the host's links once, keeps the last target
+//! that it has read, and does not ask an unreachable engine a second time.
 //!
 //! `DriftChecker::find_drift` checks one attachment, and `repair_attachment_and_renewer` repairs
-//! it. An *attachment* is one interface that netpipe gave to a *target*: a container, process or
-//! namespace. The *engine* is the container engine, such as Docker.
+//! it.
 
 use std::collections::BTreeMap;
 
@@ -82,7 +90,8 @@ pub struct DriftChecker<'a> {
     target: Option<CachedTarget>,
     /// The network records that were read so far. `None` if a record could not be found.
     networks: BTreeMap<NetworkName, Option<NetworkRecord>>,
-    /// The engines that are not queried again.
+    /// The engines that have failed to answer. Their other containers get the same error without
+    /// another attempt.
     unreachable_engines: Vec<UnreachableEngine>,
 }
 
@@ -135,8 +144,10 @@ impl<'a> DriftChecker<'a> {
         Ok(())
     }
 
-    /// Compares one attachment with the kernel. Any error but an interruption is reported as
-    /// `Drift::TargetUnreadable`, so that the other attachments are still checked.
+    /// Compares one attachment with the kernel. An empty list means that all is well.
+    ///
+    /// Any error but an interruption is reported as `Drift::TargetUnreadable`, so that the other
+    /// attachments are still checked.
     pub fn find_drift(&mut self, record: &AttachmentRecord) -> Result<Vec<Drift>> {
         let drift = match self.compare_with_kernel(record) {
             Ok(drift) => drift,
@@ -226,6 +237,9 @@ impl<'a> DriftChecker<'a> {
 
     /// Returns the drift if the attachment's network has moved to another link or changed its
     /// settings.
+    ///
+    /// `None` means that the network is unchanged, that the attachment has no network, or that the
+    /// network's record was not found.
     fn compare_with_network(&mut self, record: &AttachmentRecord) -> Result<Option<Drift>> {
         let Some(name) = record.network.clone() else {
             return Ok(None);
@@ -257,7 +271,8 @@ impl<'a> DriftChecker<'a> {
         let target = &record.owner.target;
         let target_state = self.query_target_state(record)?;
         if matches!(target_state, TargetState::Stopped) {
-            // The drift has no name until Docker has reported the container's start.
+            // Docker moves a link into the container itself, and netpipe learns the container's
+            // name once Docker has reported the start. Until then, the drift has no name to show.
             let name = (!record.awaits_engine_move()).then(|| target.to_string());
             return Ok(TargetReading::Unavailable(Drift::Stopped(name)));
         }
@@ -359,7 +374,8 @@ fn load_selected_records(
             .filter(has_selected_peer),
     );
 
-    // An unreadable record is an error only if there is nothing else to show.
+    // A record that cannot be read should not hide the target's other interfaces, so it gets a
+    // warning. It becomes an error if there is nothing else to show.
     for broken in list.unreadable {
         if let Some(owner) = &broken.owner
             && !is_selected(&owner.ifname)
@@ -386,6 +402,8 @@ fn has_same_netns(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
     group_key_for_recorded_netns(a) == group_key_for_recorded_netns(b)
 }
 
+/// Reads the links, addresses, routes and sysctls in a target's namespace, once for all of its
+/// `records`.
 fn read_target_snapshot(
     resolved_target: &ResolvedTarget,
     records: Vec<AttachmentRecord>,
@@ -393,6 +411,8 @@ fn read_target_snapshot(
     let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| {
         list_sysctl_keys_of_records(&records)
     })?;
+    // The nftables table that blocks Docker's DNS is read if one of the target's links leads to a
+    // tenant's router. Other targets are spared the lookup.
     let dns_reject_table = if records.iter().any(|record| record.router_port.is_some()) {
         DockerDnsRejectTableState::read(&resolved_target.netns)?
     } else {
@@ -452,6 +472,8 @@ pub fn load_attachments_to_check(ctx: &Context, target: Option<&Target>) -> Resu
             let mut list = ctx.registry()?.attachment_list_of_target(&name)?;
             list.records
                 .extend(ctx.registry()?.attachments_with_peer_in(&name)?);
+            // A target without any record may simply have nothing attached, but the user may also
+            // have mistyped its name.
             if list.records.is_empty() && list.unreadable.is_empty() {
                 spelling::reject_unknown_target(ctx, target)?;
             }
@@ -489,6 +511,8 @@ pub fn repair_attachment_and_renewer(
     }
 }
 
+/// Repairs an attachment under its lock. The record is read again, because another command may have
+/// changed it since `unlocked_record` was read.
 fn lock_and_repair_attachment(ctx: &Context, unlocked_record: &AttachmentRecord) -> Result<()> {
     let Some(locked) = target_state::query_and_lock_attachment(ctx, unlocked_record)? else {
         return Err(Error::failed("it was detached in the meantime"));
@@ -530,6 +554,8 @@ fn recover_if_unfinished(
 
     let remaining =
         recover::complete_or_roll_back(ctx, Some(resolved_target), record)?.into_remaining_record();
+    // The record is gone although nobody was detaching it, so recovery has undone a half-finished
+    // attach. The caller must not report that as a repair.
     if remaining.is_none() && !record.detaching {
         return Err(Error::failed(
             "the command that created it did not finish, so it was rolled back",

@@ -1,6 +1,14 @@
-//! Manages the NAT networks that CNI's `ipMasq` option needs. CNI has no call for creating or
-//! deleting a network, so a network is registered with the first container on its bridge, and
-//! removed after the last container.
+//! Provides outbound NAT for containers whose CNI configuration sets `ipMasq`.
+//!
+//! In netpipe, NAT is a property of a registered network, as made by `netpipe network add --nat`.
+//! CNI, however, has no call for creating or deleting a network: the plugin hears about one
+//! container at a time. So the network is registered along with the first container on its bridge,
+//! and removed after the last one.
+//!
+//! Suppose the first container on `cni0` has the gateway `10.22.0.1/16`. That registers a NAT
+//! network, named after the bridge, with the subnet `10.22.0.0/16`. If a later container brings a
+//! gateway in another subnet, the network grows by that subnet. A network that the user has
+//! registered is used as it is, and is not extended or removed here.
 
 use ipnetwork::IpNetwork;
 
@@ -41,12 +49,16 @@ pub fn create_or_extend_network(
     }
 }
 
+/// Registers a new NAT network on `bridge`, and notes CNI as its user so that it can be removed
+/// later.
 fn register_network(
     ctx: &Context,
     name: &NetworkName,
     bridge: &IfName,
     gateways: &[IpNetwork],
 ) -> Result<()> {
+    // Several hosts share the store, and each of them would give the new network's gateway address
+    // to its own bridge. That decision is left to the user.
     if ctx.records.has_other_hosts_records() {
         let message = format!("network `{name}` would get its gateway on every host of the store");
         return Err(Error::conflict(message).with_hint(format!(
@@ -73,9 +85,12 @@ fn extend_network(
 ) -> Result<()> {
     let mut spec = existing.spec.clone();
     add_missing_subnets(&mut spec, gateways);
+    // The usual case for each container after the first: the network has its subnets and NAT
+    // already.
     if spec == existing.spec && spec.has_outbound_nat() {
         return Ok(());
     }
+    // The user has registered a network of this name, and a container's start must not change it.
     if !existing.is_for_cni() {
         let message = format!("network `{name}` is registered without NAT for these addresses");
         return Err(Error::conflict(message).with_hint(format!(

@@ -1,8 +1,15 @@
-//! Keeps marker files for running targets that netpipe has evicted from a network. Eviction deletes
-//! the attachment's record, so `status` has no other way to know that a target lacks its network.
+//! Remembers which running containers netpipe has had to take out of a network, so that
+//! `netpipe status` can tell the user.
 //!
-//! Netpipe *evicts*, or disconnects, a container whose address or network was removed or reassigned
-//! while its host was cut off from the shared store.
+//! Suppose a host is cut off from the store that it shares with other hosts, and meanwhile the
+//! address `10.0.0.5` of its container `web` is given to someone else, or the whole network is
+//! removed. When the host is back, netpipe *evicts* `web`: it removes the interface and its record.
+//! The container keeps running without its network, and no record is left to show that anything is
+//! missing.
+//!
+//! So each eviction leaves a small marker file in a directory for the current boot. A marker stops
+//! being reported once the container's network namespace is gone, as after a restart, or has a link
+//! in that network again.
 
 use std::fs;
 use std::path::PathBuf;
@@ -71,6 +78,8 @@ pub(crate) fn write_eviction_marker(
 
 /// Returns the engine that connects the container at each start, by a network plugin or by
 /// netpipe's OCI hook.
+///
+/// `None` means that neither made the link, as after a plain `netpipe attach`.
 fn find_connecting_engine(record: &AttachmentRecord) -> Option<&str> {
     if let Some(membership) = &record.engine_network
         && let Some((engine, _)) = membership.engine_and_name()
@@ -83,6 +92,7 @@ fn find_connecting_engine(record: &AttachmentRecord) -> Option<&str> {
         return None;
     }
 
+    // The hook serves both Docker and Podman. The path of the engine's socket tells them apart.
     let engine_socket = record.engine.as_deref().unwrap_or_default();
     Some(if engine_socket.contains("podman") {
         "podman"

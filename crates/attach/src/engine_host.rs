@@ -1,5 +1,10 @@
-//! Checks the host side of a network of a container engine, such as Docker, before any container is
-//! connected: its link, its registered network, and free addresses.
+//! Answers questions about the host that come up when a container engine, such as Docker, uses
+//! netpipe for one of its networks.
+//!
+//! The engine may want to know whether a network can work before any container is connected to it:
+//! does the bridge or NIC exist, or would netpipe create it? Which of netpipe's networks do the
+//! addresses come from, and is one of them still free? The functions here look those things up
+//! without creating a link or reserving an address.
 
 use crate::link::nic;
 use netpipe_base::{ErrorKind, Result, ResultExt as _};
@@ -12,7 +17,8 @@ use netpipe_spec::{AttachRequest, IfName, NetworkName, NetworkSpec};
 use netpipe_sys::{link, route};
 use netpipe_tenants::ipam::network;
 
-/// Returns the interface of the host's default route, preferring IPv4.
+/// Returns the interface of the host's default route, preferring IPv4. Returns `None` if no default
+/// route leads through a single interface.
 pub fn find_default_route_interface(ctx: &Context) -> Result<Option<IfName>> {
     let error_message = || "cannot read the host's default route".to_owned();
     let mut netlink = ctx.open_host_netlink()?;
@@ -95,6 +101,8 @@ pub fn require_free_or_reclaimable_ip(
         result => return result,
     };
 
+    // The pool is full. An address may still be recorded for a container that no longer exists,
+    // though, and a new attachment would take that one over.
     let is_reclaimable = |record: &AttachmentRecord| {
         record.network.as_ref() == Some(name)
             && target_state::may_plugin_reuse_gone_targets_ips(ctx, record).unwrap_or(false)

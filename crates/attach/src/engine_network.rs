@@ -1,12 +1,21 @@
-//! Connects containers to an engine's networks and disconnects them, when the engine calls netpipe
-//! as a plugin. Start at `attach_for_plugin_call` and `detach_for_plugin_call`.
+//! Connects a container to a network and disconnects it again, when a container engine calls
+//! netpipe as its network plugin, for example through CNI.
 //!
-//! Records are keyed by the container's name, but engines rename containers and reuse names. So
-//! each record also has a *membership*: the engine's network and the engine's id for the container.
-//! This module renames a record to that container id when another container needs the name.
+//! The hard part is to know whose record is whose. netpipe stores the record of an interface under
+//! the container's name, but engines rename containers and reuse names. Suppose `web` is renamed to
+//! `web-old` while it runs, and a new `web` starts. The record under `web` still describes the old
+//! container, and the new one must neither inherit it nor delete it.
 //!
-//! A *sandbox* is a container's network namespace, as the engine passes it. An *owner mark* is the
-//! text in a link's alias by which netpipe recognises the link.
+//! So each record also has a *membership*: the engine's network, and the engine's id for the
+//! container. When another container needs the name, the old record is moved to a key made from
+//! that id, where a later disconnect still finds it. The link's *owner mark*, the text in its alias
+//! by which netpipe recognises it, is updated to match. The record also keeps the *sandbox*, the
+//! container's network namespace as the engine passed it.
+//!
+//! A container that starts again without having been disconnected, as after a reboot, finds its old
+//! record and gets the same addresses if they are still free.
+//!
+//! Start at `attach_for_plugin_call` and `detach_for_plugin_call`.
 
 use ipnetwork::IpNetwork;
 
@@ -39,6 +48,8 @@ const FULL_CONTAINER_ID_LEN: usize = 64;
 /// # Errors
 /// A conflict if the container already has the interface, or any error of `attach`.
 pub fn attach_for_plugin_call(ctx: &Context, request: &AttachRequest) -> Result<AttachOutcome> {
+    // Records are looked up by interface name, so without one there is no earlier record to look
+    // for.
     let Some(ifname) = &request.ifname else {
         return attach::attach_target(ctx, request, None);
     };
@@ -106,6 +117,8 @@ fn check_not_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Resul
         return Ok(());
     }
 
+    // A record from the container's previous run belongs to another namespace or boot, and is no
+    // obstacle to connecting again.
     let cookie = ctx.resolve_target(target, None)?.netns.cookie()?;
     if record.is_in_netns(ctx.boot_id()?, cookie) {
         Err(Error::conflict(format!(
@@ -194,6 +207,7 @@ fn take_over_previous_record(
     ctx: &Context,
     owner: &AttachmentId,
 ) -> Result<Option<AttachmentRecord>> {
+    // Nothing is stored under the container's name, but it may have run under another name before.
     let Some(record_with_name) = ctx.registry()?.attachment(owner)? else {
         return find_record_of_renamed_container(ctx, &owner.ifname);
     };
@@ -205,6 +219,8 @@ fn take_over_previous_record(
     let record_by_container_id = find_record_of_renamed_container(ctx, &owner.ifname)?;
     match free_name_if_holder_runs(ctx, &record_with_name)? {
         NameHolder::RenamedToId => Ok(record_by_container_id),
+        // The container was replaced by a new one of the same name, which has no record of its own
+        // and so inherits the old one.
         NameHolder::Gone if record_by_container_id.is_none() => Ok(Some(record_with_name)),
         NameHolder::Gone => {
             // Both containers were renamed before a reboot. Move the other container's record to
@@ -284,6 +300,8 @@ pub fn rename_record_to_id_with_alias(
     record: &AttachmentRecord,
     resolved_target: &ResolvedTarget,
 ) -> Result<()> {
+    // A record that has no container id, or is stored under its id already, has no other key to
+    // move to.
     let target = record_to_container_id_target(record)?.filter(|id| *id != record.owner.target);
     let target = target.ok_or_else(|| name_taken_by_container_error(&record.owner))?;
 
@@ -299,6 +317,7 @@ pub fn rename_record_to_id_with_alias(
 }
 
 /// Returns the record's container as a target named by its id, shortened if it is a full id.
+/// Returns `None` if the record has no engine membership, and so no id.
 fn record_to_container_id_target(record: &AttachmentRecord) -> Result<Option<Target>> {
     let Some(membership) = &record.engine_network else {
         return Ok(None);
@@ -391,6 +410,8 @@ fn attach_with_previous_addresses(
     previous_leases: PreviousLeases,
 ) -> Result<AttachOutcome> {
     let is_same_network = rejoins_same_network(ctx, request, previous);
+    // A DHCP lease is valid on the segment where it was granted, so the old leases are of use if
+    // the container returns to the same network and VLAN.
     let reuses_leases = previous_leases == PreviousLeases::Reusable
         && is_same_network
         && previous.vlan == request.port_vlan();
@@ -424,8 +445,11 @@ fn rejoins_same_network(
     previous.link == request.link.name && previous_network == requested_network
 }
 
-/// Returns the request with the previous addresses in place of `auto`. Returns `None` if there are
-/// none, if the request has no `auto`, or if it names a new address.
+/// Returns the request with the container's previous addresses in place of `auto`, which would pick
+/// any free address.
+///
+/// `None` means that the request stays as it is: there are no previous addresses, the request has
+/// no `auto`, or it names an address that the container did not have.
 fn pin_previous_addresses(
     request: &AttachRequest,
     previous: &AttachmentRecord,
@@ -492,9 +516,10 @@ pub struct CniPrevResult {
     pub routes: Vec<IpNetwork>,
 }
 
-/// Fails if the container is not connected as its record says, or lacks an address of
-/// `prev_result`. A route that `prev_result` does not list was removed on purpose, and may be
-/// missing.
+/// Answers CNI's `CHECK`: fails if the container is not connected as its record says, or lacks an
+/// address of `prev_result`.
+///
+/// A route that `prev_result` does not list was removed on purpose, and may be missing.
 pub fn check_link_matches_record(
     ctx: &Context,
     target: &Target,
@@ -536,6 +561,8 @@ pub fn detach_containers_gone_from_engine(
     let records = ctx.registry()?.attachments()?.records;
     let mut errors = Vec::new();
     for record in records {
+        // A record without a membership and a sandbox was not made by a plugin call such as CNI's,
+        // so the engine's list says nothing about it.
         let (Some(membership), Some(sandbox)) = (&record.engine_network, &record.sandbox) else {
             continue;
         };
@@ -545,6 +572,8 @@ pub fn detach_containers_gone_from_engine(
             continue;
         }
 
+        // The disconnect needs a context that looks as if the engine had called about this very
+        // container.
         let ctx = &ctx.for_origin(RequestOrigin::Driver(NetworkDriverCall {
             target: target.clone(),
             sandbox: Some(sandbox.clone()),

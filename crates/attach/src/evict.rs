@@ -1,9 +1,15 @@
-//! Disconnects a container whose address or tenant was removed or reassigned in the fabric while
-//! this host was cut off from the store. The store's record wins, because all other hosts route by
-//! it.
+//! Disconnects a container that has lost its address or its network while this host was cut off
+//! from the other hosts.
 //!
-//! A *fabric* is a set of hosts that share tunnels and a store. A *tenant* is an isolated group of
-//! networks with its own router. Each tenant has a number, from which its router's links are named.
+//! The hosts of a *fabric* share tunnels and a store of records. A host that cannot reach the store
+//! keeps its containers running, and the others carry on without it. Suppose `web` has `10.0.0.5`
+//! here, and meanwhile that address goes to a container on another host. When this host returns,
+//! two containers have the address. The store's record wins, because all other hosts route by it,
+//! and `web` is *evicted*: its interface and record are removed.
+//!
+//! The same happens if the network was removed, or now belongs to another *tenant*, an isolated
+//! group of networks with its own router. `explain_lost_address_or_network` reports the problem,
+//! and `detach_if_evictable` acts on it.
 
 use crate::change::remove;
 use crate::disconnected;
@@ -27,6 +33,8 @@ pub fn detach_if_evictable(ctx: &Context, owner: &AttachmentId) -> Result<()> {
         return Ok(());
     };
 
+    // A container that is running carries on without its network, so a marker file is left for
+    // `netpipe status` to report.
     let presence = match &locked.target_state {
         TargetState::Here(resolved_target) => {
             disconnected::write_eviction_marker(ctx, &locked.record, reason)?;
@@ -39,6 +47,8 @@ pub fn detach_if_evictable(ctx: &Context, owner: &AttachmentId) -> Result<()> {
 
 /// Returns whether the stored network still belongs to the tenant that the attachment joined.
 fn is_network_of_record(network: &NetworkRecord, record: &AttachmentRecord) -> bool {
+    // A network without a router belongs to no tenant, so it is a different network with the same
+    // name.
     let Some(tenant_number) = network.router else {
         return false;
     };
@@ -46,8 +56,9 @@ fn is_network_of_record(network: &NetworkRecord, record: &AttachmentRecord) -> b
         return false;
     }
 
-    // A tenant that was recreated with the same name has a different number. A routed attachment's
-    // link is named after that number.
+    // The tenant may have been deleted and created again under the same name, which gives it a
+    // different number. A routed attachment reveals the old number, because its link is named after
+    // it.
     if record.kind == LinkKind::Routed {
         return names::host_uplink_ifname(tenant_number) == record.link;
     }
@@ -73,6 +84,7 @@ pub fn explain_lost_address_or_network(
 /// Returns the reason for an eviction if the attachment's tenant network was removed, or if another
 /// host now owns one of its addresses.
 fn find_eviction_reason(ctx: &Context, record: &AttachmentRecord) -> Result<Option<String>> {
+    // Eviction applies to tenants' networks, so an attachment outside of one may stay.
     let (Some(tenant), Some(name)) = (&record.tenant, &record.network) else {
         return Ok(None);
     };

@@ -1,12 +1,19 @@
-//! Validates fabric ports, checks them for conflicts with ports published on single hosts
-//! (`check_ports_against_other_hosts`), and keeps their claims up to date. Conflicts among this
+//! Makes sure that a port which is published on every host does not collide with anything on any of
+//! them.
+//!
+//! Publishing `8080:80` opens a port on the container's own host. Publishing `fabric:8080:80` opens
+//! it on all hosts of the *fabric*, the hosts that share tunnels and a store. Such a *fabric port*
+//! leads to a *service*, say `api`, and is balanced over the service's containers, its *backends*.
+//! The first backend writes a *claim* to the store, which says that `api` owns port `8080`. The
+//! claim is deleted when no backend uses it any more.
+//!
+//! A fabric port conflicts with the same port on any other host, and with the ports on which
+//! netpipe itself listens. `check_ports_against_other_hosts` looks for both. Conflicts among this
 //! host's own attachments are checked in `publish`.
 //!
-//! A *fabric* is a set of hosts that share tunnels and a store, and a *fabric port* is one that all
-//! of them open. It leads to a *service*, whose containers are its *backends*. A *claim* is the
-//! entry in the store by which a service owns a fabric port. To *converge* is to bring the host's
-//! routers and firewall rules in line with the records. Each *tenant*, an isolated group of
-//! networks, has a router.
+//! The rest of the file keeps the claims up to date, and then *converges*: it brings the host's
+//! firewall rules, and the routers of its *tenants* (isolated groups of networks), in line with the
+//! records.
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -45,9 +52,10 @@ pub fn validate_fabric_ports(ports: &[PortMapping], service: Option<&ServiceId>)
 }
 
 /// Rejects ports that conflict with ports published on other hosts, and fabric ports that netpipe
-/// itself uses. Returns `ports` without the fabric ports that the service has already claimed.
-/// Other hosts' attachments are read only for a new fabric port, or for a port that overlaps a
-/// claim.
+/// itself uses.
+///
+/// Returns `ports` without the fabric ports that the service has already claimed. Other hosts'
+/// attachments are read only for a new fabric port, or for a port that overlaps a claim.
 pub fn check_ports_against_other_hosts(
     ctx: &Context,
     ports: &[PortMapping],
@@ -59,6 +67,8 @@ pub fn check_ports_against_other_hosts(
 
     let claims = port_claims::read_fabric_port_claims(ctx)?;
     let mut new_ports = ports.to_vec();
+    // When a second backend of a service publishes the same fabric port, the service owns that port
+    // already, and there is nothing new to check.
     new_ports.retain(|mapping| !needs_no_new_claim(mapping, service, &claims));
 
     reject_ports_used_by_netpipe(ctx, &new_ports)?;
@@ -139,6 +149,8 @@ fn reject_ports_published_by(
     let other_service = record.published_ports_service_id();
     for other in &record.publish {
         for mapping in ports {
+            // Two ordinary ports on different hosts do not get in each other's way, even if their
+            // numbers are the same.
             let is_on_every_host = mapping.fabric || other.fabric;
             if !is_on_every_host
                 || may_share_host_port(mapping, service, other, other_service.as_ref())
@@ -205,6 +217,8 @@ fn list_ports_used_by_netpipe(ctx: &Context) -> Result<Vec<NetpipePort>> {
             "netpipe's DNS server",
         );
     }
+    // A host outside a fabric has no managers, shared store or fabric tunnels to keep ports free
+    // for.
     let Some(membership) = &ctx.membership else {
         return Ok(ports);
     };
@@ -246,6 +260,7 @@ pub(super) fn update_port_claims(
     }
 
     port_claims::claim_fabric_ports(ctx, after)?;
+    // The change has added fabric ports and dropped none, so no claim can have become unused.
     if old_claims.difference(&new_claims).is_empty() {
         return Ok(());
     }

@@ -1,10 +1,17 @@
-//! Brings an attachment's record up to date with the settings of its network, in memory.
-//! `plan_record_matching_network` previews the update, and `merge_network_into_record` also chooses
-//! new addresses.
+//! Works out what a container's interface should look like after its network has been changed.
 //!
-//! A *member* is an attachment in a network. Its record keeps the settings that it *inherited* from
-//! the network, such as subnets and gateways, so that a later change of the network can be
-//! detected.
+//! A container that is attached with `netpipe attach web net:lab` becomes a *member* of the network
+//! `lab`, and *inherits* settings from it, such as subnets and gateways. The member's record keeps
+//! a copy of what it inherited. If `lab` later gets the gateway `10.1.0.2` in place of `10.1.0.1`,
+//! the copy no longer equals the network, which shows that the member is behind.
+//!
+//! The functions here compute the updated record in memory, and leave writing it and changing the
+//! kernel to their callers. `plan_record_matching_network` is a preview, for checks and dry runs.
+//! `merge_network_into_record` also chooses real addresses, which a member with the address `auto`
+//! needs when, say, an IPv4 network gains an IPv6 subnet.
+//!
+//! A network that has moved to another bridge or VLAN cannot be followed in place, so its members
+//! are left as they are. `is_on_old_bridge_or_vlan` detects that case.
 
 use std::net::IpAddr;
 
@@ -23,9 +30,10 @@ use netpipe_registry::segment::Segment;
 use netpipe_spec::{LinkKind, NetworkName, NetworkSpec, join_with_commas};
 use netpipe_tenants::ipam::{member_settings, network};
 
-/// Reads the record of an attachment's registered network. Returns `None` if there is no such
-/// record or it is unreadable, for example because a newer release wrote it, so that a repair can
-/// continue.
+/// Reads the record of the network that an attachment is in.
+///
+/// Returns `None` if there is no such record or it is unreadable, for example because a newer
+/// release wrote it, so that a repair can continue.
 pub(crate) fn read_attachment_network_record(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -34,9 +42,11 @@ pub(crate) fn read_attachment_network_record(
     ctx.registry().ok()?.network_record(name).ok()?
 }
 
-/// Returns the record that an attachment in `network` should have, or `None` if the record is up to
-/// date or the network has moved to another bridge or VLAN. In a new subnet, the subnet itself is a
-/// placeholder for the address that `auto` will choose.
+/// Returns the record that an attachment in `network` should have.
+///
+/// `None` means that there is nothing to update in place: the record is up to date, or the network
+/// has moved to another bridge or VLAN. In a new subnet, the subnet itself is a placeholder for the
+/// address that `auto` will choose.
 pub(crate) fn plan_record_matching_network(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -72,6 +82,8 @@ fn apply_network_settings(
 ) -> Result<Option<AttachmentRecord>> {
     let spec = &network.spec;
     let current_settings = InheritedNetworkSettings::from(spec);
+    // Without knowing what the attachment once inherited, there is no telling the network's
+    // settings from those that the user chose, so the record stays as it is.
     let Some(mut inherited) =
         member_settings::find_inherited_settings(record, network.original.as_deref())
     else {
@@ -84,6 +96,8 @@ fn apply_network_settings(
 
     let mut updated =
         member_settings::build_updated_attachment_record(record, &inherited, spec, added);
+    // The network has turned port security off, but another network on the same bridge and VLAN may
+    // still rely on it. In that case the attachment keeps it.
     let loses_port_security = record.has_port_security() && !updated.has_port_security();
     if loses_port_security && other_network_requires_port_security(ctx, record)? {
         updated.port_security = record.port_security;
@@ -125,12 +139,14 @@ fn avoid_default_route_clashes(
     let read_target_records = || ctx.registry()?.attachments_of_target(&record.owner.target);
 
     if updated.gateways.is_empty() {
-        // There is no default route, so the backup metric has no use.
+        // The attachment has no gateway, and so no default route. The metric that ranked such a
+        // route below another interface's has no use any more.
         if updated.metric == Some(backup_metric) {
             updated.metric = None;
         }
     } else if record.gateways.is_empty() {
-        // The attachment gains a default route, which must rank below an existing one.
+        // The attachment gains its first default route. If the container has one through another
+        // interface already, the backup metric ranks the new route below that one.
         let others = read_target_records()?;
         if others
             .iter()
@@ -191,6 +207,7 @@ pub(crate) fn merge_network_into_record(
     let Some(network) = read_attachment_network_record(ctx, record) else {
         return Ok(());
     };
+    // Narrow the network down to the subnets in which the member has yet to get an address.
     let mut pool = network.spec.clone();
     pool.subnets = list_subnets_needing_address(record, &network);
 
@@ -201,8 +218,9 @@ pub(crate) fn merge_network_into_record(
     Ok(())
 }
 
-/// Updates a record in memory to match its stored network, for a link that is being recreated. If
-/// the shared store is unreachable and the record would need a new address, leaves the record
+/// Updates a record in memory to match its stored network, for a link that is being recreated.
+///
+/// If the shared store is unreachable and the record would need a new address, leaves the record
 /// unchanged so that the container can still start.
 pub(crate) fn merge_network_for_link_rebuild(
     ctx: &Context,
@@ -249,8 +267,9 @@ fn allocate_and_probe_ips(
     pool_spec: &NetworkSpec,
     lost_races: u32,
 ) -> Result<Vec<IpNetwork>> {
-    // An address space is a network name under which the store records addresses. All spaces on one
-    // layer 2 segment share their addresses.
+    // Several networks can share one layer 2 segment, and an address must be unique on all of it.
+    // The store records addresses by network name, called an address space here, so the other names
+    // on the segment have to be consulted too.
 
     let registry = ctx.registry()?;
     let networks = registry.readable_networks()?;

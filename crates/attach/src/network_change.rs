@@ -1,10 +1,17 @@
-//! Changes a network together with its members, which are its attachments on this host. Start at
-//! `update_network_and_members`. Every path ends in `update_one_member`.
+//! Changes a network while containers are attached to it, and takes those containers along.
 //!
-//! The network's record is written first. A member that does not match that record counts as
-//! *drift*, a difference that a repair removes. So `check --repair` and the *agent*, netpipe's
-//! daemon on each host, finish an interrupted change in the same way as they apply the change on
-//! other hosts.
+//! Suppose the network `lab` gets a new gateway or an IPv6 subnet, for example through
+//! `netpipe apply`. Its *members*, the attachments in that network, then need a new default route
+//! or an IPv6 address, and should get it without losing their interface.
+//!
+//! The network's record is written first, and then the members on this host are updated one by one.
+//! A member that does not match the network's record counts as *drift*, a difference that a repair
+//! removes. That order has a useful consequence: `netpipe check --repair` and the *agent*,
+//! netpipe's daemon on each host, need nothing special to finish an interrupted change, or to apply
+//! the change on the other hosts. Afterwards the user is warned about members that could not follow
+//! completely.
+//!
+//! Start at `update_network_and_members`. Every path ends in `update_one_member`.
 
 use std::collections::BTreeSet;
 
@@ -30,8 +37,10 @@ use netpipe_spec::{
 use netpipe_tenants::ipam::{member_settings, network_defaults, network_update};
 
 /// Replaces a network's record if it still equals `before`, and updates the network's attachments
-/// in place. Rolls everything back on failure. The attachments in `moving` are skipped: the caller
-/// moves them to the network's new bridge or VLAN. The caller must hold no lock.
+/// in place.
+///
+/// Rolls everything back on failure. The attachments in `moving` are skipped: the caller moves them
+/// to the network's new bridge or VLAN. The caller must hold no lock.
 pub fn update_network_and_members(
     ctx: &Context,
     name: &NetworkName,
@@ -39,6 +48,8 @@ pub fn update_network_and_members(
     after: &NetworkRecord,
     moving: &[AttachmentId],
 ) -> Result<()> {
+    // Remember the members' addresses as they are now, so that a rollback can give the same ones
+    // back.
     let former_records = ctx
         .registry()?
         .find_attachments(&[AttachmentFilter::Network(name)])?;
@@ -192,7 +203,9 @@ fn update_member_with_retries(
         chosen_addresses,
     }) = attempt_update(ctx, member, &ip_hints)
     {
-        // Retry on a conflict, because the agents of all hosts choose addresses at the same moment.
+        // The agents of all hosts react to the change at the same moment, so another member may
+        // have taken the chosen address first. That is worth another try, whereas any other
+        // conflict would come back.
         let may_retry =
             error.kind() == ErrorKind::Conflict && ip_hints.lost_races < MAX_CAS_ATTEMPTS;
         if may_retry && is_any_ip_taken_by_other(ctx, member, &chosen_addresses)? {
@@ -260,6 +273,7 @@ fn reject_subnets_routed_in_container(
     updated: &AttachmentRecord,
 ) -> Result<()> {
     let find_old = |new: IpNetwork| member.addresses.iter().find(|old| old.ip() == new.ip());
+    // A shorter prefix, such as `/16` in place of `/24`, covers addresses that the old one did not.
     let is_new_or_enlarged = |new: &IpNetwork| match find_old(*new) {
         Some(old) => new.prefix() < old.prefix(),
         None => true,
@@ -270,6 +284,8 @@ fn reject_subnets_routed_in_container(
         return Ok(());
     }
 
+    // The member is the host itself, so its routes are the ones that the subnets could collide
+    // with.
     if member.is_host_target() {
         return check_subnets_against_host_routes(ctx, updated).map(drop);
     }
@@ -378,6 +394,8 @@ fn find_outdated_members(
             if member.addresses.iter().any(has_other_prefix) {
                 outdated.other_prefix.insert(target.clone());
             }
+            // The member lets netpipe choose its addresses, so the user would expect one in the new
+            // subnet, yet it has none of that IP family.
             if member.auto
                 && !member_settings::includes_ip_family_of(&member.addresses, subnet.ip())
             {
@@ -388,6 +406,8 @@ fn find_outdated_members(
     Ok(outdated)
 }
 
+/// Prints one warning for each way in which members have not followed the network's change from
+/// `before`.
 fn try_warn_of_outdated_members(
     ctx: &Context,
     name: &NetworkName,

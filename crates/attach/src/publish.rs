@@ -1,14 +1,20 @@
-//! Decides which attachment may publish a host port. The records of this host's attachments are the
-//! source of truth for port ownership, and new ports are checked and written under
-//! `Context::lock_routes`.
+//! Decides whether a container may publish a port of the host, as in `-p 8080:80`, and picks a port
+//! if the user names none.
 //!
-//! - `lock_and_check_ports` runs all checks for conflicts. Start there.
-//! - `check_network_can_publish_ports` checks that the network allows ports at all.
-//! - `HostPortAllocator` chooses a host port if the user names none.
-//! - `replace_published_ports` and `roll_back_published_ports` change and withdraw ports.
+//! A published port is a firewall rule, not a listening socket, so the kernel would not stop two
+//! containers from asking for `8080`. netpipe has to notice the conflict itself. The records of
+//! this host's attachments say who owns which port, and new ports are checked and written under
+//! `Context::lock_routes`, so that two commands cannot both find a port free. The host's sockets
+//! are checked too, so that a rule does not take the traffic of a local program.
 //!
-//! The *backends* of a service are the containers behind it, and they share their ports. A *fabric*
-//! is a set of hosts that share a store, and a *fabric port* is a service's port that all of them open.
+//! One kind of sharing is allowed: the *backends* of a service, the containers behind its
+//! load-balanced name, may all publish the same port. A service can also have a *fabric port*, such
+//! as `fabric:8080:80`, which is opened on all hosts of the *fabric*, the hosts that share a store.
+//!
+//! Start at `lock_and_check_ports`, which runs all checks for conflicts.
+//! `check_network_can_publish_ports` checks that the network allows ports at all,
+//! `HostPortAllocator` chooses a port, and `replace_published_ports` and
+//! `roll_back_published_ports` change and withdraw ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -40,8 +46,10 @@ use netpipe_tenants::{ConvergeScope, host_member};
 pub const AUTO_PORT_RANGE: std::ops::RangeInclusive<u16> = 61100..=65000;
 
 /// Checks the ports of a record that is about to replace `existing` in the store, and warns if a
-/// firewall blocks them. Returns the lock that keeps other processes from taking these ports, or
-/// `None` if the record has no ports.
+/// firewall blocks them.
+///
+/// Returns the lock that keeps other processes from taking these ports, or `None` if the record has
+/// no ports.
 pub(super) fn lock_and_check_ports(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -112,6 +120,8 @@ pub fn check_network_can_publish_ports(
         }
     }
 
+    // A port on an IPv6 address of the host needs an IPv6 address in the container to lead to, and
+    // likewise for IPv4.
     let lacks_family = |port: &&PortMapping| {
         !addresses
             .iter()
@@ -166,6 +176,8 @@ pub fn select_ports_for_network(
             .engine_network
             .as_ref()
             .map(|membership| &membership.container);
+        // Another interface of the same container may have got the port already. The engine's
+        // container ids are compared, because an earlier container may have had the same name.
         if record_container == container && record.owner.ifname != *ifname {
             ports.retain(|port| !occupies_host_port(&record, port));
         }
@@ -281,6 +293,8 @@ fn check_new_ports_free(
     }
 
     let publishers = ctx.registry()?.attachments_publishing_ports()?;
+    // An attachment does not conflict with its own earlier record, nor with one that is in the
+    // middle of being detached.
     let others = publishers
         .iter()
         .filter(|record| record.owner != *owner && !record.detaching);
@@ -310,6 +324,8 @@ pub fn reject_ports_of_other_attachments<'r>(
     } else {
         port_in_use_error(port, protocol, &port_claims::describe_attachment(record))
     };
+    // The owner of the port is a backend of the same service, so the two could share the port if
+    // they published it in the same way.
     if service.is_some() && record.published_ports_service_id().as_ref() == service {
         error = error.with_hint(
             "or publish it as that backend does: the same address, or both with `fabric:`",
@@ -317,6 +333,8 @@ pub fn reject_ports_of_other_attachments<'r>(
     }
 
     let AttachmentId { target, ifname, .. } = &record.owner;
+    // An engine manages the interfaces of its own networks, so `netpipe detach` is not suggested
+    // for those.
     Err(match record.engine_network {
         Some(_) => error,
         None => error.with_hint(format!("or free it: netpipe detach {target} {ifname}")),
@@ -341,12 +359,16 @@ pub fn check_host_ip_and_port_available(ctx: &Context, ports: &[PortMapping]) ->
     let mut host = ctx.open_host_netlink()?;
 
     for mapping in ports {
+        // The wildcard and loopback addresses exist on every host, so there is nothing to check for
+        // them.
         if let Some(ip) = mapping.address
             && !ip.is_unspecified()
             && !ip.is_loopback()
         {
             check_can_publish_on_ip(ctx, &mut host, mapping, ip)?;
         }
+        // An engine that binds the ports itself has a socket on them, which would look like a
+        // conflict.
         if mapping.fabric || !engine_binds_ports {
             reject_port_bound_by_socket(ctx, mapping)?;
         }
@@ -455,8 +477,11 @@ fn drop_ports_that_would_be_released(
     Ok(())
 }
 
-/// Returns the service that a request's ports will belong to: its first service. A request that
-/// names no service keeps the service of its existing record, unless it has `--no-service`.
+/// Returns the service that a request's ports will belong to: its first service.
+///
+/// A request that names no service keeps the service of its existing record, unless it has
+/// `--no-service`. `None` means that there is no service or no tenant, so the ports belong to the
+/// attachment alone.
 pub fn choose_service_owning_ports(
     request: &netpipe_spec::AttachRequest,
     tenant: Option<TenantName>,

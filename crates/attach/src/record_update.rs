@@ -1,8 +1,11 @@
-//! Updates an attachment's record without recreating its link, and applies the change to the host.
-//! Rolls back on failure.
+//! Changes a setting of a container's interface, such as its published ports, without recreating
+//! the interface.
 //!
-//! An *attachment* is one interface that netpipe gave to a *target*: a container, process or
-//! namespace. Its `owner` is its id, which names the target and the interface.
+//! netpipe keeps a record for each *attachment*, an interface that it gave to a *target* (a
+//! container, process or namespace). The record's id, called `owner`, names both: `web` and `np0`,
+//! say. A change locks the target, reads the current record, writes an edited copy, and then makes
+//! the host match it. If the host cannot be changed, the old record is written back and the same
+//! code runs in the other direction.
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -62,7 +65,8 @@ pub(super) fn update_attachment_and_host(
         return Ok(after);
     };
 
-    // Roll back the record and the host.
+    // The host could not be changed, so go back to the old record and undo whatever was applied.
+    // The failure may have been a Ctrl-C, which must not cut the rollback short as well.
     let ctx = ctx.to_uninterruptible();
     let rollback = ctx.registry().and_then(|registry| {
         registry.update_attachment(&after, &before)?;

@@ -1,9 +1,17 @@
-//! Sets, clears, lists and shows the traffic shaping of attachments. Start at
-//! `set_or_clear_shaping`.
+//! The work behind `netpipe shape`, which shapes the outgoing traffic of an interface that netpipe
+//! gave to a container, for example by limiting its rate.
 //!
-//! An *attachment* is one interface that netpipe gave to a *target*: a container, process or
-//! namespace. A veth pair between two targets has one record but two *ends*, and each end is shaped
-//! separately.
+//! The wanted shaping is kept in the record of that interface, the *attachment*, so that a repair
+//! can set it up again. A change therefore writes the record first, and then replaces the link's
+//! qdiscs inside the *target*: the container, process or namespace. A qdisc that another program
+//! has installed is not replaced.
+//!
+//! A veth pair between two targets, say `blue` and `red`, complicates this. The pair has a single
+//! record, stored under `blue`, but each of its two *ends* is shaped separately. `AttachmentEnd`
+//! pairs a record with the end that the user means, and can present the record as if it were that
+//! end's own.
+//!
+//! Start at `set_or_clear_shaping`.
 
 use crate::change::recover;
 use crate::inspect::drift::Drift;
@@ -140,6 +148,10 @@ pub fn dry_run_shaping(
     })
 }
 
+/// Finds the attachment that the user means by `target` and `ifname`.
+///
+/// The interface may have a record of its own, or be the far end of a veth pair that is recorded
+/// under another target.
 fn find_attachment_or_veth_peer(
     ctx: &Context,
     target: &Target,
@@ -243,7 +255,8 @@ fn plan_qdisc_change(
     let link = require_link_of_end(ctx, &end_record, netns_state)?;
     let ifname = &end_record.owner.ifname;
 
-    // Replace the root qdisc, unless another program installed it.
+    // Another program has installed the link's root qdisc, and new shaping would destroy it.
+    // Clearing the shaping needs no qdisc, so that is still allowed.
     let root = netns_state.root_qdisc(link.index);
     if matches!(root, RootQdiscOwnership::Foreign(..)) && !desired.is_empty() {
         return Err(foreign_qdisc_error(ifname, &root));
@@ -316,6 +329,7 @@ fn list_ends(records: Vec<AttachmentRecord>) -> Vec<AttachmentRecord> {
 pub fn require_only_ifname_of_target(ctx: &Context, target: &Target) -> Result<IfName> {
     let list = check::load_attachments_to_check(ctx, Some(target))?;
     let name = ctx.recorded_target_name(target)?;
+    // A veth pair yields two ends, and one of them may be in another target.
     let ifnames: Vec<_> = list_ends(list.records)
         .into_iter()
         .filter(|end| end.owner.target == name)
@@ -337,8 +351,9 @@ pub fn require_only_ifname_of_target(ctx: &Context, target: &Target) -> Result<I
     }
 }
 
-/// Returns the shaped interfaces of this host's attachments, or of one target's attachments. A
-/// shaped veth peer is returned as a record seen from the peer's side. Warns about unreadable
+/// Returns the shaped interfaces of this host's attachments, or of one target's attachments.
+///
+/// A shaped veth peer is returned as a record seen from the peer's side. Warns about unreadable
 /// records.
 pub fn list_shaped_interfaces(
     ctx: &Context,

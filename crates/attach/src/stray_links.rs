@@ -1,11 +1,20 @@
-//! Finds and adopts stray links: links in live namespaces that carry the owner mark of this host
-//! and store, but have no record. Start at `find_all` and `StrayLink::adopt_into_registry`. The end
-//! of the file has related checks for addresses and links that a container engine left behind.
+//! Finds interfaces that netpipe once created but no longer has a record of, and writes their
+//! records again.
 //!
-//! An *owner mark* is the text in a link's alias that names the store, the host, the target and the
-//! interface. To *adopt* a link is to write a record for it. A namespace's *cookie* is the number
-//! by which the kernel identifies it during one boot. A *tenant* is an isolated group of networks,
-//! and its *router* is a namespace to which its containers are linked.
+//! Suppose the store has lost its records while `web` keeps running with `10.0.0.5` on `br0`.
+//! netpipe would now think that address free. But each link that it creates carries an *owner
+//! mark*, a text in the link's alias that names the store, the host, the target and the interface.
+//! A link with this host's and store's mark and no record is a *stray* link, and
+//! `netpipe check --repair` *adopts* it: it writes a record, and leaves the link as it is.
+//!
+//! The best source for that record is the host's journal of store changes. Failing that, the record
+//! is pieced together from the kernel: the link's addresses and gateways, and what it is plugged
+//! into. That may be a bridge, a NIC, or the *router* of a *tenant*, which is the namespace that
+//! connects an isolated group of networks. Namespaces are identified by their *cookie*, a number
+//! that the kernel gives them for one boot.
+//!
+//! Start at `find_all` and `StrayLink::adopt_into_registry`. The end of the file has related checks
+//! for addresses and links that a container engine left behind.
 
 use std::collections::{BTreeMap, HashSet};
 use std::os::fd::AsFd;
@@ -67,6 +76,7 @@ pub fn find_in_host_and_netns(ctx: &Context, cookie: Option<u64>) -> Result<Vec<
     )
 }
 
+/// Returns the stray links on the host and in the namespaces at `paths`.
 fn find_in_namespaces(ctx: &Context, paths: &[PathBuf]) -> Result<Vec<StrayLink>> {
     let mut strays = find_links_with_our_owner_mark(ctx, paths)?;
     if !strays.is_empty() {
@@ -220,16 +230,21 @@ impl RecordedLinks {
         }
     }
 
+    /// Returns whether some record accounts for the link, so that it is not stray.
     fn describes(&self, candidate: &StrayLink) -> bool {
         if self.marks.contains(&candidate.mark) {
             return true;
         }
+        // A record that cannot be decoded is still a record, and adopting the link would write a
+        // second one in its place.
         if let Some(owner) = &candidate.owner
             && self.unreadable_owners.contains(owner)
         {
             return true;
         }
 
+        // The mark matches no record, as after the container was renamed. A link on the host is
+        // then recognised by its name, and a link in a container by its name or MAC.
         let link = &candidate.link;
         let Some(cookie) = candidate.cookie else {
             return self.host_end_names.contains(&link.name);
@@ -249,6 +264,9 @@ impl StrayLink {
     }
 
     /// Returns the name that this link's veth peer would have in a tenant's router.
+    ///
+    /// `None` means that the link cannot be a container's link to a router: it is not a veth into
+    /// another namespace, it is on the host, or its owner is unknown.
     fn router_port_name(&self) -> Option<IfName> {
         if !is_cross_netns_veth(&self.link) {
             return None;
@@ -265,9 +283,10 @@ impl StrayLink {
         }
     }
 
-    /// Writes a record for this link, and returns the record. Uses the record from the host's
-    /// journal of store changes if there is one, and otherwise builds a record from the kernel's
-    /// state. Writes nothing if the link is no longer stray. The link itself is not changed.
+    /// Writes a record for this link, and returns the record. The link itself is not changed.
+    ///
+    /// Uses the record from the host's journal of store changes if there is one, and otherwise
+    /// builds a record from the kernel's state. Writes nothing if the link is no longer stray.
     pub fn adopt_into_registry(&self, ctx: &Context) -> Result<AttachmentRecord> {
         let boot_id = ctx.boot_id()?;
         let journal_record = ctx
@@ -283,6 +302,8 @@ impl StrayLink {
         };
 
         let _locks = ctx.lock_target_and_peer(&record)?;
+        // The link was found before the locks were taken, and another command may have recorded or
+        // removed it since.
         let current_strays = find_in_host_and_netns(ctx, self.cookie)?;
         if current_strays.iter().any(|stray| stray.mark == self.mark) {
             ctx.registry()?.adopt_attachment(&record)?;
@@ -463,6 +484,8 @@ impl StrayLink {
             if !vlans.tagged.is_empty() {
                 return Err(self.cannot_adopt_error("it is a trunk"));
             }
+            // Every port is in the bridge's default VLAN unless told otherwise, so that VLAN is
+            // recorded as no VLAN at all.
             let vlan = vlans.pvid.filter(|id| Some(*id) != bridge.default_pvid);
             return DetectedAttachPoint::new(LinkKind::Bridge, &bridge.name, vlan);
         }
@@ -574,9 +597,11 @@ impl DetectedAttachPoint {
     }
 }
 
-/// Returns the network of a stray link: the network in which the link's first address is still
-/// recorded for `owner`, or else a network on the segment whose subnet contains that address, or
-/// else the link's default network.
+/// Guesses which network a stray link was in, from its first address.
+///
+/// The best evidence is a network in which that address is still recorded for `owner`. Next comes a
+/// network on the same link and VLAN whose subnet contains the address, and last the link's default
+/// network.
 fn infer_network(
     ctx: &Context,
     owner: &AttachmentId,
@@ -635,15 +660,18 @@ fn read_in_netns<T: Send>(
     netns.run_inside(open_socket_and_read).ok()?
 }
 
-/// Returns whether the host or one of its containers has `ip` on this network. In a container, the
-/// address counts only if it is on a real NIC, or on a link that leads to the namespace of the
-/// network's gateway.
+/// Returns whether the host or one of its containers has `ip` on this network.
+///
+/// Unrelated networks may use the same address. So in a container, the address counts only if it is
+/// on a real NIC, or on a link that leads to the namespace of the network's gateway.
 pub fn is_address_in_use(
     ctx: &Context,
     network: &NetworkName,
     ip: std::net::IpAddr,
 ) -> Result<bool> {
     let spec = ctx.registry()?.network(network)?.unwrap_or_default();
+    // A tenant's network without a bridge has its gateway in the tenant's router. The links of any
+    // other network lead to the host.
     let gateway_netns = match &spec.tenant {
         Some(tenant) if spec.bridge.is_none() => {
             open_tenant_router(ctx, tenant)?.map(|router| router.netns)

@@ -1,8 +1,12 @@
-//! Finds the container engine's own networks, on which a container's access lists do not apply.
+//! Warns when a container has a second way in or out that its access lists do not cover.
 //!
-//! An *access list* says which clients may connect to a container, or where it may connect. Only
-//! netpipe's networks enforce it, so traffic on other networks *bypasses* it. An *endpoint* is the
-//! engine's record of a container's link to one network.
+//! An *access list* such as `5432 from app` says which clients may connect to a container, or where
+//! it may connect. netpipe enforces it on its own networks. If the container `db` is also on
+//! Docker's default network `bridge`, then any neighbour there can still reach it, and so
+//! *bypasses* the list.
+//!
+//! The engine reports one *endpoint* for each network that the container is on. Each endpoint that
+//! does not correspond to one of netpipe's attachments gets a warning.
 
 use std::collections::BTreeMap;
 
@@ -15,12 +19,16 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{NetworkName, NetworkSpec, escape_and_truncate};
 
 /// Returns a warning for each of the container's networks on which the attachment's own access
-/// lists do not apply. Returns no warnings if the request comes from an engine. The caller must not
-/// hold the target's lock.
+/// lists do not apply.
+///
+/// The caller must not hold the target's lock, because this asks the container engine. Returns no
+/// warnings if the request comes from an engine.
 pub fn find_bypass_warnings(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<String>> {
     let Some(id) = &record.container else {
         return Ok(Vec::new());
     };
+    // Without lists there is nothing to bypass. And an engine that has called netpipe may keep the
+    // container locked until the call ends, so it cannot be asked now.
     if record.own_access_lists().is_empty() || ctx.origin.is_from_engine() {
         return Ok(Vec::new());
     }

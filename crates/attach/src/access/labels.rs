@@ -1,12 +1,22 @@
-//! Reads the access lists that a container's labels set for its links (`read_access_lists`), and
-//! warns about labels that have no effect (`find_ineffective_label_warnings`).
+//! Reads access lists from a container's labels, and tells the user about labels that have no
+//! effect.
 //!
-//! An *access list* says which clients may connect to a container, or where it may connect. A
-//! *link* is one of the container's attachments. A link with `at_start` is created at each start of
-//! the container, through a CDI *device* (the Container Device Interface, `docker run --device`).
+//! The label `netpipe.in` with the value `5432 from app` is an *access list*: it says which clients
+//! may connect to the container. `netpipe.out` says where the container may connect.
+//! `read_access_lists` reads both for the container's *links*, the interfaces that netpipe gives
+//! it.
 //!
-//! An engine reports the image's labels as if they were the container's. This module tells the two
-//! apart by comparing them, so a label with the same value as the image's counts as the image's.
+//! A label can fail silently: its name is misspelled, the container uses the host's network, or its
+//! link is on a network that enforces no lists. The user then believes in a protection that does
+//! not exist. `find_ineffective_label_warnings` compares each running container's labels with the
+//! records of its links, and says what is wrong. What a label can do depends on how the link was
+//! made. A link with `at_start`, for instance, is created at each start of the container through a
+//! CDI *device* (the Container Device Interface, `docker run --device`).
+//!
+//! An image should not get to choose its own access, but an engine reports the image's labels as if
+//! they were the container's. The two are told apart by comparing them, so a label with the same
+//! value as the image's counts as the image's. That is why some warnings advise adding a comma or a
+//! space to the value.
 
 use std::collections::BTreeMap;
 
@@ -77,9 +87,10 @@ pub fn merge_option_and_label_lists(
     Ok(lists)
 }
 
-/// Updates the record of a recreated container with the access lists from the new container's
-/// labels; a list without a label is kept. Returns the stored record, or `None` if the container
-/// was not recreated or has no such labels.
+/// Gives the record of a recreated container the access lists from the new container's labels. A
+/// list without a label is kept.
+///
+/// Returns the stored record, or `None` if the container was not recreated or has no such labels.
 pub(crate) fn save_lists_of_recreated_container(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -119,6 +130,8 @@ pub fn find_ineffective_label_warnings(
 
         let findings = check_container(ctx, &mut engine, &networks, container, &links)?;
         let is_clean = findings.mistakes.is_empty() && findings.notices.is_empty();
+        // A container that is just stopping has lost its links, which would make every label look
+        // ineffective.
         if !is_clean && is_still_running(ctx, &mut engine, container) {
             warnings.extend(findings.into_warnings(container));
         }
@@ -219,8 +232,10 @@ fn has_own_access_lists(own_labels: &EngineLabels, links: &[AttachmentRecord]) -
     has_labelled_lists || links.iter().any(|link| !link.own_access_lists().is_empty())
 }
 
-/// Asks the engine again whether a container is running. Docker still lists a container as running
-/// while it removes the container's links, but inspecting the container waits for that removal.
+/// Asks the engine again whether a container is running.
+///
+/// Docker still lists a container as running while it removes the container's links, but inspecting
+/// the container waits for that removal.
 fn is_still_running(ctx: &Context, engine: &mut EngineClient, container: &ListedContainer) -> bool {
     match engine.find_container(&container.id, &ctx.interrupt) {
         Ok(details) => details.pid.is_some(),
@@ -277,6 +292,7 @@ fn sets_services_or_ports(definition: &LabelDefinition) -> bool {
 }
 
 /// Describes a label that is invalid, or that is ignored because the image has the same label.
+/// Returns `None` if neither is the case.
 fn describe_invalid_or_image_label(
     name: &str,
     value: &str,
@@ -288,6 +304,8 @@ fn describe_invalid_or_image_label(
         return Some(format_error_with_hints(&error));
     }
 
+    // The label counts if it is still among the container's own, either under its plain name or
+    // under a key that marks it as also the image's.
     let is_own_label = own_labels
         .keys()
         .any(|key| key == name || (is_marked_as_image_label(key) && key.ends_with(name)));
@@ -318,6 +336,8 @@ fn describe_label_ignored_by_links(
         return None;
     }
 
+    // With `netpipe.optional`, a container starts even if a link fails. A label may then be meant
+    // for a link that is missing, so the links that do exist prove nothing.
     let may_lack_links = own_labels.contains_key(OPTIONAL_LABEL)
         && (links.is_empty() || own_labels.contains_key(ATTACH_LABEL));
     if may_lack_links {
@@ -327,9 +347,10 @@ fn describe_label_ignored_by_links(
     definition.no_effect_warning(&entry_points)
 }
 
-/// Returns a warning if the container's MAC option has no effect. Docker applies `--mac-address`
-/// only to its own networks, and a container that uses a netpipe CDI device may have no such
-/// network.
+/// Returns a warning if the container's MAC option has no effect.
+///
+/// Docker applies `--mac-address` only to its own networks, and a container that uses a netpipe CDI
+/// device may have no such network.
 fn docker_mac_option_ignored_warning(
     container: &ListedContainer,
     links: &[AttachmentRecord],
@@ -413,6 +434,8 @@ fn short_container_id(id: &str) -> &str {
 /// Returns the filters that find the attachments in a container's network namespace: by endpoint
 /// id, and by the id of the container that owns the namespace.
 fn container_to_record_id_filters(container: &ListedContainer) -> Vec<AttachmentFilter<'_>> {
+    // A container that was started with `--network container:<ID>` lives in that other container's
+    // namespace, and so has that container's links.
     let owner = container.network_mode.strip_prefix("container:");
     let endpoints = container
         .endpoints
@@ -433,6 +456,8 @@ fn unenforced_list_warnings(
         return vec!["its access lists have no effect, because it uses the host's network".into()];
     }
 
+    // A sidecar has no links of its own. Its labels are harmless if the links that it shares
+    // already have the very same lists.
     if container.network_mode.starts_with("container:") {
         let lists_differ = links.is_empty()
             || !links
@@ -458,9 +483,10 @@ fn unenforced_list_warnings(
     warnings
 }
 
-/// Returns a warning if an access list label allows less than it says. That happens if the
-/// container's image has the same label, because the label can then only narrow the network's
-/// default list.
+/// Returns a warning if an access list label allows less than it says.
+///
+/// That happens if the container's image has the same label, because the label can then only narrow
+/// the network's default list.
 fn label_only_narrows_default_warning(
     networks: &NetworksByName,
     lists: &AccessLists,

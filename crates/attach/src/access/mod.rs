@@ -1,9 +1,16 @@
-//! Changes an attachment's access lists and DNS names in place, and warns about list entries that
-//! match nothing.
+//! Changes who may connect to a container, and warns about rules that match nobody.
 //!
-//! An *access list* says which clients may connect to an attachment (`in`), or which destinations
-//! it may connect to (`out`). The tenant's router enforces it. An attachment's *own* lists are
-//! those in its record, as opposed to its network's defaults.
+//! An *access list* such as `5432 from app` says which clients may connect to a container's
+//! interface (`in`), or which destinations the container may connect to (`out`). The lists are
+//! enforced by the router of the container's *tenant*, its isolated group of networks. So
+//! `set_access_lists_and_names` can change them without touching the link: it rewrites the
+//! interface's record and brings the router up to date. The lists in that record are the
+//! interface's *own*, as opposed to its network's defaults.
+//!
+//! A list with a misspelled client, say `5432 from ap`, is valid, but silently locks `app` out. The
+//! second half of the file, from `unknown_client_warnings`, looks for such names. It has to be
+//! careful about calling them mistakes, because a listed container may just not be running at the
+//! moment.
 
 pub mod bypass;
 pub mod labels;
@@ -25,9 +32,11 @@ use netpipe_spec::{
 };
 use netpipe_tenants::{ConvergeScope, access};
 
-/// Replaces an attachment's own access lists with `lists`, without recreating the link. `edit_names`
-/// may make other changes to the record, such as to its names. If the target is the host, an omitted
-/// inbound list becomes `none`. Rolls back on failure. Returns the new record.
+/// Replaces an attachment's own access lists with `lists`, without recreating the link, and returns
+/// the new record.
+///
+/// `edit_names` may make other changes to the record, such as to its DNS names. If the target is
+/// the host, an omitted inbound list becomes `none`. Rolls back on failure.
 pub fn set_access_lists_and_names(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -71,8 +80,8 @@ fn prepare_lists_for_record(
     Ok(lists.applicable_to_network(network.as_ref()))
 }
 
-/// Stores the Compose identity of a container that a plugin has connected. A failure only causes a
-/// warning.
+/// Stores the Compose identity, such as the project, of a container that a plugin has connected. A
+/// failure only causes a warning.
 pub fn save_compose_identity(
     ctx: &Context,
     record: &mut AttachmentRecord,
@@ -91,9 +100,10 @@ pub fn save_compose_identity(
     }
 }
 
-/// Stores, for `status`, whether a container's labels were unreadable at its start. The flag is set
-/// only for routed links, where access lists apply, and only if the container has no lists from
-/// another source.
+/// Stores, for `netpipe status`, whether a container's labels were unreadable at its start.
+///
+/// Unreadable labels may have held access lists. So the flag is set only for routed links, where
+/// access lists apply, and only if the container has no lists from another source.
 pub fn save_labels_unreadable_flag(
     ctx: &Context,
     record: &mut AttachmentRecord,
@@ -117,8 +127,9 @@ fn update_router_and_dns(
 ) -> Result<()> {
     let converge =
         || netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[before, after])).map(drop);
-    // The block on Docker's DNS depends on the outbound list, and is in the container's namespace,
-    // which is not known before the engine has moved the link there.
+    // An outbound list can also block Docker's DNS, with a rule inside the container's namespace.
+    // That rule needs no update if the list is unchanged, and cannot get one before the engine has
+    // moved the link there, because the namespace is not known yet.
     if before.outbound == after.outbound || after.awaits_engine_move() {
         converge()
     } else {
@@ -137,6 +148,9 @@ pub(super) fn validate_access_lists(
     access::validate::validate_access_lists(ctx, lists, network.zip(spec.as_ref()))
 }
 
+/// Reads the network that `lists` are to apply in.
+///
+/// `None` means that there are no lists to check, or that the attachment has no registered network.
 fn load_network_for_access_lists(
     ctx: &Context,
     lists: &AccessLists,
@@ -159,8 +173,10 @@ pub struct LabelOrAccessListWarning {
 }
 
 /// Returns a warning for each name or network in an inbound list that does not exist in the list's
-/// tenant on any host, and each list's lint warnings. Checks the lists of `target`, or, if that is
-/// `None`, the lists of this host's attachments and of all networks.
+/// tenant on any host, and each list's lint warnings.
+///
+/// Checks the lists of `target`, or, if that is `None`, the lists of this host's attachments and of
+/// all networks.
 pub fn unknown_client_warnings(
     ctx: &Context,
     target: Option<&Target>,
@@ -212,9 +228,10 @@ struct OwnedList<'a> {
     list: &'a InboundList,
 }
 
-/// Returns the tenants in which each inbound list applies. A container's list applies in all of its
-/// tenants, and a client that it names needs to exist in only one of them. The networks' lists are
-/// included only without a `target`.
+/// Returns the tenants in which each inbound list applies.
+///
+/// A container's list applies in all of its tenants, and a client that it names needs to exist in
+/// only one of them. The networks' lists are included only without a `target`.
 fn group_tenants_by_list<'a>(
     networks: &'a [(NetworkName, NetworkSpec)],
     records: &'a [AttachmentRecord],
@@ -261,9 +278,10 @@ fn read_client_names_by_tenant(
     Ok(names)
 }
 
-/// Returns whether `name` is probably a stopped Docker container or Compose service. A stopped
-/// container has no attachment, but keeps the reservation of its address. A service is recognised
-/// by `-NAME-` in a container's name.
+/// Returns whether `name` is probably a stopped Docker container or Compose service.
+///
+/// A stopped container has no attachment, but keeps the reservation of its address. A service such
+/// as `db` is recognised by its place in a container's name, such as `shop-db-1`.
 fn is_stopped_container(registry: &Registry<'_>, name: &str) -> bool {
     let addresses = registry.used_addresses(None).unwrap_or_default();
     let service = format!("-{name}-");
@@ -353,6 +371,8 @@ fn find_unknown_clients(
                 _ => None,
             };
         unknown.push(UnknownClient {
+            // Containers come and go, so an unknown one counts as a mistake if a similar name
+            // exists. A missing network counts in any case.
             is_likely_mistake: suggestion.is_some() || matches!(client, InboundSource::Network(_)),
             description: format!(
                 "`{client_name}`, but tenant `{tenant}` has no such {kind}{}",

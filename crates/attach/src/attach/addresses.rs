@@ -1,12 +1,19 @@
-//! Chooses and validates an attachment's addresses, both static and allocated by `auto`. Start at
-//! `choose_and_validate_ips`. Afterwards, `check_gateways_and_mtu` checks the settings that depend
-//! on the addresses.
+//! Decides which IP addresses a new interface gets, and makes sure that nobody else has them.
 //!
-//! A *segment* is a layer 2 segment, on which each address has one owner. An *address space* is a
-//! network name under which the store records addresses; a segment can have several. A *probe* asks
-//! with ARP or neighbour discovery whether an address is in use. The *target* is the container,
-//! process or namespace that gets the link, and the *attach point* is the bridge or NIC that the
-//! link connects to.
+//! In `netpipe attach web br0 10.0.0.5/24`, the user names the address, and it has to be checked.
+//! With `auto` in its place, netpipe picks a free address from each subnet of the network. If the
+//! new interface replaces an earlier one in the same network, `auto` keeps the earlier addresses
+//! where it can.
+//!
+//! An address must be unique on the whole layer 2 *segment* of the *attach point*, the bridge or
+//! NIC that the link connects to. The store alone cannot tell. It records addresses under network
+//! names, called *address spaces*, and several of those can share `br0`. The host and the gateways
+//! have addresses too, and so do machines that netpipe has never heard of, which a *probe* finds
+//! with ARP or neighbour discovery. Finally, the new subnet must not overlap that of another link
+//! in the *target*, here the container `web`.
+//!
+//! Start at `choose_and_validate_ips`. Afterwards, `check_gateways_and_mtu` checks the settings
+//! that depend on the addresses.
 
 use std::net::IpAddr;
 
@@ -31,9 +38,10 @@ use netpipe_spec::{
 use netpipe_tenants::ipam::network;
 
 /// Returns the requested addresses that the attachment still lacks, after checking them for
-/// conflicts on the segment and in the target. Addresses for `auto` come from the network's pool.
-/// `record` is the attachment without the new addresses, and `missing` says which addresses it
-/// lacks.
+/// conflicts on the segment and in the target.
+///
+/// Addresses for `auto` come from the network's pool. `record` is the attachment without the new
+/// addresses, and `missing` says which addresses it lacks.
 pub fn choose_and_validate_ips(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -143,7 +151,10 @@ fn check_no_overlap_with_other_links(
     Ok(())
 }
 
-/// Returns the link's segment if the host cannot send probes there.
+/// Returns the link's segment if the host cannot send probes there, as on Open vSwitch or in a VLAN
+/// in which the host has no interface.
+///
+/// Another host could then use the same address unnoticed.
 fn find_unprobed_segment(
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -196,6 +207,8 @@ fn choose_auto_ips(
         kept,
         remaining_subnets,
     } = keep_previous_auto_ips(request, record, &whole_network);
+    // Every subnet has kept its address. If nothing was kept either, the network has no subnets at
+    // all, and the allocation below reports that.
     if remaining_subnets.is_empty() && !kept.is_empty() {
         return Ok(kept);
     }
@@ -265,6 +278,9 @@ fn keep_previous_auto_ips(
 ) -> KeptAddresses {
     let mut result = KeptAddresses::default();
     for &subnet in &network.subnets {
+        // The old address is kept if the attachment stays in its network and the address is still
+        // usable there. The network may have changed since, so that the address is now its gateway,
+        // or cannot be assigned under the subnet's prefix length.
         if let Some(previous) = &record.replaces
             && previous.network == record.network
             && let Some(ip) = find_previous_auto_ip(request, previous, subnet)
@@ -281,6 +297,7 @@ fn keep_previous_auto_ips(
 }
 
 /// Returns the address in `subnet` that satisfies `auto` for an existing attachment, if it has one.
+///
 /// Skips reserved addresses and those that the request names, and prefers an allocated address to a
 /// static one.
 pub(super) fn find_previous_auto_ip(
@@ -326,6 +343,8 @@ pub(super) fn pool_spec_for_request(
             ..NetworkSpec::default()
         };
         network.subnets = requested.validated()?.subnets;
+        // The network's ranges were meant for its own subnets, so those outside the requested
+        // subnets are dropped.
         let subnets = &network.subnets;
         let fits = |range: &AddressRange| subnets.iter().any(|subnet| subnet.contains(range.first));
         network.ranges.retain(fits);
@@ -385,8 +404,9 @@ fn add_missing_subnet_hint(
 }
 
 /// Checks that each gateway is in a subnet of the link, and that the MTU is large enough for IPv6.
-/// These checks need the allocated addresses and the bridge's MTU. A gateway's subnet may also come
-/// from a DHCP lease.
+///
+/// These checks need the allocated addresses and the bridge's MTU, so they cannot run when the
+/// arguments are parsed. A gateway's subnet may also come from a DHCP lease.
 pub fn check_gateways_and_mtu(record: &AttachmentRecord) -> Result<()> {
     for gateway in &record.gateways {
         check_gateway_is_reachable(record, *gateway)?;
@@ -449,9 +469,10 @@ pub fn outside_subnet_warnings(
         .collect()
 }
 
-/// Returns the addresses that `auto` must not allocate, even if the store lists them as free. These
-/// are the addresses of the request, the target and the host, the gateways, and any address that
-/// answered a probe.
+/// Returns the addresses that `auto` must not allocate, even if the store lists them as free.
+///
+/// These are the addresses of the request, the target and the host, the gateways, and any address
+/// that answered a probe.
 fn list_unregistered_ips_in_use(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -468,6 +489,8 @@ fn list_unregistered_ips_in_use(
         used.extend(existing.into_iter().flat_map(|record| record.gateways));
     }
 
+    // The link that is being replaced is about to give up its addresses, so they do not count as
+    // used.
     let replaced_link = replaced_owner
         .and_then(|owner| open_target.netns_state.link(&owner.ifname))
         .map(|link| link.index);

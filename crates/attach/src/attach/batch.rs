@@ -1,10 +1,14 @@
-//! Runs many attach requests in one process (`attach_all`), and combines their errors into one
-//! report (`combine_line_errors`).
+//! Runs many attach requests in one process, as `netpipe batch <FILE>` needs.
 //!
-//! A *job* is a run of requests for one target, which is a container, process or namespace. A
-//! *batch* is a set of jobs that share one store transaction (see `group`). Each attachment is
-//! still atomic by itself. A request is *batchable* if it touches only its target and a bridge, and
-//! its addresses need no allocation or lease.
+//! Attaching a hundred containers one at a time would write to the store separately for each.
+//! `attach_all` instead packs requests into *batches* that share one store transaction (see
+//! `group`), while each attachment is still atomic by itself. Within a batch, a run of requests for
+//! one target (a container, process or namespace) is a *job*.
+//!
+//! Not every request can share. It is *batchable* if it touches only its target and a bridge, and
+//! its addresses need no allocation or lease: `web br0 10.0.0.5/24` is, and `web br0 dhcp` is not.
+//! The others run alone. If a job of several requests fails, they are run again one by one, so that
+//! each gets its own result. `combine_line_errors` turns the failures into one report.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -29,9 +33,10 @@ struct Batch<'r> {
     request_indices: Vec<Vec<usize>>,
 }
 
-/// Runs all requests in batches, and returns their outcomes in request order. Calls `progress` with
-/// the number of finished requests. A target's requests keep their order, so that each plan sees
-/// the previous request's result.
+/// Runs all requests in batches, and returns their outcomes in request order.
+///
+/// Calls `progress` with the number of finished requests. A target's requests keep their order, so
+/// that each plan sees the previous request's result.
 pub fn attach_all(
     ctx: &Context,
     requests: &[AttachRequest],
@@ -120,6 +125,7 @@ fn dequeue_batchable_requests(
     while let Some(index) = queue.front().copied() {
         let size = group::count_txn_ops(&requests[index]);
         let is_batchable = |index: usize| group::is_request_batchable(&requests[index]);
+        // The first request is taken whatever its size, so that the queue is sure to shrink.
         let fits = match indices.first() {
             None => true,
             Some(first) => is_batchable(*first) && is_batchable(index) && size <= *remaining_ops,
@@ -136,8 +142,10 @@ fn dequeue_batchable_requests(
 }
 
 /// Dequeues the next batch, as one job per target: as many requests as fit into one transaction,
-/// from targets that do not share a lock file. A request that is not batchable runs alone. If a
-/// target cannot be resolved, its request's error is added to `outcomes`.
+/// from targets that do not share a lock file.
+///
+/// A request that is not batchable runs alone. If a target cannot be resolved, its request's error
+/// is added to `outcomes`.
 fn dequeue_batch<'r>(
     ctx: &Context,
     requests: &'r [AttachRequest],
@@ -168,7 +176,8 @@ fn dequeue_batch<'r>(
             }
         };
 
-        // Defer the target to a later batch if a target in this batch uses the same lock file.
+        // Target names are hashed to lock files, so two targets can share one. A batch locks all of
+        // its targets, so the second of such a pair waits for a later batch.
         let lock_bucket = lock::hash_name_to_lock_bucket(&resolved_target.target.to_string());
         if !lock_buckets.insert(lock_bucket) {
             continue;

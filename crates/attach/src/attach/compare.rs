@@ -1,11 +1,22 @@
-//! Finds the recorded attachment that a request refers to (`find_matching_attachment`), and
-//! computes how the request differs from it (`diff_request_against_record`).
+//! Works out which of a container's existing interfaces an attach request means, and how the two
+//! differ.
 //!
-//! An *attachment* is one interface that netpipe gave to a container, and its *record* describes it
-//! in the store. A conflicting attachment is changed only with `--replace`, which keeps some
-//! settings that the request omits, or with `--exact`, which removes them. A request has `at_start`
-//! if the container itself declares the attachment for each start. `same_subnet` allows a second
-//! interface in a subnet.
+//! Running `netpipe attach web br0 10.0.0.5/24` twice must not give `web` two interfaces. But the
+//! command need not name an interface, so `find_matching_attachment` has to recognise the earlier
+//! one, the *attachment*, among the container's stored *records*. If none matches, the request is
+//! for a new interface.
+//!
+//! `diff_request_against_record` then sorts the differences into three kinds. Some can be applied
+//! to the existing link, such as a second address or an access list. Some are *extras*, which the
+//! attachment has and the request does not mention; they are harmless. The rest are *conflicts*,
+//! such as `10.0.0.5/16` where the attachment has `10.0.0.5/24`. A conflicting attachment is
+//! changed only with `--replace`, which keeps some settings that the request omits, or with
+//! `--exact`, which removes them.
+//!
+//! Two fields of a request alter the rules. With `at_start`, the container itself declares the
+//! attachment for each start, so the request is complete and an omitted access list or service is
+//! not wanted. With `same_subnet`, the user asks for a second interface in a subnet, so a shared
+//! subnet is no sign of the same attachment.
 
 use ipnetwork::IpNetwork;
 
@@ -238,8 +249,9 @@ pub(super) fn format_old_and_new_link(
 }
 
 /// Returns whether the attachment satisfies a request without an interface name, ignoring access
-/// lists and services. An attachment that has addresses does not satisfy a request for a link
-/// without addresses.
+/// lists and services.
+///
+/// An attachment that has addresses does not satisfy a request for a link without addresses.
 pub fn link_satisfies_request(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     let has_static = request.static_addresses().next().is_some();
     let wants_address = has_static || request.wants_auto_address() || request.wants_lease();
@@ -315,9 +327,11 @@ fn satisfies_except_port_security(request: &AttachRequest, record: &AttachmentRe
     link_satisfies_request(&rest_of_request, record)
 }
 
-/// Returns whether the request is for the record's network, has ports, aliases, access lists or
-/// services, and adds no static address. Always false with `--same-subnet`. Other options are not
-/// compared.
+/// Returns whether the request looks like an addition of ports, aliases, access lists or services
+/// to the record's link.
+///
+/// The request must be for the record's network and add no static address. Always false with
+/// `--same-subnet`, which asks for a second interface. Other options are not compared.
 fn only_adds_ports_or_names(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     let exposes_ports_or_names = !request.publish.is_empty()
         || !request.aliases.is_empty()
@@ -332,6 +346,8 @@ fn only_adds_ports_or_names(request: &AttachRequest, record: &AttachmentRecord) 
 }
 
 /// Returns the record that `--replace` replaces: the only one whose subnet overlaps the request.
+///
+/// With several such records the request is ambiguous, and the result is `None`.
 fn find_only_replaceable_record<'r>(
     request: &AttachRequest,
     records: &'r [AttachmentRecord],
@@ -353,6 +369,7 @@ fn find_only_replaceable_record<'r>(
 /// second interface.
 pub fn subnet_overlaps_attachment(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     let mut recorded_ips = record.static_and_leased_addresses();
+    // The very same address counts as an overlap even with `--same-subnet`.
     if request
         .static_ips_of_both_ends()
         .any(|ip| recorded_ips.iter().any(|address| address.ip() == ip))
@@ -385,10 +402,13 @@ pub fn subnet_overlaps_attachment(request: &AttachRequest, record: &AttachmentRe
 /// Returns whether the request's addresses that are not known yet would come from the same pool or
 /// DHCP server as the attachment's.
 fn shares_pool_or_dhcp_server(request: &AttachRequest, record: &AttachmentRecord) -> bool {
+    // A request that names no network is identified by its link and VLAN.
     let is_same_network = match &request.network {
         Some(_) => request.network == record.network,
         None => request.link.name == record.link && request.port_vlan() == record.vlan,
     };
+    // `auto` without subnets of its own draws from the network's pool, which is where the
+    // attachment's addresses are too.
     let is_same_pool = request.wants_auto_address()
         && request.subnets.is_empty()
         && (record.auto || request.network.is_some());
@@ -409,8 +429,9 @@ pub fn already_attached_error(record: &AttachmentRecord, difference: &AttachRequ
 }
 
 /// Copies each access list that the request omits from the replaced attachment, so that changing
-/// another option does not expose the container. A request at container start is left as it is,
-/// because it lists all wanted access lists.
+/// another option does not expose the container.
+///
+/// A request at container start is left as it is, because it lists all wanted access lists.
 pub fn with_previous_access_lists(
     mut request: AttachRequest,
     previous: &AttachmentRecord,
@@ -425,8 +446,9 @@ pub fn with_previous_access_lists(
 }
 
 /// Copies the replaced attachment's traffic shaping and port security into a request that omits
-/// them, because both persist until they are cleared or changed. Port security is not copied at
-/// container start, where the request always specifies it.
+/// them, because both persist until they are cleared or changed.
+///
+/// Port security is not copied at container start, where the request always specifies it.
 pub fn with_previous_shape_and_security(
     request: &AttachRequest,
     previous: &AttachmentRecord,

@@ -1,14 +1,17 @@
-//! Builds the record and the plan of a new attachment, before anything is reserved. Callers run
-//! `AttachmentDraft::new`, and then `AttachmentDraft::choose_addresses_and_plan`.
+//! Turns an attach request into a complete record and a list of kernel changes, before anything is
+//! reserved or changed.
 //!
-//! The *target* is the container, process or namespace that gets the link. The *attach point* is
-//! the object on this host that the link connects to, such as a bridge or a NIC. The *host end* is
-//! the end of a veth pair that stays outside the target. The *plan* is the list of `Step`s that
-//! change the kernel.
+//! `netpipe attach web br0 10.0.0.5/24` leaves most things unsaid. It names the *target* that gets
+//! the link (`web`) and the *attach point* that the link connects to (`br0`). The record also needs
+//! an interface name, an MTU, a name for the *host end* of the veth pair, and whatever the network
+//! prescribes, such as gateways. `AttachmentDraft::new` fills those in.
+//! `AttachmentDraft::choose_addresses_and_plan` then settles the addresses and derives the *plan*,
+//! the list of `Step`s that change the kernel.
 //!
-//! A *tenant* is an isolated group of networks with its own router. A *backend* is a container
-//! behind a load-balanced service. A *shim* is the host's own macvlan or ipvlan, through which it
-//! reaches the containers on a NIC. *Pipework mode* imitates the `pipework` script.
+//! Some attachments need more. One in a *tenant*, an isolated group of networks, is linked to the
+//! tenant's router. A *backend* stands behind a load-balanced service. A macvlan or ipvlan may need
+//! a *shim*, the host's own link of that kind, through which it reaches the containers on the NIC.
+//! And in *pipework mode*, the defaults imitate the `pipework` script.
 //!
 //! A record has four MTU fields. `mtu` is the link's MTU, and `own_mtu` says whether the user chose
 //! it. `asked_mtu` keeps the requested MTU after a tunnel on the bridge has lowered `mtu`.
@@ -167,6 +170,8 @@ impl AttachmentDraft {
 
         // Take the request's settings. An omitted MTU returns to the default.
         let mut record = copy_record_with_new_settings(request, previous);
+        // A typed command leaves the attachment in the topology file that it came from. Any other
+        // caller takes it over, into its own topology or none.
         if !matches!(ctx.origin, RequestOrigin::Typed(_)) {
             record.topology = ctx.origin.topology_name().cloned();
         }
@@ -179,6 +184,7 @@ impl AttachmentDraft {
                 nic::check_nic_type_state_and_mtu(nic, record.mtu)?;
             }
         }
+        // A container that is a backend already keeps its current health status.
         if previous.backend.is_none() {
             health::set_initial_status(ctx, open_target.resolved_target, &mut record);
         }
@@ -492,8 +498,10 @@ fn choose_free_container_ifname_as_id(
 }
 
 /// Returns 1280 as the minimum MTU for the host end if `mtu` is lower and the bridge has IPv6
-/// addresses. A bridge takes the lowest MTU of its ports, and below 1280 the kernel deletes its
-/// IPv6 addresses (`addrconf_notify` in net/ipv6/addrconf.c).
+/// addresses. `None` means that no minimum is needed.
+///
+/// A bridge takes the lowest MTU of its ports, and below 1280 the kernel deletes its IPv6 addresses
+/// (`addrconf_notify` in `net/ipv6/addrconf.c`).
 fn find_mtu_floor_for_bridge_ipv6(
     open_target: &mut OpenTarget<'_>,
     attach_point: &AttachPoint,
@@ -515,8 +523,10 @@ fn find_mtu_floor_for_bridge_ipv6(
 }
 
 /// Lowers a new IPv4 attachment's MTU from 1280 to the lowest MTU of the containers on its bridge.
-/// [`find_mtu_floor_for_bridge_ipv6`] keeps the bridge at 1280 even if a container has less. Such a
-/// container would drop the new attachment's larger frames.
+///
+/// A new link normally takes its bridge's MTU. But `find_mtu_floor_for_bridge_ipv6` keeps the
+/// bridge at 1280 even if a container on it has, say, 1000. Such a container would drop the new
+/// attachment's larger frames.
 fn inherit_lowest_neighbour_mtu(
     ctx: &Context,
     request: &AttachRequest,
@@ -833,9 +843,10 @@ fn build_initial_lease_state(
     }
 }
 
-/// Returns the name of the link's host end, if it has one. A requested name must be free. The
-/// pipework-style name, which contains the PID, is used only if it is short enough and free, and is
-/// kept when the container's PID changes.
+/// Returns the name of the link's host end, or `None` if this kind of link has none.
+///
+/// A requested name must be free. The pipework-style name, such as `veth1pl4242`, contains the PID.
+/// It is used only if it is short enough and free, and is kept when the container's PID changes.
 fn choose_host_ifname(
     open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
@@ -893,9 +904,11 @@ fn snapshot_nic_if_moved_to_target(
     .map(Some)
 }
 
-/// Returns the MAC to use if none is requested. A NIC that is moved into the target keeps its MAC,
-/// and other links derive one from the attachment's id. In a container engine's plugin call, if
-/// another attachment has that MAC, one is derived from the container's id instead.
+/// Returns the MAC to use if none is requested.
+///
+/// A NIC that is moved into the target keeps its MAC, and other links derive one from the
+/// attachment's id. In a container engine's plugin call, if another attachment has that MAC, one is
+/// derived from the container's id instead.
 fn choose_default_mac(
     ctx: &Context,
     original_nic: Option<&OriginalNicState>,
@@ -914,7 +927,8 @@ fn choose_default_mac(
         return Ok(mac);
     };
 
-    // Check whether the MAC is taken: a container that was renamed may still be running with it.
+    // The MAC is derived from the container's name. An earlier container that had this name and was
+    // renamed may still be running with the same MAC.
     let records_with_mac = ctx
         .registry()?
         .find_attachments(&[AttachmentFilter::Mac(mac)])?;

@@ -1,8 +1,18 @@
-//! `attach --dry-run`: formats the steps of an attach as shell commands. Start at `dry_run_attach`.
+//! `netpipe attach --dry-run`, which prints the shell commands that would do what the attach does,
+//! and changes nothing.
 //!
-//! An *attachment* is one interface that netpipe gave to a container, and its *record* describes it
-//! in the store. The *attach point* is the object on this host that the link connects to, such as a
-//! bridge or a NIC. The *host end* is the end of a veth pair that stays outside the container.
+//! The dry run makes the same decision as a real attach: it creates a new interface (an
+//! *attachment*), extends one that the container's stored *records* already describe, or replaces
+//! it. It uses the same planning code, too, and then formats the steps instead of running them.
+//!
+//! A replacement is the awkward case. A real attach removes the old link and then plans the new one
+//! from what is left. A dry run cannot remove anything, so it pretends: it takes the old link out
+//! of its snapshot of the container, and makes allowances for what the kernel still has. One
+//! example is the name of the old *host end*, the end of the veth pair that stays outside the
+//! container. Another is a NIC that is still inside the container, and is needed again as the
+//! *attach point*, the thing that the link connects to.
+//!
+//! Start at `dry_run_attach`.
 
 use std::time::Duration;
 
@@ -73,6 +83,8 @@ pub fn dry_run_with_given_networks(
         }
         DryRunAction::Extend { record, difference } => {
             check_list_and_service_changes(ctx, &host_snapshot, record, &difference)?;
+            // Access lists and services are not changed by steps, so there are no commands to print
+            // for them.
             if difference.leaves_link_unchanged() {
                 return Ok(Vec::new());
             }

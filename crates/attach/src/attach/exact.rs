@@ -1,9 +1,19 @@
-//! `attach --exact`: makes an attachment match the request exactly, in place if possible, and
-//! otherwise with a new link. Start at `attach_dropping_omitted_settings`.
+//! `netpipe attach --exact`, which makes a container's interface match the command exactly.
 //!
-//! An *attachment* is one interface that netpipe gave to a *target* (a container, process or
-//! namespace), and its *record* describes it in the store. A change *in place* keeps the interface.
-//! A *self-managed* target manages its own addresses and routes.
+//! A plain attach adds to what is there. Suppose `np0` of `web` has `10.0.0.5/24` and
+//! `10.0.0.6/24`. Then `netpipe attach -i np0 web br0 10.0.0.5/24` changes nothing, whereas with
+//! `--exact` it removes the second address.
+//!
+//! Deleting the interface and creating it again would do that, but interrupts its traffic. So the
+//! change is made *in place* where possible: the link is repaired, a new version of its stored
+//! *record* is drafted, and the difference between the two records is applied. Several things can
+//! turn out along the way to need a new link after all, such as another VLAN or tenant. The
+//! functions here then return `None`, and the interface, called an *attachment*, is recreated.
+//!
+//! The *target* is the container, process or namespace that has the interface. It is *self-managed*
+//! if it looks after its own addresses and routes.
+//!
+//! Start at `attach_dropping_omitted_settings`.
 
 use std::slice::from_ref;
 use std::time::Duration;
@@ -129,7 +139,9 @@ fn create_or_update_attachment(
 }
 
 /// Repairs the existing link and then changes its settings. Returns `None` if the link must be
-/// recreated. Reads `record` again after the repair, which may have changed it.
+/// recreated.
+///
+/// Reads `record` again after the repair, which may have changed it.
 fn try_keep_link(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -329,6 +341,8 @@ fn can_link_take_change(
     if needs_new_link(before, after) {
         return false;
     }
+    // The link no longer has its recorded name, because it was renamed inside the container. Steps
+    // address a link by name, so they could not change its configuration there.
     let is_renamed = open_target.netns_state.link(&before.owner.ifname).is_none();
     if is_renamed && update_steps::netns_config_differs(before, after) {
         return false;
@@ -379,7 +393,7 @@ pub(super) fn needs_new_link(before: &AttachmentRecord, after: &AttachmentRecord
         || before.metric != after.metric;
     let needs_new_lease = !before.leasing.requested_kinds.is_empty() && changes_default_route;
     // Below an MTU of 1280, the kernel discards the link's IPv6 settings (`addrconf_notify` in
-    // net/ipv6/addrconf.c).
+    // `net/ipv6/addrconf.c`), so crossing that limit in either direction takes a new link.
     let gains_ipv6 = before.mtu < IPV6_MIN_MTU && after.mtu >= IPV6_MIN_MTU;
     let loses_ipv6 = before.mtu >= IPV6_MIN_MTU && after.mtu < IPV6_MIN_MTU;
     let changes_peer_mtu = before.kind == LinkKind::Veth && before.mtu != after.mtu;
@@ -387,8 +401,10 @@ pub(super) fn needs_new_link(before: &AttachmentRecord, after: &AttachmentRecord
     needs_new_lease || gains_ipv6 || loses_ipv6 || changes_peer_mtu || before.tenant != after.tenant
 }
 
-/// Returns whether the link must be recreated to get its default route back. That is needed if
-/// newly published ports depend on that route, and a later attachment has replaced it with its own.
+/// Returns whether the link must be recreated to get its default route back.
+///
+/// That is needed if newly published ports depend on that route for their replies, and a later
+/// attachment has replaced it with its own.
 fn must_reclaim_default_route(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -405,9 +421,10 @@ fn must_reclaim_default_route(
             != default_routes::list_in_attachment_record(before)
 }
 
-/// Returns the steps of [`attach_dropping_omitted_settings`] as shell commands. `will_be_freed`
-/// selects the allocated addresses that will be free by the time the steps run; it is used only for
-/// an in-place change.
+/// Returns the steps of `attach_dropping_omitted_settings` as shell commands.
+///
+/// `will_be_freed` selects the allocated addresses that will be free by the time the steps run. It
+/// is used only for an in-place change.
 pub fn dry_run_exact_attach(
     ctx: &Context,
     request: &AttachRequest,

@@ -1,9 +1,15 @@
-//! Plans the addresses and leases that a request adds to an existing attachment.
+//! Plans how to add addresses or DHCP leases to an interface that a container already has.
 //!
-//! An *attachment* is one interface that netpipe gave to a container. Its *attach point* is what it
-//! connects to on this host: a bridge, a NIC or a router. The address `auto` stands for one that
-//! netpipe allocates. A *shim* is the host's own subinterface on a NIC, through which the host
-//! reaches its containers there.
+//! Suppose `web` has `np0` with `10.0.0.5/24`, and the user runs
+//! `netpipe attach -i np0 web br0 10.0.0.6/24`. The interface, called an *attachment*, stays as it
+//! is and gains the second address. The result here is a copy of its record with the additions,
+//! marked as pending, and the steps that configure them. The record lists the additions separately,
+//! so that recovery after a crash can remove just those.
+//!
+//! An address may need steps outside the container too, depending on the *attach point*, the
+//! bridge, NIC or router that the link connects to. A router needs to learn the way to the address.
+//! So does a *shim*, the host's own subinterface on a NIC, through which the host reaches its
+//! containers there.
 
 use ipnetwork::IpNetwork;
 

@@ -1,6 +1,12 @@
-//! Finds the gateway for a default route that does not specify one. The bridge's own address is
-//! used, because the host routes what its bridge receives. A default route without a gateway would
-//! make the target send ARP requests for every destination, and nothing would answer them.
+//! Finds the gateway when the user asks for a default route without naming one.
+//!
+//! Suppose the host has `10.0.0.1/24` on `br0`, and the user runs
+//! `netpipe attach web br0 10.0.0.5/24 --default-route`. The bridge's own address, `10.0.0.1`,
+//! becomes the gateway, because the host routes what its bridge receives.
+//!
+//! If the bridge has no address in that subnet, the command fails. A default route without a
+//! gateway would make the container send ARP requests for every destination, and nothing would
+//! answer them. Point-to-point links have no such problem, and need no gateway.
 
 use std::net::IpAddr;
 
@@ -46,6 +52,8 @@ pub fn find_for_default_route(
         }
     }
 
+    // A gateway for one IP family is enough. With none at all, the default route would lead
+    // nowhere.
     if gateways.is_empty() && record.gateways.is_empty() {
         let host_gateway = find_host_gateway_in_subnet(host, attach_point, *first_ip)?;
         return Err(no_gateway_error(

@@ -1,10 +1,17 @@
-//! Creates new attachments for one target, or for several targets in one store transaction. Each
-//! target gets all of its attachments or none. Each target is locked, entered and read only once,
-//! and each plan accounts for the target's earlier plans. Start at `create_attachments`.
+//! Creates new interfaces for containers, one at a time or many in one store transaction.
 //!
-//! A *target* is a container, process or namespace, and an *attachment* is one interface that
-//! netpipe gives to it. A *renewer* is the background process that renews DHCP leases. A *backend*
-//! is an attachment behind a load-balanced service.
+//! Each new interface, called an *attachment*, passes through `create_attachments`: it locks the
+//! host's links, drafts and plans each request, reserves the addresses, and runs the steps. A plain
+//! `netpipe attach` calls it with one request for one *target* (a container, process or namespace).
+//! `netpipe batch` brings many, and each target then gets all of its attachments or none.
+//!
+//! A batch is fast because each target is locked, entered and read only once. So when `web` gets
+//! two links, the second is planned before the first exists, against a snapshot to which the first
+//! has been added by simulation.
+//!
+//! That works for simple requests. If one turns out to need more, such as a new bridge or a change
+//! to an existing attachment, the batch gives up before it has created any, and the caller runs the
+//! requests one by one.
 
 use std::collections::BTreeSet;
 
@@ -64,10 +71,11 @@ pub fn count_txn_ops(request: &AttachRequest) -> usize {
     FIXED_OPS + request.addresses.len()
 }
 
-/// Attaches to several targets in one batch, and returns each target's outcome. Returns `None`,
-/// with no attachment created, if a request does more than create a new attachment, if another
-/// process interfered, or on any error before the steps run. The caller then runs the requests one
-/// by one.
+/// Attaches to several targets in one batch, and returns each target's outcome.
+///
+/// `None` means that no attachment was created, and that the caller should run the requests one by
+/// one. That happens if a request does more than create a new attachment, if another process
+/// interfered, or on any error before the steps run.
 pub fn try_attach_targets(ctx: &Context, jobs: &[TargetAttachJob<'_>]) -> Option<Vec<JobResult>> {
     if let Some(results) = lock_targets_and_attach_batch(ctx, jobs) {
         return Some(results);
@@ -91,6 +99,8 @@ fn lock_targets_and_attach_batch(
 ) -> Option<Vec<JobResult>> {
     let target_ids = jobs.iter().map(|job| &job.resolved_target.target);
     let _target_locks = ctx.lock_targets(target_ids).ok()?;
+    // The targets were looked up before they were locked, and a container may have restarted in
+    // between.
     if !jobs
         .iter()
         .all(|job| job.resolved_target.still_has_same_netns())
@@ -403,8 +413,9 @@ impl OpenTargetWithRequests<'_, '_> {
     ) -> Result<AttachmentDraft> {
         let attach_point_and_rules =
             host_snapshot.resolve_link_cached(ctx, &mut self.open_target.host_netlink, request)?;
-        // Attachments on a NIC are not batched: whether two links can share a NIC is known only once
-        // the first link exists.
+        // Two kinds of request must run alone. Whether two links can share a NIC is known only once
+        // the first link exists. And a request that matches an existing attachment changes it,
+        // instead of creating one.
         if batch_mode == AttachBatchMode::Batched
             && (attach_point_and_rules.is_on_nic()
                 || find_matching_attachment(request, known_records).is_some())
@@ -423,8 +434,9 @@ impl OpenTargetWithRequests<'_, '_> {
         let previous = self.replaced.map(|replaced| replaced.original);
         inherit_from_replaced_record(&mut draft.record, previous);
 
-        // When an engine connects a container there is no foreground process, so a background
-        // renewer must renew the leases.
+        // When an engine connects a container, no netpipe command stays in the foreground, so a
+        // background process, the renewer, must renew the DHCP leases. A replacement keeps the
+        // renewer if the old link had one.
         let had_renewer = previous.is_some_and(|previous| previous.leasing.keep_renewed);
         let needs_renewer = had_renewer || ctx.origin.engine_network().is_some();
         if needs_renewer && !draft.record.leasing.requested_kinds.is_empty() {
@@ -458,8 +470,10 @@ impl OpenTargetWithRequests<'_, '_> {
     }
 }
 
-/// Stores the replaced record in the new one. The backend's health carries over if the namespace is
-/// still the same.
+/// Stores the replaced record in the new one.
+///
+/// If the container is a backend of a load-balanced service, its health carries over, provided that
+/// its namespace is still the same.
 fn inherit_from_replaced_record(
     record: &mut AttachmentRecord,
     previous: Option<&AttachmentRecord>,
@@ -474,7 +488,9 @@ fn inherit_from_replaced_record(
 }
 
 /// Returns a warning if a container in a VLAN also has an address on a link that is not one of its
-/// attachments.
+/// attachments, such as Docker's own `eth0`.
+///
+/// The VLAN then does not isolate the container as the user may expect.
 fn other_network_bypasses_vlan_warning(
     open_target: &OpenTarget<'_>,
     request: &AttachRequest,
@@ -510,9 +526,10 @@ fn not_batchable_error() -> Error {
     Error::failed("these attachments cannot be created in one batch")
 }
 
-/// Returns whether a step rules out batching. A step that creates a shared object must run
-/// unbatched, so that the next batch finds the object. Waiting for a spanning tree port must not
-/// hold the batch's locks.
+/// Returns whether a step rules out batching.
+///
+/// A step that creates a shared object must run unbatched, so that the next batch finds the object.
+/// Waiting for a spanning tree port must not hold the batch's locks.
 fn step_prevents_batching(step: &Step) -> bool {
     use Step::{AddBridge, AddRules, AwaitForwarding, Ovs, Vlan};
     matches!(
@@ -549,8 +566,10 @@ pub fn add_planned_link_to_snapshot(
     steps::simulate_steps_on_snapshot(netns_state, steps);
 }
 
-/// Adds hints to an error about a conflict with another attachment's subnet. Without `--ifname`, a
-/// request creates a new attachment instead of extending the existing attachment.
+/// Adds hints to an error about a conflict with another attachment's subnet.
+///
+/// The user probably meant to add an address to that attachment. But without `--ifname`, a request
+/// creates a new one.
 fn add_extend_existing_link_hint(
     error: Error,
     request: &AttachRequest,

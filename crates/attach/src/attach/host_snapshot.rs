@@ -1,6 +1,10 @@
-//! Caches the host state that several attachment drafts share: the resolved attach points and the
-//! registered networks. An *attach point* is the object on this host that a request's link refers
-//! to, such as a bridge or a NIC.
+//! Remembers what has been read about the host while several attach requests are planned.
+//!
+//! When `netpipe batch` attaches fifty containers to `br0`, each request needs the same answers:
+//! which networks are registered, what kind of thing `br0` is, and whether the firewall lets its
+//! traffic pass. `HostLinksAndNetworks` reads the networks once. It also caches each *attach
+//! point*, the bridge, NIC or other object on this host that a request's link refers to, so that a
+//! firewall warning about it is worked out once as well.
 
 use std::rc::Rc;
 
@@ -166,9 +170,11 @@ fn with_primary_bridge_name(ctx: &Context, spec: NetworkSpec) -> Result<NetworkS
     Ok(spec)
 }
 
-/// Returns whether a firewall is likely to block the bridge: if the bridge has no carrier, if
-/// netpipe's accept rules are missing (as after an iptables reload), with DHCP, or if the host has
-/// another firewall.
+/// Returns whether a firewall is likely to block the bridge, so that the full check is worth its
+/// time.
+///
+/// That is so if the bridge has no carrier, if netpipe's accept rules are missing (as after an
+/// iptables reload), with DHCP, or if the host has another firewall.
 fn is_blocking_likely(
     request: &AttachRequest,
     bridge: &ExistingOrMissingBridge,
@@ -189,9 +195,10 @@ pub struct AttachPointAndMissingRules {
 }
 
 impl AttachPointAndMissingRules {
-    /// Resolves a request's attach point. `earlier_lookup` is `None` if the link has not been
-    /// looked up by name, and `Some(None)` if the lookup found nothing. Its result stays valid
-    /// while the link is locked.
+    /// Resolves a request's attach point.
+    ///
+    /// `earlier_lookup` is `None` if the link has not been looked up by name, and `Some(None)` if
+    /// the lookup found nothing. Its result stays valid while the link is locked.
     fn resolve(
         ctx: &Context,
         host: &mut NetlinkSocket,

@@ -1,8 +1,13 @@
-//! Validates requests whose target is the host itself. The host can only join a tenant's routed
-//! network, and no other host setting is changed.
+//! The checks for `netpipe attach host net:shop`, which connects the host itself to a network.
 //!
-//! A *tenant* is an isolated group of networks with its own router. A *member* of a network is a
-//! container in it, or the host once it has joined.
+//! The network must be a routed network of a *tenant*, an isolated group of networks with its own
+//! router. The host then becomes a *member* of it, like a container, and can reach the tenant's
+//! containers by their addresses.
+//!
+//! A mistake here would affect the whole machine, not one container, so the rules are strict. The
+//! host gets an address and routes to the tenant's subnets, but no default route, sysctl or DHCP
+//! lease. Options are checked against a list of allowed ones. And if the host already routes the
+//! network's subnet, say because its LAN is `10.0.0.0/24` too, the attach is refused.
 
 use clap::{Args as _, Command};
 use serde_json::Value;
@@ -158,8 +163,10 @@ pub(super) fn reject_second_tenant_link(
     )))
 }
 
-/// Fails if the host already routes a subnet of the attachment. Returns a warning for each other
-/// subnet of the tenant that the host cannot reach because it already routes an overlapping prefix.
+/// Fails if the host already routes a subnet of the attachment.
+///
+/// Returns a warning for each other subnet of the tenant that the host cannot reach because it
+/// already routes an overlapping prefix.
 pub(crate) fn check_subnets_against_host_routes(
     ctx: &Context,
     record: &AttachmentRecord,

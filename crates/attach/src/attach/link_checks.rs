@@ -1,4 +1,9 @@
-//! Rejects a request whose options do not fit its kind of link, or whose interface name is taken.
+//! Rejects an attach request whose options do not fit its kind of link, or whose interface name is
+//! taken.
+//!
+//! These checks cannot run when the command line is parsed. Whether `--pkey` makes sense, for
+//! example, depends on whether the named link turns out to be an InfiniBand interface, and whether
+//! `eth1` is free depends on what the container already has.
 
 use crate::link::nic;
 use netpipe_base::{Error, Result};

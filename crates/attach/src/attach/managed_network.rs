@@ -1,14 +1,20 @@
-//! Applies a managed network's settings to an attachment: the tenant, the default route and
-//! published ports. The command line and all engines draft their records through this module, so
-//! they configure a container identically.
+//! Gives a new interface what its network prescribes: the tenant, the default route, and the right
+//! to publish ports.
+//!
+//! After `netpipe attach web net:shop`, the container should be able to reach the outside, although
+//! the command names no gateway. That works because `shop` is a *managed network*, one whose
+//! gateway netpipe provides. It does so for NAT, or for a *tenant*, an isolated group of networks
+//! with its own router. The command line and all engines draft their records through this module,
+//! so they configure a container identically.
+//!
+//! A tenant's network may be *routed*. Each container then has its own link to the router, which
+//! ends in a *router port*, instead of a port on a shared bridge. There are no broadcasts and no
+//! other gateway, so DHCP and addresses from outside the network are refused. A container behind a
+//! load-balanced service, a *backend*, also gets routes for its replies.
 //!
 //! A draft calls `fill_tenant_and_router_port`, chooses its addresses, and then calls
-//! `fill_routes_and_check_ports`.
-//!
-//! A *managed network* is one whose gateway netpipe provides. A *tenant* is an isolated group of
-//! networks with its own router. In a *routed* network, each container has its own link to that
-//! router, which ends in a *router port*, instead of a port on a shared bridge. A *backend* is an
-//! attachment behind a load-balanced service.
+//! `fill_routes_and_check_ports`. `copy_without_network_defaults` goes the other way, to show what
+//! the user has asked for.
 
 use std::net::IpAddr;
 
@@ -99,6 +105,8 @@ fn add_network_routes(
     if mode == NetworkDefaultRouteMode::Add {
         add_network_gateways_to_record(record, spec);
     }
+    // An internal network has no outbound access, so its default route gets a metric that lets
+    // another interface's route win.
     if spec.internal && !record.gateways.is_empty() {
         record.metric.get_or_insert(INTERNAL_DEFAULT_ROUTE_METRIC);
     }
@@ -225,9 +233,10 @@ pub fn check_request_fits_network(
     )
 }
 
-/// Checks a record on a routed network: it needs an address, all addresses must be in the network's
-/// subnets and differ from its gateways, and it may have no other gateway and no lease. Accepts any
-/// record on other networks.
+/// Checks that a record fits its network, if that is a routed one.
+///
+/// The record needs an address. All of its addresses must be in the network's subnets and differ
+/// from its gateways, and it may have no other gateway and no lease.
 pub fn check_addresses_fit_network(
     record: &AttachmentRecord,
     network: NamedNetwork<'_>,
@@ -306,8 +315,10 @@ pub(super) fn requires_port_security<'n>(
         })
 }
 
-/// Returns a copy of the record without the routes that [`fill_routes_and_check_ports`] added, and
+/// Returns a copy of the record without the routes that `fill_routes_and_check_ports` added, and
 /// without port security that a network requires.
+///
+/// What remains can be compared with a request, which does not mention those settings either.
 pub fn copy_without_network_defaults<'n>(
     ctx: &Context,
     record: &AttachmentRecord,

@@ -1,13 +1,23 @@
-//! The `attach` command: resolves the target, plans the kernel changes, reserves the addresses in
-//! the store, applies the plan and commits the record.
+//! The work behind `netpipe attach`, which gives a container a new network interface.
 //!
-//! Start at `attach_target`. `create_update_or_replace` then chooses one of three paths:
-//! `create_attachment`, `update_in_place` or `replace_attachment`.
+//! In `netpipe attach web br0 10.0.0.5/24`, the container `web` is the *target* (a process or
+//! namespace can be one too), and the interface that it gets is an *attachment*. netpipe locks the
+//! target, plans the kernel changes, and writes a pending *record* of the attachment to its store,
+//! which claims `10.0.0.5`. It then applies the plan and marks the record as active. A failure on
+//! the way is undone.
 //!
-//! The *target* is the container, process or namespace that gets the link. An *attachment* is one
-//! interface that netpipe gave to a target, and its *record* describes it in the store. A *renewer*
-//! is the background process that renews an attachment's DHCP leases. A *reservation* sets an
-//! address aside without an owner.
+//! The command can be repeated, so it first looks for an attachment that the request refers to, and
+//! `create_update_or_replace` chooses one of three paths. If there is none, `create_attachment`
+//! makes one. If the request merely adds to it, say a second address, `update_in_place` keeps the
+//! link. If the request contradicts it, say with another VLAN, the command fails unless it may
+//! replace the attachment, which `replace_attachment` does.
+//!
+//! Other processes choose addresses at the same time, so an attempt can lose its address and be
+//! repeated. An address may also have a *reservation*, as from `netpipe ip reserve`, which sets it
+//! aside without an owner. At the very end, the target's `resolv.conf` is updated, and so is the
+//! *renewer*, the background process that renews the attachment's DHCP leases.
+//!
+//! Start at `attach_target`.
 
 pub mod addresses;
 pub mod batch;
@@ -154,8 +164,9 @@ pub fn attach_with_previous_leases(
 }
 
 /// Finishes an attach: updates the target's `resolv.conf`, adds warnings, and restarts the
-/// background DHCP renewer. After a failed replacement, restarts the restored attachment's renewer
-/// instead.
+/// background DHCP renewer.
+///
+/// After a failed replacement, restarts the restored attachment's renewer instead.
 fn update_dns_and_restart_renewer(
     ctx: &Context,
     request: &AttachRequest,
@@ -204,6 +215,8 @@ fn lock_target_and_attach(
     with_locked_recovered_target(ctx, request, wait, |mut open_target, request, records| {
         open_target.previous_record = previous_run.cloned().map(Box::new);
         let mut outcome = create_update_or_replace(ctx, open_target, request, records)?;
+        // Someone who has typed the command may expect it to remove the settings that it omits, and
+        // is told that they were kept.
         if matches!(ctx.origin, RequestOrigin::Typed(_)) {
             let warning = surplus_warnings::omitted_settings_kept_warning(
                 ctx,
@@ -230,6 +243,8 @@ fn create_update_or_replace(
         return create_attachment(ctx, &mut open_target, request, records, None);
     };
 
+    // The request would change the link. If a container engine manages that link, the change may
+    // have to be made through the engine or a label instead.
     if !difference.is_satisfied() {
         ctx.origin
             .reject_engine_managed_link(record)
@@ -295,15 +310,19 @@ pub fn recreate_attachment(
     update_dns_and_restart_renewer(ctx, request, result)
 }
 
-/// Locks the request's target, recovers its unfinished records, repairs what the request needs on
-/// the host, and then runs `work` with the open target and its records. An error gets the prefix
-/// "cannot attach ...".
+/// Locks the request's target, gets it and the host into a known state, and then runs `work` with
+/// the open target and its records.
+///
+/// That means recovering the records that a crash has left unfinished, and repairing what the
+/// request needs on the host. An error gets the prefix "cannot attach ...".
 fn with_locked_recovered_target<T>(
     ctx: &Context,
     request: &AttachRequest,
     wait: Option<Duration>,
     work: impl FnOnce(OpenTarget<'_>, &AttachRequest, &[AttachmentRecord]) -> Result<T>,
 ) -> Result<T> {
+    // Docker's driver protocol does not name the container, so there is no name that the user would
+    // recognise.
     let target = if ctx.origin.leaves_link_on_host() {
         "the container".to_owned()
     } else {
@@ -429,10 +448,14 @@ fn fail_unless_conflict_is_retryable(
     let is_static = request
         .static_ips_of_both_ends()
         .any(|ip| ip == conflict.ip);
+    // If netpipe chose the address, the next attempt chooses another. An address that the user
+    // asked for is worth another attempt if a crash had left it behind and it is free now.
     if !is_static || recover::try_free_abandoned_address(ctx, &conflict)? {
         return Ok(());
     }
 
+    // The address is really someone else's: the host's, a service's or another attachment's. An
+    // engine's reservation counts as taken too, unless an engine is the one asking.
     let existing = &conflict.existing;
     let belongs_to_host_or_service =
         existing.host_link.is_some() || existing.service_name().is_some();
@@ -592,6 +615,7 @@ fn roll_back_lists_and_services(
     updated: &AttachmentRecord,
     mut error: Error,
 ) -> Error {
+    // The failure may have been a Ctrl-C, which must not stop the rollback as well.
     ctx.interrupt.clear_received_signal();
 
     if updated.backend != original.backend
@@ -673,9 +697,11 @@ fn repair_and_add_addresses(
     })
 }
 
-/// Tears down the old attachment and creates the new one; tries to restore the old attachment on
-/// failure. The store always has a record of one of the two, and the old addresses stay reserved
-/// until the new attachment is complete.
+/// Tears down the old attachment and creates the new one. On failure, tries to restore the old
+/// attachment.
+///
+/// The store always has a record of one of the two, and the old addresses stay reserved until the
+/// new attachment is complete.
 fn replace_attachment(
     ctx: &Context,
     open_target: OpenTarget<'_>,
@@ -751,8 +777,8 @@ fn create_replacement(
 
     let mut open_target =
         open_target_for_requests(ctx, resolved_target, peer, &[request], &others)?;
-    // A plan leaves the routes of a self-managed container alone, so a default route that the
-    // container has moved to another link stays there.
+    // The container has moved its default route to another link by itself. Marking it as
+    // self-managed makes the plan leave its routes alone, so that the route stays there.
     open_target.netns_state.is_self_managed = keeps_container_default_route;
     create_attachment(ctx, &mut open_target, request, &others, Some(replaced))
 }
@@ -816,6 +842,7 @@ fn restore_with_retries(
     resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<()> {
+    // The replacement may have failed because of a Ctrl-C, which must not stop the restore as well.
     ctx.interrupt.clear_received_signal();
 
     let mut result = restore_torn_down_attachment(ctx, resolved_target, record);
@@ -846,6 +873,8 @@ pub fn restore_torn_down_attachment(
     let mode = repair::NetAdminRepairMode::Restore;
     let repaired =
         repair::repair_attachment(ctx, &mut open_target, &stored_record, &records, mode)?;
+    // The link was still intact, so the repair had nothing to do, and has left the record marked as
+    // unfinished.
     if repaired.is_none() && stored_record.is_unfinished() {
         registry.activate_attachment(&stored_record)?;
     }

@@ -1,9 +1,14 @@
-//! Updates the attachments that inherited their MTU from a neighbour's `--mtu`, when that
-//! neighbour's MTU changes. A *neighbour* is another attachment on the same bridge.
+//! Lets the other containers on a bridge follow when one container's `--mtu` changes.
 //!
-//! A bridge without an explicit MTU takes the lowest MTU of its ports, and each new attachment
-//! inherits that MTU. A record's `port_mtu()` is the MTU of its port on the bridge, which can be
-//! higher than `mtu`, the MTU in the container.
+//! A Linux bridge without an explicit MTU takes the lowest MTU of its ports, and netpipe gives each
+//! new interface the MTU of its bridge. So if `web` is attached to `br0` with `--mtu 1400`, and
+//! `db` is attached later without the option, `db` *inherits* 1400 from its *neighbour*. When `web`
+//! is then detached, or changed with `--exact`, `db` would be left with an MTU that nobody asked
+//! for, and would hold the bridge down too.
+//!
+//! `NeighbourMtuUpdate` finds such neighbours and changes their MTU along with that of `web`. It
+//! leaves alone those whose MTU the user chose. A record's `port_mtu()` is the MTU of its port on
+//! the bridge, which can be higher than `mtu`, the MTU in the container.
 
 use crate::change::update::lock_and_update_attachment;
 use netpipe_base::{Error, Result};
@@ -61,6 +66,8 @@ impl NeighbourMtuUpdate {
         let Some(default_mtu) = find_default_attachment_mtu(ctx, &record.link)? else {
             return Ok(None);
         };
+        // The chosen MTU equals the default, so the neighbours would have it anyway, and owe
+        // nothing to this attachment.
         if default_mtu == old_mtu {
             return Ok(None);
         }
@@ -197,8 +204,9 @@ fn update_inherited_mtu(ctx: &Context, owner: &AttachmentId, old: u32, new: u32)
 }
 
 /// Returns the neighbours' MTU after one port changes from `old` to `new`: the lowest of `new` and
-/// the other ports' MTUs. The result never drops below 1280 if `old` did not, because the
-/// neighbours would lose IPv6.
+/// the other ports' MTUs.
+///
+/// The result never drops below 1280 if `old` did not, because the neighbours would lose IPv6.
 fn choose_inherited_mtu(old: u32, new: u32, other_ports: impl IntoIterator<Item = u32>) -> u32 {
     let lowest = other_ports.into_iter().fold(new, u32::min);
     if old >= IPV6_MIN_MTU {

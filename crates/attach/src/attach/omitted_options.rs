@@ -1,14 +1,20 @@
-//! Compares an attachment with the defaults of the options that a request omits.
+//! Finds what an existing interface has that an attach request does not ask for.
 //!
-//! An *extra* is a setting that the attachment has and the request omits. A *conflict* is a setting
-//! that does not match the request. Both are collected as sentences for the user:
+//! A plain `netpipe attach` treats an omitted option as "leave it". With `--exact`, it means "back
+//! to the default". Suppose `web` was attached with `--mtu 1400` and its own `--mac`, and the
+//! command is repeated without them. Both are then *extras*, settings that the interface has and
+//! the request omits. The opposite, a setting that fails to match the request, is a *conflict*.
+//! Both are collected as sentences for the user, such as "it has the MTU 1400".
 //!
-//! - `describe_unrequested_settings`: what the attachment has and the request omits.
-//! - `describe_unmet_minor_options`: minor options that the request has and the attachment lacks.
-//! - `describe_setting_origin_mismatches`: what is explicit in only one of the two.
+//! The difficulty is that the interface's record has an MTU and a MAC whether or not the user chose
+//! them. So each value is compared with the default that it would have had, or is judged by the
+//! record's `own_*` fields, which mark what the user chose as opposed to what came from a network
+//! or bridge.
 //!
-//! `can_change_in_place` decides whether the differences need a new link. A record's `own_*` fields
-//! mark the settings that the user chose, as opposed to those inherited from a network or bridge.
+//! `describe_unrequested_settings` lists the extras. `describe_unmet_minor_options` lists minor
+//! options that the interface lacks, and `describe_setting_origin_mismatches` what is explicit on
+//! one side only. `can_change_in_place` decides whether the differences need a new link: the MTU
+//! above does not, but the MAC does.
 
 use std::net::IpAddr;
 
@@ -100,6 +106,7 @@ fn describe_addresses_beyond_auto(
         Some(spec) if request.subnets.is_empty() => &spec.subnets,
         _ => &request.subnets,
     };
+    // Without known subnets, there is no telling which of the addresses `auto` stands for.
     if subnets.is_empty() {
         return Vec::new();
     }
@@ -184,7 +191,10 @@ pub fn describe_unmet_minor_options(
     diff.conflicts
 }
 
-/// Adds the requested settings that the attachment only inherits from its network.
+/// Adds the requested settings that the attachment has only because its network provides them.
+///
+/// They look the same today, but would go away if the network changed, whereas the request asks for
+/// them in their own right.
 fn add_merely_inherited_conflicts(
     diff: &mut AttachmentDiff,
     request: &AttachRequest,
@@ -226,7 +236,10 @@ fn add_missing_subnet_conflicts(
 }
 
 /// Describes each setting that is explicit in only one of the request and the record, while the
-/// other leaves it to be allocated or inherited. The settings' values are not compared.
+/// other leaves it to be allocated or inherited.
+///
+/// An example is `--mtu 1500` for a link that has 1500 by default. The settings' values are not
+/// compared.
 pub fn describe_setting_origin_mismatches(
     request: &AttachRequest,
     record: &AttachmentRecord,

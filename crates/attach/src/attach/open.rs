@@ -1,8 +1,14 @@
-//! Opens a *target*, a container, process or namespace, for requests: takes a snapshot of its
-//! network namespace, including the sysctls that the requests' plans need.
+//! Reads the current state of a container's network namespace, so that attach requests can be
+//! planned against it.
 //!
-//! A veth pair between two targets is recorded under one of them. `peer_veth_ends` lists the other
-//! ends that are in this target, each as its interface name and the id of the pair's record.
+//! To *open* a *target* (a container, process or namespace) is to take a snapshot of its links,
+//! addresses and routes. A plan also needs some sysctls, but each of those costs a separate read.
+//! So this file works out beforehand which interface a request will end up on, say `np0`, and with
+//! which IP families, and lists the keys that this calls for.
+//!
+//! One thing has to come from the store. A veth pair between `blue` and `red` is recorded under
+//! just one of them, yet takes up an interface name in the other too. `peer_veth_ends` lists such
+//! ends in this target, each as its interface name and the id of the pair's record.
 
 use std::collections::BTreeSet;
 
@@ -81,6 +87,8 @@ fn list_needed_sysctl_keys(
     peer_veth_ends: &[(IfName, AttachmentId)],
 ) -> Vec<String> {
     let wants_auto = request.wants_auto_address();
+    // `auto` may yield addresses of either family, depending on the network's subnets, so both
+    // count.
     let dynamic_families = IpFamilySet {
         v4: wants_auto || request.wants_ipv4_lease(),
         v6: wants_auto || request.wants_ipv6_lease(),

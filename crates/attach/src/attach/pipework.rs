@@ -1,5 +1,10 @@
-//! Resolves the link and the container that the arguments of `pipework`, the shell script that
-//! netpipe can stand in for, refer to on this host.
+//! Works out what the arguments of a `pipework` command refer to on this host.
+//!
+//! netpipe can stand in for the `pipework` shell script, as in
+//! `netpipe pipework br1 web 192.168.4.25/20`. The script's arguments do not say what they name.
+//! `br1` may be a Linux bridge, an Open vSwitch bridge, a NIC, or nothing yet. `web` may be a
+//! Docker container, possibly one that is still starting, or the cgroup of an LXC container. The
+//! functions here look at the host and decide as the script would.
 
 use std::time::Duration;
 
@@ -101,6 +106,7 @@ fn diagnose_failure(ctx: &Context, container: &Target, error: &Error) -> Failure
         return FailureCause::Other;
     }
 
+    // The container can be found now, so the command presumably failed for some other reason.
     let Err(lookup_error) = ctx.resolve_target(container, None) else {
         return FailureCause::Other;
     };

@@ -1,8 +1,13 @@
-//! Builds a validated attach request from arguments. The command line and all engines use this
-//! module.
+//! Turns the arguments of an attach into a validated request. The command line and all engines use
+//! this module.
 //!
-//! The link argument `net:NAME` stands for the link of a registered network, and the address `auto`
-//! for one that netpipe allocates.
+//! The arguments can be very short. In `netpipe attach web net:lab`, the link `net:lab` stands for
+//! the bridge and VLAN, or the router, of the registered network `lab`. The missing address means
+//! `auto`, one that netpipe allocates. `build_request` spells all of that out, and checks that the
+//! options fit together.
+//!
+//! The user may even leave out `net:`. A bare `lab` could be a host interface too, and
+//! `resolve_link_arg_as_network` decides which is meant.
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;

@@ -1,5 +1,10 @@
-//! Warns about settings and interfaces that `attach` leaves in place although the user probably
-//! meant to remove them.
+//! Warns when `netpipe attach` has left something in place that the user probably meant to remove.
+//!
+//! Without `--exact`, the command adds and does not take away, which can surprise in two ways.
+//! Someone who repeats it without an earlier `--route` may expect the route to go, but it stays.
+//! And someone who attached `web` to `br0` with `10.0.0.5/24`, and now does so with `10.1.0.5/24`,
+//! may expect the address to change, but gets a second interface. In both cases the command
+//! succeeds, with a warning that says how to remove the leftover.
 
 use super::omitted_options::describe_unrequested_settings;
 use netpipe_context::Context;
@@ -7,8 +12,9 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AttachRequest, LinkKind, comma_list_or_dash};
 
 /// Returns a warning if `record`, the result of `request`, keeps settings that the request omits,
-/// or if an old interface remains. `previous_records` are the target's attachments before the
-/// request.
+/// or if an old interface remains.
+///
+/// `previous_records` are the target's attachments before the request.
 pub(super) fn omitted_settings_kept_warning(
     ctx: &Context,
     request: &AttachRequest,

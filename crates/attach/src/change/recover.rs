@@ -1,11 +1,17 @@
-//! Crash recovery: completes or rolls back the records of operations whose process has died
-//! (`recover_pending_records`). Also reclaims abandoned addresses and ports that a new attachment
-//! needs (`try_free_abandoned_address`).
+//! Cleans up after a netpipe process that was killed in the middle of a change.
 //!
-//! Each operation marks the record as *unfinished*, or *pending*, before it changes the kernel, and
-//! makes it *active* afterwards. `LifecyclePhase` says which operation an unfinished record was in.
-//! An attachment is *orphaned* if its target no longer exists. An address is *abandoned* if its
-//! attachment is orphaned, or was left unfinished by a crash.
+//! Each operation on a container's interface marks the interface's record as *unfinished*, or
+//! *pending*, before it changes the kernel, and makes it *active* afterwards. Suppose
+//! `netpipe attach web br0 10.0.0.5/24` is killed in between. The next process that holds the lock
+//! of `web` finds a pending record, and so knows that nobody is working on it any more. If the
+//! kernel has everything that the record describes, the record is made active. Otherwise the
+//! operation is rolled back. `LifecyclePhase` says which operation it was; a detach or an in-place
+//! update is finished instead of undone. Start at `recover_pending_records`.
+//!
+//! The leftover may also be in another container's way: `db` asks for `10.0.0.5`, which the store
+//! still lists for `web`. Such an address is *abandoned* if its record was left unfinished, or is
+//! *orphaned*, meaning that its container no longer exists. `try_free_abandoned_address` then frees
+//! it, and published ports are freed in the same way.
 
 use super::{remove, transaction, update};
 use crate::inspect::{self, find_attachment_drift, list_sysctl_keys};
@@ -99,9 +105,10 @@ fn write_with_repair_hint(
 }
 
 /// Recovers a target's unfinished records, and removes the records of a deleted container that had
-/// the same name or of an exited process that had the same PID. Returns the remaining records,
-/// except those of another namespace that are left to an engine or to the user. The caller holds
-/// the target's lock, so no other process is changing these records.
+/// the same name or of an exited process that had the same PID.
+///
+/// Returns the remaining records, except those of another namespace that are left to an engine or
+/// to the user. The caller holds the target's lock, so no other process is changing these records.
 ///
 /// # Errors
 /// Fails if a leftover cannot be removed. Fails with a conflict if the earlier container still
@@ -130,8 +137,9 @@ fn recover_record(
         Ok(record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?))
     };
 
-    // Do not recover or remove a record that a container engine created if the user runs this
-    // command, or the reverse. Only an engine's call has a sandbox.
+    // An engine's plugin call and a user's command can use the same container name, and neither may
+    // recover or remove the other's records. The two are told apart by the sandbox, the namespace
+    // that an engine passes with its call.
     let was_created_by_engine = record.sandbox.is_some();
     let is_called_by_engine = resolved_target.sandbox.is_some();
     if was_created_by_engine != is_called_by_engine {
@@ -159,6 +167,7 @@ fn recover_record(
 }
 
 /// Completes a pending record if the kernel already matches it, and otherwise rolls it back.
+///
 /// Finishes an interrupted detach or in-place update, and keeps a record from an earlier boot.
 /// `resolved_target` is `None` if the target is stopped or gone. The caller holds the target's
 /// lock.
@@ -411,8 +420,10 @@ pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Res
 }
 
 /// Frees a conflicting address if its owner no longer exists, or if a netpipe process on this host
-/// crashed while reserving it. Returns whether the address was freed. A target that is locked or in
-/// an unknown state is left alone.
+/// crashed while reserving it.
+///
+/// Returns whether the address was freed. A target that is locked or in an unknown state is left
+/// alone.
 pub fn try_free_abandoned_address(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
     match reclaim_address(ctx, conflict) {
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
@@ -430,11 +441,14 @@ fn reclaim_address(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
             .find_or_free_stale_address(&entry, free_if_stale);
     }
     let owner = conflict.existing.owner.as_ref();
+    // A reservation has no owner, and this host cannot tell whether another host's container still
+    // exists.
     let Some(owner) = owner.filter(|owner| owner.host == ctx.host) else {
         return Ok(false);
     };
 
-    // Query the target's state before taking its lock.
+    // Query the target's state before taking its lock. Asking the engine under that lock could
+    // deadlock with the container's start hook.
     let registry = ctx.registry()?;
     let is_locked_by_this_process = ctx.holds_target_lock(&owner.target);
     let unlocked_record = registry.attachment(owner)?;
@@ -466,6 +480,8 @@ fn reclaim_address(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
 
     if target_state::may_reclaim_addresses_and_ports(ctx, &record, &target_state)? {
         remove_orphaned_attachment(ctx, &record)?;
+    // If this process held the target's lock already, an unfinished record may be its own work in
+    // progress, and not the remains of a crash.
     } else if !is_locked_by_this_process && needs_crash_recovery(&record, &target_state) {
         complete_or_roll_back(ctx, target_state.into_resolved().as_deref(), &record)?;
     } else {
@@ -481,8 +497,10 @@ fn needs_crash_recovery(record: &AttachmentRecord, target_state: &TargetState) -
 }
 
 /// Frees the request's ports if they are published by another target's attachment that is
-/// unfinished or whose target no longer exists. An attachment without a network or a static address
-/// is skipped. The caller must not hold a link lock.
+/// unfinished or whose target no longer exists.
+///
+/// An attachment without a network or a static address is skipped. The caller must not hold a link
+/// lock.
 pub fn reclaim_abandoned_published_ports(
     ctx: &Context,
     target: &Target,

@@ -1,14 +1,21 @@
-//! Removes an attachment from the kernel: its link, and the host objects that no other attachment
-//! needs. Also restores the routes and sysctls that the attachment *displaced*, which are those
-//! that it replaced in the target. Start at `remove_attachment`.
+//! Takes an interface away from a container, and cleans up everything that was set up for it.
 //!
-//! A record is `restoring` while its link is removed only to be recreated, so its leases, its
-//! bridge's record and VLAN filtering stay. To *converge* is to bring the host's routers and
-//! firewall rules in line with the records.
+//! `netpipe detach web` has more to do than deleting a link. DHCP leases are released first, while
+//! the link can still send. Routes and sysctls that the interface had *displaced*, such as Docker's
+//! default route, are put back. Host objects go if nothing else needs them: an automatically
+//! created bridge, firewall rules, or a *host shim*, the extra macvlan or ipvlan through which the
+//! host reaches the containers on a NIC. Along the way, netpipe *converges*, which brings the
+//! host's routers and firewall rules in line with the records.
 //!
-//! An *owner mark* is the text by which netpipe recognises its own kernel objects. A *host shim* is
-//! an extra macvlan or ipvlan through which the host reaches the containers on a NIC. *Fault
-//! injection* makes steps fail on purpose, in tests.
+//! The container may be stopped, restarted or deleted by now, so the link has to be found first.
+//! The record is marked as `detaching` at the start and deleted at the end, so that a failed or
+//! killed detach can be repeated. Some leftovers cause just a warning, because `netpipe gc` can
+//! find them later by their *owner mark*, the text by which netpipe recognises its own kernel
+//! objects. Failures from *fault injection*, which tests use to make steps fail on purpose, are not
+//! softened in that way when leases, routes or sysctls are concerned.
+//!
+//! The same code removes a link that is about to be recreated. The record is then `restoring`, and
+//! its leases, its bridge's record and VLAN filtering stay. Start at `remove_attachment`.
 
 use crate::link::{displaced_config, nic_side, physical_nic, veth};
 use crate::publish;
@@ -216,9 +223,10 @@ fn remove_link(
     Ok(Executor::new(host, target_netns, &ctx.interrupt).run_steps_best_effort(&steps))
 }
 
-/// Deletes links that an engine has moved back to the host. An engine that moves links itself
-/// returns them before calling its driver, which normally deletes them. If that call was missed,
-/// only the owner mark identifies the link.
+/// Deletes links that an engine has moved back to the host.
+///
+/// An engine that moves links itself, as Docker does, returns them before calling its driver, which
+/// normally deletes them. If that call was missed, only the owner mark identifies the link.
 fn delete_engine_returned_links(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -245,9 +253,10 @@ fn delete_engine_returned_links(
     Ok(run_on_host(ctx, host, &steps))
 }
 
-/// Restores the routes and sysctls that an attachment displaced in its target. Failed steps become
-/// warnings, because a route whose gateway has moved away must not block the detach forever. Only
-/// steps that failed through fault injection are returned.
+/// Restores the routes and sysctls that an attachment displaced in its target.
+///
+/// Failed steps become warnings, because a route whose gateway has moved away must not block the
+/// detach forever. Only steps that failed through fault injection are returned.
 fn restore_target_routes_and_sysctls(
     ctx: &Context,
     presence: TargetPresence<'_>,
@@ -494,6 +503,8 @@ pub(crate) fn engine_unreachable_error() -> Error {
         .with_hint("repeat the command when the engine is up")
 }
 
+/// Returns whether the link may still exist after a failed removal. A failed lookup counts as yes,
+/// to be safe.
 fn link_exists_or_lookup_fails(
     host: &mut NetlinkSocket,
     link_netns: &mut LinkNetns,
@@ -589,6 +600,7 @@ pub fn free_nic_if_gone_target_holds_it(
 }
 
 /// Moves a requested NIC back to the host if it was attached to a target that no longer exists.
+///
 /// Fails with a conflict if another target that still exists has the NIC. `target` is the
 /// requesting target, whose own attachments are skipped.
 pub fn free_nic_held_by_gone_target(

@@ -1,10 +1,19 @@
-//! Maintains netpipe's `nameserver` line in the `resolv.conf` of a running container that gains or
-//! loses a link.
+//! Keeps netpipe's `nameserver` line in the `resolv.conf` of a running container correct, as the
+//! container gains and loses links.
 //!
-//! Netpipe's DNS server is started by the *agent*, netpipe's daemon, and answers at the gateway of
-//! each *managed network*, which is one whose gateway netpipe provides. A record's `described_in`
-//! is the path where the engine stores its containers' metadata. `at_start` marks a link that is
-//! created at each start of the container.
+//! After `netpipe attach web net:shop`, `web` should be able to look up its new neighbours by name.
+//! netpipe's DNS server knows those names. It is started by the *agent*, netpipe's daemon, and
+//! answers at the gateway of each *managed network*, one whose gateway netpipe provides. But the
+//! engine wrote the container's `resolv.conf` before the link existed. So netpipe edits the
+//! engine's file on the host, and lists the gateway, say `10.0.0.1`, first.
+//!
+//! The line has to change if the gateway does, and has to go with the last link that reaches it, or
+//! each lookup would first wait for a timeout.
+//!
+//! Finding the file normally takes a request to the engine. That can be avoided if the link's
+//! record has the path already, or has `described_in`, the directory where the engine stores its
+//! containers' metadata. A link with `at_start`, which is created at each start of the container,
+//! gets its DNS setup from the start hook instead.
 
 use std::io;
 use std::net::IpAddr;
@@ -23,8 +32,10 @@ use netpipe_spec::LinkKind;
 use netpipe_tenants::{ConvergeScope, converge};
 
 /// Makes netpipe the first name server of a running container on a managed network, and stores the
-/// path of its `resolv.conf` in the record. Skips a container that an engine connected, and one for
-/// which netpipe's DNS is disabled. A failure only causes a warning.
+/// path of its `resolv.conf` in the record.
+///
+/// Skips a container that an engine connected, and one for which netpipe's DNS is disabled. A
+/// failure only causes a warning.
 ///
 /// In a container with custom DNS servers, netpipe only replaces Docker's embedded server. If the
 /// outbound access list needs netpipe's DNS, netpipe becomes the only server, even if its DNS is
@@ -127,8 +138,10 @@ fn list_netpipe_in_file(
 }
 
 /// Records a container's custom DNS servers, to which netpipe forwards the names that it does not
-/// serve itself. If `process` is given, netpipe's server replaces Docker's embedded server in that
-/// process's network namespace. A failure only causes a warning.
+/// serve itself.
+///
+/// If `process` is given, netpipe's server replaces Docker's embedded server in that process's
+/// network namespace. A failure only causes a warning.
 pub fn record_container_dns_servers(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -174,9 +187,10 @@ fn update_record_and_access_rules(
 }
 
 /// Removes netpipe from a container's `resolv.conf` if the container could reach netpipe only
-/// through `former`, an attachment that was removed or replaced. Otherwise each DNS query would
-/// first wait for a timeout. If the container is on another managed network, that network's gateway
-/// is listed instead.
+/// through `former`, an attachment that was removed or replaced.
+///
+/// Otherwise each DNS query would first wait for a timeout. If the container is on another managed
+/// network, that network's gateway is listed instead.
 pub fn remove_netpipe_dns_if_unreachable(ctx: &Context, former: &AttachmentRecord) {
     let is_listed =
         |file: &PathBuf| ResolvConf::read(file).is_ok_and(|conf| conf.netpipe_server.is_some());
@@ -284,6 +298,8 @@ fn find_resolv_conf_path(ctx: &Context, record: &AttachmentRecord) -> Option<Pat
     match &record.described_in {
         Some(state_dir) => starting::find_resolv_conf(state_dir, id),
         None if record.resolv_conf.is_some() => record.resolv_conf.clone(),
+        // The engine has called netpipe and may keep the container locked meanwhile, so it cannot
+        // be asked for the path.
         None if ctx.origin.is_from_engine() => None,
         // Query the engine: a link that was added after the start may be the container's last route
         // to netpipe.

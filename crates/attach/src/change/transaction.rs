@@ -1,11 +1,19 @@
-//! Reserves records and addresses, runs the steps and commits, or rolls everything back. Handles a
-//! single attachment as well as many links in several targets. Start at `reserve_apply_and_commit`.
+//! Carries out a planned attach so that it happens completely or not at all.
 //!
-//! To *reserve* is to write a record as `Pending`, together with its addresses. To *activate* is to
-//! mark it as complete. Both are *store transactions*. To *commit* is to keep the changes to the
-//! kernel, which an `OpenTransaction` can undo until then. To *converge* is to bring the host's
-//! routers and firewall rules in line with the records. `inject_if_due` marks the points at which
-//! tests can inject a failure.
+//! An attach changes two things that share no transaction: netpipe's store and the kernel. For
+//! `netpipe attach web br0 10.0.0.5/24`, the order is this. First the record is *reserved*: it is
+//! written as `Pending`, together with `10.0.0.5`, so that no other process can take the address.
+//! Then the steps change the kernel, and an `OpenTransaction` remembers how to undo them. Then the
+//! record is *activated*, which marks it as complete. Only after that are the kernel's changes
+//! *committed*, meaning kept for good.
+//!
+//! If a step fails, the steps before it and the reservation are undone. If the process is killed,
+//! the pending record tells the next command what to clean up. Several containers can share the two
+//! store transactions, and each still succeeds or fails by itself.
+//!
+//! Around the steps, netpipe *converges*, which brings the host's routers and firewall rules in
+//! line with the records. `inject_if_due` marks the points at which tests can inject a failure.
+//! Start at `reserve_apply_and_commit`.
 
 use std::net::IpAddr;
 
@@ -76,9 +84,10 @@ pub struct TargetStepsAndReservations<'a, 'p> {
 }
 
 /// Reserves the records of all targets in one store transaction, runs each target's steps, and
-/// activates the finished records in a second transaction. Returns each target's records, or its
-/// error. A target whose steps fail is rolled back. If the activation fails, the returned records
-/// may still be pending.
+/// activates the finished records in a second transaction.
+///
+/// Returns each target's records, or its error. A target whose steps fail is rolled back. If the
+/// activation fails, the returned records may still be pending.
 ///
 /// On a bridge with spanning tree, a port takes up to a minute to start forwarding, and address
 /// announcements sent earlier are lost. That wait happens after the commit and after `bridge_locks`
@@ -198,9 +207,11 @@ fn reserve_pending_records_and_ips(
     }
 }
 
-/// Activates the records whose steps have finished. If that fails, the next command on the target
-/// completes the activation. An error, which causes a rollback, is returned only for a single
-/// target and only if the store is reachable.
+/// Activates the records whose steps have finished.
+///
+/// If that fails, the links work nevertheless, and the next command on the target completes the
+/// activation. So an error, which causes a rollback, is returned only for a single target and only
+/// if the store is reachable.
 fn activate_finished_records(
     ctx: &Context,
     transactions: &mut [Result<OpenTransaction<'_>>],
@@ -475,9 +486,11 @@ impl<'a> OpenTransaction<'a> {
     }
 }
 
-/// Returns the attachment's network, and fails if that network was removed or no longer fits the
-/// attachment. Returns `None` without checking if the attachment has neither a tenant nor published
-/// ports. Once the attachment's addresses are reserved, they keep the network from being removed.
+/// Returns the attachment's network, and fails if another process has removed it, or changed it so
+/// that it no longer fits, since the attachment was planned.
+///
+/// Returns `None` without checking if the attachment has neither a tenant nor published ports. Once
+/// the attachment's addresses are reserved, they keep the network from being removed.
 pub(super) fn check_network_unchanged(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -512,6 +525,8 @@ fn network_still_fits(network: &NetworkRecord, record: &AttachmentRecord) -> boo
     let has_same_link = match &spec.bridge {
         Some(bridge) => *bridge == record.link && spec.vlan == record.access_vlan(),
         None => {
+            // A network without a bridge is routed, and its attachments record the router's link to
+            // the host, which is named after the router's number.
             let uplink = network.router.map(names::host_uplink_ifname);
             uplink.as_ref() == Some(&record.link) && record.addresses.iter().all(is_in_subnet)
         }

@@ -1,9 +1,16 @@
-//! Changes an attachment in place, from its old record to a new one. Start at `update_attachment`.
+//! Changes a container's interface from its old record to a new one, without recreating the
+//! interface.
 //!
-//! The new record is written first, with the old record in `replaces`, so that the addresses of
-//! both stay reserved. The record stays active, so other hosts keep using it. A rollback is the
-//! same change in the opposite direction. After a crash, recovery finishes whichever direction is
-//! recorded.
+//! This is what happens when `netpipe attach --exact` moves `web` from `10.0.0.5` to `10.0.0.7`, or
+//! when a container follows a change of its network. The new record is written first, with the old
+//! record inside it, in `replaces`. Both addresses are reserved for as long as the interface may
+//! have either of them. The record stays active, so other hosts keep using it. When the kernel
+//! matches, `replaces` is dropped.
+//!
+//! A rollback needs no code of its own: it is the same change in the opposite direction, with the
+//! two records swapped. After a crash, recovery finishes whichever direction is recorded.
+//!
+//! Start at `update_attachment`.
 
 use std::collections::BTreeSet;
 
@@ -30,8 +37,10 @@ use netpipe_spec::{LinkKind, Sysctl};
 use netpipe_tenants::{ConvergeScope, converge, lookup, services};
 
 /// Locks the target, edits its current record, and changes the link to match. Rolls back on
-/// failure. If the link does not exist, as in a stopped container, the settings apply when the link
-/// is created. Returns `None` if the attachment no longer exists or is being detached.
+/// failure.
+///
+/// If the link does not exist, as in a stopped container, the settings apply when the link is
+/// created. Returns `None` if the attachment no longer exists or is being detached.
 ///
 /// The caller must not hold a link lock.
 pub fn lock_and_update_attachment(
@@ -103,6 +112,8 @@ pub fn update_attachment(
 fn save_displaced_config(record: &mut AttachmentRecord, plan: &LinkUpdatePlan) {
     let steps = [&plan.steps[..], &plan.optional_steps].concat();
     let mut displaced = displaced_config::collect_from_steps(record, &steps);
+    // The link's own routes go away with it, and a route that the plan deletes and adds again is
+    // still there, so neither needs restoring.
     displaced.routes.retain(|route| {
         let is_also_added = steps.contains(&Step::AddRoute(route.clone()));
         route.dev != record.owner.ifname && !is_also_added
@@ -284,8 +295,10 @@ impl<'p> PreparedUpdate<'p> {
     }
 
     /// Returns the step that resets `promote_secondaries` to its default, if an interrupted update
-    /// left it enabled. An update enables it while deleting an IPv4 address, so that the subnet's
-    /// other addresses stay.
+    /// left it enabled.
+    ///
+    /// An update enables it while deleting an IPv4 address, so that the subnet's other addresses
+    /// stay.
     fn promote_secondaries_reset_step(&self, record: &AttachmentRecord) -> Option<Step> {
         let sysctls = &self.open_target.as_ref()?.netns_state.sysctls;
         let key = update::promote_secondaries_sysctl_key(record.owner.ifname.as_str());

@@ -1,11 +1,17 @@
-//! Plans the steps that change an existing link from one record to another, given the current state
-//! of its target. Start at `plan_in_place_link_update`.
+//! Plans the kernel changes that take a container's existing interface from one record to another.
 //!
-//! A record's `saved` field holds the routes and sysctls that the link *displaced* (replaced) in
-//! the target, which a detach restores. A *sibling* is another attachment of the same target. A
-//! *self-managed* container has `NET_ADMIN` and may change its own network configuration, as a VPN
-//! client does. A *shim* is the host's own subinterface on a NIC, through which the host reaches
-//! its containers there.
+//! Suppose `web` has the gateway `10.0.0.1`, and `netpipe attach --exact` now leaves it out.
+//! Deleting that default route is not enough. When it was added, it *displaced* Docker's default
+//! route, which the record keeps in `saved` and which must now come back. And if a *sibling*,
+//! another interface of the same container, has displaced the route via `10.0.0.1` in turn, then
+//! the sibling must no longer restore that route when it is detached.
+//!
+//! A *self-managed* container needs more care. It has `NET_ADMIN` and may change its own network
+//! configuration, as a VPN client does, so steps that could route its traffic around the VPN are
+//! left out.
+//!
+//! The plan also covers the host's side: the bridge port or the tenant's router, and the routes
+//! over a *shim*, the host's own subinterface on a NIC. Start at `plan_in_place_link_update`.
 
 use ipnetwork::IpNetwork;
 
@@ -112,9 +118,10 @@ pub fn list_needed_sysctl_keys(
     keys
 }
 
-/// Rejects enabling port security on a port with tc ingress filters: frames that CNI's `bandwidth`
-/// plugin redirects would bypass port security. That plugin fails on a port that is secured from
-/// the start, so only a later change needs this check.
+/// Rejects enabling port security on a port with tc ingress filters.
+///
+/// Frames that CNI's `bandwidth` plugin redirects would bypass port security. That plugin fails on
+/// a port that is secured from the start, so only a later change needs this check.
 fn reject_securing_tc_filtered_port(
     open_target: &mut OpenTarget<'_>,
     before: &AttachmentRecord,
@@ -169,6 +176,7 @@ fn add_self_managed_netns_changes(
 }
 
 /// Returns whether a step could route the traffic of a container with `NET_ADMIN` around its VPN.
+///
 /// Another link's default route may be replaced only if the user or a topology requested the change
 /// (`is_requested`), and only to give this link its first default route.
 fn step_would_bypass_vpn(
@@ -186,6 +194,8 @@ fn step_would_bypass_vpn(
     match step {
         Step::DelRoute(old) => old.route.is_default() && old.dev != *dev,
         Step::AddRoute(new) if new.route.is_default() => {
+            // A container that has deleted this link's default route does not want its traffic to
+            // leave here, so it gets no new one.
             let container_removed_default = recorded_defaults
                 .iter()
                 .any(|old| !netns_state.has_route(dev, old));
@@ -412,6 +422,7 @@ fn plan_mtu_and_shaping(
 }
 
 /// Plans the steps that move the link to the addresses, routes and policy rules of `after`.
+///
 /// `others` are the target's other attachments, and `restore_steps` restore what the link no longer
 /// displaces.
 fn plan_address_and_route_changes(
@@ -545,6 +556,8 @@ fn plan_disable_ipv6(
     let key = format!("net/ipv6/conf/{}/disable_ipv6", after.owner.ifname);
     let default = netns_state.sysctls.get(DEFAULT_DISABLE_IPV6_SYSCTL)?;
 
+    // The link has lost its last IPv6 address, in a namespace where IPv6 is off by default, and its
+    // record asks for no particular value of the sysctl.
     let should_disable =
         had_ipv6 && !has_ipv6 && default != "0" && after.required_sysctl_value(&key).is_none();
     should_disable

@@ -1,9 +1,14 @@
-//! `detach --dry-run`: prints a detach as shell commands, with the same checks and in the same
-//! order as a real detach. Each step is planned against the state that the previous steps would
-//! leave.
+//! `netpipe detach --dry-run`, which prints the shell commands that would do what the detach does.
 //!
-//! The *target* is the container, process or namespace that has the links. A *shim* is the host's
-//! own subinterface on a NIC, through which the host reaches its containers there.
+//! A real detach looks at the host again after each removal. Suppose `web` has two interfaces on
+//! `br0`, a bridge that netpipe created for them. The bridge is deleted with the second interface,
+//! because by then the first is gone. A dry run removes nothing, so it would see the bridge as in
+//! use both times.
+//!
+//! `DetachSimulation` therefore keeps its own copy of the host's links, of the namespace of the
+//! *target* (the container, process or namespace that has the links) and of the stored records.
+//! Each step is planned against the state that the previous steps would leave, with the same checks
+//! and in the same order as in a real detach.
 
 use super::InterfaceSelector;
 use crate::change::remove;
@@ -312,6 +317,9 @@ impl<'a> DetachSimulation<'a> {
     }
 
     /// Returns the steps that remove the host links that only the detached attachments were using.
+    ///
+    /// These are a bridge or, on a NIC, VLAN links and the shim, through which the host reaches its
+    /// containers there.
     fn simulate_host_link_cleanup(
         &mut self,
         ctx: &Context,
@@ -387,9 +395,10 @@ impl<'a> DetachSimulation<'a> {
         steps
     }
 
-    /// Returns the cleanup steps for a bridge's last attachment: delete the bridge's firewall rules
-    /// unless other attachments need them, and delete the bridge if it was created automatically
-    /// and is now unused.
+    /// Returns the cleanup steps for a bridge's last attachment.
+    ///
+    /// The bridge's firewall rules are deleted unless other attachments need them, and so is the
+    /// bridge if it was created automatically and is now unused.
     fn bridge_cleanup_steps(&self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         if record.kind == LinkKind::Ovs {
             if !self

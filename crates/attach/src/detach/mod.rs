@@ -1,10 +1,19 @@
-//! The `detach` command: removes links, firewall rules, addresses and records, and restores the
-//! routes and sysctls that the links displaced in the target. Start at `detach_interfaces`.
+//! The work behind `netpipe detach`: decides which of a container's interfaces are meant, locks
+//! them, and has them removed.
 //!
-//! The *target* is a container, process or namespace, and may no longer exist. So a *lookup*, the
-//! `Result` of resolving it, is passed around as a value until `target_lookup_to_presence` decides
-//! whether its error matters. Records are stored under the target's *recorded name*, which may
-//! differ from the name that the user typed.
+//! A detach must work when little is left. After `docker rm web`, `netpipe detach web` should still
+//! free the addresses and clean up the host. So it works from netpipe's records, and a failure to
+//! find the *target* (the container, process or namespace) need not be an error. The *lookup*, the
+//! `Result` of resolving the target, is passed around as a value until `target_lookup_to_presence`
+//! decides whether its error matters.
+//!
+//! Names need care too. Records are stored under the target's *recorded name*, which may differ
+//! from what the user typed, such as a container's id. The name `web` may belong to a new container
+//! by now. And a veth pair between two targets is recorded under just one of them, but can be
+//! detached from either end.
+//!
+//! Detaching something that is not attached succeeds, so that the command can be repeated, unless
+//! the name looks mistyped. Start at `detach_interfaces`.
 
 pub mod dry_run;
 pub mod select;
@@ -91,7 +100,8 @@ fn detach_selected_links(
         )?);
     }
 
-    // An eviction marker notes why netpipe itself disconnected the container.
+    // If netpipe itself had disconnected the container, a marker makes `netpipe status` report
+    // that. The user now wants the container detached, so the marker goes.
     crate::disconnected::delete_eviction_markers(ctx, target)?;
     if outcome.removed.is_empty() {
         reject_mistyped_names(ctx, target, selector)?;
@@ -129,8 +139,10 @@ pub(crate) fn reject_mistyped_names(
     spelling::reject_misspelled_target(ctx, target)
 }
 
-/// Fails if the interface argument is really the name of another target. The user would otherwise
-/// think that both targets were detached.
+/// Fails if the interface argument is really the name of another target, as in
+/// `netpipe detach web db`.
+///
+/// The user would otherwise think that both targets were detached.
 fn reject_target_as_ifname(
     ctx: &Context,
     target: &Target,
@@ -189,6 +201,7 @@ pub(crate) fn select_own_links_and_incoming_veths(
         InterfaceSelector::All => true,
         InterfaceSelector::Named(ifname) => {
             veths.retain(|(peer_ifname, _)| peer_ifname == ifname);
+            // The target's own links are skipped if the name belongs to an incoming veth alone.
             own_ifnames.contains(ifname) || veths.is_empty()
         }
         InterfaceSelector::Only if own_ifnames.len() + veths.len() > 1 => {
@@ -286,8 +299,10 @@ fn resolve_and_lock(
     })
 }
 
-/// Loads the selected records and checks that they may be detached. Returns the target that they
-/// belong to, resolved by its recorded container id, and the records.
+/// Loads the selected records and checks that they may be detached.
+///
+/// Also returns `lookup`, corrected for the container that the records were made for. That
+/// container may have been renamed, or may have lost its name to a new one.
 pub fn load_and_check_records_to_detach(
     ctx: &Context,
     lookup: Result<ResolvedTarget>,
@@ -300,6 +315,8 @@ pub fn load_and_check_records_to_detach(
         ctx.origin.reject_engine_managed_link(record)?;
     }
 
+    // Records of a process or namespace have no container id by which the lookup could be
+    // corrected.
     let Some(record) = records.iter().find(|record| record.container.is_some()) else {
         return Ok((lookup, records));
     };

@@ -1,6 +1,12 @@
-//! Declines a leased address that is already in use (RFC 2131 section 3.1), and requests another
-//! until the DHCP timeout. The `Executor` runs the DHCP requests, and holds the leases that they
-//! have obtained.
+//! Turns down an address that a DHCP server has offered although it is already in use.
+//!
+//! A server may hand out `10.0.0.50` without knowing that a printer, or a container with a static
+//! address, has it. netpipe notices in one of two ways: something answers a probe for the address,
+//! or the store lists another owner. It then declines the address (RFC 2131 section 3.1), and
+//! requests another until the DHCP timeout. If none arrives, the user is told about the conflict,
+//! and not about the timeout.
+//!
+//! The `Executor` runs the DHCP requests, and holds the leases that they have obtained.
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -1,10 +1,19 @@
-//! Requests, renews and releases an attachment's DHCP and SLAAC addresses. The commands come first.
-//! They and the attach share `reserve_and_configure_leases`, which applies a `LeaseUpdate`.
+//! Gets addresses for a container from a DHCP server or an IPv6 router, and keeps its record in
+//! step with them.
 //!
-//! A *lease* is one such address with its lifetime, and its *kind* is DHCPv4, DHCPv6 or SLAAC. A
-//! *renewer* is a process, or a thread of the agent, that renews an attachment's leases in the
-//! background. A *reused* lease is an earlier one that stands in when no server answers. A *shim*
-//! is the host's own subinterface on a NIC, through which the host reaches its containers there.
+//! With `netpipe attach web macvlan:eth0 dhcp`, the address is not known until the link exists and
+//! a server has answered. The answer is a *lease*: an address with its lifetime, of the *kind*
+//! DHCPv4, DHCPv6 or SLAAC. netpipe validates it, checks that nobody else has the address, reserves
+//! the address in its store, and configures the link. A DHCPv4 address that is in use is declined,
+//! and another one is requested.
+//!
+//! The same has to happen whenever a lease is renewed, since the server may send a different
+//! address. So the attach, `netpipe dhcp renew` and the *renewer*, the process or agent thread that
+//! renews leases in the background, all share `reserve_and_configure_leases`. It plans a
+//! `LeaseUpdate` from the old leases to the new ones, and applies it. If no server answers, an
+//! earlier lease may be *reused* for the rest of its lifetime.
+//!
+//! The functions behind the `netpipe dhcp` commands come first in the file.
 
 mod decline;
 pub mod lease_fallback;
@@ -115,9 +124,11 @@ pub fn select_leased_attachment(
     }
 }
 
-/// Atomically changes the leases of an attachment whose link exists. The new leases come from
-/// running `request_steps`, or from `response`, which the DHCP renewer has already received.
-/// Returns the updated record.
+/// Atomically changes the leases of an attachment whose link exists, and returns the updated
+/// record.
+///
+/// The new leases come from running `request_steps`, or from `response`, which the DHCP renewer has
+/// already received.
 ///
 /// # Errors
 /// Fails if a step fails or an address is in use, after rolling everything back.
@@ -173,9 +184,11 @@ pub fn obtain_and_apply_leases(
 }
 
 /// Reserves and configures the leases that the executor has obtained. If a DHCPv4 address is in
-/// use, declines it and requests another. Adds the reserved addresses to `new_ips`. Returns the
-/// updated record, and the addresses to free after the commit. Returns the record unchanged if the
-/// executor has no lease.
+/// use, declines it and requests another.
+///
+/// Returns the updated record, and the addresses to free after the commit. The record is unchanged
+/// if the executor has no lease. The reserved addresses are added to `new_ips`, so that the caller
+/// can free them in a rollback.
 ///
 /// # Errors
 /// A conflict if an address is in use, or the error of a failed step. The caller must roll back.
@@ -342,8 +355,11 @@ impl LeaseUpdate {
     }
 }
 
-/// Returns whether to update only the addresses' lifetimes. That is the case if the container manages
-/// its own configuration, the attachment is complete, and the leases say nothing new.
+/// Returns whether to update only the addresses' lifetimes.
+///
+/// A container with `NET_ADMIN`, such as a VPN client, may have changed its routes, and a routine
+/// renewal should not undo that. So this holds if the container manages its own configuration, the
+/// attachment is complete, and the leases say nothing new.
 fn only_extends_lifetimes(
     record: &AttachmentRecord,
     old: &[AddressLease],
@@ -415,6 +431,8 @@ fn renews_same_unexpired_addresses(old: &[AddressLease], new: &[AddressLease]) -
 
 /// Plans the changes that new leases cause, and the steps that add the host's routes to the leased
 /// addresses.
+///
+/// Those routes lead over the shim, the host's own subinterface on a NIC.
 fn plan_update_from_responses(
     ctx: &Context,
     executor: &mut Executor<'_>,
@@ -529,8 +547,9 @@ fn remove_leases_from_link_and_record(
     Ok(change.after)
 }
 
-/// Returns the kinds of the replaced attachment's leases that the new attachment does not keep. No
-/// lease is kept if the link or VLAN changes, which may mean another server, or if the client id
+/// Returns the kinds of the replaced attachment's leases that the new attachment does not keep.
+///
+/// No lease is kept if the link or VLAN changes, which may mean another server, or if the client id
 /// changes.
 pub fn find_leases_to_release(
     record: &AttachmentRecord,

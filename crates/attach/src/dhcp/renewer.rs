@@ -1,9 +1,17 @@
-//! The main loop of a DHCP renewer: renews an attachment's leases and applies the changes that the
-//! servers send. Start at `LeaseRenewer::run_renewal_loop`.
+//! Keeps a container's DHCP leases alive for as long as its interface exists.
 //!
-//! The *agent* is netpipe's daemon. A *fabric* is a set of hosts that share a store, which is
-//! either an external etcd or the fabric's own Raft cluster. Without a shared store, a host uses an
-//! *embedded* one in a file.
+//! `netpipe attach web br0 dhcp` exits once the container has its address, but the lease runs out
+//! unless someone renews it. That is the job of a *renewer*. It runs as a thread of the *agent*,
+//! netpipe's daemon, or as a process of its own, `netpipe dhcp hold`. It speaks DHCP from inside
+//! the container's namespace, applies whatever the server sends, and exits when the container ends
+//! or the link is deleted.
+//!
+//! A renewer may run for months, during which the store of records can go down or even move. The
+//! host may join a *fabric*, a set of hosts whose shared store is an external etcd or the fabric's
+//! own Raft cluster, and so stop using its *embedded* store in a file. The store is therefore
+//! opened afresh for each change.
+//!
+//! Start at `LeaseRenewer::run_renewal_loop`.
 
 use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -114,6 +122,7 @@ impl LeaseRenewer {
     }
 
     /// Renews the leases until the target ends, the link is deleted, or the renewer is stopped.
+    ///
     /// Then releases them, depending on the mode and on why it ended. Calls `log` with one line for
     /// each event.
     pub fn run_renewal_loop(
@@ -294,6 +303,8 @@ impl LeaseRenewer {
             .leasing
             .leases_of_kind(LeaseKind::Dhcp)
             .find_map(lease_to_dhcp4_binding);
+        // The offered address was declined, and the record has another one now. The DHCP client
+        // must renew that one instead.
         if binding.is_some_and(|binding| binding.address != address) {
             self.dhcp_client.set_v4_binding(binding)?;
         }

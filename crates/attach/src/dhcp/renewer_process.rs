@@ -1,8 +1,13 @@
-//! Finds, starts and stops the renewer of an attachment's DHCP leases: a dedicated process
-//! (`netpipe dhcp hold`) if there is one, and otherwise the *agent*, netpipe's daemon.
+//! Makes sure that some process renews a container's DHCP leases.
 //!
-//! A record has `keep_renewed` if its leases must be renewed in the background, so that a missing
-//! renewer is started again.
+//! Normally the *agent*, netpipe's daemon, renews all leases on the host. Without it, each
+//! interface with a lease needs a *renewer* of its own: a `netpipe dhcp hold` process, as
+//! `netpipe attach web br0 dhcp --hold=background` starts one. A renewer holds a lock file with its
+//! PID, which is how other commands find it, and why there cannot be two.
+//!
+//! A renewer exits when its link is deleted, so a container that restarts needs a new one. The
+//! record's `keep_renewed` flag remembers that the leases must be renewed in the background, and
+//! `restart_if_needed` acts on it.
 
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader, Read};
@@ -103,9 +108,10 @@ pub fn run_in_foreground(
     })
 }
 
-/// Starts a background DHCP renewer, and returns its PID. A running renewer is reused if the record
-/// already has `keep_renewed`. Sets that flag, so that the attachment gets a renewer after restarts
-/// too.
+/// Starts a background DHCP renewer, and returns its PID.
+///
+/// Sets the record's `keep_renewed` flag, so that the attachment gets a renewer after restarts too.
+/// A running renewer is reused if the record already has that flag.
 pub fn start_in_background(ctx: &Context, owner: &AttachmentId) -> Result<u32> {
     let registry = ctx.registry()?;
     let keep_renewed = registry

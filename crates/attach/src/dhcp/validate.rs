@@ -1,6 +1,12 @@
-//! Validates DHCP and SLAAC leases, because servers may be misconfigured or hostile. An invalid
-//! host address or DHCPv6 server id is an error; other unusable values are ignored, most of them
-//! with a warning.
+//! Checks what a DHCP server or an IPv6 router has sent, before netpipe applies it to a container.
+//!
+//! Any machine on the LAN can answer a DHCP request, so the answer may come from a misconfigured or
+//! hostile server. It might offer an address without a subnet mask, a router that is not on the
+//! link, an MTU of 68, or hundreds of routes.
+//!
+//! A lease is useless without a valid host address or, for DHCPv6, a valid server id, so those are
+//! errors. Any other unusable value is dropped, mostly with a warning, and the container gets the
+//! rest of the lease.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -83,6 +89,8 @@ fn validate_host_address(lease: &Dhcp4Lease) -> Result<IpNetwork, String> {
     if mask == 0 {
         return Err(format!("{} without a subnet mask", lease.address));
     }
+    // A real mask is a run of ones followed by zeros. One such as `255.0.255.0` has no prefix
+    // length.
     if mask.leading_ones() != mask.count_ones() {
         return Err(format!(
             "{} with the subnet mask {}",

@@ -1,7 +1,14 @@
-//! Recognises the changes that plugins after netpipe in a CNI chain may make. `tuning` sets the
-//! MAC, the MTU and sysctls, and `sbr` and `vrf` move routes to another table. Such changes do not
-//! count as *drift*, a difference between the record and the kernel, so a repair does not undo
-//! them.
+//! Keeps netpipe from undoing the work of other CNI plugins.
+//!
+//! A CNI configuration can list several plugins, which run one after another on the same interface.
+//! After netpipe, `tuning` may set the MAC, the MTU and sysctls, and `sbr` or `vrf` may move the
+//! routes to another table. netpipe's record of the interface knows nothing of that. So the changes
+//! would look like *drift*, a difference between the record and the kernel, and a repair would put
+//! the default route back into the main table, for example.
+//!
+//! `may_be_plugin_change` tells a check which differences to ignore.
+//! `copy_record_with_plugin_changes` gives a repair a record that includes the plugins' changes, so
+//! that a route which is really missing goes back into the plugin's table.
 
 use std::borrow::Cow;
 
@@ -140,6 +147,8 @@ fn is_route_in_other_table(
 
 /// Returns the table to which a later plugin has moved the link's subnet route in the IP family of
 /// `destination`. The link's gateways are reachable only in that table.
+///
+/// `None` means that the route is still in the main table, or is nowhere to be found.
 fn find_subnet_route_table(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,

@@ -1,4 +1,12 @@
-//! The ways in which the kernel can differ from an attachment's record, and their messages.
+//! The ways in which a container's interface can differ from netpipe's record of it.
+//!
+//! Suppose `web` was attached to `br0` with `10.0.0.5/24`, and someone has since deleted that
+//! address. A comparison then yields `Drift::NoAddress`, which `netpipe check` prints as "address
+//! 10.0.0.5/24 is missing". A repair reads the same values to decide what to do, and
+//! `needs_new_link` tells it whether the interface can be kept.
+//!
+//! Below, the *target* is the container, process or namespace that has the interface, and the *host
+//! end* is the end of its veth pair that stays on the host.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -214,8 +222,10 @@ impl fmt::Display for Drift {
     }
 }
 
-/// Returns whether the link must be recreated to repair `drifts`. A port with VLANs is recreated
-/// instead of moved back into its bridge, because it would briefly be in the default VLAN.
+/// Returns whether the link must be recreated to repair `drifts`.
+///
+/// A port with VLANs is recreated instead of moved back into its bridge, because it would briefly
+/// be in the default VLAN.
 pub fn needs_new_link(record: &AttachmentRecord, drifts: &[Drift]) -> bool {
     let needs_bridge_move =
         |drift: &Drift| matches!(drift, Drift::NoBridge(_) | Drift::NotInBridge(_));

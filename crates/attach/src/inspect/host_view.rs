@@ -1,6 +1,10 @@
-//! Reads the host side of many attachments from a single dump of the host's links. An *attachment*
-//! is one interface that netpipe gave to a container, and its *host side* is everything outside
-//! that container, such as its bridge.
+//! Speeds up checking many containers, by reading the host's links only once.
+//!
+//! To check an *attachment*, an interface that netpipe gave to a container, netpipe needs its *host
+//! side*: the bridge, the veth end that is the bridge's port, and the bridge's firewall rules. With
+//! 500 containers on `br0`, `netpipe check` would look up `br0` and its rules 500 times.
+//! `HostLinkSnapshot` dumps all links in one request, and remembers each bridge's missing rules. It
+//! does not notice later changes.
 
 use std::collections::HashMap;
 

@@ -1,6 +1,12 @@
-//! Compares an attachment's leases and default routes with the kernel. `others` are the other
-//! attachments of the same container. One of them may have *displaced* this attachment's default
-//! route, by replacing it with its own.
+//! Checks that a container still has what its DHCP or SLAAC leases gave it, and its default routes.
+//!
+//! A lease can be lost in two ways. It may have expired, which is decided by the clock and the
+//! recorded lifetime. Or its address or one of its routes may have been removed from the link. Each
+//! is reported as *drift*, a difference between the record and the kernel.
+//!
+//! A missing default route may be fine, though. If `np0` had one, and `np1` was attached later with
+//! a gateway of its own, then `np1` has *displaced* that route on purpose. That is why these
+//! functions take `others`, the container's other attachments.
 
 use super::drift::Drift;
 use netpipe_base::unix_now_secs;

@@ -1,17 +1,22 @@
-//! Compares attachment records with the kernel. Each difference is a `Drift`. Callers run
-//! `read_host_side`, and then `find_attachment_drift`.
+//! Compares the record of a container's interface with what the kernel really has.
 //!
-//! An attachment's *host side* is everything outside its target, such as its bridge or NIC. The
-//! *host end* is its veth end on the host. An *owner mark* is the text in a link's alias by which
-//! netpipe recognises the link. A *self-managed* container has `NET_ADMIN` and may change its own
-//! network configuration, so only its host side and leases are compared. A record's `link` field is
-//! the name of its bridge or NIC.
+//! After `netpipe attach web br0 10.0.0.5/24`, a lot must stay true for the interface, called an
+//! *attachment*, to work. On the *host side*, `br0` (the record's `link`) is up, the veth's *host
+//! end* is one of its ports, and the firewall lets the traffic pass. In the container, the link has
+//! its MAC, MTU, address and routes. Each thing that is no longer so becomes a `Drift`, which
+//! `netpipe check` prints and a repair acts on. Callers run `read_host_side`, and then
+//! `find_attachment_drift`.
 //!
-//! There are three ways to find an attachment's link in the target:
+//! Some differences are intended. Another attachment may have replaced the default route, or a
+//! later CNI plugin may have adjusted the link. And a *self-managed* container has `NET_ADMIN` and
+//! may change its own network configuration, so only its host side, its leases and the existence of
+//! its link are compared.
 //!
-//! - By its name, and then `is_attachment_link`: in an ordinary container.
-//! - `find_attachment_link`: if the container may have changed the name or the MAC.
-//! - `find_link_ignoring_name`: if the name means nothing. It may cost a query on the host.
+//! Such a container can even rename the link, which is why there are three ways to find it. In an
+//! ordinary container, it is looked up by name and confirmed with `is_attachment_link`.
+//! `find_attachment_link` copes with a changed name or MAC by using the *owner mark*, the text that
+//! netpipe puts in the link's alias. `find_link_ignoring_name` is for when the name means nothing,
+//! and may cost a query on the host.
 
 pub mod cni_chain;
 pub mod drift;
@@ -147,8 +152,10 @@ fn find_veth_peer_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<
     )
 }
 
-/// Compares a record with the kernel. `others` may hold the target's other records, so that routes
-/// and sysctls which they displaced do not count as missing.
+/// Compares a record with the kernel. An empty list means that they agree.
+///
+/// `others` may hold the target's other records, so that routes and sysctls which they displaced do
+/// not count as missing.
 pub fn find_attachment_drift(
     boot_id: &str,
     record: &AttachmentRecord,
@@ -156,6 +163,8 @@ pub fn find_attachment_drift(
     host: &HostSideState,
     netns_state: &NetnsSnapshot,
 ) -> Vec<Drift> {
+    // The container has restarted or the host has rebooted, so nothing that the record describes is
+    // in this namespace.
     if !record.is_in_netns(boot_id, netns_state.cookie) {
         return vec![Drift::NewNamespace];
     }
@@ -225,9 +234,10 @@ fn find_host_side_drift(
     }
 }
 
-/// Returns whether a link in the target, found by its name, is the attachment's link. If the
-/// attachment has a host end, any link counts; otherwise the link must have the recorded MAC or
-/// owner mark.
+/// Returns whether a link in the target, found by its name, is the attachment's link.
+///
+/// If the attachment has a host end, any link counts. Otherwise the link must have the recorded MAC
+/// or owner mark.
 pub fn is_attachment_link(record: &AttachmentRecord, link: &Link) -> bool {
     match record.primary_link() {
         (NetnsSide::Host, ..) => true,
@@ -301,6 +311,8 @@ pub fn find_link_ignoring_name<'i>(
     Ok(netns_state.links.iter().find(is_other_end))
 }
 
+/// Returns drift if the parent NIC is missing, or if the attachment's `link` is stacked on a
+/// different one.
 fn find_parent_link_drift(
     record: &AttachmentRecord,
     parent: Option<&Link>,
@@ -492,8 +504,10 @@ fn find_link_attribute_drift(record: &AttachmentRecord, link: &Link) -> Vec<Drif
 }
 
 /// Returns the connected routes that the kernel created for the link's addresses and that have
-/// since been deleted. Empty if the link does not use the main table, and in a CNI chain, where a
-/// later plugin may have moved them to another table.
+/// since been deleted.
+///
+/// Empty if the link does not use the main table, and in a CNI chain, where a later plugin may have
+/// moved them to another table.
 pub fn find_missing_connected_routes(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
@@ -512,6 +526,8 @@ pub fn find_missing_connected_routes(
         .filter(|ip| record.addresses.contains(ip));
 
     let mut lost = route::missing_connected_routes(addresses, &netns_state.routes);
+    // If the record has a route of its own to such a subnet, that route takes the place of the
+    // kernel's, and is checked separately.
     lost.retain(|route| {
         record
             .routes

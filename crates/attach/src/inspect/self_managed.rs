@@ -1,9 +1,14 @@
-//! Handles containers that manage their own network namespace, such as VPN clients and routers.
+//! Keeps netpipe from fighting with containers that manage their own network, such as VPN clients
+//! and routers.
 //!
-//! A container with `NET_ADMIN` may change its interfaces and routes, as on Docker's macvlan
-//! networks. netpipe configures a link in such a container once, and afterwards compares and
-//! repairs only the host side, the leases and the link's existence. All isolation is enforced on
-//! the host side.
+//! A VPN client runs with `NET_ADMIN`, and moves the default route from `np0` to its tunnel. To
+//! netpipe that looks like damage, and a repair would send the traffic around the VPN. So a
+//! container with that capability is *self-managed*: it may change its interfaces and routes, as it
+//! may on Docker's macvlan networks.
+//!
+//! netpipe configures a link in such a container once, and afterwards compares and repairs only the
+//! host side, the leases and the link's existence. That costs no security, because all isolation is
+//! enforced on the host side.
 
 use super::drift::Drift;
 use super::{HostSideState, find_attachment_drift, find_attachment_link};
@@ -16,9 +21,10 @@ use netpipe_plan::update::default_routes_from_record;
 use netpipe_registry::record::AttachmentRecord;
 
 /// Returns whether the container manages the record's link itself: it has `NET_ADMIN`, and netpipe
-/// has finished configuring the link in this namespace. Always `false` if the request forces a
-/// repair inside the container. `processes` leads to the container's processes, and is `None` if
-/// the target is not a container.
+/// has finished configuring the link in this namespace.
+///
+/// Always `false` if the request forces a repair inside the container. `processes` leads to the
+/// container's processes, and is `None` if the target is not a container.
 pub fn is_self_managed(
     ctx: &Context,
     processes: Option<&NetnsInodeAndMainPid>,

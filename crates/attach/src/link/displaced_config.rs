@@ -1,7 +1,14 @@
-//! Tracks the default routes and sysctls that attachments *displace* in their targets, by deleting
-//! a route or overwriting a value. The original values are *saved* in the record. When an
-//! attachment is detached, a *sibling*, another attachment of the same target, may *inherit* them.
-//! The last detach restores them.
+//! Remembers what a new interface has overwritten in a container, so that a detach can put it back.
+//!
+//! `netpipe attach web br0 10.0.0.5/24@10.0.0.1` deletes Docker's default route in favour of one
+//! through `np0`. It has *displaced* that route, and the original is *saved* in the record of
+//! `np0`. Sysctls that apply to the whole namespace are treated alike.
+//!
+//! It gets harder with a *sibling*, a second interface of the same container. Suppose `np1` is
+//! attached next, and displaces the route of `np0`. If `np0` is detached first, Docker's route must
+//! not come back yet, and `np1` is left with a saved route on a link that is gone. So `np1`
+//! *inherits* Docker's route from `np0`. That way interfaces can be detached in any order, and the
+//! last detach restores the original state.
 
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -58,9 +65,10 @@ pub fn original_peer_sysctls_from_steps(peer: &VethPeerRecord, steps: &[Step]) -
     originals
 }
 
-/// Merges newly displaced settings into the saved ones. For a sysctl the oldest value wins, because
-/// it is the original. For a route the newest wins, because another program added it after netpipe
-/// removed the earlier route.
+/// Merges newly displaced settings into the saved ones.
+///
+/// For a sysctl the oldest value wins, because it is the original. For a route the newest wins,
+/// because another program added it after netpipe removed the earlier route.
 pub fn merge_saved_routes_and_sysctls(
     saved: &SavedRoutesAndSysctls,
     displaced: SavedRoutesAndSysctls,
@@ -134,8 +142,9 @@ pub fn has_routes_or_sysctls_to_restore(record: &AttachmentRecord) -> bool {
 }
 
 /// Restores the routes and sysctls that an attachment displaced, if the target is still in the
-/// recorded namespace. During an interrupted update, does so for the old record too. Returns the
-/// failed steps.
+/// recorded namespace. Returns the failed steps.
+///
+/// During an interrupted update, does so for the old record too.
 pub fn restore_routes_and_sysctls(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -154,6 +163,8 @@ fn run_restore_steps(
     resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
+    // A route in a table of its own comes with a policy rule, which does not go away with the link.
+    // So there may be work to do although nothing was saved.
     let has_policy_rules = record.routes.iter().any(|route| route.table.is_some());
     if record.saved == SavedRoutesAndSysctls::default() && !has_policy_rules {
         return Ok(FailedSteps::new());
@@ -176,8 +187,10 @@ fn run_restore_steps(
 }
 
 /// Hands this attachment's saved routes and sysctls over to the target's other attachments that
-/// have since overridden the same settings. This lets attachments be detached in any order, with
-/// the last detach restoring the original state.
+/// have since overridden the same settings.
+///
+/// This lets attachments be detached in any order, with the last detach restoring the original
+/// state.
 pub fn transfer_to_other_attachments(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     transfer_to_records_of_same_target(ctx, record, &record.owner)?;
     match record.peer_view() {
@@ -187,6 +200,7 @@ pub fn transfer_to_other_attachments(ctx: &Context, record: &AttachmentRecord) -
 }
 
 /// Hands the saved routes and sysctls of `detached` over to the other attachments of its target.
+///
 /// `stored_id` is the id under which that attachment is stored. It differs from `detached.owner` if
 /// `detached` is the view from a veth pair's peer end.
 fn transfer_to_records_of_same_target(

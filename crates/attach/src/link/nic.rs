@@ -1,10 +1,17 @@
-//! Resolves a request's link to its *attach point*, the bridge, NIC or router on this host that it
-//! refers to. For macvlans and ipvlans, also checks that the NIC can carry the new link.
+//! Finds the thing on this host that a new interface is to connect to and, if that is a NIC, checks
+//! that the NIC can carry it.
 //!
-//! With `--vlan`, netpipe stacks *auto VLAN* links on the NIC, and marks them as its own in their
-//! alias. The *parent* is the link directly below the macvlan or ipvlan: the topmost VLAN link, or
-//! else the NIC. For a stacked link, `Link::peer` is the index of the link below it. The *host
-//! shim* is the host's own macvlan or ipvlan, through which it reaches the containers on the NIC.
+//! The link argument of `netpipe attach` names a bridge, a NIC or a tenant's network, and resolves
+//! to an *attach point*. Most of this file is about NICs. For
+//! `netpipe attach web macvlan:eth0 dhcp --vlan 10`, netpipe stacks an *auto VLAN* link `eth0.10`
+//! on `eth0`, marks it as its own in its alias, and puts the container's macvlan on top. The link
+//! directly below the macvlan is its *parent*; for any stacked link, `Link::peer` is the index of
+//! the link below it. The host may get a *host shim* there too, a macvlan or ipvlan of its own
+//! through which it reaches the containers.
+//!
+//! The kernel has many rules for such stacks. A NIC cannot have macvlans and ipvlans at once, for
+//! instance, and a bridge port can have neither. Its errors say little more than "device or
+//! resource busy", so the rules are checked here first, and the message names what is in the way.
 
 use super::ovs_side;
 use netpipe_base::{Error, Result, ResultExt as _};
@@ -66,6 +73,8 @@ pub fn resolve_recorded_attach_point(
     if record.kind == LinkKind::Routed {
         let (_, router) =
             netpipe_tenants::lookup::require_router_attach_point(ctx, record.network.as_ref())?;
+        // The network may have been removed and added again under the same name, in another tenant.
+        // A repair must not move the container there.
         let current_tenant =
             netpipe_plan::router::names::parse_tenant_from_netns(&router.netns, ctx.store_id()?);
         if current_tenant != record.tenant {
@@ -92,8 +101,9 @@ pub fn resolve_recorded_attach_point(
 }
 
 /// For an attach point on a NIC, looks up the VLAN links between the NIC and the new link: first
-/// for `svlan`, the outer 802.1ad tag, then for `vlan`. Rejects VLAN options that the attach point
-/// cannot have. `name` is used in errors.
+/// for `svlan`, the outer 802.1ad tag, then for `vlan`.
+///
+/// Rejects VLAN options that the attach point cannot have. `name` is used in errors.
 fn load_vlan_links_into_attach_point(
     netlink: &mut NetlinkSocket,
     mut attach_point: AttachPoint,
@@ -405,9 +415,10 @@ fn check_macvlan_ipvlan_coexistence(
     Ok(())
 }
 
-/// Returns the other macvlans and ipvlans on the same parent that may conflict with `record`. The
-/// host's own links come from the kernel. netpipe's links come from the records, because they are
-/// inside containers.
+/// Returns the other macvlans and ipvlans on the same parent that may conflict with `record`.
+///
+/// The host's own links come from the kernel. netpipe's links come from the records, because they
+/// are inside containers.
 fn find_other_links_on_parent(
     ctx: &Context,
     netlink: &mut NetlinkSocket,

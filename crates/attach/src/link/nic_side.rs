@@ -1,10 +1,15 @@
-//! The host side of attachments on a NIC: VLAN links, the host shim, and the routes through the
-//! shim.
+//! Looks after what a container's macvlan or ipvlan needs on the host: VLAN links, the host shim,
+//! and routes.
 //!
-//! The host shim is the host's own macvlan or ipvlan on that NIC. The host needs it to reach the
-//! containers there. An *auto VLAN* is a VLAN link that netpipe created for `--vlan`, or for
-//! `svlan`, the outer tag of QinQ. An *owner mark* is the text in a link's alias that names the
-//! store, netpipe's database, to which the link belongs.
+//! A host cannot talk to the macvlans or ipvlans on its NIC through that NIC itself. So it can get
+//! a *host shim*, a link of the same kind in its own namespace, with a route to each container's
+//! address. And for `--vlan 10` on `eth0`, netpipe creates an *auto VLAN* link `eth0.10`. With
+//! `svlan`, the outer tag of QinQ, there are two such links, one on top of the other.
+//!
+//! These links are shared, so a detach removes them only with their last user. That user need not
+//! be in this store's records: another program may have put a link of its own on `eth0.10`, inside
+//! some namespace. Links are told apart by their *owner mark*, the text in their alias that names
+//! the store, netpipe's database, to which they belong.
 
 use std::net::IpAddr;
 
@@ -130,8 +135,10 @@ fn plan_shim_cleanup(
 }
 
 /// Returns the steps that remove an attachment's host objects: its routes, the shim if no other
-/// attachment needs it, and netpipe's VLAN links if this was their last user. `detached` lists the
-/// attachments being removed, including this one. `links` and `addresses` are the host's.
+/// attachment needs it, and netpipe's VLAN links if this was their last user.
+///
+/// `detached` lists the attachments being removed, including this one. `links` and `addresses` are
+/// the host's.
 pub fn plan_shim_and_vlan_cleanup(
     ctx: &Context,
     record: &AttachmentRecord,

@@ -1,7 +1,14 @@
-//! Detects and repairs drift, which is a difference from the record, in the Open vSwitch part of an
-//! attachment. The *host end* is the veth end that is a port of the Open vSwitch bridge. A record's
-//! `link` is the name of that bridge. An *owner mark* is the text by which netpipe recognises its
-//! own ports.
+//! Checks and repairs the Open vSwitch part of a container's interface.
+//!
+//! After `netpipe attach web ovs0 10.0.0.7/24 --vlan 10`, the *host end* of the container's veth
+//! pair is a port of the bridge `ovs0`, the record's `link`. That port and its VLAN live in Open
+//! vSwitch's database, not in the kernel's list of links, so they can *drift* from the record by
+//! themselves. Someone may delete the port or change its tag, and a port even stays behind when its
+//! link is gone.
+//!
+//! This file queries the database, and recognises netpipe's port by its *owner mark*, a text that
+//! names the attachment. A repair deletes the port and adds it again. If Open vSwitch does not
+//! answer, a check reports that as drift and carries on.
 
 use std::fmt;
 
@@ -163,6 +170,7 @@ pub fn find_bridge_and_port_drift(record: &AttachmentRecord, side: &OvsSideState
     let error = port
         .first_interface()
         .and_then(|interface| interface.error.as_ref());
+    // A port whose link is missing has an error too, but the missing link is reported by itself.
     if side.link.is_some()
         && let Some(error) = error
     {

@@ -1,13 +1,17 @@
-//! Handles NICs that are moved into a target: checks them before the move, saves their state on the
-//! host (`validate_and_snapshot_nic`), and restores that state when they return:
+//! Lends one of the host's NICs to a container, and gives it back to the host as it was.
 //!
-//! - `restore_nic_on_host`: for a detach after the target's namespace was destroyed.
-//! - `restore_nic_after_stop`: when a container has stopped, and its attachment stays.
-//! - `return_nic_to_host`: for a repair, which then moves the NIC in again.
+//! `netpipe attach web phys:eth1 10.0.0.5/24` moves `eth1` itself into the container. The kernel
+//! drops a NIC's addresses, routes and sysctls when it changes namespace, so
+//! `validate_and_snapshot_nic` saves them first. It also refuses a NIC that the host depends on,
+//! such as one with the default route.
 //!
-//! When a namespace is destroyed, the kernel returns a physical NIC to the host and destroys a
-//! *virtual* one, which is one with a link `kind`. An *owner mark* is the text in a link's alias by
-//! which netpipe recognises the link.
+//! If the container ends, the kernel returns a physical NIC to the host after a short delay,
+//! unconfigured. netpipe finds it there by its *owner mark*, the text in its alias. A *virtual*
+//! NIC, which is one with a link `kind`, such as a VLAN, is destroyed with the namespace instead.
+//!
+//! Three functions restore the saved state. `restore_nic_on_host` serves a detach after the
+//! namespace was destroyed. `restore_nic_after_stop` serves a container that has stopped but keeps
+//! its attachment. `return_nic_to_host` serves a repair, which then moves the NIC in again.
 
 use std::time::{Duration, Instant};
 
@@ -440,9 +444,10 @@ pub fn restore_nic_on_host(
     Ok(Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps))
 }
 
-/// Returns the failed steps of a NIC's return that must be retried. Once the NIC is back on the
-/// host, a setting that cannot be restored, such as a route whose gateway has moved, only causes a
-/// warning and does not keep the record alive.
+/// Returns the failed steps of a NIC's return that must be retried.
+///
+/// Once the NIC is back on the host, a setting that cannot be restored, such as a route whose
+/// gateway has moved, only causes a warning and does not keep the record alive.
 pub fn filter_failures_to_retry(
     ctx: &Context,
     host: &mut NetlinkSocket,

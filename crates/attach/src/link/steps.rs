@@ -1,6 +1,13 @@
-//! Plans the steps that create an attachment, from its record and the target's current state. A
-//! *step* is one change to the kernel. The *attach point* is the bridge, NIC or router on this host
-//! that the link connects to.
+//! Turns the record of a container's interface into the list of kernel changes, or *steps*, that
+//! create it.
+//!
+//! For `web` on `br0` with `10.0.0.5/24`, the steps create a veth pair, plug it into the *attach
+//! point* (here the bridge, but it may be a NIC or a router), add the address and routes, and
+//! announce the address to the neighbours. The first attach and a later repair both plan from the
+//! record, so a restarted container gets the same interface again. Nothing is changed here.
+//!
+//! `simulate_steps_on_snapshot` applies steps to a copy of the container's state instead of to the
+//! kernel, for callers that must plan further steps before these have run.
 
 use ipnetwork::IpNetwork;
 
@@ -25,6 +32,7 @@ use netpipe_sys::route::Route;
 use netpipe_sys::sysctl;
 
 /// Plans the steps that create an attachment from scratch, with the default routes in `defaults`.
+///
 /// `rules` are the firewall rules to add for its bridge, and `peer` is the other target of a veth
 /// pair.
 ///
@@ -91,9 +99,11 @@ fn find_announce_step_index(steps: &[Step]) -> Option<usize> {
     let is_announce = |step: &Step| matches!(step, Step::Announce { .. });
     steps.iter().position(is_announce)
 }
-/// Returns the `accept_ra` value that setting up a new bridge starts from: the current sysctl of a
-/// bridge whose creation was interrupted, or the default for a bridge that is about to be created.
-/// Returns `None` for any other bridge, whose setting is left alone.
+/// Returns the `accept_ra` value that setting up a new bridge starts from.
+///
+/// That is the current sysctl of a bridge whose creation was interrupted, or the default for a
+/// bridge that is about to be created. Returns `None` for any other bridge, whose setting is left
+/// alone.
 fn read_accept_ra_if_bridge_is_new(
     record: &AttachmentRecord,
     attach_point: &AttachPoint,
@@ -113,8 +123,9 @@ fn read_accept_ra_if_bridge_is_new(
 }
 
 /// Makes the address announcement wait until the bridge port `name` is forwarding, because an
-/// earlier announcement would be lost. A separate waiting step is added only if the bridge runs
-/// spanning tree.
+/// earlier announcement would be lost.
+///
+/// A separate waiting step is added only if the bridge runs spanning tree.
 fn delay_announcement_until_forwarding(
     name: &IfName,
     bridge: &ExistingOrMissingBridge,
@@ -133,8 +144,9 @@ fn delay_announcement_until_forwarding(
 }
 
 /// Plans the steps that give the record's interface `addresses`, the default routes in `defaults`,
-/// and the record's sysctls and other routes. Routes whose gateway needs a lease that is still
-/// missing are left out.
+/// and the record's sysctls and other routes.
+///
+/// Routes whose gateway needs a lease that is still missing are left out.
 pub fn plan_addresses_and_routes(
     record: &AttachmentRecord,
     defaults: &[DefaultRouteNextHop],

@@ -1,6 +1,14 @@
-//! Handles the peer end of a veth pair between two targets. The pair has one record, under the
-//! target that was attached; the *peer* is the end in the other target. `peer_view()` returns a
-//! copy of the record with the two ends swapped.
+//! Handles the far end of a veth pair that connects two containers directly.
+//!
+//! `netpipe attach web veth:db 10.0.0.1/30 --peer-address 10.0.0.2/30` gives each of the two
+//! *targets* (containers, processes or namespaces) an interface, with no bridge in between. The
+//! pair has one record, stored under `web`, and the end in `db` is its *peer*. `peer_view()`
+//! returns a copy of the record with the two ends swapped, so that code for an ordinary interface
+//! works on the peer too.
+//!
+//! Both targets must be locked for a change, and either may stop or restart without the other. So
+//! this file resolves and locks the two together, drafts the peer's part of the record, and cleans
+//! up at the peer's end.
 
 use std::iter;
 use std::time::Duration;
@@ -25,7 +33,9 @@ use netpipe_sys::netlink::NetlinkSocket;
 const MAX_LOCK_ATTEMPTS: usize = 2;
 
 /// Resolves and locks a request's target and, for a veth pair, the peer target. Returns the target,
-/// the peer target and the locks. If a target gets a new namespace during the wait for the locks,
+/// the peer target and the locks.
+///
+/// If a target gets a new namespace during the wait for the locks, as when its container restarts,
 /// the targets are resolved once more.
 pub fn resolve_and_lock_targets(
     ctx: &Context,
@@ -247,8 +257,10 @@ pub fn restore_peer_sysctls(ctx: &Context, record: &AttachmentRecord) -> Result<
 }
 
 /// Returns the step that deletes a leftover peer end, whatever its name, before the pair is
-/// recreated, and removes that end from the peer's snapshot. The end may still exist because the
-/// kernel deletes a dead namespace's links only after a delay.
+/// recreated, and removes that end from the peer's snapshot.
+///
+/// The end may still exist because the kernel deletes a dead namespace's links only after a delay.
+/// `None` means that nothing is left.
 pub fn plan_stale_peer_deletion(
     record: &AttachmentRecord,
     peer_target: &mut OpenVethPeerTarget,

@@ -1,6 +1,13 @@
-//! Changes the services and the health of an attachment in place. An attachment that receives a
-//! service's connections is a *backend* of that service. The *router* is the network namespace that
-//! balances those connections, and to *converge* is to bring it in line with the records.
+//! Adds a running container to a load-balanced service or takes it out, and records its health.
+//!
+//! A service such as `api` is one name and address for several containers, its *backends*. Which
+//! services a container is a backend of, and whether it is healthy, is stored in the record of its
+//! interface. The balancing itself happens in the tenant's *router*, a network namespace on the
+//! host. So a change needs no new link: the record is edited, and netpipe then *converges*, which
+//! brings the router in line with the records.
+//!
+//! A service that does not exist yet is created along with its first backend, and removed again if
+//! the change fails.
 
 use crate::{fabric_port, publish, record_update};
 use netpipe_base::Result;
@@ -42,7 +49,8 @@ pub fn restore_lost_service_records(
     ctx: &Context,
     owner: &AttachmentId,
 ) -> Result<AttachmentRecord> {
-    // No edit is needed: every call of this function creates the missing services.
+    // The edit is empty, because `edit_record_and_sync_router` creates the missing services in any
+    // case.
     edit_record_and_sync_router(ctx, owner, |_| Ok(()))
 }
 
@@ -59,6 +67,8 @@ pub fn edit_record_and_sync_router(
         edit(after)?;
         created_services = services::allocate::ensure_backend_services(ctx, after)?;
 
+        // A backend's ports belong to its service, so they must be checked again if that service
+        // changes, even though the ports stay the same.
         let ports_changed = before.publish != after.publish
             || before.published_ports_service() != after.published_ports_service();
         if ports_changed {

@@ -1,6 +1,13 @@
-//! Chooses a backend's initial health, which applies until the agent starts monitoring its
-//! container. A *backend* is a container behind a load-balanced service, and the *agent* is
-//! netpipe's daemon, which follows the container engines' health checks.
+//! Decides whether a container that has just joined a load-balanced service gets connections right
+//! away.
+//!
+//! Such a container, a *backend*, should not get connections before its health check passes. The
+//! *agent*, netpipe's daemon, follows the engines' health checks and updates the backend's record.
+//! So a starting container begins as `Starting`, and waits for the agent to mark it as healthy.
+//!
+//! That would be a trap on a host where no agent watches the container's engine: the backend would
+//! stay `Starting` for good. There it begins as `Healthy` instead, with a warning if it has a
+//! health check that will be ignored.
 
 use std::path::PathBuf;
 

@@ -1,14 +1,19 @@
-//! Chooses which of a container's links get the services and ports in its labels. The last
-//! functions set the services of an existing attachment.
+//! Decides which of a container's network interfaces gets the services and ports that its labels
+//! ask for.
 //!
-//! A *backend* is a container behind a load-balanced *service*, and a *tenant* is an isolated group
-//! of networks. A *fabric port* is a service's port that every host opens. *Reply routes* send a
-//! backend's replies out of the link on which the requests came in.
+//! Suppose a container has the labels `netpipe.service=api` and `netpipe.publish=8080:80`, and is
+//! on the networks `front` and `back` of one *tenant*, an isolated group of networks. The first
+//! label makes it a *backend* of the load-balanced *service* `api`. If both links acted on the
+//! labels, it would be counted twice, and would conflict with itself over port `8080`. So it must
+//! be a backend only once in each tenant, and only one link publishes the ports. A backend's ports
+//! belong to its service, so both go on the same link.
 //!
-//! Engines connect a container's networks one at a time. The container must be a backend only once
-//! in each tenant, and only one link publishes the ports. A backend's ports belong to its service,
-//! so services and ports go on the same link. *Labelled* services and ports are those that the
-//! container's labels ask for.
+//! Engines connect a container's networks one at a time, so each link decides from what the earlier
+//! ones have taken. The first suitable link wins, with one exception. If `back` is internal and
+//! came first, it cannot publish ports, and `front` takes the service over.
+//!
+//! The last functions set the services of an existing attachment. That may add *reply routes*,
+//! which send a backend's replies out of the link on which the requests came in.
 
 use std::net::IpAddr;
 
@@ -100,6 +105,7 @@ pub fn read_network_with_internal_flag(
 }
 
 /// Returns the services and ports from a container's labels that its link in `network` should get.
+///
 /// A link with outbound NAT takes the services over from a link on an internal network, which
 /// cannot publish ports.
 pub fn select_for_link(
@@ -150,8 +156,10 @@ pub fn find_unassigned_services_and_ports(
 }
 
 /// Returns the services and ports from a container's labels for its last link: those that
-/// [`select_for_link`] selects, plus all that no other link has taken. If this link cannot take
-/// them either, the network's checks later reject the container with the actual reason.
+/// `select_for_link` selects, plus all that no other link has taken.
+///
+/// If this link cannot take them either, the network's checks later reject the container with the
+/// actual reason.
 pub fn select_remainder_for_last_link(
     labelled: &ServicesAndPorts,
     network: &NetworkSpec,
@@ -176,9 +184,10 @@ pub fn list_engine_attachments_in_netns(
     Ok(links)
 }
 
-/// Adds this link's share of the labelled services and ports to a plugin's request. `is_last` says
-/// that the engine connects no further network. Returns the container's other links, for
-/// [`deregister_other_links_as_backends`], or no links if the labels ask for nothing.
+/// Adds this link's share of the labelled services and ports to a plugin's request.
+///
+/// `is_last` says that the engine connects no further network. Returns the container's other links,
+/// for `deregister_other_links_as_backends`, or no links if the labels ask for nothing.
 pub fn add_services_and_ports_to_request(
     ctx: &Context,
     labelled: &ServicesAndPorts,
@@ -221,7 +230,8 @@ fn add_and_check_label_ports(
 
     // The merge appends to the engine's ports.
     let mut added_ports = request.publish[engine_port_count..].to_vec();
-    // Skip fabric ports: the attach checks them later, unless the service has already claimed them.
+    // Skip fabric ports, those that a service opens on every host. The attach checks them later,
+    // unless the service has already claimed them.
     added_ports.retain(|port| !port.fabric);
     publish::check_host_ip_and_port_available(&ctx.for_origin(RequestOrigin::Netpipe), &added_ports)
 }
@@ -251,8 +261,9 @@ pub fn connect_or_retry_without_ports<T>(
 }
 
 /// Removes the services from a container's other links that an engine created in the same tenant,
-/// with the same services, as the new backend. A failure is only a warning, because the container
-/// is then merely counted twice.
+/// with the same services, as the new backend.
+///
+/// A failure is only a warning, because the container is then merely counted twice.
 pub fn deregister_other_links_as_backends(
     ctx: &Context,
     new: &AttachmentRecord,

@@ -1,9 +1,14 @@
-//! Applies a starting container's access lists to the links that earlier starts or commands have
-//! recorded.
+//! Makes sure that a container does not start with less protection than its labels promise.
 //!
-//! An *access list* says which clients may connect to a container, or where it may connect. *The
-//! hook* is netpipe's OCI hook, which runs at the container's start. *Image lists* come from labels
-//! that the container shares with its image.
+//! A label such as `netpipe.in=5432 from app` is an *access list*: it says which clients may
+//! connect to the container. This code runs in *the hook*, netpipe's OCI hook, at each start of the
+//! container. The labels may have changed since its links were recorded, as when Compose recreates
+//! it, so `apply_to_attachments` brings the records up to date.
+//!
+//! The container may also get no link from the hook at all, and be on nothing but the engine's own
+//! network. The list would then silently do nothing, so `check_enforceable` makes the start fail.
+//! It makes an exception for *image lists*, which come from labels that the container shares with
+//! its image.
 
 use crate::access;
 use crate::access::labels;
@@ -54,6 +59,8 @@ pub(super) fn check_enforceable(
     let Some(starting) = ctx.origin.starting_container() else {
         return Ok(());
     };
+    // Lists that come with the image are not the user's doing, and must not keep the container from
+    // starting.
     if label_lists.without_image_lists().is_empty() {
         return Ok(());
     }
@@ -64,6 +71,8 @@ pub(super) fn check_enforceable(
         link.owner.target != resolved_target.target
             && !labels::link_matches_access_lists(link, label_lists)
     };
+    // The container lives in another container's network namespace, as a sidecar does. The links
+    // there are not its own, so its labels cannot change their lists.
     if starting.shares_network
         || links
             .iter()

@@ -1,8 +1,15 @@
-//! Lets a starting container take over existing attachment records: its own records from an earlier
-//! start, or the records of an earlier container with the same name.
+//! Lets a starting container take over the interfaces that were recorded under its name.
 //!
-//! In a record, `container` is the container's id, `engine` is the engine's socket, and
-//! `described_in` is the engine's state directory. Only links of engine plugins have a `sandbox`.
+//! When Compose recreates `web`, the new container has a new id but should keep the old one's
+//! addresses. netpipe stores the records of interfaces under the container's name, so it rewrites
+//! them to point at the new container. If the start then fails, they are given back, because the
+//! old container may still be running under another name. A container that was merely renamed takes
+//! its own records along to the new name.
+//!
+//! The same name does not always mean a successor, though. Docker and Podman may each have a `web`,
+//! and neither may take the other's records. A record identifies its container by `container`, the
+//! id, and its engine by `engine`, the socket, and `described_in`, the state directory. A record
+//! with a `sandbox` belongs to an engine plugin, and is left alone.
 
 use std::path::Path;
 
@@ -73,9 +80,10 @@ pub(super) fn take_over_same_name_attachments(
     Ok(records)
 }
 
-/// Returns whether the recorded container belongs to another engine. Two engines may be recorded
-/// with the same socket, but each has its own state directory, which lists a container for as long
-/// as it exists.
+/// Returns whether the recorded container belongs to another engine.
+///
+/// Two engines may be recorded with the same socket, but each has its own state directory, which
+/// lists a container for as long as it exists. The sockets are compared if a directory is unknown.
 fn belongs_to_other_engine(record: &AttachmentRecord, resolved_target: &ResolvedTarget) -> bool {
     if let (Some(recorded_dir), Some(current_dir)) =
         (&record.described_in, &resolved_target.described_in)

@@ -1,9 +1,19 @@
-//! Attaches a container from an OCI hook while its engine starts it, before the container runs its
-//! first instruction.
+//! Gives a container its interfaces while its engine starts it, before the container runs its first
+//! instruction.
 //!
-//! Each request, and each record that the hook created, holds the arguments that asked for it in
-//! `at_start`. Equal `at_start` values pair a request with the record of an earlier start. A
-//! *manual* attachment was created in another way, and has no `at_start`.
+//! A container asks for links with a device and labels, as in `docker run --device
+//! netpipe/net=label --label netpipe.attach='br0 10.0.0.5/24'`. The engine calls netpipe's OCI hook
+//! at each start, and the hook turns the labels into requests. The container gets all of the
+//! requested links, or does not start.
+//!
+//! A second start should get the same interface and addresses as the first. So each request, and
+//! each record that the hook created, holds the arguments that asked for it in `at_start`, and
+//! equal values pair a request with the record of an earlier start. A record that no request asks
+//! for any more is removed. A recreated container takes over the records of its predecessor with
+//! the same name.
+//!
+//! A *manual* attachment, as from `netpipe attach`, has no `at_start`. It is restored here too, but
+//! a failure to do so does not block the start.
 
 mod access_lists;
 mod inherit;
@@ -81,6 +91,7 @@ fn give_records_back_or_warn(ctx: &Context, inherited: &[inherit::InheritedRecor
 }
 
 /// Updates a starting container's records to match `requests`, and creates the requested links.
+///
 /// Records that are taken over from an earlier container are added to `inherited`, so that the
 /// caller can give them back after a failure.
 fn take_over_and_attach(
@@ -151,8 +162,10 @@ fn remove_no_longer_requested_links(
 }
 
 /// Returns whether the attachment was created at an earlier start of the container and must be
-/// removed. That is the case if it is no longer in `requests`, or if another request now publishes
-/// one of its ports.
+/// removed.
+///
+/// That is the case if it is no longer in `requests`, or if another request now publishes one of
+/// its ports.
 fn is_obsolete(record: &AttachmentRecord, requests: &[AttachRequest]) -> bool {
     if record.at_start.is_none() {
         return false;
@@ -206,6 +219,7 @@ fn attach_all_or_roll_back(
 }
 
 /// Attaches a link, or recreates it if its addresses, ports, aliases or services have changed.
+///
 /// Ports, aliases and services come from separate labels, and a plain `attach` would keep the
 /// settings that the request omits. Addresses from `auto` are kept in the same network.
 fn attach_or_recreate_if_changed(
@@ -251,8 +265,10 @@ fn differs_from_request(record: &AttachmentRecord, request: &AttachRequest) -> b
 }
 
 /// Makes a request replace the interface that an earlier container start created from the same
-/// arguments. Does so only if the request no longer matches that interface's record, for example
-/// because the network has changed.
+/// arguments.
+///
+/// Does so only if the request no longer matches that interface's record, for example because the
+/// network has changed. The container would otherwise get a second interface.
 fn with_recorded_ifname(mut request: AttachRequest, records: &[AttachmentRecord]) -> AttachRequest {
     if request.ifname.is_some() {
         return request;
@@ -292,8 +308,9 @@ fn roll_back_new_attachments(
     error
 }
 
-/// Restores the container's recorded attachments that are not yet in its new namespace. The
-/// requested ones are there by now, which leaves the manual ones. A failure of one is only a
+/// Restores the container's recorded attachments that are not yet in its new namespace.
+///
+/// The requested ones are there by now, which leaves the manual ones. A failure of one is only a
 /// warning, and `netpipe check` reports it later.
 fn restore_missing_attachments(ctx: &Context, resolved_target: &ResolvedTarget) -> Result<()> {
     let cookie = resolved_target.netns.cookie()?;

@@ -1,8 +1,17 @@
-//! Plans the steps that repair an attachment whose link still exists.
+//! Plans how to repair a container's interface that still exists but is no longer as recorded.
 //!
-//! *Drift* is a difference between the attachment's record and the kernel. A *self-managed*
-//! container manages its own addresses and routes. A *shim* is the host's own subinterface on a
-//! NIC. A *chained* CNI plugin is one that runs after netpipe and may change the link.
+//! The input is the *drift*, a list of differences between the interface's record and the kernel.
+//! Many items map straight to a step: a wrong MTU is set again, and a port that was taken out of
+//! `br0` is put back.
+//!
+//! Addresses, routes and sysctls depend on each other. After `ip link set np0 down`, for instance,
+//! the routes are gone as well. So for those, the interface is planned as if it were new, and the
+//! steps that the drift does not call for are dropped.
+//!
+//! Some differences are intended. A *self-managed* container looks after its own addresses and
+//! routes, which are then left alone. So are the sysctls that a *chained* CNI plugin, one that runs
+//! after netpipe, may have set. On the host, a repair also covers the *shim*, the host's own
+//! subinterface on a NIC.
 
 use crate::inspect::drift::Drift;
 use crate::inspect::{HostSideState, cni_chain, find_missing_connected_routes};
@@ -28,7 +37,8 @@ pub(crate) fn plan_repair_steps(
     host: &HostSideState,
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
-    // Without a known old record, the port security rules are set up from scratch.
+    // Passing the record as its own predecessor says that the port's rules are as recorded. If port
+    // security has drifted, nothing is assumed, and its rules are set up from scratch.
     let has_port_security_drift = drift.iter().any(|item| matches!(item, Drift::Unsecured(_)));
     let known_old_record = if has_port_security_drift {
         None
@@ -123,6 +133,8 @@ fn drift_to_repair_steps(
             mtu: *expected,
             before: *actual,
         }],
+        // Duplicate address detection has failed for this address. Adding the address again starts
+        // the detection afresh.
         Drift::Duplicate(ip) => vec![
             Step::new_delete_address(NetnsSide::Target, ifname, *ip),
             Step::new_add_address(NetnsSide::Target, ifname, *ip),

@@ -1,12 +1,19 @@
-//! Repairs an attachment: restores the recorded state that the kernel has lost. Start at
-//! `repair_attachment`, which either repairs the link in place or calls `recreate_link`.
+//! Gives a container back the interface that its record describes.
 //!
-//! *Drift* is a difference between the record and the kernel. A *self-managed* container has
-//! `NET_ADMIN` and may change its own network configuration, as a VPN client does. *Displaced*
-//! routes and sysctls are those that the link replaced in the target; the record saves them, and a
-//! detach restores them. To *converge* is to bring the host's routers and firewall rules in line
-//! with the records. An *owner mark* is the text by which netpipe recognises its own kernel
-//! objects.
+//! This runs for `netpipe check --repair`, for a repeated `netpipe attach`, and when a container
+//! has restarted. It starts from the *drift*, the list of differences between the record and the
+//! kernel. If someone has deleted `10.0.0.5` from the interface, the address is added again in
+//! place. If the container has restarted, its new namespace has no interface at all, and
+//! `recreate_link` makes one with the same addresses. Either way, netpipe first checks that no
+//! neighbour has taken the address meanwhile.
+//!
+//! Not each difference is damage. A *self-managed* container has `NET_ADMIN` and may change its own
+//! network configuration, as a VPN client does. `NetAdminRepairMode` says how much of that a repair
+//! respects.
+//!
+//! A repair may *displace* routes and sysctls in the container, just as the first attach did. The
+//! record saves them, and a detach restores them. A repair also *converges*, which brings the
+//! host's routers and firewall rules in line with the records. Start at `repair_attachment`.
 
 mod in_place;
 mod name_clash;
@@ -60,9 +67,10 @@ pub enum NetAdminRepairMode {
 }
 
 impl NetAdminRepairMode {
-    /// Returns the drift that a repair in this mode should fix. Also sets `is_self_managed` in the
-    /// target's snapshot, which tells the planning functions to leave the container's configuration
-    /// alone.
+    /// Returns the drift that a repair in this mode should fix.
+    ///
+    /// Also sets `is_self_managed` in the target's snapshot, which tells the planning functions to
+    /// leave the container's configuration alone.
     fn find_drift(
         self,
         ctx: &Context,
@@ -134,9 +142,10 @@ fn is_left_to_container(drift: &Drift, dev: &IfName) -> bool {
     }
 }
 
-/// Makes the kernel match `record`. `records` are all attachments of the target. Returns the
-/// updated record, or `None` if the link had no drift. Shared objects on the host, such as the
-/// tenant's router, are repaired in either case.
+/// Makes the kernel match `record`. Returns the updated record, or `None` if the link had no drift.
+///
+/// `records` are all attachments of the target. Shared objects on the host, such as the tenant's
+/// router, are repaired in either case.
 ///
 /// # Errors
 /// Fails if a step fails, after rolling the repair's steps back. Also fails, with the repair kept,
@@ -429,6 +438,8 @@ fn remove_link_from_snapshot(
         );
         netns_state.remove_link_by_index(index);
     }
+    // Any other link with the recorded name is dropped from the snapshot too, unless the container
+    // manages its own links and may have made that one itself.
     if !netns_state.is_self_managed {
         netns_state.remove_link(&record.owner.ifname);
     }
@@ -753,8 +764,9 @@ fn reset_state_of_previous_run(
     open_target: &OpenTarget<'_>,
     pending: &mut AttachmentRecord,
 ) -> Result<()> {
-    // Change the store id only in a new namespace: in the same namespace, the link may still exist
-    // with its old owner mark, which contains that id.
+    // The store's id is part of the owner mark, the text by which netpipe recognises its own links.
+    // It can change only in a new namespace, because in the same one the link may still exist with
+    // its old mark.
     pending.store = Some(ctx.store_id()?);
     // Drop the DNS settings that refer to a process of the old namespace, because it has exited.
     // They are recorded again for the container's next process.

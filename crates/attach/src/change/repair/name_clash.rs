@@ -1,8 +1,12 @@
-//! Renames an attachment whose interface name is taken after its target restarted.
+//! Gives an interface another name if its own is taken after the container has restarted.
 //!
-//! Docker numbers the interfaces of its networks by its own list, ignoring other links in the
-//! namespace (moby, libnetwork/osl/interface_linux.go). So if Docker connects a network to a
-//! stopped container, that network may get the name `eth1` that netpipe's link had.
+//! Suppose netpipe gave `web` the interface `eth1`. While `web` is stopped, the user connects it to
+//! a second Docker network. Docker numbers the interfaces of its networks by its own list, ignoring
+//! other links in the namespace (moby, `libnetwork/osl/interface_linux.go`). So at the next start,
+//! Docker's new interface is `eth1`, and netpipe cannot restore its own.
+//!
+//! If netpipe chose that name and nothing depends on it, the record moves to a free name, with a
+//! warning. A name that the user chose is not changed.
 
 use crate::link::names;
 use netpipe_base::Result;
@@ -17,8 +21,10 @@ use netpipe_spec::{IfName, LinkKind};
 use netpipe_tenants::{ConvergeScope, converge};
 
 /// Renames the attachment to a free interface name if its name is taken in the target's new
-/// namespace and `can_rename_interface` allows it. Also removes the remains of its link in the old
-/// namespace. Returns the renamed record, or `None` if nothing was renamed.
+/// namespace and `can_rename_interface` allows it.
+///
+/// Also removes the remains of its link in the old namespace. Returns the renamed record, or `None`
+/// if nothing was renamed.
 pub fn rename_if_ifname_taken(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
