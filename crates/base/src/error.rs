@@ -1,4 +1,12 @@
 //! netpipe's error type: what failed, on which object, why, and what to do next.
+//!
+//! Most errors end up in front of a person, so an `Error` is built from text, and grows on its way
+//! up. The code that fails writes a message such as "no such link on this host: eth7", with a hint
+//! about what to try. A caller prefixes what it was doing, such as "cannot attach …". The command
+//! line prints that as one line, followed by a line for each hint.
+//!
+//! Code looks at the `ErrorKind` instead. The kind selects the exit code, and lets a caller tell,
+//! say, an engine that does not answer from a container that does not exist.
 
 use std::fmt;
 

@@ -1,5 +1,14 @@
 //! File helpers: private files, optional files, and atomic replacement so that no reader sees a
 //! partial file.
+//!
+//! Several netpipe processes may read and write the same file at once, and any of them may be
+//! killed. So a file such as `paused.json` is not written in place. `AtomicFile` writes
+//! `.paused.json.1.new` next to it, and renames that when it is complete. A second writer finds
+//! that name taken, and uses `.paused.json.2.new`.
+//!
+//! A killed writer leaves its temporary file behind. To tell such a file from one that is in use,
+//! each writer holds a lock on its own, which the kernel releases when the process dies. The next
+//! writer that wants the name deletes the unlocked file.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Read, Write as _};

@@ -1,4 +1,7 @@
 //! Finds the process that holds a file lock, to name it in a timeout error.
+//!
+//! When a command gives up waiting for a lock, the user wants to know which process is in the way.
+//! flock(2) does not say, but `/proc/locks` lists each lock with its PID and the inode of its file.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
