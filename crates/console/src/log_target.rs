@@ -1,5 +1,9 @@
-//! Maps module paths to the log targets that appear in the log and in `NETPIPE_LOG`. Targets are a
-//! public interface, so they do not change when a crate is renamed.
+//! Gives log messages targets that stay the same when the code is reorganised.
+//!
+//! Users choose what to log by target, as in `NETPIPE_LOG=netpipe::exec::apply=debug`. By default,
+//! `tracing` uses the module's path as the target, so renaming a module would break such settings.
+//! A table therefore maps each module path to a stable name: messages from `netpipe_exec::executor`
+//! are filtered and printed as `netpipe::exec::apply`.
 
 use std::fmt;
 

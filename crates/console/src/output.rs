@@ -1,13 +1,19 @@
 //! Prints all of netpipe's output: tables and lines for people, and JSON for programs. No other
 //! module writes to stdout.
 //!
-//! `ConsolePrinter` has these groups of methods:
+//! Every command accepts `--json`, but most need not check for it. They hand both forms to a
+//! `ConsolePrinter`, which prints the one that applies. `print_line` and `print_field` are silent
+//! with `--json`, and `print_json` and `print_json_line` without it. Methods such as
+//! `print_json_or_line`, `print_event` and `print_change` take both forms at once. `print_notice`,
+//! `print_warning` and `print_error` write to stderr.
 //!
-//! - One format only: `print_line` and `print_field` for text, and `print_json` and `print_json_line`.
-//! - Whichever format is selected: `print_json_or_line`, `print_event`, `print_change` and others.
-//! - Tables: `print_table` is the usual one. `print_table_to_fit` may drop columns,
-//!   `print_truncated_table` also limits the width in a pipe, and `print_boxed_table` has borders.
-//! - For stderr: `print_notice`, `print_warning` and `print_error`.
+//! `print_table` is the usual way to print a table. `print_table_to_fit` may drop columns,
+//! `print_truncated_table` also limits the width in a pipe, and `print_boxed_table` has borders.
+//!
+//! Much of the text comes from outside, such as link names or an engine's messages, so control
+//! characters are escaped before they can reach a terminal. And printing does not fail, even in
+//! `netpipe list | head -1`. The first write error is kept, for `take_write_error` to return at the
+//! end.
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
@@ -113,7 +119,9 @@ impl ConsolePrinter {
     }
 
     /// Fails as if SIGPIPE had arrived if a write to stdout has failed, usually because the reader
-    /// closed it. Long-running commands call this to exit when nobody reads their output.
+    /// closed it.
+    ///
+    /// Long-running commands call this to exit when nobody reads their output.
     pub fn check_stdout_open(&self) -> Result<()> {
         match &*self.write_error.borrow() {
             None => Ok(()),
@@ -211,9 +219,11 @@ impl ConsolePrinter {
         self.print_line(line);
     }
 
-    /// Prints whether an object was created, added or removed; `verb` is `made`, `added` or
-    /// `removed`. With `--json`, prints `object` with the extra field `"<verb>": <changed>`.
-    /// Otherwise prints a status word followed by `description`.
+    /// Prints whether an object was created, added or removed. `verb` is `made`, `added` or
+    /// `removed`.
+    ///
+    /// With `--json`, prints `object` with the extra field `"<verb>": <changed>`. Otherwise prints
+    /// a status word followed by `description`, as in `created: netns blue`.
     pub fn print_change(
         &self,
         verb: &str,
@@ -262,8 +272,10 @@ impl ConsolePrinter {
     }
 
     /// Prints a table that fits `COLUMNS` or the terminal, dropping empty columns and the
-    /// `optional_columns` if necessary. Without `COLUMNS`, a pipe gets all columns and one line per
-    /// row, because scripts split the lines into fields.
+    /// `optional_columns` if necessary.
+    ///
+    /// Without `COLUMNS`, a pipe gets all columns and one line per row, because scripts split the
+    /// lines into fields.
     pub fn print_table_to_fit(
         &self,
         header: &[&str],
@@ -300,8 +312,9 @@ impl ConsolePrinter {
         table
     }
 
-    /// Prints a table like [`Self::print_table_to_fit`], but also limits output to a pipe to 80
-    /// columns, by dropping the `optional_columns` and truncating the longest cells. The first
+    /// Prints a table like `print_table_to_fit`, but also limits output to a pipe to 80 columns.
+    ///
+    /// It does so by dropping the `optional_columns` and truncating the longest cells. The first
     /// column is never truncated, so that `grep` works.
     pub fn print_truncated_table(
         &self,
@@ -446,8 +459,10 @@ impl ConsolePrinter {
 }
 
 /// Escapes control characters, so that untrusted text, such as link names or an engine's messages,
-/// cannot control a terminal. Line breaks are kept. With `keep_colours`, whole words coloured by
-/// [`ConsolePrinter::colourize`] are kept too.
+/// cannot control a terminal.
+///
+/// Line breaks are kept. With `keep_colours`, whole words coloured by `ConsolePrinter::colourize`
+/// are kept too.
 fn escape_control_chars(text: &str, keep_colours: bool) -> Cow<'_, str> {
     let needs_escape = |c: char| c.is_control() && c != '\n';
     if !text.contains(needs_escape) {
@@ -482,8 +497,10 @@ fn escape_as_plain_text(text: &str) -> Cow<'_, str> {
 }
 
 /// Prefixes each line with the syslog priority of `level`, if `stream` goes to the systemd journal
-/// (sd-daemon(3)). The stream's device and inode are compared, because a child process inherits
-/// `JOURNAL_STREAM` even if its output goes elsewhere.
+/// (sd-daemon(3)).
+///
+/// The stream's device and inode are compared, because a child process inherits `JOURNAL_STREAM`
+/// even if its output goes elsewhere.
 pub(crate) fn prefix_journal_priority(stream: impl AsFd, level: &str, text: String) -> String {
     let is_this_stream =
         |id| fstat(stream).is_ok_and(|stat| format!("{}:{}", stat.st_dev, stat.st_ino) == id);
