@@ -1,10 +1,14 @@
-//! A container's configuration document in Podman's database (`ContainerConfig` in
-//! libpod/container_config.go).
+//! Parses a container's configuration document from Podman's database (`ContainerConfig` in
+//! `libpod/container_config.go`).
 //!
-//! The format is private to Podman, so fields may be renamed. That is dangerous for `labels`: the
-//! container would seem to have no access lists, the labels that restrict its traffic. So a
-//! document is rejected if it lacks a field that Podman always writes, or has such labels in an
-//! unknown field.
+//! netpipe needs a container's labels while it is starting, and Podman cannot be asked then,
+//! because it keeps the container locked. So the JSON document is searched for in the raw text of
+//! the database, by the container's id.
+//!
+//! The format is private to Podman, so a new release may rename fields. That is dangerous for
+//! `labels`. A label such as `netpipe.in=none` is an *access list*, which restricts the container's
+//! traffic, and a container whose labels were missed would start unrestricted. So a document is
+//! rejected if it lacks a field that Podman always writes, or has such labels in an unknown field.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,5 +1,11 @@
 //! Reads the rows of a SQLite database directly from the file's pages, without an SQL library.
 //!
+//! netpipe uses this to find a container's JSON document in Podman's database. The caller searches
+//! the rows as text, so tables and columns need not be told apart. The file is an array of equally
+//! sized pages. Each *leaf* page of a table holds rows, one in each *cell*, and a long row
+//! continues in a chain of *overflow* pages. The reader visits the leaf pages and joins each row's
+//! pieces. A row that cannot be parsed is skipped.
+//!
 //! Source: "Database File Format" at sqlite.org, sections 1.3, 1.6, 1.7 and 2.1.
 
 use std::ops::Range;
@@ -26,6 +32,8 @@ pub(super) struct SqliteReader<'d> {
 }
 
 impl<'d> SqliteReader<'d> {
+    /// Splits a database file into pages. Returns `None` if the header is cut short, or gives a
+    /// page size below 1,024 bytes.
     pub fn new(bytes: &'d [u8]) -> Option<Self> {
         let page_size = match read_big_endian(bytes.get(PAGE_SIZE_FIELD)?) {
             // The value 1 means 65,536, which does not fit into the field.

@@ -1,9 +1,17 @@
-//! Reads Docker's container files: each container has a directory that contains `config.v2.json`.
-//! Start at `read_starting_container`.
+//! Reads a starting container from Docker's files, because Docker keeps it locked and cannot be
+//! asked.
 //!
-//! Docker merges an image's labels into its containers' labels. Those that grant something are
-//! *distrusted* if they come from the image, so the image's own labels are read too. An *access
-//! list* is a label that restricts the container's traffic.
+//! Each container has a directory below Docker's data root, such as
+//! `/var/lib/docker/containers/<ID>`. Its `config.v2.json` has the name and the labels. The labels
+//! tell netpipe what to do: `netpipe.attach` asks for an interface, and an *access list* such as
+//! `netpipe.in` restricts the container's traffic.
+//!
+//! Docker merges an image's labels into those of its containers, but the author of an image must
+//! not decide which networks a container gets. Labels that grant something are therefore
+//! *distrusted* if they come from the image. `config.v2.json` does not say where a label came from,
+//! so the image's own labels are read too, and compared.
+//!
+//! Start at `read_starting_container`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -133,6 +141,7 @@ fn labels_without_image(
     bundle: &Path,
 ) -> Result<BTreeMap<String, String>> {
     let mut labels = file.config.labels.clone().unwrap_or_default();
+    // No label is of a kind that an image must not set, so the image need not be read.
     if !labels.keys().any(|name| is_distrusted_from_image(name)) {
         return Ok(labels);
     }
@@ -144,6 +153,8 @@ fn labels_without_image(
                 .get(name)
                 .is_some_and(|image_value| image_value == value)
         }),
+        // The image cannot be read, so a netpipe label may be the user's or the image's. Neither
+        // obeying nor dropping it is safe.
         Err(error) if has_netpipe_label => {
             return Err(error
                 .with_prefix("cannot distinguish the container's labels from those of its image")

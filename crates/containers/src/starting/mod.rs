@@ -1,9 +1,16 @@
-//! Reads a container that is currently starting from its engine's files. This serves netpipe's
-//! *hook*, a command that the OCI runtime runs before the container's program. The engine cannot be
-//! queried, because it keeps the container locked until the hook has finished.
+//! Reads a container that is currently starting from its engine's files.
 //!
-//! Start at `StartingContainer::from_oci_state_json`. A *bundle* is the directory with a
-//! container's OCI `config.json`, which `OciConfig` holds.
+//! netpipe can attach a container before its program runs. For that, the container asks for one of
+//! netpipe's CDI (Container Device Interface) devices, which makes the OCI runtime run
+//! `netpipe hook <NETWORK>`. This *hook* needs the container's name and labels. Docker or Podman
+//! cannot be queried for them, because the engine keeps the container locked until the hook has
+//! finished.
+//!
+//! The runtime does pass the hook the container's id, its PID, and its *bundle*, the directory with
+//! the OCI `config.json`. The mounts in that file, which `OciConfig` holds, lead to the engine's
+//! data directory, and the rest is read from there.
+//!
+//! Start at `StartingContainer::from_oci_state_json`.
 
 mod docker;
 mod network_aliases;
@@ -95,6 +102,7 @@ impl StartingContainer {
                 continue;
             };
             let config: OciConfig = read_json(&bundle.join("config.json"))?;
+            // This container merely shares the namespace, which was created for another one.
             if config.joins_existing_netns() {
                 continue;
             }
@@ -278,6 +286,8 @@ pub(super) struct OciMount {
 }
 
 impl OciMount {
+    /// Returns whether the mount looks like a place where the container keeps data: it is writable,
+    /// no `tmpfs`, and at a path that likely holds data.
     pub(super) fn is_writable_data_volume(&self) -> bool {
         let is_writable = !self
             .options

@@ -1,5 +1,10 @@
-//! A container's network aliases from Docker's files. Docker passes them to a network driver only
-//! after the container has started.
+//! A starting container's network aliases, such as `db` in `docker run --network-alias db`.
+//!
+//! Docker passes the aliases to a network driver only after the container has started, so they are
+//! read from Docker's files instead. There the container has one *endpoint*, a group of settings,
+//! for each of its networks. The difficulty is to find the right one. The driver knows the
+//! network's id, but the endpoints are listed under the name or id that the user typed, and Docker
+//! adds the id only after it first connects the container.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,13 @@
-//! Reads Podman's container files. Start at `read_starting_container`. Below Podman's storage
-//! *root*, the files are laid out like this, where `overlay` is the storage driver:
+//! Reads a starting container from Podman's files, for netpipe's *hook*: a command that the OCI
+//! runtime runs before the container's program.
+//!
+//! Podman keeps the container locked meanwhile, and cannot be asked. The hook gets the container's
+//! id, its annotations, and its *bundle*, the directory with its OCI configuration. The name is
+//! found in the list of containers two levels above the bundle, and the labels in Podman's
+//! database. Start at `read_starting_container`.
+//!
+//! Below Podman's storage *root*, the files are laid out like this, where `overlay` is the storage
+//! driver:
 //!
 //! ```text
 //! overlay-containers/                  the directory called `storage` here
