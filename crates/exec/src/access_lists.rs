@@ -1,12 +1,17 @@
-//! Updates the nftables table that holds the access lists of a *router*, the network namespace that
-//! connects a tenant's networks.
+//! Writes the nftables table that enforces a tenant's access lists, and clears out what the
+//! previous owners of addresses have left behind.
 //!
-//! When containers come and go, the state that belongs to their addresses must be deleted:
+//! The table is in the tenant's *router*, the network namespace that connects its networks. It
+//! changes as containers come and go, and their addresses are reused. Suppose `web` had `10.0.0.5`
+//! and is removed, and `db` gets that address. The kernel still has three kinds of state for it,
+//! none of which should apply to `db`.
 //!
-//! - The conntrack entries of *vacated* addresses, which containers have stopped using.
-//! - The logged refusals of *taken* addresses, which have a new owner. The *pair sets* log denied and
-//!   watched traffic as pairs of addresses.
-//! - The DNS results of *ended* addresses, which containers on this host have stopped using.
+//! Conntrack entries would send `db` the replies to connections of `web`, so they are deleted for
+//! each *vacated* address, one that a container has stopped using. The *pair sets*, which log
+//! denied and watched traffic as pairs of addresses, would blame `db` for what `web` did, so they
+//! are cleared for each *taken* address, one with a new owner. And the addresses that `web` has
+//! resolved through DNS are forgotten for each *ended* address, one that a container on this host
+//! has stopped using.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -81,8 +86,9 @@ pub fn delete_conntrack_flows_of_ips(vacated: &BTreeSet<IpAddr>) -> Result<()> {
 }
 
 /// Deletes the elements of the timeout sets `sets` whose key contains one of `addresses`. Does
-/// nothing if the table is missing. `timeout` is only passed on: it applies to renewed elements,
-/// and there are none.
+/// nothing if the table is missing.
+///
+/// `timeout` is only passed on: it applies to renewed elements, and there are none.
 fn delete_set_elements_for_ips(
     table: &'static str,
     sets: &[NftSet],

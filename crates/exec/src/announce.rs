@@ -1,6 +1,12 @@
-//! Announces a link's addresses to its neighbours, after waiting until the link can send.
+//! Tells a container's neighbours about its new addresses.
 //!
-//! The methods that run a step return whether that step changed something.
+//! If `10.0.0.5` belonged to another container a moment ago, the neighbours still have that
+//! container's MAC in their caches. A gratuitous ARP, or an unsolicited neighbour advertisement for
+//! IPv6, corrects them. But it is lost if it is sent too early: a new link needs a moment before it
+//! can send, and a bridge port under spanning tree needs up to a minute. So most of this file is
+//! about waiting.
+//!
+//! Like all methods that run a step of a plan, these return whether the step changed something.
 
 use std::time::{Duration, Instant};
 
@@ -22,9 +28,10 @@ pub(super) const STP_FORWARDING_TIMEOUT: Duration = Duration::from_secs(65);
 const LINK_RUNNING_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Executor<'_> {
-    /// Waits until the bridge port is forwarding. A timeout is not an error: the announcement may
-    /// be lost, but the attachment still works. Always returns `false`, because this step changes
+    /// Waits until the bridge port is forwarding. Always returns `false`, because this step changes
     /// nothing.
+    ///
+    /// A timeout is not an error: the announcement may be lost, but the attachment still works.
     pub(super) fn wait_for_port_forwarding(&mut self, port: &IfName) -> Result<bool> {
         self.wait_for_forwarding_until(port, Instant::now() + STP_FORWARDING_TIMEOUT)?;
         Ok(false)
@@ -93,6 +100,8 @@ impl Executor<'_> {
         self.interrupt.fail_if_interrupted()?;
         let current_link = link::find(self.netlink_for_side(side)?, name.as_str())
             .or_fail_with(|| cannot_wait_message(name))?;
+        // A link with a carrier is about to become usable, once the kernel has marked it as running
+        // and its bridge has enabled the port. Without a carrier there is nothing to wait for.
         let is_coming_up = |link: Link| {
             let is_disabled = link.port_state == Some(link::BR_STATE_DISABLED);
             link.carrier && (!link.running || is_disabled)

@@ -1,9 +1,17 @@
-//! Runs the DHCP and SLAAC steps, whose results come from servers and routers. Start at
-//! `apply_dhcp_step`. The methods below it request leases, release them, and turn router
-//! advertisements on and off. The free functions convert recorded leases for the DHCP clients.
+//! Runs the steps of a plan that talk to a DHCP server or an IPv6 router.
 //!
-//! A method that runs a step returns `false` if the step changed nothing, so that a rollback does
-//! not undo it.
+//! Most steps are known in full before they run. The step for `netpipe attach web br0 dhcp` is
+//! different: it sends a request, and its result is whatever the server answers. The executor keeps
+//! those answers as its *acquired leases*. The caller then validates them and plans further steps
+//! that configure the addresses. Undoing a request releases the lease again.
+//!
+//! A request need not fail if no server answers. It may be allowed to fall back on the lease in the
+//! container's record, or to end without an address, and `take_unanswered_requests` reports those
+//! cases.
+//!
+//! Start at `apply_dhcp_step`. A method that runs a step returns `false` if the step changed
+//! nothing, so that a rollback does not undo it. The free functions at the end convert recorded
+//! leases for the DHCP clients.
 
 use std::cmp::Reverse;
 use std::net::{IpAddr, Ipv4Addr};
@@ -220,6 +228,7 @@ impl Executor<'_> {
     }
 
     /// Renews the previous lease if the link still has its address, and otherwise requests a lease.
+    ///
     /// Returns `None` if no server answers and `has_fallback` says that the caller can reuse the
     /// previous lease.
     fn request_dhcp4_lease(
@@ -453,9 +462,11 @@ impl Executor<'_> {
         Ok(true)
     }
 
-    /// Returns the next hop from `link` to a DHCP server: the gateway of the target's best route to
-    /// the server, or the server itself if that route is direct. Without such a route, returns the
-    /// `router` from the lease.
+    /// Returns the next hop from the link to a DHCP server, for sending a release.
+    ///
+    /// That is the gateway of the target's best route to the server, or the server itself if that
+    /// route is direct. Without such a route, it is the `router` from the lease, or else the
+    /// server.
     fn find_next_hop_to_server(
         &mut self,
         link_index: u32,
@@ -588,6 +599,8 @@ fn compute_remaining_timers(lease: &AddressLease) -> (u32, u32, u32) {
     )
 }
 
+/// Returns what the DHCPv4 client needs to renew or release a recorded lease, or `None` if the
+/// lease is not from DHCPv4.
 pub fn lease_to_dhcp4_binding(lease: &AddressLease) -> Option<Dhcp4Binding> {
     let (IpAddr::V4(address), Some(IpAddr::V4(server))) = (lease.address.ip(), lease.server) else {
         return None;
@@ -600,6 +613,8 @@ pub fn lease_to_dhcp4_binding(lease: &AddressLease) -> Option<Dhcp4Binding> {
     })
 }
 
+/// Returns what the DHCPv6 client needs to renew or release a recorded lease, or `None` if the
+/// lease is not from DHCPv6.
 pub fn lease_to_dhcp6_binding(lease: &AddressLease) -> Option<Dhcp6Binding> {
     let IpAddr::V6(address) = lease.address.ip() else {
         return None;

@@ -1,8 +1,14 @@
-//! Runs steps, and rolls them back.
+//! Runs the steps of a plan, and can undo them.
 //!
-//! A *step* is one planned change to the kernel. The *target* is the network namespace that an
-//! attachment is for. When `run_steps` runs a step that changes something, it pushes the step's
-//! inverse, if there is one, onto an undo stack.
+//! netpipe first plans a change as a list of *steps*, each one change to the kernel. For
+//! `netpipe attach web br0 10.0.0.5/24`, they create a veth pair, bring it up and add the address.
+//! A step acts on the host or in the *target*, here the network namespace of `web`.
+//!
+//! If a later step fails, the earlier ones must not stay behind. So when `run_steps` runs a step
+//! that changes something, it pushes the step's inverse, if there is one, onto an undo stack. The
+//! caller ends with `commit` or `roll_back`. A step that finds its work already done reports no
+//! change, so a rollback does not delete what was there before. A teardown uses
+//! `run_steps_best_effort` instead, which carries on after a failure.
 //!
 //! The table that exempts VLAN ports from connection tracking has no steps of its own, so every
 //! public method that runs or undoes steps updates it afterwards.
@@ -186,9 +192,10 @@ impl<'a> Executor<'a> {
             .map_err(|error| error.with_hint("it needs a kernel with CONFIG_NF_TABLES_NETDEV"))
     }
 
-    /// Adds an ingress qdisc, to make CNI's `bandwidth` plugin fail on this port. The plugin would
-    /// redirect frames through an ifb device, where they bypass the port security table
-    /// (`skb_skip_tc_classify`).
+    /// Adds an ingress qdisc, to make CNI's `bandwidth` plugin fail on this port.
+    ///
+    /// The plugin would redirect frames through an ifb device, where they bypass the port security
+    /// table (`skb_skip_tc_classify`).
     fn block_bandwidth_plugin(&mut self, port: &IfName) -> Result<()> {
         // A link that is up drops frames while its qdiscs change (`dev_deactivate` in `qdisc_graft`,
         // net/sched/sch_api.c), so only a new port gets the qdisc, and it is never removed.
@@ -282,6 +289,7 @@ impl<'a> Executor<'a> {
     }
 
     /// Returns a link's interface index. Indices are cached until a step deletes or moves a link.
+    ///
     /// The outer error means that the executor has no target namespace, and the inner error is the
     /// lookup's.
     pub(super) fn cached_ifindex(

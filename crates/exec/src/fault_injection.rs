@@ -1,8 +1,12 @@
 //! Injects faults on demand, so that tests can prove that an operation is all or nothing.
 //!
-//! `NETPIPE_FAULT` is `fail:N`, `kill:N`, `int:N` or `stop:N`. It makes the process's Nth *fault
-//! point*, which is a call of `inject_if_due`, fail, or raise SIGKILL, SIGINT or SIGSTOP. Outside
-//! tests the variable is unset, and a fault point costs one load.
+//! netpipe promises that a failed or killed command leaves nothing half done. To test that, the
+//! code calls `inject_if_due` after each effect, such as a change to the kernel. Each such call is
+//! a *fault point*. With `NETPIPE_FAULT=fail:3`, the process's third fault point returns an error.
+//! A test can count upwards from 1, and so make a command fail at each point in turn.
+//!
+//! In place of `fail`, the words `kill`, `int` and `stop` raise SIGKILL, SIGINT and SIGSTOP.
+//! Outside tests the variable is unset, and a fault point costs one load.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -1,8 +1,13 @@
-//! Runs the basic link, address and route steps in the kernel. A method that runs a step returns
-//! `false` if the step changed nothing, so that a rollback does not undo it.
+//! Runs the basic steps of a plan in the kernel: creating and deleting links, and setting their
+//! addresses and routes.
 //!
-//! The *target* is the network namespace of a container. An *owner mark* is the text in a link's
-//! alias by which netpipe recognises the link.
+//! A step acts on the host or in the *target*, the network namespace of a container. It was planned
+//! a moment earlier, and other programs may have changed things since. So a deletion does not trust
+//! a name such as `eth1`. It first checks the link's MAC or its *owner mark*, the text that netpipe
+//! puts in a link's alias.
+//!
+//! A method that runs a step returns `false` if the step changed nothing, so that a rollback does
+//! not undo it. The functions at the end turn the kernel's error numbers into messages with hints.
 
 use std::os::fd::AsFd;
 
@@ -154,9 +159,11 @@ impl Executor<'_> {
         Ok(link::add_veth(self.host, &veth))
     }
 
-    /// Deletes a link if it has the MAC or the owner mark that it was created with. Any other link
-    /// with that name belongs to someone else and is left alone. In the target, also finds a
-    /// renamed link by its mark. Returns whether a link was deleted, or would be in a dry run.
+    /// Deletes a link if it has the MAC or the owner mark that it was created with. Returns whether
+    /// a link was deleted, or would be in a dry run.
+    ///
+    /// Any other link with that name belongs to someone else and is left alone. In the target, also
+    /// finds a renamed link by its mark.
     pub(super) fn delete_link_if_owned(
         &mut self,
         side: NetnsSide,

@@ -1,5 +1,11 @@
-//! Creates links directly in the target, a container's network namespace: dummies, macvlans,
-//! ipvlans and IPoIB children. A method that runs a step returns whether the step changed anything.
+//! Creates the kinds of interface that have no end on the host: dummies, macvlans, ipvlans and
+//! IPoIB children.
+//!
+//! For `netpipe attach web macvlan:eth0 dhcp`, the request goes to the host's namespace, where the
+//! parent `eth0` is. It tells the kernel to create the link directly in the *target*, the
+//! container's network namespace, so the link does not appear on the host in between.
+//!
+//! A method that runs a step of a plan returns whether the step changed anything.
 
 use std::os::fd::AsFd;
 use std::time::Duration;
@@ -40,6 +46,8 @@ impl Executor<'_> {
         let result = parent_index.and_then(|parent_index| match &spec.spec {
             DummyOrSubinterfaceSpec::Dummy => new_link::add_dummy(self.host, &link),
             DummyOrSubinterfaceSpec::OnNic { mode, sources, .. } => {
+                // The parent may still be held by a link of a container that has just ended, until
+                // the kernel gets round to deleting that link.
                 retry_on_errno(self.interrupt, libc::EBUSY, || {
                     new_link::add_macvlan_or_ipvlan(self.host, &link, parent_index, *mode, sources)
                 })
@@ -101,9 +109,10 @@ impl Executor<'_> {
     }
 }
 
-/// Retries `work` while it fails with `errno`, up to a timeout. For example, a macvlan in a
-/// destroyed namespace keeps its parent and its MAC until the kernel deletes it, and no event
-/// reports that deletion.
+/// Retries `work` while it fails with `errno`, up to a timeout.
+///
+/// For example, a macvlan in a destroyed namespace keeps its parent and its MAC until the kernel
+/// deletes it, and no event reports that deletion.
 pub(super) fn retry_on_errno(
     interrupt: &Interrupt,
     errno: i32,

@@ -1,6 +1,9 @@
-//! Runs the steps for links on a host NIC: VLAN links, the host shim, and routes through the shim.
-//! The *host shim* is the host's own macvlan or ipvlan, through which it reaches the containers on
-//! that NIC. A *mark* is the text in a link's alias by which netpipe recognises the link.
+//! Runs the steps that prepare a host NIC for containers' macvlans and ipvlans.
+//!
+//! A container in VLAN 10 of `eth0` needs the VLAN link `eth0.10` below its own. And because a host
+//! cannot reach such containers through the NIC itself, `--host-shim` gives it a *host shim*: a
+//! macvlan or ipvlan of its own, with a route to each container's address. These links get a
+//! *mark*, a text in their alias, by which netpipe later recognises them as its own to delete.
 
 use crate::Executor;
 use crate::kernel_error::wrap_kernel_error;

@@ -1,8 +1,13 @@
-//! Creates a fabric's tunnel links, and updates the routes to containers on other hosts.
+//! Creates the tunnels between hosts, and keeps the routes to containers on other hosts up to date.
 //!
-//! A *fabric* is a group of hosts that share tenants. The *underlay* is the namespace from which a
-//! tunnel sends its outer packets. The *hub* is the namespace with the GRE or WireGuard links that
-//! carry a fabric's VXLAN traffic.
+//! A *fabric* is a group of hosts that share tenants. A packet for a container on another host
+//! leaves the tenant's router, a network namespace, through a VXLAN link. That link is inside the
+//! router, but its outer packets must be sent from somewhere else, called the *underlay*. The
+//! underlay is the host's own namespace, or the *hub*, a namespace with the GRE or WireGuard links
+//! that carry the VXLAN traffic.
+//!
+//! The kernel allows such a split, because a tunnel keeps sending from the namespace where it was
+//! asked for. The code here takes care to ask from the right one.
 
 use std::net::IpAddr;
 use std::os::fd::AsFd;
@@ -20,9 +25,10 @@ use netpipe_sys::route::static_route::{self, StaticRoute};
 use netpipe_sys::wireguard::{self, KernelWireguardPeer};
 use netpipe_sys::{link, tunnel};
 
-/// Creates a tunnel link in `netns`. The kernel keeps the tunnel's socket in the namespace that the
-/// netlink request comes from, so the request is sent from the underlay: `desired.underlay_netns`
-/// if set, and otherwise the host.
+/// Creates a tunnel link in `netns`.
+///
+/// The kernel keeps the tunnel's socket in the namespace that the netlink request comes from, so
+/// the request is sent from the underlay: `desired.underlay_netns` if set, and otherwise the host.
 pub(super) fn create_tunnel_from_host_or_hub(
     host: &mut NetlinkSocket,
     desired: &DesiredOverlayLink,

@@ -1,5 +1,9 @@
-//! Runs the steps for Open vSwitch. A `mark` is the text by which netpipe recognises its own
-//! bridges and ports.
+//! Runs the steps of a plan that change Open vSwitch, as for `netpipe attach web ovs0 10.0.0.7/24`.
+//!
+//! Bridges and ports of Open vSwitch are rows in its database, OVSDB, so these steps are requests
+//! to that database. One connection serves a whole series of steps. The database is shared with
+//! other programs, so a deletion takes a `mark`, the text by which netpipe recognises its own
+//! bridges and ports, and spares anything without it.
 
 use crate::Executor;
 use netpipe_base::{Result, ResultExt};
@@ -31,6 +35,8 @@ impl Executor<'_> {
                 only_unused,
             } => {
                 let deletion = if *only_unused {
+                    // Someone has given the bridge an address, so the host itself uses it, even if
+                    // no container does.
                     if self.host_link_has_address(name)? {
                         return Ok(false);
                     }
@@ -85,6 +91,7 @@ impl Executor<'_> {
     }
 
     /// Runs `work` with the OVSDB connection from earlier steps, or with a new connection.
+    ///
     /// `interrupt` ends waits for Open vSwitch. After a failure the connection may be out of sync,
     /// so it is not reused.
     fn with_ovsdb_client<T>(

@@ -1,9 +1,14 @@
-//! Moves host NICs into a target and back. In any namespace, a NIC is found by its *owner mark*,
-//! the text that netpipe has put in its alias, because its name can change.
+//! Moves one of the host's NICs into a container, and back.
 //!
-//! A NIC's `name` is its name on the host, and its `ifname` is its name in the target. A wireless
-//! NIC belongs to a *radio*, which the kernel calls a wiphy. A method that runs a step returns
-//! whether the step changed anything.
+//! After `netpipe attach web phys:eth1 10.0.0.5/24`, the host's `eth1` (the NIC's `name`) is inside
+//! the container, the *target*, perhaps as `np0` (its `ifname`). The container may rename it again,
+//! and if the container ends, the kernel returns it to the host without its old name or
+//! configuration. So the NIC is found by its *owner mark*, the text that netpipe has put in its
+//! alias, in whichever namespace it is. Once it is back, its name, MAC, addresses and routes are
+//! restored from what was saved before the move.
+//!
+//! A wireless NIC belongs to a *radio*, which the kernel calls a wiphy, and moves along with that.
+//! A method that runs a step of a plan returns whether the step changed anything.
 
 use std::os::fd::AsFd;
 
@@ -26,9 +31,10 @@ impl Executor<'_> {
         }
     }
 
-    /// Finds the NIC by its owner mark and its kind. The kind guards against a container that
-    /// copies the mark to a link of its own: only hardware has no kind, and a container cannot
-    /// create that.
+    /// Finds the NIC by its owner mark and its kind.
+    ///
+    /// The kind guards against a container that copies the mark to a link of its own: only hardware
+    /// has no kind, and a container cannot create that.
     fn find_nic_by_owner_mark(
         &mut self,
         side: NetnsSide,

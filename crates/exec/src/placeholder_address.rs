@@ -1,7 +1,12 @@
-//! Adds and deletes the temporary copy of an address that keeps it usable while the address is
-//! being changed. The copy is the same IP address with the prefix length /32 or /128.
+//! Keeps a container's IP address usable while netpipe deletes it and adds it again.
 //!
-//! A method that runs a step returns whether the step changed anything.
+//! The kernel cannot change the prefix length of an IPv6 address, for example. Going from
+//! `fd00::5/64` to `fd00::5/56` takes a deletion and an addition, and packets that arrive in
+//! between would be lost. So the link first gets a temporary copy of the address, `fd00::5/128` (or
+//! `/32` for IPv4), which is deleted afterwards. The copy has a short lifetime, so it goes away
+//! even if netpipe is killed before then.
+//!
+//! A method that runs a step of a plan returns whether the step changed anything.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -40,8 +45,10 @@ impl Executor<'_> {
     }
 
     /// Waits until a new IPv6 address can receive packets, which is when `addrconf_dad_work` in
-    /// net/ipv6/addrconf.c has added its local route. Polling is needed: with `nodad` no flag shows
-    /// this state, and the address event comes before the route.
+    /// `net/ipv6/addrconf.c` has added its local route.
+    ///
+    /// Polling is needed: with `nodad` no flag shows this state, and the address event comes before
+    /// the route.
     fn wait_for_ipv6_address_ready(&mut self, ip: IpAddr) -> Result<()> {
         if ip.is_ipv4() {
             return Ok(());

@@ -1,5 +1,9 @@
-//! Converts a recorded lease into the form of a server's reply, so that it passes the same
-//! validation.
+//! Turns a lease from a container's record back into the reply that a DHCP server once sent.
+//!
+//! This is needed when a container restarts while its DHCP server is down. It may keep its old
+//! address until the lease runs out. Rather than configure the link in a second way for that case,
+//! netpipe pretends that the server has answered, so the recorded lease passes the same validation
+//! and takes the same path as a fresh one.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -8,9 +12,10 @@ use netpipe_registry::lease::AddressLease;
 use netpipe_sys::dhcp::{Dhcp4Lease, DhcpOrSlaacResult};
 use netpipe_sys::dhcp6::Dhcp6Lease;
 
-/// Rebuilds the reply that granted a lease, or returns `None` for a SLAAC address. Its renew and
-/// rebind times are zero, so that the process that renews the lease at once starts asking any
-/// server.
+/// Rebuilds the reply that granted a lease, or returns `None` for a SLAAC address.
+///
+/// The reply's renew and rebind times are zero, so that the process that renews the lease at once
+/// starts asking any server.
 pub(super) fn lease_to_server_reply(lease: &AddressLease) -> Option<DhcpOrSlaacResult> {
     lease_to_dhcp4_reply(lease)
         .map(DhcpOrSlaacResult::V4)

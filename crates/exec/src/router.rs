@@ -1,5 +1,13 @@
-//! Runs the steps that change a tenant's router or the host's NAT. A *router* is the named network
-//! namespace that connects a tenant's networks, and a *port* is its end of a veth pair.
+//! Runs the steps of a plan that change a tenant's router or the host's NAT.
+//!
+//! A tenant is an isolated group of networks, and its *router* is a named network namespace on the
+//! host that connects them. When `web` joins one of its routed networks, the router gets a *port*,
+//! which is its end of a veth pair into `web`. It also gets a route to the container's address, and
+//! entries in its nftables tables. The host needs the same kinds of change for NAT, so each
+//! `RouterStep` comes with the namespace that it is meant for.
+//!
+//! A changed route or NAT rule does not affect connections that the kernel is already tracking. So
+//! after a step, the conntrack entries that it has made stale are deleted.
 
 use std::io::ErrorKind;
 use std::os::fd::AsFd;
@@ -113,8 +121,10 @@ fn run_step_and_delete_stale_flows(
     Ok(changed)
 }
 
-/// Runs a step in this thread's network namespace, which `netlink` must belong to. `peer` is the
-/// namespace for the other end of a new port. The arms that do not return always count as a change.
+/// Runs a step in this thread's network namespace, which `netlink` must belong to.
+///
+/// `peer` is the namespace for the other end of a new port. The arms that do not return always
+/// count as a change.
 fn apply_step_in_current_netns(
     netlink: &mut NetlinkSocket,
     step: &RouterStep,
@@ -240,8 +250,10 @@ fn nft_table_error(name: &str, error: KernelError) -> Error {
 }
 
 /// Derives an interface index that the veth peer is unlikely to have, by hashing the port's name to
-/// 31 bits. If both ends have the same index, the kernel takes up to a second to notice the
-/// carrier, and drops all packets meanwhile (`linkwatch_urgent_event` in net/core/link_watch.c).
+/// 31 bits.
+///
+/// If both ends have the same index, the kernel takes up to a second to notice the carrier, and
+/// drops all packets meanwhile (`linkwatch_urgent_event` in `net/core/link_watch.c`).
 fn derive_ifindex_from_name(port: &IfName) -> u32 {
     // This function serves only as a hash here.
     let hash = link_creation_group_for_owner_mark(port.as_str());

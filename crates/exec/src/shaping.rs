@@ -1,4 +1,9 @@
-//! Changes the queueing disciplines (qdiscs) of a link in the target.
+//! Applies the traffic shaping of `netpipe shape` to a link in a container.
+//!
+//! Shaping takes up to two queueing disciplines (qdiscs): netem, which delays or drops packets, and
+//! tbf, which limits the rate. With both, netem is the link's root qdisc and tbf is its child. A
+//! qdisc that can stay is modified in place, so that its queued packets are not lost. A change can
+//! take several requests to the kernel, and if one of them fails, the previous qdiscs are put back.
 
 use crate::Executor;
 use crate::kernel_error::wrap_kernel_error;
@@ -9,8 +14,10 @@ use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::qdisc::{self, NETEM_HANDLE, RootQdiscOwnership, ShapingQdiscs, TBF_HANDLE};
 
 impl Executor<'_> {
-    /// Sets a link's qdiscs, and returns whether they changed. A root qdisc that another program
-    /// installed is left alone: clearing succeeds without a change, and setting fails.
+    /// Sets a link's qdiscs, and returns whether they changed.
+    ///
+    /// A root qdisc that another program installed is left alone: clearing succeeds without a
+    /// change, and setting fails.
     pub(super) fn apply_shaping_step(&mut self, step: &ShapingStep) -> Result<bool> {
         let ShapingStep { dev, desired, .. } = step;
         let error_message = || format!("cannot shape `{dev}`");

@@ -1,12 +1,15 @@
-//! Deletes the conntrack entries that a change of an nftables table or a route has made stale.
+//! Makes existing connections notice that a published port, a service or a route has changed.
 //!
-//! The kernel decides a flow's NAT on its first packet, and a UDP flow never closes, so a client
-//! would keep using a backend or an exit that was removed. Only the step that makes the change
-//! knows which flows are affected. [`ConntrackCleanup`] stores that information, so that another
-//! process can finish the cleanup if this process is killed.
+//! The kernel decides a flow's NAT on its first packet, and then remembers it in conntrack. Suppose
+//! a client sends UDP to a published port that leads to `10.0.0.5`, and that container is replaced
+//! by one at `10.0.0.6`. A UDP flow never closes, so the client's packets would keep going to the
+//! old address. The same goes for a *backend* that has left a load-balanced service, and for a
+//! changed *exit*, the place where the outbound traffic of a *tenant* (an isolated group of
+//! networks with its own router namespace) leaves.
 //!
-//! A *tenant* is an isolated group of networks with its own router namespace. A *backend* is a
-//! container behind a service, and an *exit* is the place where a tenant's outbound traffic leaves.
+//! The cure is to delete the affected conntrack entries. Only the step that makes the change knows
+//! which those are, and `StaleFlowFilter` derives them from it. `ConntrackCleanup` stores that
+//! information, so that another process can finish the cleanup if this process is killed.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -155,6 +158,8 @@ impl StaleFlowFilter {
             Self::Rerouted(_)
                 if conntrack::read_table_usage().is_none_or(|usage| usage.entries == 0) => {}
             Self::Rerouted(subnet) => {
+                // Until now the subnet was outside the tenant, so flows to it left with a
+                // translated source. They must now be routed directly.
                 let is_stale = |flow: &ConntrackFlow| {
                     flow.is_source_translated && subnet.contains(flow.destination.ip())
                 };
@@ -211,6 +216,8 @@ impl PublishedPortChange {
         if self.uses_removed_port(flow) {
             return true;
         }
+        // For a new port or new masquerading, only UDP flows are deleted: a TCP client opens a new
+        // connection, which is translated afresh.
         if flow.transport != L4Protocol::Udp {
             return false;
         }

@@ -1,7 +1,15 @@
-//! Runs the tunnel steps in the kernel. A VXLAN link's *flood entry* is the FDB entry that sends
-//! broadcasts and frames for unknown MACs to one peer. A *duplicate flood entry* is a second,
-//! temporary one for the same peer. An *owner mark* is the text in a link's alias by which netpipe
-//! recognises it.
+//! Runs the steps of a plan that create and change tunnels between hosts, as for
+//! `netpipe tunnel add`.
+//!
+//! Creating a tunnel is one request to the kernel. The intricate part is changing the peers of a
+//! tunnel that is carrying traffic, without losing packets. A VXLAN link has a *flood entry* for
+//! each peer: the FDB entry that sends it broadcasts and frames for unknown MACs. When the link's
+//! default remote changes, the kernel deletes the old remote's entry, although that host may still
+//! be a peer. So a second, *duplicate* flood entry stands in for a moment. A GRE link has a single
+//! peer, which `move_peer_between_gre_links` hands from one link to another.
+//!
+//! A tunnel is deleted only if netpipe recognises it, normally by its *owner mark*, the text in the
+//! link's alias.
 
 use std::net::IpAddr;
 
@@ -161,8 +169,10 @@ impl Executor<'_> {
     }
 
     /// Changes the MTU of netpipe's bridge `name` from `before` to `mtu`, for the sake of its port
-    /// `tunnel`. Does nothing if its MTU is no longer `before`. When raising the MTU, stops at the
-    /// lowest MTU of the other ports. Returns whether the MTU changed.
+    /// `tunnel`. Returns whether the MTU changed.
+    ///
+    /// Does nothing if its MTU is no longer `before`, because someone else has set it since. When
+    /// raising the MTU, stops at the lowest MTU of the other ports.
     fn adjust_bridge_mtu(
         &mut self,
         name: &IfName,
@@ -263,8 +273,9 @@ fn peer_error_message(verb: &str, name: &IfName, host: IpAddr) -> String {
 }
 
 /// Changes a VXLAN link's default remote, and keeps the old remote `before` as an additional peer.
+///
 /// The kernel deletes the old remote's flood entry (`vxlan_changelink` in
-/// drivers/net/vxlan/vxlan_core.c), so a temporary duplicate entry covers the gap.
+/// `drivers/net/vxlan/vxlan_core.c`), so a temporary duplicate entry covers the gap.
 fn set_vxlan_remote(
     netlink: &mut NetlinkSocket,
     vxlan: &KernelTunnel,

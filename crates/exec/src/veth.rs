@@ -1,4 +1,9 @@
-//! Runs the steps for a veth pair between two targets.
+//! Runs the steps for a veth pair that connects two containers directly, as in
+//! `netpipe attach web veth:db`.
+//!
+//! An ordinary step acts on the host or in one *target*, here the namespace of `web`. The end in
+//! `db`, the *peer*, needs the same kinds of step, such as adding an address. So those are wrapped
+//! in `VethStep::InPeer`, and the executor swaps its two namespaces while it runs them.
 
 use std::os::fd::AsFd;
 
@@ -54,6 +59,7 @@ impl Executor<'_> {
         }
 
         std::mem::swap(&mut self.target, &mut self.peer);
+        // Interface indices differ between namespaces, so the target's cached ones are set aside.
         let target_ifindexes = std::mem::take(&mut self.ifindex_cache);
         let result = work(self);
         self.ifindex_cache = target_ifindexes;

@@ -1,4 +1,9 @@
-//! Runs the steps that change the VLANs of bridges and their ports.
+//! Runs the steps of a plan that change the VLANs of Linux bridges and their ports.
+//!
+//! `netpipe attach web br0 10.0.0.5/24 --vlan 10` needs VLAN filtering on `br0`, and a port that is
+//! in VLAN 10 and in no other. The kernel puts each new port into the bridge's default VLAN, so a
+//! port's VLANs are read first, and the difference to the wanted ones is applied. A step returns
+//! `false` if there was nothing to change, so that a rollback leaves it alone.
 
 use crate::Executor;
 use crate::kernel_error::wrap_kernel_error;
@@ -41,9 +46,10 @@ impl Executor<'_> {
     }
 }
 
-/// Sets a port's VLANs to exactly `desired`. New VLANs are added first, so that a port whose PVID
-/// changes has one at all times. If a later netlink message fails, the earlier changes are rolled
-/// back.
+/// Sets a port's VLANs to exactly `desired`.
+///
+/// New VLANs are added first, so that a port whose PVID changes has one at all times. If a later
+/// netlink message fails, the earlier changes are rolled back.
 fn set_port_vlans(
     netlink: &mut NetlinkSocket,
     port_index: PortOrBridgeIndex,

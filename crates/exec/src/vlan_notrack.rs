@@ -1,9 +1,14 @@
-//! Keeps the nftables table of [`netpipe_plan::vlan_notrack`] in sync with the kernel's bridges.
-//! That table exempts the frames of VLAN bridge ports from connection tracking.
+//! Keeps the nftables table that exempts the frames of VLAN bridge ports from connection tracking
+//! in sync with the kernel's bridges. `netpipe_plan::vlan_notrack` builds that table, and explains
+//! it.
 //!
-//! The table is derived from the kernel's state alone, so it needs no step, record or lock. The
-//! executor updates it after any steps that may have changed a VLAN's ports, and also after undoing
-//! them.
+//! The table lists ports by name, so it goes out of date when, for example, a container is attached
+//! to `br0` with `--vlan 10`. It is derived from the kernel's state alone, so it needs no step,
+//! record or lock. The executor just updates it after any steps that may have changed a VLAN's
+//! ports, and also after undoing them.
+//!
+//! Two commands may do that at the same moment. Each therefore reads the state again after writing,
+//! and repeats until nothing is left to change.
 
 use crate::dry_run;
 use netpipe_base::{Error, Result, ResultExt as _};
@@ -88,9 +93,10 @@ fn write_nft_table_changes(snapshot: &VlanBridgeNotrackSnapshot) -> KernelResult
     Ok(TableUpdate::Written)
 }
 
-/// Creates, changes or deletes the notrack table to match the bridges. Each process checks the
-/// table again after writing, so the last of several concurrent writers leaves it correct. Succeeds
-/// without a table if the kernel does not support one.
+/// Creates, changes or deletes the notrack table to match the bridges.
+///
+/// Each process checks the table again after writing, so the last of several concurrent writers
+/// leaves it correct. Succeeds without a table if the kernel does not support one.
 pub fn sync_nft_table_with_bridges(host: &mut NetlinkSocket) -> Result<()> {
     if dry_run::is_enabled() {
         return Ok(());

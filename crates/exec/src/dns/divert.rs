@@ -1,11 +1,15 @@
-//! Diverts a container's queries for Docker's DNS server to netpipe's sockets in that container's
-//! namespace.
+//! Makes netpipe answer the DNS queries that a container sends to Docker's DNS server.
 //!
-//! There are two ways to get past Docker's own DNAT rule:
+//! A container on a user-defined Docker network has `nameserver 127.0.0.11`. Docker's server there
+//! does not know netpipe's names, such as those of containers on other hosts. So netpipe opens
+//! sockets of its own inside the container's namespace, and an nftables table diverts queries for
+//! `127.0.0.11:53` to them. netpipe can still ask Docker's server itself, from a special source
+//! address that the table lets through.
 //!
-//! - Where the kernel allows it, the table rewrites the ports directly. The packets bypass connection
-//!   tracking, so Docker's DNAT skips them, and the container's own firewall sees only port 53.
-//! - Otherwise a DNAT rule runs before Docker's.
+//! Docker has its own DNAT rule for that address and port, and there are two ways to get past it.
+//! Where the kernel allows it, the table rewrites the ports directly. The packets then bypass
+//! connection tracking, so Docker's DNAT skips them, and the container's own firewall sees only
+//! port 53. Otherwise a DNAT rule of netpipe's runs before Docker's.
 //!
 //! The table belongs to a socket of netpipe's, so the container cannot flush it.
 

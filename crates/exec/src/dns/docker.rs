@@ -1,15 +1,19 @@
-//! Blocks and unblocks Docker's embedded DNS server in this thread's network namespace. That server
-//! would send queries for netpipe's names to public servers.
+//! Keeps a container's DNS queries away from Docker's embedded server while netpipe answers them
+//! instead. Everything here acts in the calling thread's network namespace.
 //!
-//! There are three ways to block it:
+//! If a query for one of netpipe's names, say `db`, reached Docker's server at `127.0.0.11`, it
+//! would be passed on to public servers. That can happen whenever netpipe's server is not there to
+//! take it, so Docker's server is blocked, in one of three ways.
 //!
-//! - `silently_drop_embedded_dns_queries`, until netpipe's server is ready.
-//! - `make_embedded_dns_fail_fast`, for the queries that are not diverted to netpipe's server.
-//! - `remove_docker_nat_rules`, for speed. Docker's NAT rules translate port 53 to the random ports
-//!   of its server, and are restored when they are needed.
+//! Until netpipe's server is ready, `silently_drop_embedded_dns_queries` loses the queries, so that
+//! clients retry them. `make_embedded_dns_fail_fast` makes those fail at once that are not diverted
+//! to netpipe. Both write netpipe's own table, `netpipe-no-fallback`, which stays in place even
+//! when netpipe's server stops.
 //!
-//! The first two write netpipe's own table, `netpipe-no-fallback`, which stays in place even when
-//! netpipe's server stops. `unblock_embedded_dns` undoes all three.
+//! The third way, `remove_docker_nat_rules`, is for speed. Docker's NAT rules translate port 53 to
+//! the random ports of its server. Without them, netpipe has to find those ports to ask Docker's
+//! server itself, and the rules are restored when they are needed. `unblock_embedded_dns` undoes
+//! all three.
 
 use crate::dns::divert::{self, DISCOVERY_API_ADDR, DOCKER_DNS_IP, DOCKER_DNS_IPV4};
 use crate::dns::port_redirect::{DNS_PORT, NETPIPE_DNS_PORT, PRIORITY_BEFORE_ENGINE_NAT};

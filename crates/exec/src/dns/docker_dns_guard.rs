@@ -1,16 +1,18 @@
-//! Blocks Docker's DNS server in a container, with a *guard table* that rejects packets to it.
+//! Stops a container with restricted outbound access from getting out through Docker's DNS server.
 //!
-//! Docker's server forwards queries from the host's namespace. That would bypass the container's
-//! *outbound access list*, which may restrict the names that it can reach. It would also bypass an
-//! *exit*, the path that was chosen for the outbound traffic of the container's group of networks.
+//! Suppose a container's *outbound access list* allows `api.example.com:443` and nothing else.
+//! Docker's server forwards queries from the host's namespace, where that list does not apply, so
+//! the container could still send any name to the outside. The queries would also bypass an *exit*,
+//! the path that was chosen for the outbound traffic of the container's group of networks. A *guard
+//! table* in the container's namespace therefore rejects packets to that server.
 //!
-//! Docker's server listens on 127.0.0.11, on a random UDP port and a random TCP port, to which
-//! Docker translates port 53. The table accepts port 53: a packet that still has it at the input hook
-//! was not translated, and [`crate::dns::divert`] sends it to netpipe. Even netpipe's own queries to
+//! Docker's server listens on `127.0.0.11`, on a random UDP port and a random TCP port, to which
+//! Docker translates port 53. The table accepts port 53: a packet that still has it at the input
+//! hook was not translated, and `dns::divert` sends it to netpipe. Even netpipe's own queries to
 //! Docker's server are rejected, because a container could imitate their source address or mark.
 //!
-//! The table stays in place when netpipe's server stops. Several containers may share a namespace, so
-//! a set lists the links that need the table.
+//! The table stays in place when netpipe's server stops. Several containers may share a namespace,
+//! so a set lists the links that need the table, and the table goes with the last of them.
 
 use std::collections::BTreeSet;
 

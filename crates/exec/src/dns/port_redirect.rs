@@ -1,14 +1,17 @@
-//! Redirects DNS queries for port 53 to netpipe, which listens on another port and leaves port 53
-//! free for other servers.
+//! Lets netpipe's DNS server answer on port 53 without occupying that port.
 //!
-//! A query's port is rewritten after all filters, and a reply's port before them. So firewalls and
-//! connection tracking see only port 53, and no state outlives the table, which is deleted when the
-//! server stops.
+//! Containers query their gateway, say `10.0.0.1`, on port 53. But the host may already run a
+//! server such as dnsmasq on that port, or want to start one later. So netpipe listens on port
+//! 61053, and an nftables table redirects the queries.
 //!
 //! A query to one of netpipe's addresses always goes to netpipe if it comes from a *client*, one of
 //! the containers that netpipe serves at that address. So does the *probe*, the query by which
-//! commands detect the server. Any other query goes to another server at port 53 if there is one, and
-//! otherwise to netpipe.
+//! commands detect the server. Any other query goes to another server at port 53 if there is one,
+//! and otherwise to netpipe.
+//!
+//! This is a plain rewrite of the port, not NAT. A query's port is rewritten after all filters, and
+//! a reply's port before them. So firewalls and connection tracking see only port 53, and no state
+//! outlives the table, which is deleted when the server stops.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
