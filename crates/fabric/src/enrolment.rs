@@ -1,10 +1,19 @@
-//! The steps that `init` and `join` share: reading the host's records, preparing its tunnel
-//! endpoint (VTEP), and switching to the fabric's store.
+//! The steps that `netpipe fabric init` and `netpipe fabric join` share to bring this host into a
+//! fabric.
 //!
-//! A fabric is a group of hosts joined by tunnels and one store. The underlay is the network that
-//! carries the tunnels. The hub is the namespace that holds the host's end of them. The controller
-//! is the process that keeps a host in its fabric, and a store member is one process of the store.
-//! The membership is the file that says that this host is in a fabric.
+//! A fabric is a group of hosts joined by tunnels and one store. Until now the host has kept its
+//! records in a store of its own, and may have running containers. The command locks the host, and
+//! reads those records so that they can be imported. It then checks that the fabric's ports are
+//! free and that the kernel can create the tunnels. That yields the host's tunnel endpoint (VTEP):
+//! its address on the *underlay*, the network that carries the tunnels.
+//!
+//! `LockedLocalHost::switch_to_fabric_store` makes the switch. It writes the *membership*, the file
+//! that says that this host is in a fabric. It starts the *controller*, the process that keeps the
+//! host there, and waits for the store. On a *voter*, a host that runs a voting *member* (server)
+//! of the store, that member may have to start first. Then it builds the *hub*, the namespace that
+//! holds the host's end of the tunnels.
+//!
+//! If a step fails, `LockedLocalHost::roll_back_after_error` returns the host to its own store.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -64,6 +73,8 @@ impl UnderlayOptions {
                 .with_hint("pass an address that they can reach to --advertise"));
         }
 
+        // The advertised address need not be on this host: it may be that of a router which
+        // forwards to the host. The kernel then chooses the source address.
         let local = if underlay::is_local_address(address)? {
             address
         } else {
@@ -160,12 +171,16 @@ impl<'o> LockedLocalHost<'o> {
         interrupt: &Interrupt,
     ) -> Result<Self> {
         let host = Self::open_without_recovery(options, interrupt)?;
+        // A killed `netpipe fabric leave` may have deleted the membership, but not the fabric's
+        // other files.
         if host.membership.is_none() && crate::leave::finish_interrupted_leave(&host)? {
             host.delete_membership()?;
         }
         Ok(host)
     }
 
+    /// Locks the host and reads its membership, without finishing a `leave` that was killed. Fails
+    /// without `CAP_NET_ADMIN`.
     pub fn open_without_recovery(
         options: &'o HostGlobalOptions,
         interrupt: &Interrupt,
@@ -229,6 +244,8 @@ impl<'o> LockedLocalHost<'o> {
 
         let kv = LocalKv::open_read_only(self.state_dir());
         let name = &self.standalone_ctx.host;
+        // The records were written under another host name, for example before the host was
+        // renamed. They would not be imported as this host's.
         if let Some(other) = host::list_host_names(&kv)?
             .into_iter()
             .find(|other| other != name)
@@ -522,12 +539,16 @@ pub(super) fn wait_for_store(base_ctx: &Context) -> Result<Context> {
         let Err(error) = connected.and_then(|()| FabricHosts::read(ctx.records.kv()?)) else {
             return Ok(ctx);
         };
+        // Retry just while the store is unreachable and time is left. Waiting does not cure other
+        // errors.
         if error.kind() != ErrorKind::Unreachable || !retry_timer.sleep_before_retry()? {
             return Err(add_open_store_ports_hint(&ctx, error));
         }
     }
 }
 
+/// Points to the managers' firewalls if a host without a vote cannot reach the fabric's own store.
+/// Returns other errors unchanged.
 fn add_open_store_ports_hint(ctx: &Context, error: Error) -> Error {
     let is_unreachable = error.kind() == ErrorKind::Unreachable;
     match &ctx.membership {

@@ -1,5 +1,9 @@
-//! The credentials for an external etcd. They come from the fabric's first host, and each joining
-//! host gets a copy.
+//! The credentials for an external etcd, in a form that can be sent to another host.
+//!
+//! A fabric, a group of hosts with a shared store, can keep its records in an etcd that the user
+//! runs. The user gives its URLs, TLS files and password on the fabric's first host. A path means
+//! nothing on another host, so each joining host gets the contents of the files, and saves its own
+//! copies in its state directory.
 
 use std::path::{Path, PathBuf};
 

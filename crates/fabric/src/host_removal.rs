@@ -1,9 +1,17 @@
-//! Removes a host from the fabric, and revokes its access. Commands call `remove_stopped_host` or
-//! `force_remove_host`. Both use `remove_host`, which bans the host's key and then has
-//! `deregister_host` delete its records.
+//! Removes a host from the fabric, and revokes its access, for example for `netpipe host del h3`.
 //!
-//! A manager is a host that administers the fabric and has the CA's key. A voter is a host whose
-//! store member votes in Raft.
+//! The hosts of a fabric share a store, and recognise each other by their keys. Deleting the
+//! records of `h3` is not enough, because `h3` may still be running, or may be switched on again
+//! later. So `remove_host` first writes a *removal record*, which bans the host's key. Then
+//! `deregister_host` revokes the host's access to the store, and deletes its records.
+//!
+//! Two kinds of host need more care. A *manager* administers the fabric and has the key of its
+//! certificate authority (CA), so the CA may have to be replaced after its removal. A *voter* runs
+//! a server of the store that votes in Raft, so a forced removal first checks that the other voters
+//! have a majority without it.
+//!
+//! Commands call `remove_stopped_host` if the host's *agent*, its netpipe daemon, is not running,
+//! and `force_remove_host` if it may be.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -195,6 +203,7 @@ impl FabricAdminClient {
             let mut voters = hosts.0;
             voters.retain(|_, (node, _)| node.member.is_some_and(is_voter));
             let majority = members.iter().filter(|member| !member.is_learner).count() / 2 + 1;
+            // A host without a vote can be removed without endangering the majority.
             let Some(_removed_voter) = voters.remove(host) else {
                 return Ok(());
             };
@@ -237,7 +246,8 @@ impl FabricAdminClient {
             .any(|(key, record)| record.name == host && ca.holders.contains(key)))
     }
 
-    /// Rotates the CA if a removed host named `host` may have the CA's key.
+    /// Rotates the CA if a removed host named `host` may have the CA's key. Returns `None` if no
+    /// rotation is needed.
     pub fn rotate_ca_if_exposed_to(
         &self,
         ctx: &Context,

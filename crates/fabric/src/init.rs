@@ -1,8 +1,18 @@
 //! `netpipe fabric init`: creates a fabric with this host as its first manager. Start at `init`.
 //!
-//! A fabric is a group of hosts joined by tunnels and one store. That store is an external etcd, or
-//! the fabric's own, in which each manager runs a member process; a voter's member votes in Raft. A
-//! host's `local` address is its source address, and `address` is the one that it advertises.
+//! A fabric is a group of hosts joined by tunnels and one store, and a *manager* is a host that
+//! admits the others. The store is an external etcd if the host is configured with one. Otherwise
+//! the fabric runs its own, in which each manager runs a *member* process. A member that votes in
+//! Raft is a *voter*.
+//!
+//! The command first plans the fabric and checks the host. Then it writes the keys and a new
+//! certificate authority (CA), starts or opens the store, and admits this host like any other, with
+//! the records that it already has. Finally the host switches to that store. After a failure, the
+//! host is rolled back.
+//!
+//! A host has two addresses here. `local` is its source address, and `address` is the one that it
+//! advertises to the others. They differ if, for example, `--advertise` names a router that
+//! forwards to the host.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -77,6 +87,8 @@ impl FabricInitOptions {
         }
     }
 
+    /// Fails if the user repeats `init` with a transport or port other than the existing fabric's.
+    /// An omitted option matches anything.
     fn require_match_with_fabric(&self, fabric: &FabricRecord) -> Result<()> {
         let is_same = self
             .transport
@@ -295,6 +307,8 @@ pub(super) fn start_or_open_store(
             Err(error) => error,
         };
 
+        // A member that runs but does not answer yet is still starting. If it has exited, its log
+        // may say why.
         let is_starting = is_running && error.kind() == ErrorKind::Unreachable;
         if !is_starting || !retry_timer.sleep_before_retry()? {
             let log = FabricFileName::Log.read_if_exists(state_dir)?;

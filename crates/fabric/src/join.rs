@@ -1,9 +1,18 @@
 //! `netpipe fabric join`: adds this host to a fabric, a group of hosts joined by tunnels and one
 //! store. Start at `join`.
 //!
-//! The host presents a token to a manager, which answers with an offer: the fabric's settings and
-//! CA. The host then requests admission, sending its records and its tunnel endpoint (VTEP).
-//! Finally it tells the manager whether to keep or to undo the admission.
+//! The user brings a *token* from a *manager*, a host that admits others. The token holds a secret
+//! and the managers' addresses. The host presents the secret to a manager, which answers with an
+//! *offer*: the fabric's settings and certificate authority (CA). The host checks that it can run
+//! those settings. It then requests admission, sending the records that it already has, and its
+//! tunnel endpoint (VTEP).
+//!
+//! The switch to the fabric's store can still fail after that. So the host finally tells the
+//! manager whether to keep or to undo the admission.
+//!
+//! The command may be repeated on a host that is already in the fabric. That finishes an
+//! interrupted join, or applies options such as a new `--advertise` address. The *membership* is
+//! the local file in which the host keeps those settings.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -61,7 +70,8 @@ pub fn join(
         &hello,
     )?;
     offer.check_ca(&channel.peer_certificate_chain())?;
-    // A manager that does not know access lists runs release 0.2.0.
+    // A manager that does not know access lists runs release 0.2.0, and may not understand all of
+    // this host's records.
     if !offer.knows_lists {
         let pairs = records
             .iter()
@@ -101,6 +111,8 @@ pub fn join(
         Err(error) => error,
     };
 
+    // The manager has admitted the host, but a later step has failed, so both sides undo their
+    // part.
     if is_admitted {
         let remote_rollback = channel.send_and_receive(&JoinCommitOrRollback::Undo);
         return Err(host.roll_back_after_error(error, remote_rollback));
@@ -352,6 +364,7 @@ pub(super) fn apply_options_and_finish_enrolment(
     reject_new_name_or_taken_address(host, membership, underlay_options)?;
 
     let mut port = membership.fixed.port;
+    // The user asks for a WireGuard port other than the current one.
     if underlay_options.port.is_some()
         && underlay_options.port != underlay::wireguard_port(membership)
     {

@@ -1,8 +1,12 @@
-//! Finds the hosts that cannot be managers because they accept no incoming connections. A *manager*
-//! is a host of the fabric that keeps a copy of the store and admits hosts.
+//! Keeps a host that accepts no incoming connections from being made a manager.
 //!
-//! A host cannot detect this problem itself: its router may forward only the transport's port, or a
-//! firewall on the path may block the other ports.
+//! The hosts of a fabric share a store, and a *manager* is one that keeps a copy of it and admits
+//! new hosts. So the others must be able to connect to it. A host's router may forward just the
+//! transport's port, though, or a firewall on the path may block the other ports, and the host
+//! cannot detect that itself.
+//!
+//! A candidate is therefore probed from outside, with a TCP connection to its control port. If that
+//! fails, `UnreachableCandidates` remembers the host for a short while, so that it is passed over.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

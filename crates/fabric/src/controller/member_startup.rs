@@ -1,6 +1,16 @@
-//! Tracks how long new store members take to start, for the manager that assigns the roles. A
-//! *manager* is a host that runs a *member* of the fabric's store; a *dismissed* manager has lost
-//! that role. Does no I/O. Start at `MemberStartupTimers::update_and_classify`.
+//! Notices when a host that was made a manager fails to start its part of the store. Does no I/O.
+//!
+//! The hosts of a fabric share a store, and a *manager* is a host that runs a *member* of it, one
+//! server of the Raft cluster. A new member is added to the cluster first, and started by its host
+//! afterwards. The manager that assigns the roles uses these timers to decide how long to wait for
+//! that.
+//!
+//! After a minute the member is late, and another host should take over. The first host is then
+//! *dismissed*, and is not made a manager again until ten minutes after its member was first seen.
+//! If no other host can take over, the same host gets a new member, with twice as much time,
+//! because the store's snapshot may just be slow to arrive.
+//!
+//! Start at `MemberStartupTimers::update_and_classify`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -1,9 +1,17 @@
-//! Keeps this host's store member running, and stops a member that lags or belongs to a superseded
-//! store. Start at `Controller::supervise_member`.
+//! Keeps this host's part of the fabric's store running, and stops it when it does more harm than
+//! good.
 //!
-//! The *store member* is the Raft server process that this host runs for the fabric's store, and a
-//! *voter* is a member with a vote. An *epoch* is one incarnation of the store: a recovery or a
-//! restore begins a new one, which *supersedes* the old store.
+//! The hosts of a fabric share a store. Some of them run a *store member*, a Raft server process,
+//! and a *voter* is a member with a vote. The controller starts that process as its child, and
+//! restarts it when it exits. If it keeps failing, the host reports that the member should be
+//! replaced.
+//!
+//! Two kinds of member are stopped on purpose. One *lags*: it has served no read for 20 seconds
+//! while another voter has, so its clients are better off elsewhere. The other belongs to an old
+//! store. A recovery or `netpipe fabric restore` begins a new *epoch*, a new incarnation of the
+//! store that *supersedes* the old one, and the old member's data is then moved aside.
+//!
+//! Start at `Controller::supervise_member`.
 
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};

@@ -1,6 +1,10 @@
-//! Probes which relays, and which hosts in its own LAN, a host behind NAT can reach. A *relay* is a
-//! host that forwards traffic for hosts that cannot reach each other directly. The kernel sends no
-//! event when reachability changes.
+//! Finds out which other hosts of the fabric a host behind NAT can reach directly.
+//!
+//! Two hosts that cannot reach each other send their traffic through a *relay*, a host that
+//! forwards it for them. So a host behind NAT needs to know which relays it can reach, and which
+//! hosts in its own LAN. The kernel sends no event when that changes, so those hosts are pinged
+//! through the WireGuard tunnel every few seconds. Each change reroutes traffic, so one lost round
+//! of pings is forgiven.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -28,9 +32,10 @@ pub struct NatPeerProber {
 
 impl NatPeerProber {
     /// Pings this host's monitored WireGuard peers, and returns the host numbers of the reachable
-    /// ones. Returns none if this host is not behind NAT. `stored` is this host's record, with the
-    /// hosts that it reached before. Each change reroutes traffic, so a host is dropped only after
-    /// it misses two rounds of pings.
+    /// ones. Returns none if this host is not behind NAT.
+    ///
+    /// `stored` is this host's record, with the hosts that it reached before. Each change reroutes
+    /// traffic, so a host is dropped only after it misses two rounds of pings.
     pub fn refresh_reachable_hosts(
         &mut self,
         state_dir: &Path,

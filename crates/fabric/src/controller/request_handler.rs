@@ -1,9 +1,16 @@
-//! The controller's handlers for requests from other hosts. Start reading at
-//! `ControlRequestHandler::handle_request`.
+//! Answers the requests that other hosts send to this host's control port.
 //!
-//! The *controller* is the process that keeps a host in its *fabric*, a group of hosts that share a
-//! store and a certificate authority (CA). A *manager* is a host that has the CA's key and admits
-//! other hosts. The *membership* is this host's local file that describes its place in the fabric.
+//! A *fabric* is a group of hosts that share a store and a certificate authority (CA), and the
+//! *controller* is the process that keeps a host in its fabric. Other hosts call it over TLS, one
+//! request per connection. For example, `netpipe fabric join` on a new host asks to be admitted,
+//! and a host whose certificate is getting old asks for a new one.
+//!
+//! Most requests need a *manager*, a host that has the CA's key and admits other hosts. Any host
+//! can answer the rest, such as the question whether the caller was removed from the fabric.
+//! Callers are told apart by the public key in their certificate. The *membership* is this host's
+//! local file that describes its place in the fabric.
+//!
+//! Start reading at `ControlRequestHandler::handle_request`.
 
 use std::net::{IpAddr, TcpStream};
 use std::path::PathBuf;
@@ -87,8 +94,8 @@ impl ControlRequestHandler {
         request: ControlRequest,
     ) -> Result<()> {
         match request {
-            // Even a removed host may send these two. A removed voter must learn of a newer store,
-            // so that it stops its store member.
+            // Even a removed host may send these two. It may still run a member of the store, and
+            // must learn that a newer store has replaced that one, so that it stops the member.
             ControlRequest::GetFabricRecord => respond(channel, Ok(&membership.fabric)),
             ControlRequest::CheckRemovalAndCa { ca } => {
                 self.report_removal_or_new_ca(channel, membership, ca)
@@ -214,6 +221,7 @@ impl ControlRequestHandler {
         caller_ca: HexBytes32,
     ) -> Result<RemovalOrCaChangeReply> {
         let mut ca = FabricCa::recover_and_read(&self.state_dir)?;
+        // A host without the CA's key cannot issue a certificate, so it has nothing to offer.
         let Some(authority) = ca.signer()? else {
             return Ok(RemovalOrCaChangeReply::Unchanged);
         };
@@ -333,6 +341,8 @@ impl ManagerSession {
         let FabricHosts(records_by_name) =
             self.admin
                 .validate_join_hello(hello, key, unix_now_secs())?;
+        // The joining host measures the path MTU to these hosts. That leaves out hosts behind NAT,
+        // and its own record from an earlier attempt to join.
         let peers = records_by_name
             .into_values()
             .filter(|(node, vtep)| node.key != key && !vtep.behind_nat)
@@ -386,6 +396,8 @@ impl ManagerSession {
 
     /// Issues a joining host's certificate, and adds the host and its records to the store.
     fn admit_host(&self, host: &JoiningHost<'_>, request: &JoinRequest) -> Result<Admission> {
+        // If the fabric keeps its records in an external etcd, the new host needs the credentials
+        // for it.
         let etcd = if self.admin.runs_own_store {
             None
         } else {

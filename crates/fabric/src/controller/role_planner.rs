@@ -1,9 +1,16 @@
 //! Decides which hosts manage a fabric and vote in its store, one step at a time. Does no I/O.
 //!
-//! A *manager* is a host that admits other hosts and, unless the store is an external etcd, runs a
-//! Raft *member* of it. A new member starts as a *learner*, without a vote, and is then promoted to
-//! a *voter*. A host's *agent* is its netpipe daemon.
+//! The hosts of a fabric share a store, which should survive the loss of a host without the user
+//! choosing servers for it. A *manager* is a host that admits other hosts and, unless the store is
+//! an external etcd, runs a Raft *member* of it. The store works while a majority of its *voters*
+//! do, so a new member starts as a *learner*, without a vote, and is promoted later.
 //!
+//! For example, a fabric of `h1` and `h2` has the one manager `h1`. When `h3` joins, the steps are:
+//! appoint `h2` and `h3`, add a learner for each, and promote both once they have started. If the
+//! *agent* of `h2`, its netpipe daemon, later stays down, and there is a spare host `h4`, then `h4`
+//! is appointed and `h2` is dismissed.
+//!
+//! Each call looks at the current state and returns just the next step.
 //! `plan_next_manager_or_voter_change` lists the rules in their order of priority.
 
 /// The number of managers in a fabric with at least that many eligible hosts. A smaller fabric has
@@ -119,12 +126,15 @@ fn plan_member_correction(
     let may_remove = members.len() > 1;
 
     for member in members {
+        // A member's owner is the manager whose record names it. The member has none after its host
+        // was dismissed, or removed from the fabric.
         let owner = hosts
             .iter()
             .find(|host| host.is_manager && host.member == Some(member.id));
         if owner.is_none() && may_remove {
             return Some(RoleStep::RemoveMember(member.id));
         }
+        // The URL is out of date, for example because the host has a new address.
         if let Some(owner) = owner
             && owner.url != member.url
         {
@@ -173,6 +183,8 @@ impl<'a> ManagerSelection<'a> {
     /// Appoints managers if that reaches the desired count, or if no manager would be left.
     fn plan_appointment(&self) -> Option<RoleStep> {
         let vacancies = self.desired_count - self.kept.len();
+        // A fabric with one manager does not go to two, because both would be needed for every
+        // write. So the vacancies are filled all at once or not at all, unless no manager stays.
         let can_fill_vacancies = vacancies > 0 && self.candidates.len() >= vacancies;
         let needs_any_candidate = self.kept.is_empty() && !self.candidates.is_empty();
         if !can_fill_vacancies && !needs_any_candidate {
@@ -215,6 +227,7 @@ impl<'a> ManagerSelection<'a> {
     /// are two voters only briefly.
     fn plan_promotion(&self) -> Option<RoleStep> {
         let are_all_ready = self.kept.iter().all(|host| self.is_ready_to_vote(host));
+        // Wait while a manager is still missing, or a learner has not started.
         if self.kept.len() != self.desired_count || !are_all_ready {
             return None;
         }
