@@ -1,4 +1,9 @@
-//! The `[USER@]HOST` of an SSH connection, and the saved destinations that `fabric add` has used.
+//! The `[USER@]HOST` with which netpipe reaches another host over SSH, such as `root@192.0.2.1`.
+//!
+//! `netpipe fabric add` installs netpipe on a host over SSH, and `netpipe fabric upgrade` later has
+//! to reach the same host again. So the destinations that `fabric add` has used are saved by host
+//! name in the state directory. A destination becomes an argument of `ssh`, and is therefore
+//! validated when it is parsed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -40,11 +45,13 @@ impl FromStr for SshDestination {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
+        // Split at the last `@`, because a user name may contain one too.
         let (user, host) = match text.rsplit_once('@') {
             Some((user, host)) => (Some(user), host),
             None => (None, text),
         };
 
+        // An IPv6 address may be written in brackets, as in `root@[2001:db8::1]`.
         let unbracketed = host
             .strip_prefix('[')
             .and_then(|text| text.strip_suffix(']'));
@@ -86,6 +93,7 @@ impl SshDestination {
         self.user.is_some()
     }
 
+    /// Returns the same host with `user` in place of any earlier user. Fails for an invalid name.
     pub(super) fn with_user(self, user: &str) -> Result<Self> {
         if !is_valid_user_name(user) {
             let hint = "use letters, digits, and the characters . _ - @";
@@ -96,7 +104,8 @@ impl SshDestination {
     }
 }
 
-/// Loads the destinations that `fabric add` has used on this host, by host name.
+/// Loads the destinations that `fabric add` has used on this host, by host name. A missing or
+/// damaged file counts as empty.
 pub(super) fn load_saved(state_dir: &Path) -> BTreeMap<String, SshDestination> {
     let text = FabricFileName::Destinations
         .read(state_dir)
@@ -108,6 +117,7 @@ pub(super) fn load_saved(state_dir: &Path) -> BTreeMap<String, SshDestination> {
         .collect()
 }
 
+/// Remembers that the host `name` is reached at `destination`.
 pub(super) fn save(state_dir: &Path, name: &str, destination: &SshDestination) -> Result<()> {
     let mut destinations = load_saved(state_dir);
     destinations.insert(name.into(), destination.clone());

@@ -1,9 +1,16 @@
-//! `netpipe fabric upgrade`: checks all hosts, and then upgrades them one at a time. This host is
-//! upgraded last. Start at `FabricUpgradeCommand::run`.
+//! `netpipe fabric upgrade`: installs a new release of netpipe on all hosts of a fabric.
 //!
-//! A fabric is a group of hosts joined by tunnels and a shared database. The agent is netpipe's
-//! daemon on each host. A session is a connection to the installer, a copy of the new netpipe that
-//! is uploaded to a host.
+//! A fabric is a group of hosts joined by tunnels and a shared database. The user runs the command
+//! on one of them, and it reaches the others over SSH. To each host it uploads the *installer*, a
+//! copy of the new netpipe. A *session* is the connection to that copy.
+//!
+//! A bad release should not take the whole fabric down. So all hosts are checked before any is
+//! changed, and then they are upgraded one at a time, with this host last. Each must become healthy
+//! with its new *agent*, netpipe's daemon, before the next one begins. If a host does not, it is
+//! rolled back and the command stops. The hosts before it keep the new release, and running the
+//! command again continues the upgrade.
+//!
+//! Start at `FabricUpgradeCommand::run`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -77,7 +84,9 @@ fn add_progress_hints(
 }
 
 /// Chooses a host's SSH destination: the `explicit` one, else the `saved` one, else the host's
-/// address. `user` applies unless the explicit destination has a user.
+/// address. Returns `None` if all three are missing.
+///
+/// `user` applies unless the explicit destination has a user.
 fn choose_ssh_destination(
     explicit: Option<&SshDestination>,
     saved: Option<&SshDestination>,
@@ -210,6 +219,8 @@ impl FabricUpgradeCommand<'_> {
         })
     }
 
+    /// Opens a session to each host and checks it, in upgrade order. Fails if the new release is
+    /// older than a running agent's.
     fn connect_and_check_hosts(&self) -> Result<Vec<CheckedHost>> {
         let hosts = self.list_hosts_in_upgrade_order()?;
         let known_hosts = self.fabric_monitor().read_known_hosts()?;
@@ -267,6 +278,8 @@ impl FabricUpgradeCommand<'_> {
             action,
         };
 
+        // The host has the new programs already, for example from an earlier run of this command.
+        // If it runs them too, there is nothing to do.
         let keeps_programs = matches!(method, InstallMethod::Keep(_));
         if keeps_programs
             && (session.facts.installed.as_ref()).is_some_and(|installed| installed.is_running)
@@ -285,6 +298,7 @@ impl FabricUpgradeCommand<'_> {
                 "{}: waiting until the host is healthy",
                 session.label
             ));
+            // Problems that the host had before the upgrade are not held against the new release.
             let known_problems = &session.facts.problems;
             self.fabric_monitor()
                 .wait_until_upgraded(name, known_problems, self.timeout)

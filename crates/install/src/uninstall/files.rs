@@ -1,7 +1,11 @@
-//! Removes netpipe's files: the state directory, the settings, and the journals in /run.
+//! Removes netpipe's files at the end of `netpipe setup --undo --all`: the state directory, the
+//! settings, and the journals in `/run`.
 //!
-//! The store is the database of netpipe's records, and a member is a process that serves a store
-//! which several hosts share.
+//! Deleted files cannot be brought back, so whatever may matter to someone else is kept, with a
+//! warning. A state directory that the user chose may hold the user's own files, and stays as a
+//! whole. In the default one, mount points stay, and so does the data of a *store member*. That is
+//! a process which serves a database of netpipe's records for several hosts, so its data may be the
+//! last copy of their records.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -17,6 +21,8 @@ fn is_default_state_dir(state_dir: &Path) -> bool {
     state_dir == HostGlobalOptions::default().state_dir_or_default()
 }
 
+/// Describes the removal of the state directory for the user. Returns `None` if the directory is
+/// missing, or is a custom one, which is kept.
 pub(super) fn describe_state_dir_removal(state_dir: &Path) -> Option<String> {
     let text = format!(
         "{}, with its records, keys and backups",

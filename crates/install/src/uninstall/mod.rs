@@ -1,13 +1,15 @@
 //! `netpipe setup --undo --all`: removes what netpipe has put on this host, except its programs, a
 //! custom state directory, and store data that other hosts may need.
 //!
-//! This cannot be undone, so `Uninstaller::new` and `describe_removals` make their checks before
-//! anything is removed. The records are removed last, so that a failed or interrupted removal can
-//! be repeated.
+//! The order matters. A host that is in a *fabric*, a group of hosts joined by tunnels, leaves it
+//! first. Then netpipe's networks are removed from Docker and from the kernel, while the *agent*,
+//! netpipe's daemon, can still answer Docker. Then the setup's files are removed and the agent is
+//! stopped. The *store*, the database of netpipe's records, and the settings file go last, so that
+//! a failed or interrupted removal can be repeated.
 //!
-//! The store is the database of netpipe's records. It is either the host's own, or shared between
-//! hosts and served by processes called members. A fabric is a group of hosts joined by tunnels and
-//! a shared store. The agent is netpipe's daemon.
+//! This cannot be undone, so `Uninstaller::new` and `describe_removals` make their checks before
+//! anything is removed. For example, a store may be shared between hosts and served by processes
+//! called *members*, and `Uninstaller::new` refuses a host that is set up to run one.
 
 mod docker;
 mod files;
@@ -50,6 +52,8 @@ impl Uninstaller {
         let file = SettingsFile::load_from_root(&paths.root)?;
         let options = command_options.with_defaults_from(&file.options);
 
+        // `--root` points at another system's files, but links and the default state directory
+        // would still be those of the running host.
         if !paths.is_host && options.custom_state_dir().is_none() {
             let message = "--all removes the links of this host, but --root names another system";
             return Err(Error::usage(message).with_hint("use only one of them"));
@@ -126,6 +130,9 @@ impl Uninstaller {
     /// Removes everything, and returns the steps that removed the setup's files.
     pub fn run(&self, interrupt: &Interrupt, warn: &dyn Fn(&str)) -> Result<Vec<SetupFileStep>> {
         let state_dir = self.options.state_dir_or_default();
+        // The host may use up to three stores during the removal: the current one, the one after
+        // leaving the fabric, and its own. Note the journal file of each, to delete them at the
+        // end.
         let initial_journal = self
             .open_context(StoreAccessMode::Report, interrupt)?
             .records

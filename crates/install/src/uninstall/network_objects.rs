@@ -1,9 +1,16 @@
-//! Removes the links, routes and networks that netpipe has created on this host. Start at
-//! `remove_all_netpipe_objects`.
+//! Removes the links, routes and networks that netpipe has created on this host, for
+//! `netpipe setup --undo --all`.
 //!
-//! netpipe keeps a record of each object in its database, the store, which several hosts may share.
-//! An attachment is an interface that netpipe has put into a container. An owner mark is a text on
-//! a kernel object by which netpipe recognises it as its own.
+//! netpipe keeps a record of each object in its database, the *store*. The objects are listed from
+//! those records, and removed so that nothing is still in use when its turn comes. For example, an
+//! interface that netpipe has put into a container, an *attachment*, goes before its network, and
+//! the network before its bridge. If several hosts share the store, the networks stay for the
+//! others.
+//!
+//! A record may have been lost. So netpipe also looks for its *owner mark*, a text on a kernel
+//! object by which it recognises the object as its own.
+//!
+//! Start at `remove_all_netpipe_objects`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -164,6 +171,8 @@ fn remove_object(ctx: &Context, object: ObjectToRemove) -> Result<()> {
 fn remove_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let target = &record.owner.target;
     let selector = InterfaceSelector::Named(record.owner.ifname.clone());
+    // An interface that was not made for a Docker or Podman network is detached in the ordinary
+    // way.
     let Some(network) = &record.engine_network else {
         return detach::detach_interfaces(ctx, target, &selector).map(drop);
     };
