@@ -1,4 +1,8 @@
 //! `netpipe kv auth`: enables and disables authentication, and shows its status.
+//!
+//! An etcd-compatible server refuses to enable authentication unless the user `root` has the role
+//! `root`, since nobody could administer it otherwise. `enable` saves the user that step: if the
+//! server complains about the role, it creates and grants the role, and tries again.
 
 use clap::Subcommand;
 

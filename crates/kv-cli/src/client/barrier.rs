@@ -1,9 +1,14 @@
-//! `netpipe kv barrier`: synchronises programs on several hosts through keys in the store.
+//! `netpipe kv barrier`: lets programs on several hosts wait for each other, through keys in the
+//! store.
 //!
-//! There are two kinds of barrier:
+//! A *gate* is the simple kind. `barrier close migration` creates the key `migration`,
+//! `barrier wait migration` blocks while that key exists, and `barrier open migration` deletes it.
 //!
-//! - A *gate* (`close`, `open`, `wait`) is one key, and is closed while that key exists.
-//! - A *rendezvous* (`meet`) releases its waiters in groups of a fixed size.
+//! A *rendezvous* releases its waiters in groups. With `barrier meet benchmark 3`, each program
+//! adds a key below `benchmark/here/`, with a lease so that the key goes away if the program dies.
+//! The store's revision numbers put those keys in order. Whoever sees three waiters writes the
+//! third one's creation revision to `benchmark/gone`, and every waiter up to that revision
+//! continues. A fourth program has a later revision, and so waits for the next group.
 //!
 //! In `call_rpc!`, `kv` stands for the client of etcd's KV service.
 
@@ -127,9 +132,10 @@ fn print_barrier_state(state: &str, printer: ResponsePrinter<'_>) -> Result<()> 
     ))
 }
 
-/// Waits until `count` programs have reached the barrier. Each waiting program has its own key
-/// below `NAME/here/`. The key `NAME/gone` holds the revision up to which waiters have been
-/// released.
+/// Waits until `count` programs have reached the barrier.
+///
+/// Each waiting program has its own key below `<NAME>/here/`. The key `<NAME>/gone` holds the
+/// revision up to which waiters have been released.
 async fn join_rendezvous_and_wait(
     remote: KvServerConnection,
     name: Vec<u8>,
@@ -161,9 +167,10 @@ async fn join_rendezvous_and_wait(
     result
 }
 
-/// Runs the transaction that releases a group, and retries while the store is unreachable. Ignores
-/// whether its condition held: another waiter may have released the group already, which the next
-/// snapshot shows.
+/// Runs the transaction that releases a group, and retries while the store is unreachable.
+///
+/// Ignores whether its condition held: another waiter may have released the group already, which
+/// the next snapshot shows.
 async fn release_group(remote: &KvServerConnection, release_txn: &pb::TxnRequest) -> Result<()> {
     while let Err(error) = call_rpc!(remote.call_with_failover(kv.txn(release_txn.clone()))) {
         if error.kind() != ErrorKind::Unreachable {
@@ -248,6 +255,8 @@ impl RendezvousBarrier {
         waiting.sort_unstable();
         let last = waiting.get(self.count - 1)?;
 
+        // Each waiter that sees the complete group tries to release it. The condition lets just the
+        // first of them write.
         let is_unchanged = Compare::mod_revision_equals(self.released_key.clone(), written_at);
         let release = Op::put(self.released_key.clone(), last.to_string());
         Some(Txn::when([is_unchanged]).then([release]).into())

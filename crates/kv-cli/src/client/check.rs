@@ -1,6 +1,13 @@
-//! `netpipe kv check`: measures whether the cluster keeps up with a fixed rate of writes.
+//! `netpipe kv check perf`: measures whether the cluster keeps up with a fixed rate of writes.
 //!
-//! In `call_rpc!`, `kv` stands for the client of etcd's KV service.
+//! This answers the question whether a new cluster's disks and network are fast enough. With the
+//! default load, 50 clients write 150 keys a second between them for a minute. The check passes if
+//! nearly that rate is reached and the writes are neither slow nor uneven. The report is worded as
+//! in etcdctl.
+//!
+//! The keys go below a prefix that must be empty at the start, because everything below it is
+//! deleted at the end, even after a Ctrl-C. In `call_rpc!`, `kv` stands for the client of etcd's KV
+//! service.
 
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
@@ -244,6 +251,8 @@ impl RateLimiter {
     /// Waits until the next request is due, and returns its number. Returns `None` once the check
     /// is over.
     async fn wait_for_next_slot(&self) -> Option<u64> {
+        // If the clients have fallen behind, the missed slots are dropped, so that they do not
+        // catch up in a burst.
         let slot = self.next_slot.get().max(Instant::now());
         if slot >= self.end {
             return None;

@@ -1,4 +1,11 @@
-//! Runs child programs for a subcommand while the subcommand's own tasks continue.
+//! Runs a program on behalf of a `netpipe kv` subcommand, while the subcommand's own tasks
+//! continue.
+//!
+//! `netpipe kv lock`, for example, can run a program while it holds a lock, and must keep the
+//! lock's lease alive all that time. So waiting for the child must not block the async runtime.
+//!
+//! The user should hardly notice netpipe in between. `SignalableChild` passes signals on to the
+//! program, and reports its exit status in the way that a shell would.
 
 use std::cell::Cell;
 use std::ffi::OsString;

@@ -1,5 +1,10 @@
-//! The options for connecting to a server: etcdctl's flags and environment variables, with their
-//! defaults.
+//! Works out which server a `netpipe kv` subcommand connects to, and with which credentials.
+//!
+//! The flags and environment variables are etcdctl's, so that existing scripts work.
+//! `--discovery-srv` or `--endpoints` names the servers. Without them, netpipe uses the store that
+//! this host is set up for, so that `netpipe kv get` needs no options there. That may be the host's
+//! embedded store, a database file without a server, for which the result is `None`. The last
+//! resort is etcdctl's default, `127.0.0.1:2379`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -80,8 +85,8 @@ pub struct KvConnectionArgs {
 /// an embedded store, and otherwise the default endpoint.
 fn config_from_host_settings(settings: ResolvedHostOptions) -> Result<Option<KvClientConfig>> {
     let state_dir = &settings.state_dir;
-    // On a manager, use the manager certificate, which has full access to the fabric's built-in
-    // store.
+    // A fabric is a group of hosts that share a built-in store, and a manager is a host that keeps
+    // a copy of it. On a manager, use the manager certificate, which has full access to that store.
     if let Some(membership) = settings.membership
         && membership.etcd.is_none()
         && FabricFileName::ManagerCertificate.path(state_dir).exists()

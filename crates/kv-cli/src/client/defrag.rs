@@ -1,4 +1,8 @@
 //! `netpipe kv defrag`: defragments the database of one or all endpoints.
+//!
+//! A server may not answer other requests while it defragments. So the endpoints take turns, and
+//! the rest of the cluster keeps working. One that fails gets a warning, and the others are still
+//! done.
 
 use std::time::Instant;
 

@@ -1,4 +1,10 @@
 //! `netpipe kv elect`: takes part in a leader election, or prints the leader.
+//!
+//! Suppose two hosts run `netpipe kv elect gateway host-a` and `netpipe kv elect gateway host-b`.
+//! One of them becomes the leader and prints its key, and the other blocks. The server's election
+//! service does the choosing. Each candidate is tied to a lease that this process keeps alive, so
+//! the other host takes over when the leader resigns after a signal, or dies and lets its lease
+//! expire. With `--listen`, the command just reports who leads.
 
 use std::ffi::OsString;
 
@@ -97,6 +103,8 @@ async fn print_leader_changes(
         let observed = call_rpc!(remote.call_with_failover(election.observe(request.clone())));
         let mut leaders = match observed {
             Ok(leaders) => leaders,
+            // A server that is unreachable at the first attempt is an error. Once the stream has
+            // worked, an outage is waited out.
             Err(error) if was_connected && error.kind() == ErrorKind::Unreachable => {
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;

@@ -1,4 +1,10 @@
 //! JSON values whose object fields keep their insertion order, as in etcdctl's output.
+//!
+//! `netpipe kv` prints two kinds of JSON. `--write-out json` imitates etcdctl, for scripts that
+//! were written for it: fields come in etcdctl's order, keys and values are in base64, and a field
+//! with a default value such as `0` is left out. `--json` is netpipe's own format, with keys and
+//! values as text where possible and ids in hexadecimal. Both are built from `OrderedJson`, with
+//! the `json_object!` macro.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

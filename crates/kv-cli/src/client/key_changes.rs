@@ -1,5 +1,13 @@
-//! Helpers for subcommands that wait for keys to change, and keep working when a cluster member
-//! fails.
+//! Helpers that let a `netpipe kv` subcommand carry on when one server of the cluster fails under
+//! it.
+//!
+//! A command such as `netpipe service watch shop` may wait for days, and its watch breaks whenever
+//! a server restarts. `KeyRangeWatcher` hides that. It hands its caller the current keys each time
+//! they may have changed, so the caller need not follow single events.
+//!
+//! Writes have a different problem. If `netpipe kv queue push` gets no reply, the value may or may
+//! not have been added, and sending it again could add it twice. `ExactlyOnceWriteStore` makes each
+//! write update a marker key as well, which afterwards shows whether the write was applied.
 
 use std::sync::Arc;
 
@@ -106,8 +114,10 @@ impl ExactlyOnceWriteStore {
     }
 
     /// Blocks until a key in the range has changed after `revision`. May also return without a
-    /// change. Fails for the embedded store, which cannot be watched; `command` is named in that
-    /// error.
+    /// change.
+    ///
+    /// Fails for the embedded store, a local file that cannot be watched. `command` is named in
+    /// that error.
     pub fn wait_for_change(
         &self,
         command: &str,

@@ -1,4 +1,12 @@
 //! `netpipe kv lease`: grants, renews, lists and revokes leases.
+//!
+//! These are etcd's leases, which have nothing to do with DHCP. A key that is put with a lease is
+//! deleted when the lease expires, so a program can say "I am alive" with a key that vanishes if
+//! the program dies. It has to keep renewing the lease, which `run_keep_alive_loop` does, for
+//! `lease keep-alive` and for other subcommands that hold a lease.
+//!
+//! The second half of the file prints the responses, in etcdctl's formats and as netpipe's own
+//! JSON.
 
 use std::time::{Duration, Instant};
 
@@ -126,8 +134,10 @@ async fn renew_and_print_until_expiry(
 }
 
 /// Renews a lease three times per TTL, and passes each response to `on_renewal`. Returns once the
-/// lease has expired or been revoked. After the first success, a failed renewal is retried for as
-/// long as the lease can still be alive.
+/// lease has expired or been revoked.
+///
+/// After the first success, a failed renewal is retried for as long as the lease can still be
+/// alive.
 pub async fn run_keep_alive_loop(
     remote: &KvServerConnection,
     lease: i64,
@@ -149,6 +159,7 @@ pub async fn run_keep_alive_loop(
         let pause = match renewal {
             Ok(response) => {
                 let ttl = Duration::from_secs(u64::try_from(response.ttl).unwrap_or(0));
+                // The server reports a lease that no longer exists as one with no time left.
                 if ttl.is_zero() {
                     return Ok(());
                 }

@@ -1,4 +1,11 @@
 //! `netpipe kv lock`: holds a distributed lock while a command runs, or until a signal arrives.
+//!
+//! With `netpipe kv lock nightly -- backup --all` on several hosts, the backups run one at a time.
+//! The server's lock service does the queueing. The lock is tied to a lease that this process keeps
+//! alive, so a host that dies loses it after `--ttl`.
+//!
+//! The lease can also be lost while the command is still running, as when the host is cut off. The
+//! command is not killed then, but the user gets a warning and a non-zero exit status.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;

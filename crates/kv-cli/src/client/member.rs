@@ -1,4 +1,11 @@
 //! `netpipe kv member`: adds, removes, changes and lists the members of the cluster.
+//!
+//! A *member* is one server of an etcd-compatible cluster. Each subcommand is a single request, so
+//! most of this file prints the responses, in etcdctl's formats and as netpipe's own JSON.
+//!
+//! A new member is added before it is started. Until then the cluster knows just its peer URLs, and
+//! lists it without a name, as `unstarted`. `member add` prints the settings with which to start
+//! it.
 
 use clap::Subcommand;
 

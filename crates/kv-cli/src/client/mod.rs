@@ -1,9 +1,14 @@
-//! The client subcommands, compatible with etcdctl. They work with any etcd v3 server, and those
-//! that only read and write keys also work with this host's *embedded store*, a database file that
-//! needs no server.
+//! The client subcommands of `netpipe kv`, which are compatible with etcdctl. This file decides
+//! which store a subcommand talks to, and runs it.
 //!
-//! A *member* is one `netpipe kv serve` process of a cluster. A member has *taken over* the
-//! embedded store if it now serves this host's records instead of that file.
+//! With `--endpoints`, that is any etcd v3 server. Without it, `netpipe kv get --prefix ''` should
+//! show the records of this host, wherever they are. On a single host, they are in the *embedded
+//! store*, a database file that needs no server. That is enough for subcommands that only read and
+//! write keys, but not for one like `watch`.
+//!
+//! The host may also run a *member*, one `netpipe kv serve` process of a cluster, which has *taken
+//! over* the embedded store and now serves those records instead of the file. The subcommand then
+//! goes to that member, or to the rest of its cluster while it is down.
 
 mod alarm;
 mod auth;
@@ -237,9 +242,10 @@ fn names_server(connect: &KvConnectionArgs) -> bool {
     !connect.endpoints.is_empty() || connect.discovery_srv.is_some()
 }
 
-/// Fills in the endpoint if neither the options nor the host's settings name a server. Uses the
-/// local server that has taken over this host's store, or the other cluster members while that
-/// server is down. A maintenance command may also use a local server that has its own data
+/// Fills in the endpoint if neither the options nor the host's settings name a server.
+///
+/// Uses the local server that has taken over this host's store, or the other cluster members while
+/// that server is down. A maintenance command may also use a local server that has its own data
 /// directory.
 fn args_with_local_member_endpoint(
     connect: &KvConnectionArgs,

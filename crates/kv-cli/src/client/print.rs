@@ -1,4 +1,12 @@
-//! The output formats: etcdctl's (`--write-out`), and netpipe's `--json`.
+//! Prints the response of a `netpipe kv` subcommand in the format that the user has chosen.
+//!
+//! There are five formats. `--write-out` selects one of etcdctl's four, `simple`, `json`, `fields`
+//! and `table`, so that scripts written for etcdctl keep working. `--json` selects netpipe's own
+//! JSON, and takes precedence.
+//!
+//! Each response type implements `PrintableResponse`, with a method for each format, and
+//! `ResponsePrinter` calls the right one. Not every response has every format: asking for a table
+//! of a `put`, for example, is a usage error.
 
 use clap::ValueEnum;
 

@@ -1,4 +1,13 @@
 //! `netpipe kv queue`: passes values between hosts through first-in, first-out queues.
+//!
+//! `netpipe kv queue push jobs 'resize photo-17'` stores the value under a key such as
+//! `jobs/1700000000000000000`. The number is the current time, and serves only to make the key
+//! unique. The order of the queue is that of the store's creation revisions, so the hosts' clocks
+//! need not agree.
+//!
+//! A pop reads the oldest entry, and deletes it in a transaction that fails if the entry has
+//! changed. When two workers go for the same entry, one of them therefore loses, and tries the
+//! next.
 
 use std::ffi::OsString;
 
@@ -114,6 +123,8 @@ fn push_entry(store: &ExactlyOnceWriteStore, name: &[u8], value: &[u8]) -> Resul
     loop {
         let nanos = since_epoch().as_nanos().to_string();
         let key = [name, b"/", nanos.as_bytes()].concat();
+        // Another client may have pushed in the same nanosecond. The write then fails, and the loop
+        // tries a later time.
         let txn = Txn::when([Compare::key_missing(key.clone())]).then([Op::put(key, value)]);
         let response = store.kv.txn(&txn)?;
         if response.succeeded {

@@ -1,4 +1,14 @@
-//! The connection to the server that a subcommand sends its requests to.
+//! The connection to the etcd-compatible server that a `netpipe kv` subcommand sends its requests
+//! to.
+//!
+//! A `KvServerConnector` holds the endpoints and credentials. Its `connect_and_run` connects, and
+//! runs the subcommand's async code with a `KvServerConnection`. Subcommands such as
+//! `endpoint status` get a separate connection to each server instead.
+//!
+//! When a request fails, another server of the cluster may still answer it, but the first may have
+//! applied it already. So each caller chooses. `call_with_failover` is for a request that is
+//! harmless to repeat, such as a read. `call_at_most_once` is for one that is not, such as adding a
+//! member. The `call_rpc!` macro is the short way to write either.
 
 use std::future::Future;
 use std::rc::Rc;

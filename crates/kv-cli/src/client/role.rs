@@ -1,4 +1,12 @@
 //! `netpipe kv role`: manages roles and their permissions to read and write keys.
+//!
+//! Once authentication is on, a user may touch just the keys that the user's roles allow. `netpipe
+//! kv role grant-permission web readwrite config/web/ --prefix` gives the role `web` such a range
+//! of keys. As everywhere in etcd's API, a range is a first key and an end, where an empty end
+//! means that one key, and a zero byte means no upper bound.
+//!
+//! Each subcommand is a single request. The rest of the file prints the responses, worded as in
+//! etcdctl.
 
 use clap::{Arg, Args, Subcommand, ValueEnum};
 
@@ -207,6 +215,8 @@ fn permission_to_json(permission: &Permission) -> OrderedJson {
 impl RoleWithPermissions {
     fn write_permission_section(&self, output: &mut OutputBuffer, title: &str, kind: Type) {
         output.push_line(title);
+        // The role `root` may do everything without having any permission stored, so it is shown
+        // with a range that covers all keys.
         if self.name == "root" && self.response.perm.is_empty() {
             return output.push_line("\t[, <open ended>");
         }

@@ -1,7 +1,14 @@
 //! `netpipe service`: lists the tenants' services, and announces and discovers addresses by name.
 //!
-//! These are two separate things. A *tenant's service* is a load-balanced address for containers.
-//! An *announced address* is a key with a lease, which any program can write under a name.
+//! These are two separate things that share a command. A *tenant's service* is a load-balanced
+//! address for containers. This crate knows nothing about tenants, so `list` and `show` get those
+//! from a `TenantServiceLister`.
+//!
+//! An *announced address* needs no containers at all. `netpipe service register shop 10.0.0.5:8080`
+//! writes a key below `services/shop/`, with a lease that it keeps alive, so the key disappears if
+//! the host fails. On any other host, `netpipe service resolve shop` then prints one of the
+//! addresses, and `watch` follows them as they come and go. If `resolve` runs a command, it also
+//! records which address that command uses, so that the next one can pick the least used.
 //!
 //! Start at `ServiceSubcommand::run`. In `call_rpc!`, `kv` and `lease` before the dot stand for the
 //! clients of etcd's services of those names.
@@ -364,6 +371,8 @@ impl ServiceListArgs {
         printer: ResponsePrinter<'_>,
         error: Error,
     ) -> Result<()> {
+        // Announced addresses are no substitute if the user asked about a tenant, and the embedded
+        // store has none.
         if self.tenant.is_some() || connect.resolve_client_config(global)?.is_none() {
             return Err(error);
         }
@@ -431,6 +440,8 @@ impl ServiceRegisterArgs {
                 signal = signals.wait_for_signal() => match &program {
                     Some(program) => program.forward_signal(signal),
                     None if self.command.is_empty() => break Ok(0),
+                    // The signal came before the command could start, so `register` ends as
+                    // interrupted.
                     None => break Err(Error::interrupted(signal as i32)),
                 },
                 status = SignalableChild::wait_for_exit_if_started(&mut program) => break status,

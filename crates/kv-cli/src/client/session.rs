@@ -1,5 +1,11 @@
-//! A *session*: a lease that is kept alive while something is held with it, such as a lock or an
-//! election's leadership.
+//! A *session*: an etcd lease that is kept alive while something is held with it, such as a lock or
+//! an election's leadership.
+//!
+//! `netpipe kv lock nightly` holds its lock as a key that is attached to a lease. If the process
+//! dies, the renewals stop, the lease expires, and the lock passes to the next client. If the
+//! process is merely told to stop, it revokes the lease, so that the next client need not wait for
+//! that. So a holder has to do three things at once: its own work, renewing the lease, and
+//! listening for signals. `LeaseSession` takes care of the last two.
 //!
 //! In `call_rpc!`, `lease` before the dot stands for the client of etcd's lease service.
 
@@ -153,6 +159,7 @@ impl<'a> LeaseSession<'a> {
         } = self;
         let request = pb::LeaseRevokeRequest { id: lease_id };
         match call_rpc!(remote.call_at_most_once(lease.lease_revoke(request))) {
+            // A lease that is not found has expired already, which is just as good.
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }

@@ -1,4 +1,13 @@
 //! `netpipe kv snapshot`: saves, inspects and restores backups of a cluster's data.
+//!
+//! `save` streams a server's database into a temporary file, and gives the file its name once the
+//! checksum is right. So a failed backup does not overwrite a good one. With `--keep 14`, as for a
+//! nightly job, the argument is a directory. Each backup is then named like
+//! `revision-1200-8a9136aa.db`, and the oldest are deleted.
+//!
+//! `status` needs no server: it reads the file, which is in etcd's database format, and computes
+//! the hash that etcd uses. `restore` needs the server's code, so it is handed over to the separate
+//! `netpipe-member` program.
 
 use std::fs::{self, File};
 use std::io::Write;

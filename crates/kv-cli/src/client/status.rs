@@ -1,4 +1,15 @@
 //! `netpipe kv status`: reports the health of the store's members, and suggests fixes.
+//!
+//! The user runs this when something seems wrong with an etcd-compatible cluster, so it has to work
+//! with servers that are down. It gets the list of *members*, the cluster's servers, from whichever
+//! one answers, even without a leader. Then it asks each member for its status, and prints a table.
+//!
+//! Below the table come *problems*, such as a member that does not respond or a full database,
+//! which make the command fail. *Advice*, such as to defragment, does not.
+//!
+//! A missing answer need not mean a dead member. The member may be refusing this client, or be
+//! advertising a URL that cannot be reached from here. The code tries to tell those cases apart, so
+//! as not to send the user off to restart a healthy server.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -109,8 +120,10 @@ fn fetch_statuses_by_url(
 }
 
 /// Returns a cluster member's most informative answer: a status, or else a refusal, or else the
-/// reason why it is unreachable. Takes the answers for the member's client URLs out of
-/// `answers_by_url`, and also considers `first_member_status` if it came from this member.
+/// reason why it is unreachable.
+///
+/// Takes the answers for the member's client URLs out of `answers_by_url`, and also considers
+/// `first_member_status` if it came from this member.
 fn take_best_status(
     member: &pb::Member,
     answers_by_url: &mut HashMap<String, Result<pb::StatusResponse, StatusQueryError>>,
@@ -136,6 +149,7 @@ fn take_best_status(
         Err(StatusQueryError::Refused(_)) => 1,
         Err(StatusQueryError::Unreachable(_)) => 2,
     });
+    // A member that has been added but not started has no client URLs, so nothing was asked.
     best.unwrap_or_else(|| {
         Err(StatusQueryError::Unreachable(
             "it has not started yet".into(),

@@ -1,5 +1,10 @@
-//! The store that a subcommand works on: a server's store, or this host's *embedded store*, a
-//! database file that needs no server.
+//! Lets a `netpipe kv` subcommand work on keys without caring whether there is a server.
+//!
+//! On a single host, netpipe keeps its records in the *embedded store*, a database file that needs
+//! no server. `netpipe kv get --prefix ''` should work there just as it does against etcd. So
+//! `LocalOrRemoteStore` takes etcd's requests, and returns etcd's responses. For a server it sends
+//! them on, and for the embedded store it runs them on the file and converts the result. A
+//! subcommand that needs a real server, for example to watch keys, gets it from `into_server`.
 
 use super::connect::KvConnectionArgs;
 use super::prelude::*;

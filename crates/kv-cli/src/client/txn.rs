@@ -1,5 +1,12 @@
-//! `netpipe kv txn`: runs a transaction that is read from stdin. The grammar of its lines is
-//! etcdctl's (`etcdctl/ctlv3/command/txn_command.go`).
+//! `netpipe kv txn`: runs a transaction that is read from stdin.
+//!
+//! The input has three parts, separated by empty lines: conditions such as
+//! `create("name/web") = "0"`, the requests to run if they all hold, such as `put name/web host-a`,
+//! and the requests to run otherwise.
+//!
+//! The grammar is etcdctl's (`etcdctl/ctlv3/command/txn_command.go`), so that existing scripts
+//! work. That is why the second half of this file parses Go's string literals. A request line is
+//! split into words and handed to clap, so it has the same options as the subcommand of that name.
 
 use std::ffi::OsString;
 use std::io::{self, BufRead, Read};
@@ -210,9 +217,10 @@ fn parse_request_line(line: &str) -> Result<RequestOp> {
     })
 }
 
-/// Splits a line into words. A word in double quotes may contain Go's escapes, a word in single
-/// quotes is literal, and other words end at whitespace. Returns `None` for an invalid escape or an
-/// unclosed quote.
+/// Splits a line into words. Returns `None` for an invalid escape or an unclosed quote.
+///
+/// A word in double quotes may contain Go's escapes, a word in single quotes is literal, and other
+/// words end at whitespace.
 pub fn split_quoted_args(line: &str) -> Option<Vec<OsString>> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();

@@ -1,6 +1,11 @@
 //! `netpipe kv user`: manages users, their passwords and their roles.
 //!
-//! In `call_rpc!`, `auth` stands for the client of etcd's Auth service.
+//! These are the users of an etcd-compatible cluster, not of the host. They matter once
+//! `netpipe kv auth enable` has run. After `user add alice` and `user grant-role alice web`,
+//! `alice` may use the keys that the role `web` allows.
+//!
+//! Most subcommands are a single request, followed by a message that is worded as in etcdctl. In
+//! `call_rpc!`, `auth` stands for the client of etcd's Auth service.
 
 use clap::{ArgAction, Args, Subcommand};
 

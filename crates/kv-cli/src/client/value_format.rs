@@ -1,5 +1,9 @@
 //! Parses arguments and formats values as etcdctl does: key ranges, hexadecimal ids, quoted bytes,
 //! durations and sizes.
+//!
+//! `netpipe kv` is meant to stand in for etcdctl in scripts, so its output has to match closely.
+//! etcdctl is written in Go, and several of its formats are simply Go's: a duration prints as
+//! `1m2.5s`, and a key is quoted as by `%q`. The functions here reproduce those.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -155,8 +159,9 @@ impl KeyRangeArgs {
 }
 
 /// Returns the key and the range end of a request for one key, for `[key, end)`, for all keys with
-/// a prefix, or for all keys from `key` on. In the last two cases, an empty key means the start of
-/// the key space.
+/// a prefix, or for all keys from `key` on.
+///
+/// In the last two cases, an empty key means the start of the key space.
 pub fn build_key_range(
     key: Vec<u8>,
     end: Option<Vec<u8>>,

@@ -1,5 +1,17 @@
 //! `netpipe kv watch`: prints the changes of keys as they happen, or keeps a file up to date with
 //! their values.
+//!
+//! A watch may run for weeks, and should neither miss nor repeat a change when its server fails.
+//! Each change in the store has a revision number, so `WatchPosition` remembers where to resume at
+//! another server. One revision can have many events, though. If the stream breaks after two events
+//! of revision 1200, the next server sends that whole revision again, and the first two are
+//! skipped.
+//!
+//! With `--interactive`, several watches are read from stdin and run side by side.
+//!
+//! With `--render proxy.conf`, as at the end of this file, single changes do not matter. The
+//! current values are written to the file, and the command that reads the file is started once and
+//! then signalled after each change.
 
 use std::ffi::OsString;
 use std::fs;
@@ -444,6 +456,8 @@ fn first_revision_to_come(response: &pb::WatchResponse) -> i64 {
 /// Returns the error for a watch that the server has cancelled.
 fn cancellation_error(response: &pb::WatchResponse) -> Error {
     let compacted = response.compact_revision;
+    // A watch that starts before the oldest revision that the server still has is cancelled with
+    // that revision. Without one, the server had some other reason.
     if compacted == 0 {
         return Error::failed(format!(
             "the server ended the watch: {}",
@@ -620,8 +634,9 @@ impl RenderToFileArgs {
     }
 
     /// Writes the file, and then starts the command that reads it, or signals the running command
-    /// if the file changed. Does nothing if the range has no keys, so the file keeps its last
-    /// content.
+    /// if the file changed.
+    ///
+    /// Does nothing if the range has no keys, so the file keeps its last content.
     async fn write_file_and_notify_command(
         &self,
         file: &Path,

@@ -1,5 +1,13 @@
 //! The command `netpipe kv proxy`, which forwards local clients' requests to the members (servers)
-//! of an etcd-compatible store. Start at `KvProxyArgs::run`.
+//! of an etcd-compatible store.
+//!
+//! With a proxy, a program can simply connect to `127.0.0.1:23790`, and need not know where the
+//! members are or which of them are up. The proxy itself is in the server's crate. This file turns
+//! the command line into its `ProxyConfig`.
+//!
+//! The command also stands in for `etcd grpc-proxy start`. So the options have etcd's names, Go's
+//! `--flag=true` is understood in that case, and some of etcd's tuning options are accepted with
+//! just a warning. Start at `KvProxyArgs::run`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

@@ -1,4 +1,9 @@
-//! The command `netpipe kv snapshot restore`, which creates a member's data from a snapshot.
+//! The command `netpipe kv snapshot restore`, which turns a backup into the data directory of a
+//! *member*, one server of an etcd-compatible cluster.
+//!
+//! The restored member belongs to a new cluster, whose ids depend on options such as
+//! `--initial-cluster`. The options are therefore run through the same configuration code as those
+//! of `netpipe kv serve`, with etcd's defaults.
 
 use std::path::PathBuf;
 

@@ -1,9 +1,17 @@
-//! `netpipe kv serve`, which runs a *member*: one server of netpipe's etcd-compatible store. It
-//! also runs when the program is invoked as `etcd`.
+//! `netpipe kv serve`, which runs a *member*: one server of netpipe's etcd-compatible store. This
+//! file collects its configuration.
 //!
-//! Start reading at `KvServeArgs::run`. Before clap parses the command line, `normalize_etcd_args`
-//! translates etcd's syntax. The *state directory* has netpipe's files on this host. A *fabric* is
-//! a group of hosts that share a store, whose members netpipe starts itself.
+//! The program is meant to replace etcd without a change to unit files or scripts, and also runs
+//! this command when it is invoked as `etcd`. So it takes etcd's flags, and variables such as
+//! `ETCD_NAME`. Before clap parses the command line, `normalize_etcd_args` translates etcd's
+//! syntax: `etcd -name a` becomes `etcd kv serve --as-etcd --name a`.
+//!
+//! Under its own name, the command also reads netpipe's settings file, and knows the *state
+//! directory*, which has netpipe's files on this host. A member without a data directory of its own
+//! then takes over the host's store there. In a *fabric*, a group of hosts that share a store,
+//! netpipe starts the members itself.
+//!
+//! Start reading at `KvServeArgs::run`.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
