@@ -1,5 +1,13 @@
-//! Resolves a `LINK` argument to its *attach point*: the object on this host that an attachment
-//! connects to.
+//! Finds out what the `<LINK>` argument of `netpipe attach` refers to on this host.
+//!
+//! The result is an *attach point*, the object that the container's new interface connects to. The
+//! user can name its kind, as in `ipvlan:eth0` or `bridge:lan`, but often gives just a name, and
+//! the host's state decides. If `br0` is a bridge, the container gets a port on it. If `eth0` is a
+//! NIC, it gets a macvlan. A name like `br1` that does not exist yet stands for a bridge to be
+//! created, whereas a missing `eth7` is an error.
+//!
+//! Nothing is changed here. An `AttachPoint` holds what planning needs to know about the object,
+//! such as its MTU.
 
 use crate::nic::ParentNic;
 use crate::ovs::{self, OvsBridge};

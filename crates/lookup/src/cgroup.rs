@@ -1,4 +1,10 @@
-//! Finds containers that no engine API reports, such as LXC containers, by their cgroup.
+//! Finds the network namespace of a container that no engine API reports, such as an LXC container,
+//! by way of its cgroup.
+//!
+//! For `netpipe attach cgroup:web br0 10.0.0.5/24`, this looks for a cgroup named `web` or
+//! `lxc.payload.web`, and takes the namespace of a process in it. The name may match several times,
+//! because a container has a cgroup in each hierarchy. That is fine as long as all matches lead to
+//! the same namespace. Otherwise the user is asked for more of the path.
 
 use std::path::{Path, PathBuf};
 
@@ -87,9 +93,11 @@ fn is_cgroup_of_named_container(path: &Path, name: &str) -> bool {
     path.ends_with(name) || last.strip_prefix(LXC_PAYLOAD_PREFIX) == Some(name)
 }
 
-/// Returns the first process in a cgroup or its descendants, and its network namespace. Descendants
-/// matter because systemd in a container moves itself into a child cgroup. A process in netpipe's
-/// own namespace is only a fallback, because the container's manager may be in the same cgroup.
+/// Returns the first process in a cgroup or its descendants, and its network namespace.
+///
+/// Descendants matter because systemd in a container moves itself into a child cgroup. A process in
+/// netpipe's own namespace is only a fallback, because the container's manager may be in the same
+/// cgroup.
 fn find_first_process_in_subtree(group: &Path) -> Option<(PinnedProcDir, Netns)> {
     let mut fallback = None;
     for group in cgroup::list_subtree(group) {

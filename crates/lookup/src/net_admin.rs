@@ -1,4 +1,11 @@
 //! Finds out whether the programs of a container may configure its network namespace.
+//!
+//! A container that was started with `--cap-add NET_ADMIN`, such as a VPN client, changes its own
+//! routes, and netpipe must not undo that as if it were damage. Looking at the container's first
+//! process is not enough to tell. The capability may belong to a sidecar that shares the namespace,
+//! or an entrypoint may have dropped it after setting up the VPN. So if the first process lacks it,
+//! the other processes in the namespace are examined too, along with the configuration that their
+//! runtime started them with.
 
 use std::fs;
 use std::path::PathBuf;
@@ -74,6 +81,8 @@ fn parse_parent_pid(status: &str) -> Option<u32> {
 /// Returns whether the text of `/proc/PID/status` describes process 1 of a nested PID namespace.
 fn is_init_of_container(status: &str) -> bool {
     let pids = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
+    // `NSpid` lists the process's id in each PID namespace, outermost first. Skipping the first
+    // keeps the host's own init from counting.
     pids.is_some_and(|pids| pids.split_whitespace().skip(1).last() == Some("1"))
 }
 

@@ -1,4 +1,12 @@
-//! A snapshot of a target's network namespace: its links, addresses, routes and sysctls.
+//! A copy of what a container's network namespace contains: its links, addresses, routes and
+//! sysctls.
+//!
+//! netpipe reads this once, and then plans and checks against the copy without asking the kernel
+//! again. For `netpipe attach web br0 10.0.0.5/24`, the snapshot of `web` says which interface name
+//! is free, and whether another interface already routes `10.0.0.0/24`.
+//!
+//! A snapshot can also be edited, to plan as if earlier steps had already run. The methods that add
+//! or remove something change the copy, and not the kernel.
 
 use std::collections::{HashMap, HashSet};
 
@@ -77,9 +85,10 @@ impl NetnsSnapshot {
         })?
     }
 
-    /// Drops the addresses and routes of links that no longer exist. The kernel may delete a link
-    /// between two dumps, for example when its peer's namespace is destroyed, which is why links
-    /// are dumped last.
+    /// Drops the addresses and routes of links that no longer exist.
+    ///
+    /// The kernel may delete a link between two dumps, for example when its peer's namespace is
+    /// destroyed, which is why links are dumped last.
     fn drop_entries_of_missing_links(&mut self) {
         let links: HashSet<u32> = self.links.iter().map(|link| link.index).collect();
         // Keep entries with interface index 0: blackhole routes and multipath routes have no single
@@ -194,9 +203,10 @@ impl NetnsSnapshot {
         }
     }
 
-    /// Rejects an address that an interface other than `dev` already has. Unless
-    /// `allow_same_subnet` is set, also rejects an address whose subnet another interface already
-    /// routes. Accepts every address if the container manages its own network.
+    /// Rejects an address that an interface other than `dev` already has.
+    ///
+    /// Unless `allow_same_subnet` is set, also rejects an address whose subnet another interface
+    /// already routes. Accepts every address if the container manages its own network.
     pub fn check_address_free(
         &self,
         address: IpNetwork,

@@ -1,5 +1,13 @@
-//! Reads the links on a host NIC: its VLAN links, and the host shim through which the host reaches
-//! containers.
+//! Reads what already exists on a host NIC, before a container gets a macvlan or ipvlan there.
+//!
+//! For `netpipe attach web macvlan:eth0 dhcp --vlan 10`, the macvlan goes on top of a VLAN link of
+//! `eth0`. The administrator may have created that link under any name, or netpipe may have to
+//! create `eth0.10`. `ParentNic` describes the NIC with the VLAN links that are needed, and says
+//! which of them exist.
+//!
+//! The host cannot reach such containers through the NIC itself. For that it needs a *host shim*, a
+//! macvlan or ipvlan of its own, with a route to each container. `HostShimKernelState` says how
+//! much of that is in place.
 
 use std::net::IpAddr;
 
@@ -83,9 +91,10 @@ impl ParentNic {
         }
     }
 
-    /// Looks up the VLAN links for `ids`, outermost first, and adds them to `vlans`. A VLAN link is
-    /// found by its parent, id and protocol, whatever its name. Fails if a missing VLAN link's name
-    /// is taken.
+    /// Looks up the VLAN links for `ids`, outermost first, and adds them to `vlans`.
+    ///
+    /// A VLAN link is found by its parent, id and protocol, whatever its name. Fails if a missing
+    /// VLAN link's name is taken.
     pub fn load_vlan_links(
         &mut self,
         netlink: &mut NetlinkSocket,

@@ -1,4 +1,13 @@
-//! Finds this host's Open vSwitch database as the OVS tools do, and resolves names to OVS bridges.
+//! Finds out whether a link name refers to an Open vSwitch bridge, and reads what netpipe needs to
+//! know about it.
+//!
+//! For `netpipe attach web ovs0 10.0.0.7/24`, the kernel's list of links is not enough, because
+//! Open vSwitch keeps its bridges in a database of its own. That database is located in the same
+//! way as the OVS tools do it. A query may hang, and most hosts have no Open vSwitch at all, so it
+//! is sent only if the name or the kind of link suggests such a bridge.
+//!
+//! The result includes an MTU for new ports. Open vSwitch silently drops packets that are too large
+//! for a tunnel, so the bridge's tunnels are taken into account.
 
 use std::env;
 use std::net::IpAddr;
@@ -30,6 +39,8 @@ pub fn resolve_db_address(configured: Option<&OvsdbRemote>) -> OvsdbRemote {
     OvsdbRemote::Unix(directory.join("db.sock"))
 }
 
+/// Returns whether there is an Open vSwitch database to ask: the user has named one, or the default
+/// socket exists.
 pub fn is_db_given_or_present(configured: Option<&OvsdbRemote>) -> bool {
     match (configured, resolve_db_address(configured)) {
         (None, OvsdbRemote::Unix(path)) => path.exists(),
@@ -65,6 +76,10 @@ impl OvsBridge {
     }
 }
 
+/// Returns whether it is worth asking Open vSwitch about this name.
+///
+/// It is if the user wrote `ovs:`, if no link has the name and it has Open vSwitch's prefix, or if
+/// the link looks like a bridge's own port and there is a database.
 fn may_be_ovs_bridge(
     spec: &LinkSpec,
     host_link: Option<&Link>,
@@ -81,6 +96,7 @@ fn may_be_ovs_bridge(
 }
 
 /// Resolves `spec` to an Open vSwitch bridge, or returns `None` if the name does not refer to one.
+///
 /// `host_link` is the host's link of that name. A query to Open vSwitch may hang, so it is sent
 /// only for names that may be Open vSwitch bridges.
 pub fn resolve_link_spec_as_bridge(
@@ -187,8 +203,9 @@ fn resolve_datapath_type(facts: &OvsBridgeAndDatapathTypes) -> Result<Option<Str
 }
 
 /// Chooses the datapath type for a new bridge: the requested type, else the kernel datapath if it
-/// is available, else the userspace datapath. `None` means Open vSwitch's default, the kernel
-/// datapath.
+/// is available, else the userspace datapath.
+///
+/// `None` means Open vSwitch's default, the kernel datapath.
 pub fn choose_datapath_type(
     facts: &OvsBridgeAndDatapathTypes,
     requested: Option<OvsDatapath>,

@@ -1,4 +1,10 @@
-//! Opens a tenant's router namespace, and reads its links, addresses and routes.
+//! Opens a tenant's router, and reads its links, addresses and routes.
+//!
+//! A tenant is an isolated group of networks. Its *router* is a named network namespace on the
+//! host, which holds the networks' gateway addresses and has a link to each container. To check or
+//! repair a router, netpipe compares what it should contain with a `RouterNetlinkDump` of what it
+//! does contain. `read_snapshot` dumps the whole router. `read_link_snapshot` reads just one link,
+//! which is cheaper when a single container is concerned.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -120,6 +126,8 @@ impl RouterNetnsHandle {
             ..RouterNetlinkDump::default()
         };
 
+        // A router's other links are its loopback, veth ends and bridges. Without a tunnel, the
+        // three dumps below can be skipped.
         let is_tunnel =
             |link: &Link| !matches!(link.kind.as_deref(), None | Some("veth" | "bridge"));
         if dump.links.values().any(is_tunnel) {

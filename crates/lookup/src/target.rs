@@ -1,10 +1,18 @@
-//! Resolves a `TARGET` to its network namespace, and holds that namespace open. Start at
-//! `ResolvedTarget::resolve`.
+//! Turns the `<TARGET>` argument of a command into the network namespace that it means, and holds
+//! that namespace open.
 //!
-//! A *target* is a container, a process, a cgroup, a named namespace, the path of a namespace file,
-//! or the host itself. A *sandbox* is a container's namespace as its engine passes it to a plugin:
-//! a file or a PID. A namespace's *cookie* is the number by which the kernel identifies it during
+//! A *target* can be a container (`web`), a process (`pid:4242`), a cgroup (`cgroup:web`), a named
+//! namespace (`netns:blue`), the path of a namespace file, or the host itself. For a container,
+//! netpipe asks the engine for its PID, and opens that process's namespace. The container may exit
+//! at any moment and its PID be reused, so the process is pinned and checked. From then on, the
+//! open descriptor makes sure that changes go to that namespace and no other.
+//!
+//! Sometimes the engine cannot be asked, as when it is itself waiting for netpipe. A container is
+//! then found by its *sandbox*, the namespace file or PID that the engine has passed to a plugin.
+//! Or it is found by its namespace's *cookie*, the number by which the kernel identifies it during
 //! one boot.
+//!
+//! Start at `ResolvedTarget::resolve`.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
@@ -63,8 +71,10 @@ impl ResolvedTarget {
     }
 
     /// Resolves a target to its network namespace. Only `Target::Host` may be in the host's own
-    /// namespace. `connect_engine` is called only for a container. `while_waiting` runs while the
-    /// engine's first reply is pending.
+    /// namespace.
+    ///
+    /// `connect_engine` is called only for a container. `while_waiting` runs while the engine's
+    /// first reply is pending.
     pub fn resolve(
         target: &Target,
         connect_engine: &dyn Fn() -> Result<EngineClient>,
@@ -158,6 +168,8 @@ impl ResolvedTarget {
         let mut engine = engine().map_err(|error| add_netns_prefix_hint(name, error))?;
         let mut lookup = engine.find_container_with_side_task(name, &wait.interrupt, while_waiting);
 
+        // With `--wait`, a container that is stopped or does not exist yet may still turn up.
+        // Waiting would not cure any other error.
         let may_start = match &lookup {
             Ok(container) => container.pid.is_none(),
             Err(error) => error.kind() == ErrorKind::NotFound,
@@ -334,9 +346,10 @@ impl AsFd for TargetExitWatch {
     }
 }
 
-/// Returns the target under the canonical name that records and locks use. For a path such as
-/// `/var/run/netns/blue`, symlinks in the directory are resolved. The file itself is not followed,
-/// because it is what names the namespace.
+/// Returns the target under the canonical name that records and locks use.
+///
+/// For a path such as `/var/run/netns/blue`, symlinks in the directory are resolved. The file
+/// itself is not followed, because it is what names the namespace.
 pub fn canonicalize_netns_path(target: &Target) -> Target {
     if let Target::Path(path) = target
         && let Some(canonical) = parse_canonical_path(path)
@@ -422,7 +435,9 @@ fn pin_container_process(
 }
 
 /// Rejects a process that is not the container's, because its PID was reused since the engine's
-/// reply. This is detectable only if the process's cgroup path names another container; with cgroup
+/// reply.
+///
+/// This is detectable only if the process's cgroup path names another container. With cgroup
 /// namespaces or LXC, the path names no container.
 fn reject_reused_pid(process: &PinnedProcDir, container: &Container) -> Result<()> {
     let cgroup = process.read_cgroup_file().unwrap_or_default();

@@ -1,5 +1,14 @@
-//! Looks up a tunnel's underlay (the route to the other host, the source address and the MTU), and
-//! reads the tunnel's state in the kernel.
+//! Finds out how a tunnel's packets get to the other host, and what state the tunnel is in.
+//!
+//! A tunnel wraps frames in outer packets, which travel over an ordinary network, the *underlay*.
+//! For `netpipe tunnel add`, the user may give little more than the remote address, say
+//! `192.0.2.20`. The host's route to it supplies the rest: the outgoing link, the source address,
+//! and the MTU from which the tunnel's own is derived.
+//!
+//! The host's address can change later, as with DHCP, and the tunnel then sends from an address
+//! that is gone. `detect_moved_or_lost_source_ip` notices that, and proposes a new one unless the
+//! user chose the address. The functions in between read a recorded tunnel's links, for checks and
+//! repairs.
 
 use std::net::IpAddr;
 
@@ -172,6 +181,9 @@ fn check_geneve_source(spec: &TunnelSpec, source: Option<IpAddr>) -> Result<()> 
 }
 
 /// Returns whether `link` was created for this tunnel record.
+///
+/// The owner mark in the link's alias is set after the link is created. Until then, the link is
+/// recognised by the link group in which it was created.
 fn was_link_created_for_tunnel(record: &TunnelRecord, link: &Link) -> bool {
     match link.alias.as_deref() {
         Some(alias) => alias == record.owner_mark(),

@@ -1,8 +1,17 @@
-//! Finds the bridges that carry netpipe's VLANs, and the ports whose frames need no connection
-//! tracking on the host. Start at `VlanBridgeNotrackSnapshot::read`.
+//! Finds the bridge ports whose frames should bypass the host's connection tracking, because they
+//! are in one of netpipe's VLANs.
 //!
 //! br_netfilter passes untagged frames to the host's connection tracking and NAT, whatever their
-//! VLAN. Fragments are then reassembled, and not fragmented again if they leave with a tag.
+//! VLAN. Suppose a container on an access port in VLAN 10 sends a large UDP packet. Its fragments
+//! are reassembled, and are not fragmented again if they leave the bridge with a tag, so the trunk
+//! gets one oversized frame.
+//!
+//! An nftables table therefore exempts such ports from tracking, and this file decides which ports
+//! it lists. If the host itself is not in the port's VLAN, all frames are exempt. If it is,
+//! tracking may be needed for the host's NAT, so at most fragments are. Nothing is exempt for an IP
+//! family in which the host's firewall needs tracking on that bridge.
+//!
+//! Start at `VlanBridgeNotrackSnapshot::read`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -145,6 +154,8 @@ impl BridgeVlanUsage {
         if !self.host.contains(vlan) {
             return Some(NotrackAllOrFragments::All);
         }
+        // The host is in this VLAN, so its frames stay tracked. Fragments are a problem only if
+        // some port sends them on with a tag.
         self.tagged
             .contains(vlan)
             .then_some(NotrackAllOrFragments::Fragments)
