@@ -1,9 +1,13 @@
-//! When pruning, removes a service once the file takes its last backend out of the service. A
-//! service is a virtual address whose connections are balanced across attachments, its backends. To
-//! prune is to remove what the topology file omits.
+//! Removes a service when a pruning `netpipe apply` takes its last backend out of it.
 //!
-//! A backend that is only detached or stopped may come back, so in that case the service keeps its
-//! address until `gc`.
+//! A *service* is a virtual address whose connections are balanced across containers' interfaces,
+//! its *backends*. Suppose the topology file has put one container into the service `web`, and the
+//! user deletes that line and applies the file with `--prune`, which removes what the file omits.
+//! The container keeps its interface but leaves `web`, so the service is removed too, and its
+//! address is freed.
+//!
+//! A backend that is just detached or stopped may come back, so in that case the service keeps its
+//! address until `netpipe gc`.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,13 @@
-//! A snapshot of this host's records, read once for all objects in a topology file. To prune is to
-//! remove the objects or settings that the file omits.
+//! A snapshot of this host's records, against which `netpipe apply` compares a topology file.
+//!
+//! The file lists bridges, networks, tunnels and *attachments*, the interfaces given to containers
+//! and other *targets*. Each is compared with netpipe's record of it, so the records are read once
+//! for all of them.
+//!
+//! The snapshot also answers what the state will be partway through the apply. That matters for a
+//! dry run, which changes nothing. For example, to *prune* is to remove the objects or settings
+//! that the file omits. If pruning would remove a container's `eth1`, the rest of the dry run must
+//! plan as if that interface and its address were gone.
 
 use std::collections::BTreeMap;
 
@@ -182,7 +190,7 @@ impl<'a> HostRecordsSnapshot<'a> {
     }
 
     /// Returns whether the settings that the file omits are removed from an object. `is_owned` says
-    /// whether the object belongs to this topology.
+    /// whether the object's record names the topology that is being applied.
     pub fn should_prune_settings(&self, is_owned: bool) -> bool {
         match self.options.prune {
             PruneMode::No => false,
@@ -199,6 +207,8 @@ impl<'a> HostRecordsSnapshot<'a> {
 
     /// Returns whether `owning_topology`, from an object's record, is the topology being applied.
     pub fn is_owned_by_topology(&self, owning_topology: Option<&TopologyName>) -> bool {
+        // An object that no topology created has no owner. It must not count as owned by a file
+        // without a name.
         owning_topology.is_some() && owning_topology == self.ctx.origin.topology_name()
     }
 }

@@ -1,6 +1,16 @@
-//! Compares and applies a file's tunnels. `plan_change` builds a `TunnelTask`, which
-//! `apply_planned_tunnel_change` carries out and `dry_run_commands` prints. To prune settings is to
-//! remove from a tunnel what the file omits.
+//! Brings a host's tunnels in line with those in a topology file, for `netpipe apply`.
+//!
+//! A tunnel that does not exist is added. For one that does, the outcome depends on how it differs
+//! from the file. If the file just lists another peer or VLAN, that is added to the tunnel. If a
+//! setting contradicts the file, the tunnel is changed, provided that this topology owns it or the
+//! user has passed `--replace`.
+//!
+//! A tunnel may also have more than the file lists, such as a peer that the user added with
+//! `netpipe tunnel peer add`. That peer stays, unless the apply *prunes settings*, which means that
+//! it removes what the file omits.
+//!
+//! `plan_change` builds a `TunnelTask`, which `apply_planned_tunnel_change` carries out and
+//! `dry_run_commands` prints.
 
 use super::repairs::PendingRepairs;
 use super::snapshot::HostRecordsSnapshot;
@@ -53,6 +63,9 @@ fn describe_tunnel(spec: &TunnelSpec) -> String {
 }
 
 /// Plans the change that a tunnel needs. Returns `None` if the tunnel is unchanged.
+///
+/// Otherwise returns the change as it is shown to the user, with the task that makes it, or the
+/// reason why it cannot be made.
 pub(super) fn plan_change(
     host_records: &HostRecordsSnapshot<'_>,
     item: &TunnelItem,
@@ -104,6 +117,7 @@ fn plan_existing_tunnel_change(
     let error_prefix = format!("cannot change tunnel `{}`", item.spec.name);
 
     let mut spec = item.spec.clone();
+    // The file contradicts a setting that the tunnel has.
     if let Some(conflict) = tunnels::find_request_mismatch(record, &spec) {
         if !is_owned && !host_records.options.replace {
             reasons.push(conflict.to_string());
@@ -121,12 +135,16 @@ fn plan_existing_tunnel_change(
                 .unwrap_or_else(|_| vec![conflict.to_string()]),
         );
     } else if prunes_settings {
+        // Nothing contradicts the file, but the tunnel may have extra settings, which pruning
+        // removes.
         reasons.extend(
             describe_exact_change(ctx, record, &spec)
                 .map_err(|error| error.with_prefix(&error_prefix))?,
         );
     }
 
+    // If no setting has to be changed or removed, the tunnel may still lack a peer or a VLAN, or
+    // need a repair.
     let mode = if reasons.is_empty() {
         plan_extension(ctx, record, &spec, reasons)?
     } else {
@@ -218,6 +236,8 @@ pub(super) fn apply_planned_tunnel_change(ctx: &Context, task: &TunnelTask) -> R
     netpipe_tenants::guarded_host_tunnel::add_with_container_drop_rules(ctx, &task.spec).map(drop)
 }
 
+/// Returns the commands that a dry run prints for `task`. The tunnel's bridge need not exist yet if
+/// the file defines it.
 pub(super) fn dry_run_commands(
     host_records: &HostRecordsSnapshot<'_>,
     task: &TunnelTask,

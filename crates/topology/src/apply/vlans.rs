@@ -1,6 +1,12 @@
-//! Compares and applies the VLANs of a topology file's bridge ports. A port's edits are the changes
-//! to its VLANs that netpipe has recorded. The PVID is the VLAN that a port's untagged frames
-//! belong to.
+//! Brings the VLANs of bridge ports in line with a topology file, for `netpipe apply`.
+//!
+//! netpipe records the changes that it has made to a port's VLANs, the port's *edits*. Suppose the
+//! user has added VLAN 20 to the port `eth1` with an earlier command, and the file lists VLAN 10
+//! for it. The port then gets both, unless the apply *prunes*, that is, removes what the file
+//! omits.
+//!
+//! The *PVID*, the VLAN that a port's untagged frames belong to, is an exception. If the file sets
+//! one, it replaces the recorded PVID and that PVID's VLAN.
 
 use super::snapshot::HostRecordsSnapshot;
 use super::{ChangeAction, ResourceChange, ResourceKind};
@@ -91,6 +97,7 @@ pub(super) fn dry_run_commands(
     });
 
     match vlan::require_editable_port(host_records.ctx, bridge, port) {
+        // The bridge or the port does not exist yet, but the same apply creates it.
         Err(error) if error.kind() == ErrorKind::NotFound && is_in_file => {
             Ok(dry_run_for_new_port(port, is_bridge_itself, edits))
         }

@@ -1,6 +1,16 @@
-//! Checks a file's attachments against their managed networks, and their published ports against
-//! all other ports. A managed network is one whose gateway netpipe provides, for a tenant or with
-//! NAT. Start reading at `check_networks_and_ports`.
+//! Checks the attachments of a topology file before `netpipe apply` changes anything. An
+//! *attachment* is an interface given to a container or another target.
+//!
+//! Each attachment must fit its network. Some options need a *managed* network, one whose gateway
+//! netpipe provides for a tenant or with NAT. Its published ports must also be free: they may clash
+//! with another attachment in the file, an existing attachment, another host, or a program on this
+//! host.
+//!
+//! What counts is the state after the apply. For example, the file may give the host's port 80 to
+//! `web2`, while `web1` has it now. That is no conflict if the same apply prunes the attachment of
+//! `web1`, that is, removes it because the file omits it.
+//!
+//! Start reading at `check_networks_and_ports`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,9 +1,16 @@
-//! Resolves and validates a file for this host before anything changes. Makes the choices that the
-//! file leaves to netpipe, and finds conflicts over subnets, VLANs and ports. The checks are those
-//! of the individual commands, run against the records as they will be after the file is applied.
+//! Resolves and validates a topology file for this host, before `netpipe apply` changes anything.
 //!
-//! A managed network is one whose gateway netpipe provides, for a tenant or with NAT. A link's
-//! primary name is its ordinary name, as opposed to the kernel's alternative names for it.
+//! A file may leave choices to netpipe, such as the subnet of a *managed* network, one whose
+//! gateway netpipe provides for a tenant or with NAT. Those choices are made here. Names are
+//! resolved too. For example, the file may call a NIC by one of the kernel's alternative names for
+//! it, while netpipe's records use its ordinary, *primary* name.
+//!
+//! A file may also conflict with itself or with the host, for example by publishing port 80 for two
+//! containers. Finding that out halfway would leave the file half applied. So the checks of the
+//! individual commands run here first, against the records as they will be after the file is
+//! applied, and the problems are reported together.
+//!
+//! Start at `resolve_and_validate`.
 
 mod attachments;
 mod networks;
@@ -128,6 +135,8 @@ fn needs_preflight_checks(ctx: &Context, topology: &Topology) -> Result<bool> {
     }))
 }
 
+/// Fails for `--prune` on a file without a name. That option removes the objects that this topology
+/// owns, and they are recognised by its name.
 fn require_name_for_prune(topology: &Topology, options: &ApplyOptions) -> Result<()> {
     if options.prune == PruneMode::Own && topology.name.is_none() {
         return Err(
