@@ -1,4 +1,10 @@
 //! Reads the tenants' use of connection tracking, and suggests fixes when it is exhausted.
+//!
+//! Each tenant, an isolated group of networks, has a router in a namespace of its own. New
+//! connections through that router can be dropped for two reasons that look the same to a
+//! container. Either the tenant has reached its own limit, which
+//! `netpipe tenant set acme --max-connections N` raises, or the kernel's conntrack table is full,
+//! which takes a sysctl. The counters here tell the two apart.
 
 use netpipe_sys::conntrack::{self, ConntrackUsage};
 use netpipe_sys::firewall;

@@ -1,7 +1,14 @@
-//! Lists attachments with the state of their links. The lookup is cheap: one dump of the host's
-//! links covers all attachments with a host end (the host's side of a veth pair), and one dump per
-//! tenant router covers the attachments to that router. `netpipe check` does the detailed
-//! comparison.
+//! Lists attachments, the interfaces that netpipe has given to containers, with the state of their
+//! links. This is the data for `netpipe list`.
+//!
+//! A record says that `web` has `eth1` on `br0`, but not whether that link still works. Looking
+//! inside each container would take a query to the container engine every time. Most attachments
+//! are veth pairs, however, and their other end tells as much. So one dump of the host's links
+//! covers all attachments with a host end, and one dump of each tenant's router, a namespace that
+//! connects the tenant's networks, covers the attachments to that router.
+//!
+//! The remaining attachments, such as macvlans, are examined inside their container, the target.
+//! `netpipe check` does the detailed comparison.
 
 use std::collections::HashMap;
 
@@ -71,6 +78,8 @@ pub fn local_attachments(ctx: &Context, target: Option<&Target>) -> Result<Vec<L
         Some(target) => {
             let name = ctx.recorded_target_name(target)?;
             let mut listing = registry.attachment_list_of_target(&name)?;
+            // A veth pair between two containers is recorded under one of them, so the target may
+            // appear only as the peer in another record.
             listing
                 .records
                 .extend(registry.attachments_with_peer_in(&name)?);
@@ -225,6 +234,8 @@ pub fn is_detached_from_bridge(
         return false;
     };
 
+    // The host end is unplugged if it is in no bridge at all, or if the recorded bridge exists and
+    // the end is in another one.
     let is_in_other_bridge = bridge_index.is_some() && host_end.master != bridge_index;
     record.kind == LinkKind::Bridge && (host_end.master.is_none() || is_in_other_bridge)
 }
@@ -244,6 +255,8 @@ fn read_link_state_in_target(ctx: &Context, record: &AttachmentRecord) -> Kernel
     KernelLinkState::from_link(link.filter(is_recorded_link).as_ref())
 }
 
+/// Looks up the attachment's interface inside its target. Returns `None` if the target is not
+/// running here, or has no interface of that name.
 fn find_link_in_target(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Link>> {
     let TargetState::Here(resolved_target) = target_state::query_for_record(ctx, record)? else {
         return Ok(None);

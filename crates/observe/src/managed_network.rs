@@ -1,4 +1,10 @@
-//! The managed networks, whose gateway netpipe provides: tenant networks and NAT networks.
+//! A list of the managed networks, those whose gateway netpipe provides, with lookups by name,
+//! tenant and address.
+//!
+//! A network is managed if it was created with `--nat`, or belongs to a tenant: an isolated group
+//! of networks with its own router. The router reaches the outside through a veth pair to the host,
+//! the uplink. That link's name is derived from the tenant's number, so each network is listed
+//! together with that number.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,9 +1,16 @@
 //! The summary that `netpipe status` shows: hosts, store, backup, networks, services and all
-//! problems. The field names are the keys of `status --json`. Start reading at
-//! `StatusSummary::read`.
+//! problems.
 //!
-//! A fabric is a set of hosts that are joined by tunnels and share a store; `ctx.membership` is set
-//! if this host is in one. A manager is a host of a fabric that keeps a copy of the store.
+//! The health checks have already run, and their results arrive here as a `HealthReport`. This file
+//! adds counts from the store, netpipe's database, such as the number of containers on each host.
+//! The field names are the keys of `status --json`.
+//!
+//! A user needs this summary most when something is broken, so building it cannot fail. If the
+//! store does not respond, for example, the networks and the backup are left out.
+//!
+//! Some fields apply to a fabric, a set of hosts that are joined by tunnels and share a store;
+//! `ctx.membership` is set if this host is in one. The hosts that keep a copy of that store are its
+//! managers. Start reading at `StatusSummary::read`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -219,6 +226,7 @@ fn count_containers(
 ) -> usize {
     let containers: BTreeSet<_> = attachments
         .iter()
+        // The host itself can be attached to a network, but is not a container.
         .filter(|record| filter(record) && !record.is_host_target())
         .map(|record| (&record.owner.host, &record.owner.target))
         .collect();

@@ -1,11 +1,16 @@
-//! The data of `netpipe graph --access`: which connections the access lists allow, and which were
-//! denied. Field names and values are the stable `--json` output. Start reading at
-//! `build_access_graphs`.
+//! The data of `netpipe graph --access`: which connections the firewall rules (access lists) allow,
+//! and which were denied.
 //!
-//! In this file, a service is a Compose service with all its replicas, or a single container. Only
-//! the field `AccessNode::services` is about load-balanced services. A flow is logged traffic that
-//! a list has denied or watched. Its owner is the container with that list, and its peer is the
-//! other end.
+//! Each tenant, an isolated group of networks, gets one graph. Its nodes are mostly services, which
+//! in this file means a Compose service with all its replicas, or a single container. Only the
+//! field `AccessNode::services` is about load-balanced services.
+//!
+//! The edges have two sources. If `db` has the inbound list `5432 from api`, that entry becomes an
+//! allowed edge from `api` to `db`. If the list has also blocked packets from `worker`, that logged
+//! traffic, a flow, becomes a denied edge. `db` is the flow's owner, because its list did the
+//! logging, and `worker` is the peer.
+//!
+//! Field names and values are the stable `--json` output. Start reading at `build_access_graphs`.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,6 +94,8 @@ impl CollectedDenyLogs {
         };
 
         let mut flows = self.still_denied_flows();
+        // A flow is not drawn if its container is gone, or if `netpipe trace` may have sent all of
+        // its packets.
         flows.retain(|flow| flow.owner.is_some() && !flow.is_only_trace_probes());
         Ok(tenants
             .into_iter()
@@ -152,6 +159,7 @@ struct AccessGraphBuilder {
 }
 
 impl AccessGraphBuilder {
+    /// Returns the index of the node with this kind and name, and adds the node if it is new.
     fn ensure_node(&mut self, kind: AccessNodeKind, name: &str) -> usize {
         let entry = self.indices.entry((kind, name.to_owned()));
         *entry.or_insert_with(|| {
@@ -247,6 +255,8 @@ impl AccessGraphBuilder {
         for entry in attachment.inbound.iter().flat_map(|list| &list.entries) {
             let ports = Vec::from_iter(entry.ports.iter().map(PortRange::to_string));
             for source in &entry.from {
+                // A source that matches none of the tenant's services, such as `lan` or a subnet,
+                // gets a node of its own.
                 let client_nodes = match nodes_by_source.get(source) {
                     Some(service_nodes) => service_nodes.clone(),
                     None => BTreeSet::from([
@@ -268,6 +278,8 @@ impl AccessGraphBuilder {
 
     /// Adds an edge between the owner and the peer of each flow, and counts the flow's packets.
     fn add_denied_edges(&mut self, flows: &[&DeniedFlowWithContainers<'_>]) {
+        // First count each service's distinct destinations, because too many of them are merged to
+        // keep the graph readable.
         let mut destinations: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for flow in flows {
             if matches!(flow.peer, FlowClientOrDestination::Destination(_)) {

@@ -1,5 +1,12 @@
-//! The logged flows that the access lists still do not allow, with their addresses resolved to
-//! containers.
+//! Turns the hosts' logs of denied traffic into the flows that `netpipe denied` reports.
+//!
+//! A log entry, or flow, says little more than that 10.1.0.7 tried port 5432 of 10.1.0.5. This file
+//! finds the containers behind the addresses, such as `worker` and `db`. It then checks the flow
+//! against the current firewall rules (access lists) of `db`, and drops it if the user has allowed
+//! that traffic since it was logged.
+//!
+//! The test packets of `netpipe trace` are logged like any others, so each flow also notes how many
+//! of its packets may be such probes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -43,6 +50,8 @@ impl DeniedFlowWithContainers<'_> {
         }
     }
 
+    /// Returns whether the test packets of `netpipe trace` could account for all of the flow's
+    /// packets.
     pub fn is_only_trace_probes(&self) -> bool {
         self.probe_packets > 0 && self.flow.packets <= self.probe_packets
     }
@@ -58,6 +67,8 @@ impl DeniedFlowWithContainers<'_> {
         }
     }
 
+    /// Returns whether `target` names either end of the flow. Names are compared too, because a
+    /// stopped container or an outside peer has no attachment.
     pub fn involves_target(&self, target: &Target) -> bool {
         let name = target.to_string();
         let mut attachments = self.owner.into_iter().chain(self.client);
@@ -91,6 +102,7 @@ impl CollectedDenyLogs {
                 let current_verdict = resolved
                     .owner
                     .map(|owner| owner.verdict_for(&resolved.peer, flow.traffic));
+                // A flow whose container is gone has no list to check against, and is kept.
                 if current_verdict != Some(AccessVerdict::Allowed) {
                     still_denied.push(resolved);
                 }
@@ -99,6 +111,8 @@ impl CollectedDenyLogs {
         still_denied
     }
 
+    /// Looks up the containers and names behind a flow's addresses. The caller fills in
+    /// `probe_packets`.
     fn resolve_flow_names<'s>(
         &'s self,
         host: &'s str,

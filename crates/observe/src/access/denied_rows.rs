@@ -1,4 +1,11 @@
-//! The rows of `netpipe denied`. Field names and values are the stable `--json` output.
+//! The rows of `netpipe denied`, which shows the traffic that firewall rules (access lists) have
+//! blocked.
+//!
+//! The hosts log traffic by address, as flows. If three replicas of `worker` try port 5432 of `db`
+//! over IPv4 and IPv6, that makes six flows, but the user wants one row and one entry to add to the
+//! list. This file therefore sums the flows that have the same names, port and verdict.
+//!
+//! Field names and values are the stable `--json` output.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -96,6 +103,7 @@ impl DeniedTrafficRow {
         if let Some(to) = to {
             self.to_addresses.insert(to);
         }
+        // The row's age is that of its most recent flow.
         self.age = [self.age, flow.flow.age].into_iter().flatten().min();
         if !flow.is_only_trace_probes() {
             self.only_trace = false;

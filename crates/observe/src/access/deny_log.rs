@@ -1,10 +1,17 @@
-//! The denied and watched traffic that one host has logged, in the form that is sent to other
-//! hosts. Reading the log needs neither the store nor the records. Start reading at
-//! `HostDenyLog::read`.
+//! One host's log of denied traffic, in the form that is sent to the host on which the user runs
+//! `netpipe denied`.
 //!
-//! An access list is a container's inbound or outbound firewall rules, which the router of the
-//! container's tenant applies. A list with `watch` logs the traffic that it does not allow, instead
-//! of blocking it. A lookup is a container's DNS query, which an outbound list can refuse too.
+//! An access list is a container's inbound or outbound firewall rules. They are applied by the
+//! router of the container's tenant, an isolated group of networks. When a list blocks a packet,
+//! the router notes the addresses and the port in an nftables set, and each such entry becomes a
+//! flow here. A list with `watch` logs in the same way without blocking.
+//!
+//! An outbound list can also stop a container earlier, when the container looks up a name such as
+//! `example.com`. No packet reaches the router then, so these refused lookups are fetched from
+//! netpipe's DNS server and added as flows too.
+//!
+//! Reading the log needs neither the store (netpipe's database) nor its records. Sending it does go
+//! through the store, so the response is cut to a size limit. Start reading at `HostDenyLog::read`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -279,6 +286,8 @@ struct LogSet {
     has_ports: bool,
 }
 
+/// Returns whether one of the router's log sets has reached its size limit, so that new flows may
+/// have been missed.
 fn is_any_log_set_full(entries: &[DeniedFlowLogEntry]) -> bool {
     let mut set_sizes = BTreeMap::new();
     for entry in entries {

@@ -1,13 +1,19 @@
-//! The traffic that access lists have denied or watched, on all hosts.
+//! Collects the traffic that access lists have denied on all hosts, for `netpipe denied` and
+//! `netpipe graph --access`.
 //!
-//! An access list is a container's inbound or outbound firewall rules. A list with `watch` logs the
-//! traffic that it does not allow, instead of blocking it. A flow is the logged traffic between one
-//! container and one peer, on one port; messages to the user call it a pair. An ended container is
-//! one that has exited and no longer has its address.
+//! An access list is a container's inbound or outbound firewall rules. Suppose `db` admits only
+//! `api`, and `worker` tries to connect to its port 5432. The host of `db` drops the packets, and
+//! logs the two addresses and the port. Such an entry is a flow, which messages to the user call a
+//! pair. A list with `watch` logs in the same way, but lets the packets through.
 //!
-//! Each host reports its raw `deny_log`. The querying host resolves the addresses to names, and
-//! evaluates each logged flow again against the current access lists. Start reading at
-//! `CollectedDenyLogs::collect_from_all_hosts`.
+//! The user may run the command on any host. That host asks the others for their raw logs through
+//! the store, the database that they share. It then turns the addresses into names, and evaluates
+//! each flow again, because the lists may have been changed to allow it. If `worker` has exited in
+//! the meantime and lost its address, it counts as ended, and its name comes from a last record
+//! that is sent along with the log.
+//!
+//! A log that is missing or incomplete does not make the command fail, but is reported as a gap.
+//! Start reading at `CollectedDenyLogs::collect_from_all_hosts`.
 
 pub mod access_graph;
 mod denied_flow;
@@ -65,6 +71,7 @@ impl CollectedDenyLogs {
     pub fn collect_from_all_hosts(ctx: &Context) -> Result<Self> {
         let mut collected = Self::from_local_log(ctx, HostDenyLog::read(ctx)?)?;
 
+        // Queries travel through the store, so while it is unreachable, every other host is a gap.
         if ctx.records.is_offline() {
             let FabricHosts(fabric_hosts) = mesh::read_fabric_hosts(ctx)?;
             for host in fabric_hosts.keys().filter(|host| **host != ctx.host) {

@@ -1,8 +1,12 @@
-//! A log of the probes that `netpipe trace` sent from this host and that an access list did not
-//! allow.
+//! Remembers the test packets of `netpipe trace` that a firewall rule (access list) did not allow.
 //!
-//! Access lists log probes like any other packets. Marking the probe packets would let any
-//! container hide its traffic, so `trace` records what it sent instead.
+//! If the user runs `netpipe trace web db:5432` and the list of `db` blocks it, the probes are
+//! logged like any other packets. `netpipe denied --suggest` would then propose opening a port that
+//! no real program has used.
+//!
+//! Marking the probe packets would let any container hide its traffic by using the same mark. So
+//! `trace` writes what it sent to a file on this host, and the reader of the log compares the
+//! packet counts.
 
 use std::net::IpAddr;
 

@@ -1,9 +1,16 @@
-//! Suggests access lists that would allow the logged traffic. Field names are the stable `--json`
-//! output. Start reading at `suggest_access_lists`.
+//! Works out the firewall rules (access lists) that `netpipe denied --suggest` proposes.
 //!
-//! An access list is a container's inbound or outbound firewall rules. A list with `watch` logs the
-//! traffic that it does not allow, instead of blocking it. A flow is the logged traffic between one
-//! container and one peer, on one port. A service is a Compose service or a single container.
+//! A user who does not know what a service needs can give it the list `watch`, which logs traffic
+//! instead of blocking it. Suppose the log then shows that `api` has connected to port 5432 of
+//! `db`; such an entry is a flow. The suggestion for `db` is its current inbound list, extended by
+//! `5432 from api`. Traffic that a list has really denied is handled in the same way.
+//!
+//! There is one suggestion for each service, meaning a Compose service with all its replicas, or a
+//! single container. Some flows should not become rules, such as the test packets of
+//! `netpipe trace`. `LeftOutReason` lists these cases, and notes tell the user what was left out
+//! and what to review.
+//!
+//! Field names are the stable `--json` output. Start reading at `suggest_access_lists`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -112,6 +119,8 @@ fn suggest_access_lists_for_service(
     flows: &[DeniedFlowWithContainers<'_>],
 ) -> Option<AccessListSuggestion> {
     let mut lists = ServiceLists::current(attachments);
+    // With nothing watched and nothing logged, there is nothing to change. Lists from Compose
+    // labels are repeated anyway, so that an override file keeps them.
     let is_repeated = !lists.is_watched() && flows.is_empty();
     let has_labels = attachments
         .iter()

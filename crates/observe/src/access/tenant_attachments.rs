@@ -1,12 +1,17 @@
-//! An index of all tenants' containers on all hosts, with their access lists and the names by which
-//! the lists refer to them. Start reading at `TenantAttachmentIndex::read`.
+//! An index of the tenants' containers on all hosts, by which logged addresses are turned into
+//! names.
 //!
-//! A tenant is an isolated group of networks, and an attachment is a container's interface in one
-//! of them. An access list is a container's inbound or outbound firewall rules.
+//! The log behind `netpipe denied` says that 10.1.0.7 was refused by 10.1.0.5. To explain that,
+//! netpipe needs to know that these are `worker` and `db`, which firewall rules (access lists) `db`
+//! has now, and by which names a list could admit `worker`. The index has this for each attachment,
+//! a container's interface in a tenant. Tenants are isolated groups of networks and can use the
+//! same addresses, so every lookup by address also takes the tenant.
 //!
-//! Two kinds of containers are no longer running. A stopped container still has its address, which
-//! Docker has reserved, and only its name is known. An ended container has given up its address,
-//! and is known from a host's copy of its last record.
+//! A denied container has often exited by the time someone looks. If it is merely stopped, Docker
+//! still reserves its address, and the reservation gives its name. If it has given up the address,
+//! it counts as ended, and is known from a host's copy of its last record.
+//!
+//! Start reading at `TenantAttachmentIndex::read`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -69,6 +74,7 @@ impl ExternalClientZone {
         }
     }
 
+    /// Returns each zone that `client` belongs to, judged by this host's addresses in `lan`.
     pub fn all_containing(lan: &HostLanAddresses, client: IpAddr) -> Vec<Self> {
         [Self::Host, Self::Lan, Self::Internet]
             .into_iter()
@@ -218,6 +224,8 @@ impl TenantAttachmentIndex {
     ) {
         let first_added = self.all.len();
         for record in records {
+            // If another container has taken over one of the addresses, that container owns the
+            // address in the index.
             let are_addresses_free = record
                 .tenant_addresses()
                 .all(|(tenant, ip)| self.find_by_address(tenant, ip).is_none());
@@ -339,6 +347,7 @@ impl TenantAttachmentIndex {
                     .and_then(InboundSource::from_container_name),
             ),
         };
+        // No name is known that a list could use, so the client can be admitted by its address.
         if matching_sources.is_empty() {
             matching_sources.push(InboundSource::Subnet(address.into()));
         }
@@ -421,6 +430,8 @@ impl AttachmentWithAccessLists {
             || is_id_prefix
     }
 
+    /// Returns what this container's current access lists would do with `traffic` from or to
+    /// `peer`.
     pub fn verdict_for(
         &self,
         peer: &FlowClientOrDestination,

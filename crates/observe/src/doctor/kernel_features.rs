@@ -1,5 +1,14 @@
-//! Probes the kernel for link kinds, for the queueing disciplines of traffic shaping, and for the
-//! nftables features that tenants and NAT need. Each probe runs in a temporary network namespace.
+//! Finds out for `netpipe doctor` which link kinds, queueing disciplines and nftables features the
+//! kernel supports.
+//!
+//! The reliable way to learn whether VXLAN works is to create a VXLAN link. Each probe does
+//! something like that in a temporary network namespace, and turns a failure into a finding with a
+//! fix such as `modprobe vxlan`.
+//!
+//! `doctor` must not change the host, however, and a probe would make the kernel load a missing
+//! module. A feature whose module is installed but not loaded is therefore not tried. For such a
+//! feature, the check only looks for configuration that would block the module, such as a
+//! `blacklist` line.
 
 use super::used_features::UsedKernelFeatures;
 use crate::finding::{Finding, FindingCode};
@@ -65,6 +74,8 @@ fn probe_qdisc(discipline: QdiscKind, scratch: &mut ScratchNetns) -> Finding {
 
 fn qdisc_error_finding(discipline: QdiscKind, error: &KernelError) -> Finding {
     let label = qdisc_check_label(discipline);
+    // The kernel answers `ENOENT` for a queueing discipline that it does not know. Any other error
+    // is not about a missing module.
     if error.errno != libc::ENOENT {
         let detail = format!("the kernel refuses to use one: {error}");
         return FindingCode::HostSetup.finding(label, detail);
@@ -142,6 +153,8 @@ fn fatal_or_warning_code_if_missing(feature: KernelLinkFeature) -> FindingCode {
 
 fn link_error_finding(feature: KernelLinkFeature, error: &KernelError) -> Finding {
     let code = fatal_or_warning_code_if_missing(feature);
+    // The kernel answers `EOPNOTSUPP` for a link kind that it does not know. Any other error is not
+    // about a missing module.
     if error.errno != libc::EOPNOTSUPP {
         let detail = format!("the kernel refuses to create one: {error}");
         return code.finding(link_check_label(feature), detail);
@@ -240,6 +253,8 @@ pub fn probe_optional_nftables() -> Vec<Finding> {
     };
 
     let probe_all = || {
+        // If nftables itself is unavailable, every optional feature would fail for that one reason,
+        // which `probe_required_nftables` covers.
         let has_tables =
             !is_unloaded(NftFeature::Tables) && NftFeature::Tables.create_test_table().is_ok();
         if !has_tables {
@@ -264,6 +279,7 @@ fn nftables_error_finding(feature: NftFeature, error: &KernelError) -> Finding {
         format!("no networks with --tenant or --nat: the kernel refuses {module}: {error}");
     let finding = FindingCode::HostSetup.finding(TENANTS_CHECK_LABEL, detail);
     match error.errno {
+        // A lack of permission is not fixed by loading a module.
         libc::EPERM => finding,
         _ => finding.with_fix(format!(
             "modprobe {module}, or use a kernel built with {option}"

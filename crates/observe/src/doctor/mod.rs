@@ -1,8 +1,12 @@
-//! The checks of `netpipe doctor`, which cover what netpipe depends on, and suggest fixes. The
-//! checks test the kernel instead of guessing, and change nothing on the host.
+//! The checks of `netpipe doctor`, which cover what netpipe depends on, and suggest fixes.
 //!
-//! A finding is the result of one check. A finding that does not "matter" to this host is shown
-//! only with `--all`.
+//! The checks test the kernel instead of guessing from its version, and change nothing on the host.
+//! Each check gives a finding. The findings of `netpipe status` are added at the end, so that one
+//! command shows everything.
+//!
+//! Most hosts use only a part of netpipe. A kernel without Geneve is no reason to alarm a user who
+//! has no Geneve tunnel, so the records are read first to learn which features are in use. The
+//! other findings do not "matter", and are shown only with `--all`.
 
 mod kernel_features;
 mod settings;

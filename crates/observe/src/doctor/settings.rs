@@ -1,4 +1,9 @@
-//! Reports each setting with its source, and files whose permissions are too open.
+//! The checks of `netpipe doctor` that show each setting with its source, and find files whose
+//! permissions are too open.
+//!
+//! A setting such as `state-dir` can come from an option, an environment variable, the settings
+//! file or a default. When netpipe uses an unexpected value, the user needs to know which of these
+//! it was, so each value is reported like `/srv/netpipe (variable NETPIPE_STATE_DIR)`.
 
 use clap::{Args as _, Command};
 use serde_json::Value;
@@ -21,6 +26,8 @@ pub fn setting_and_permission_findings(
         .with_defaults_from(&file.options)
         .name_value_pairs()
         .into_iter();
+    // Both lists have the same keys in the same order. The first includes the values from the file,
+    // and the second has only those from options and variables.
     for ((key, value), (_, explicit_value)) in entries.zip(options.name_value_pairs()) {
         let source = match (&value, explicit_value) {
             (_, Some(_)) => name_flag_or_env_that_set_option(key),

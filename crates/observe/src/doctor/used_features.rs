@@ -1,5 +1,9 @@
-//! Finds the optional kernel features that this host's records use, so that `doctor` can hide
+//! Finds the optional kernel features that this host uses, so that `netpipe doctor` can hide
 //! warnings about all other features.
+//!
+//! A missing macvlan module matters on a host that has given a container a macvlan, and is noise on
+//! any other. The answers come from netpipe's records of this host's container interfaces
+//! (attachments), tunnels and networks.
 
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -21,7 +25,10 @@ impl UsedKernelFeatures {
     pub fn read(ctx: &Context) -> Result<Self> {
         let registry = ctx.registry()?;
         let managed_networks = lookup::read_managed_networks(ctx)?;
+        // A tunnel in Open vSwitch is not one of the kernel's own tunnel links.
         let tunnels = registry.tunnels()?.into_iter().filter(|tunnel| !tunnel.ovs);
+        // In a fabric, the tunnels between the hosts count too. They are VXLAN even with WireGuard,
+        // which then carries the VXLAN packets.
         let fabric_kind = ctx.fabric_overlay().map(|overlay| match overlay.transport {
             FabricTransport::Gre => KernelLinkFeature::Gretap.link_kind(),
             _ => KernelLinkFeature::Vxlan.link_kind(),

@@ -1,7 +1,10 @@
 //! The times of a fabric's latest backups, and the warnings about missing or stale ones.
 //!
-//! A saved backup is a file that `netpipe fabric backup` wrote. A daily backup is one that a
-//! manager (a host with a copy of the store) keeps on its own disk.
+//! The hosts of a fabric share one database, the store, and the hosts that keep a copy of it are
+//! its managers. Each manager writes a daily backup to its own disk. If there is only one manager,
+//! a single disk failure takes the store and those backups together. `netpipe status` therefore
+//! warns unless the user has also saved a backup with `netpipe fabric backup FILE` in the last
+//! seven days. It also warns if the daily backups have stopped.
 
 use std::os::unix::fs::MetadataExt as _;
 

@@ -1,8 +1,13 @@
-//! Finds the faults of this host and of the store in a fabric, each with a suggested fix. Start
-//! reading at `find_own_host_and_store_faults`.
+//! Finds the faults of this host and of the store in a fabric, each with a suggested fix.
 //!
-//! A fabric is a set of hosts that are joined by tunnels and share a store. A manager is a host
-//! that keeps a copy of that store. An outage is a time in which this host cannot reach the store.
+//! A fabric is a set of hosts that are joined by tunnels and share a database, the store.
+//! `netpipe fabric status` probes the tunnels, but much can be wrong on this host while those still
+//! work. Its address may have changed, or its agent, the daemon that applies changes, may not be
+//! running. The store may be full, unreachable (an outage), or without managers, the hosts that
+//! keep a copy of it.
+//!
+//! Of the possible problems with the store, only the first that applies is reported. Start reading
+//! at `find_own_host_and_store_faults`.
 
 use super::outage::{OutageDiagnosis, diagnose_store_outage};
 use super::{FabricHostRole, FabricHostStatus};
@@ -81,6 +86,8 @@ fn find_store_faults(
             netpipe_store::STORE_FULL_HINT,
         );
     }
+    // A host that was removed from the fabric cannot reach the store either, and the next check
+    // reports that more precisely.
     if ctx.records.is_offline() && !ctx.records.is_host_removed() {
         return Ok(outage_findings(ctx, membership, hosts));
     }

@@ -1,9 +1,14 @@
-//! Turns the status of one host of a fabric into a finding with a suggested fix. Start reading at
-//! `explain_fault_in_host_status`.
+//! Explains what is wrong with one host of a fabric, as `netpipe fabric status` reports it.
 //!
-//! The tunnel to a host is probed with a small ping, a full-size ping and a TCP segment. A member
-//! is a host's process of the fabric's replicated store. The overlay is this host's side of the
-//! tunnels.
+//! A fabric is a set of hosts that are joined by tunnels and share a database, the store. The
+//! tunnel to each host has been probed with a small ping, a full-size ping and a TCP segment, and
+//! the first probe that failed points to the cause. If nothing passes, the host may be off or a
+//! firewall may be closed. If only small packets pass, the path's MTU is too low. If only TCP
+//! fails, a network card may be corrupting checksums.
+//!
+//! A host whose tunnel works can still have a stopped agent (netpipe's daemon) or a failing member,
+//! which is its server of the store. The parameter `overlay` describes this host's own end of the
+//! tunnels. Start reading at `explain_fault_in_host_status`.
 
 use super::faults::{SEE_AGENT_LOG_HINT, START_AGENT_HINT, new_finding_for_host};
 use super::{FabricHostStatus, HostTunnelProbeResult};
@@ -69,6 +74,8 @@ fn explain_member_or_agent_fault(host: &FabricHostStatus) -> Option<Finding> {
             "its copy of the store keeps failing, or lags",
             SEE_AGENT_LOG_HINT.to_owned(),
         )
+    // Without an agent, a lagging copy is no surprise, and the next branch reports the agent
+    // instead.
     } else if host.member_keeps_up == Some(false) && !is_agent_down {
         (
             "its copy of the store does not answer with the latest data",
@@ -107,6 +114,8 @@ struct Explanation {
 fn explain_dead_tunnel(overlay: &LocalOverlayConfig, host: &FabricHostStatus) -> Explanation {
     let name = &host.name;
     let address = host.address;
+    // The agent reaches the store without the tunnel. If both are silent, the whole host is
+    // probably gone.
     if host.agent == Some(false) {
         let detail = "no packet passes, and its agent is silent: it may be off, or cut off from the \
                           network";
@@ -162,6 +171,8 @@ fn explain_lost_full_size_packets(
     probe: HostTunnelProbeResult,
 ) -> Explanation {
     let name = &host.name;
+    // The probe measures packets inside the tunnel, but `--mtu` takes the size on the network
+    // between the hosts.
     let overhead = overlay.transport.total_overhead(host.address.is_ipv6());
     let (largest_text, path_mtu) = match probe.largest {
         Some(size) => (format!(", and {size} pass"), (size + overhead).to_string()),

@@ -1,12 +1,16 @@
-//! The state of a fabric as this host sees it: each host's records, and the results of probing the
-//! tunnels.
+//! The state of a fabric as this host sees it, for commands such as `netpipe fabric status`.
 //!
-//! A fabric is a set of hosts that are joined by tunnels and share a store. A manager is a host
-//! that runs a member of that store, and a voter is a manager whose member votes in Raft. The hub
-//! is the network namespace from which a host probes the other hosts. Each host has two records:
-//! `node` says who it is, and `vtep` says how its tunnel endpoint is reached.
+//! A fabric is a set of hosts that are joined by tunnels and share a database, the store. The store
+//! has two records for each host: `node` says who the host is, and `vtep` says how its tunnel
+//! endpoint is reached. The records cannot tell whether a tunnel works, so this file also probes
+//! each one, from a network namespace called the hub.
 //!
-//! Start reading at `probe_hosts_and_collect_status`.
+//! A small ping shows that the other host is reachable at all. A ping of the full MTU reveals a
+//! path that loses large packets, and a TCP segment one that passes pings but not TCP. The
+//! submodules turn the results into faults, each with a suggested fix.
+//!
+//! Some hosts are managers, which run a server of the store, a member. A new manager becomes a
+//! voter once its member has a vote in Raft. Start reading at `probe_hosts_and_collect_status`.
 
 mod backup;
 mod faults;
@@ -384,6 +388,8 @@ fn list_recorded_hosts(ctx: &Context, membership: &FabricMembership) -> Result<V
         let (node, vtep) = records;
         let this_host = *name == membership.name;
         let mut relay = None;
+        // Two hosts that cannot reach each other directly send their packets through a third host,
+        // whose name the status shows.
         if !this_host
             && let Some(own_records) = own_records
             && let Some((relay_node, _)) = choose_relay_between_hosts(own_records, records, &relays)

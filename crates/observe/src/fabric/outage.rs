@@ -1,8 +1,16 @@
 //! Finds out why this host cannot reach the fabric's store, and suggests the least drastic fix.
-//! Start reading at `diagnose_store_outage`.
 //!
-//! A manager is a host that runs a member: one process of the fabric's replicated store. A fabric
-//! can use an external etcd instead, and `membership.etcd` is then set.
+//! A fabric is a set of hosts that share a replicated database, the store. Some hosts, the
+//! managers, each run one of its servers, a member. Alternatively the fabric uses an external etcd,
+//! and `membership.etcd` is then set.
+//!
+//! "The store does not respond" gives the user of `netpipe status` nothing to act on, and the fixes
+//! range from opening a port to restoring a backup. So this file gathers evidence. It reads why
+//! this host's own member last exited, looks for TLS errors that suggest a wrong clock, and
+//! connects to each manager. If `h2` answers pings but its store port stays silent, for example, a
+//! firewall is the likely cause.
+//!
+//! Start reading at `diagnose_store_outage`.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::{net::IpAddr, path::Path, time::Duration};
@@ -66,6 +74,7 @@ pub(super) fn diagnose_store_outage(
     }
 
     let managers = probe_managers(membership, hosts);
+    // This host should be running a member itself, so that member's own error is the best evidence.
     if membership.votes
         && let Some(error) = read_local_member_crash_reason(state_dir)
     {
@@ -163,6 +172,8 @@ impl ManagerProbe<'_> {
     }
 }
 
+/// Tries the store's TCP port on each manager, except on those whose tunnel has already failed a
+/// ping.
 fn probe_managers<'a>(
     membership: &FabricMembership,
     hosts: &'a [FabricHostStatus],
@@ -172,6 +183,7 @@ fn probe_managers<'a>(
     for ip in membership.manager_addresses() {
         let host = hosts
             .iter()
+            // This host's own member is listed under a loopback address.
             .find(|host| host.address == ip || (host.this_host && ip.is_loopback()));
         let answers_ping = host.and_then(|host| host.probe).map(|probe| probe.small);
         let tcp = match answers_ping {
@@ -224,6 +236,7 @@ fn diagnose_member_crash(
     }
 
     let cause = format!("this host's copy is unusable: {error}");
+    // Other managers can replace a damaged copy. With a single manager, only a backup can.
     let fix = if managers.len() == 1 {
         format_restore_hint(state_dir, "use a backup")
     } else {

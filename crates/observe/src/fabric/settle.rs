@@ -1,9 +1,16 @@
-//! Decides how long a status report waits. A report waits while the store's voters are changing, so
-//! that it shows no transient fault right after a join. It waits only briefly for a store that has
-//! lost its quorum.
+//! Decides how long a command such as `netpipe status` waits before it reports on a fabric.
 //!
-//! A fabric is a set of hosts that are joined by tunnels and share a store. A manager is a host
-//! that keeps a copy of that store, and a voter is a manager that votes in Raft.
+//! A fabric is a set of hosts that are joined by tunnels and share a replicated database, the
+//! store. The hosts that keep a copy of it are managers, and a manager becomes a voter once it has
+//! a vote in Raft.
+//!
+//! A user often asks for the status right after adding a host. When the third host joins, the store
+//! gains two voters and netpipe's daemons, the agents, restart. For some seconds that looks like a
+//! fault, so the report waits while the voters are changing. The same goes for a store that was
+//! just restored.
+//!
+//! The opposite case is a store that has lost most of its managers. Waiting for it would only delay
+//! the bad news, so `shorten_timeout_if_no_quorum` cuts the wait short.
 
 use std::net::{SocketAddr, TcpStream};
 use std::sync::mpsc;
@@ -40,6 +47,8 @@ pub fn may_faults_clear_by_themselves(ctx: &Context, status: &FabricStatus) -> b
         return true;
     }
 
+    // A change of voters does not explain a broken tunnel, so there is no point in waiting if one
+    // has failed its probe.
     are_voters_changing(ctx, status)
         && !status.faults.is_empty()
         && status.hosts.iter().all(has_no_tunnel_fault)

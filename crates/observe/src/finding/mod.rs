@@ -1,4 +1,10 @@
-//! A finding: the result of one check, in the form that commands, the metrics and other hosts use.
+//! A finding: the result of one health check, in the form that commands, the metrics and other
+//! hosts use.
+//!
+//! If the container `web` on the host `h1` keeps crashing, the finding has the code
+//! `ContainerCrashing`, the subject `web` and the host `h1`, with a sentence for the user and a
+//! suggested fix. One failure often trips several checks, so each code also lists the codes that
+//! can cause it, and `is_cause_of` lets a report show the cause alone.
 //!
 //! A problem makes `netpipe status` fail. A warning, also called a risk, does not. The fields of a
 //! `Finding` are a stable format, and encode its severity as follows:
@@ -174,6 +180,8 @@ impl Finding {
         };
 
         let explains_code = effect_code.definition().explained_by.contains(&cause_code);
+        // A finding without a host concerns all hosts, and a cause without a subject concerns
+        // everything on its host.
         let covers_host = self.host.is_none() || effect.host.is_none() || self.host == effect.host;
         let covers_subject = self.subject.is_empty() || self.subject == effect.subject;
         self.is_problem() && explains_code && covers_host && covers_subject

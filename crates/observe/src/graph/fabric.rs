@@ -1,4 +1,9 @@
-//! Adds a fabric's hosts, and the tunnels between them, to the graph.
+//! Adds a fabric's hosts, and the tunnels between them, to the graph of `netpipe graph`.
+//!
+//! In a fabric, netpipe connects every host to every other. Each host gets one tunnel node named
+//! `fabric`, to which its tenants' routers are connected. This host probes its own tunnels, from a
+//! network namespace called the hub, so those edges are up or down. A tunnel between two other
+//! hosts cannot be probed from here, and has the state `Recorded`.
 
 use super::GraphBuilder;
 use super::model::{EdgeKind, GraphEdge, GraphElementState, NodeKind};
@@ -7,6 +12,7 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_tenants::lookup::open_fabric_hub_netns;
 
+/// Adds the fabric to the graph. Does nothing if this host is not in a fabric.
 pub(super) fn probe_hosts_and_add_to_graph(
     ctx: &Context,
     builder: &mut GraphBuilder<'_>,
@@ -39,6 +45,8 @@ pub(super) fn probe_hosts_and_add_to_graph(
         node.about = Some(format!("{transport} at {}, {role}", host.address));
         let id = node.id.clone();
 
+        // A host is drawn as down if its agent, netpipe's daemon, is gone and it does not answer a
+        // ping either.
         let is_silent = host.agent == Some(false) && host.probe.is_some_and(|probe| !probe.small);
         if is_silent
             && let Some(node) = builder.node_mut(NodeKind::Host, &format!("host:{}", host.name))

@@ -1,9 +1,15 @@
-//! Builds the graph of hosts, bridges, VLANs, NICs, tunnels, routers and containers. The records
-//! describe all hosts; the kernel supplies the state of this host's links. Start reading at
-//! `build_network_graph`.
+//! Builds the graph that `netpipe graph` draws: hosts, bridges, VLANs, NICs, tunnels, routers and
+//! containers.
 //!
-//! An attachment is a container's interface, and becomes an edge. The state `Recorded` means that
-//! an element is known only from the records.
+//! The graph comes from netpipe's records, which describe all hosts. The record of an attachment, a
+//! container's interface, may say that `web` on `h1` is in VLAN 10 of `br0`. That gives nodes for
+//! the host, the container, the bridge and the VLAN, and an edge from the container to the VLAN.
+//! Many records mention the same bridge, so the `ensure_` methods add a node only if it is new. IDs
+//! such as `bridge:h1/br0` include the host, because each host has its own `br0`.
+//!
+//! On this host, the kernel tells whether each link is up, down or missing. An element that is
+//! known only from the records, like most of those on other hosts, has the state `Recorded`. Start
+//! reading at `build_network_graph`.
 
 mod fabric;
 pub mod model;
@@ -50,6 +56,8 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
     let services = AllServicesStatus::read(ctx)?;
     let mut builder = GraphBuilder::new(ctx, &managed_networks, &services)?;
     let bridges = bridge::list(ctx)?;
+    // netpipe's own bridges are drawn even if nothing is attached to them. Other bridges appear
+    // when a record refers to them.
     for bridge in bridges.iter().filter(|bridge| bridge.is_owned_by_netpipe()) {
         builder.ensure_bridge_node(&ctx.host, &bridge.link.name, LinkKind::Bridge);
     }
@@ -103,6 +111,8 @@ fn name_in_node_id(id: &str) -> &str {
     id.rsplit('/').next().unwrap_or_default()
 }
 
+/// Labels each host on which netpipe's daemon is not running, because the records of such a host
+/// may be out of date.
 fn mark_hosts_without_agent(ctx: &Context, builder: &mut GraphBuilder<'_>) -> Result<()> {
     for (name, agent) in host_list::list_with_agents(ctx)? {
         if agent.is_none()

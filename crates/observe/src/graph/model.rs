@@ -1,4 +1,11 @@
-//! The network graph's data model. Field names and values are the stable `--json` output.
+//! The graph that `netpipe graph` draws, independent of any output format.
+//!
+//! Nodes are things such as hosts, bridges and containers, with IDs like `bridge:h1/br0`. Edges
+//! refer to nodes by these IDs. A container's interface, an attachment, is an edge and not a node,
+//! so its name and addresses are fields of `GraphEdge`.
+//!
+//! Field names and values are the stable `--json` output, which is why some variants are serialised
+//! under other names.
 
 use serde::{Serialize, Serializer};
 

@@ -1,4 +1,10 @@
-//! Adds tenants' routers to the graph, with their networks, VLAN links and uplinks.
+//! Adds the tenants' routers to the graph of `netpipe graph`, with their networks, VLAN links and
+//! uplinks.
+//!
+//! A tenant, such as `acme`, is an isolated group of networks. On each host that needs one, it has
+//! a router, a network namespace that connects those networks. The graph has a node for the router,
+//! a node inside it for each network, and an uplink node for the connection to the outside. A
+//! network that is carried by a VLAN of a bridge also gets an edge to that VLAN.
 
 use super::GraphBuilder;
 use super::model::{
@@ -26,6 +32,8 @@ fn add_local_routers(ctx: &Context, builder: &mut GraphBuilder<'_>) {
     for tenant in managed_networks.tenants() {
         let state = match open_router_netns(ctx, tenant) {
             Ok(Some(_)) => GraphElementState::Up,
+            // A router that is absent because this host does not need it is left out, instead of
+            // being drawn as missing.
             Ok(None) if matches!(host_needs_tenant_router(ctx, tenant), Ok(false)) => continue,
             Ok(None) => GraphElementState::Missing,
             Err(_) => GraphElementState::Recorded,
@@ -46,6 +54,8 @@ fn add_local_routers(ctx: &Context, builder: &mut GraphBuilder<'_>) {
     }
 }
 
+/// Adds an uplink to each router of another host. Those routers are already in the graph, through
+/// their containers.
 fn add_uplinks_of_remote_routers(builder: &mut GraphBuilder<'_>) {
     let managed_networks = builder.managed_networks;
     let tenants = managed_networks.tenants();

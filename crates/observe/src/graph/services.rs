@@ -1,4 +1,8 @@
-//! Adds each service to the graph, on every host that has one of its backends.
+//! Adds the load-balanced services to the graph of `netpipe graph`.
+//!
+//! A service such as `api` is an address in front of several containers, its backends, and does not
+//! live on any one host. It is drawn on every host that has one of its backends, connected to its
+//! network in the tenant's router there.
 
 use std::collections::BTreeSet;
 
@@ -24,6 +28,7 @@ impl GraphBuilder<'_> {
             .and_then(|name| managed_networks.find_by_name(name));
 
         for host in hosts {
+            // The service is down only if it has no healthy backend on any host.
             let state = match service.healthy_backends().next() {
                 None => GraphElementState::Down,
                 Some(_) if host == self.local_host => GraphElementState::Up,

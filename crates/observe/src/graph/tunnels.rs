@@ -1,4 +1,9 @@
-//! Adds tunnels to the graph, and pairs their ends.
+//! Adds tunnels to the graph of `netpipe graph`, and works out which of their ends belong together.
+//!
+//! Each host records only its own end of a tunnel. The record of `h1` may say that `vx10` sends VNI
+//! 10 to 192.0.2.2, without saying who is there. If `h2` has a VXLAN tunnel with the same VNI and
+//! the local address 192.0.2.2, the two ends are joined by an edge. If no recorded tunnel matches,
+//! the edge leads to a peer node that just shows the address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -113,6 +118,8 @@ pub(super) fn list_ends_of_all_hosts(
         let record = local_records
             .iter()
             .find(|record| record.name.as_str() == entry.name());
+        // A tunnel that is not among netpipe's own, such as one that another tool has created, is
+        // not drawn.
         if let Some(record) = record {
             ends.push(GraphTunnelEnd::from_record(record.clone(), state));
         }

@@ -1,4 +1,9 @@
-//! Finds labels that have no effect, doubtful entries in access lists, and recently denied traffic.
+//! The checks of `netpipe status` for access lists, the containers' firewall rules.
+//!
+//! A mistake in a list causes no error when the container starts. If `db` has the label
+//! `netpipe.in: 5432 from apii`, then `api` simply cannot connect. These checks look for such names
+//! that match nothing, for labels that have no effect, and for traffic between the user's own
+//! containers that a list has just denied.
 
 use crate::access::CollectedDenyLogs;
 use crate::finding::{Finding, FindingCode};
@@ -62,6 +67,8 @@ pub fn find_unread_podman_labels(ctx: &Context) -> Result<Vec<Finding>> {
     Ok(findings)
 }
 
+/// Converts each warning into a finding, with `mistake_code` if it is a clear mistake, and
+/// otherwise with `doubtful_code`.
 fn warnings_to_findings(
     warnings: Vec<LabelOrAccessListWarning>,
     [doubtful_code, mistake_code]: [FindingCode; 2],

@@ -1,5 +1,11 @@
-//! Checks that the agent and its DNS server respond, and reports the problems that the agent has
-//! found.
+//! The checks of `netpipe status` for the agent, netpipe's daemon, and for its DNS server.
+//!
+//! The agent repairs the host in the background, and a repair that keeps failing would otherwise be
+//! visible only in its log. So this file asks the agent for its status, and turns each failed
+//! repair, warning and pause into a finding.
+//!
+//! An agent that does not answer is not always a problem, because simple uses of netpipe work
+//! without one. `explain_unresponsive_agent` tells the cases apart.
 
 use std::time::Duration;
 
@@ -89,6 +95,7 @@ fn explain_unresponsive_agent(
 
     let has_tenants =
         || lookup::read_managed_networks(ctx).is_ok_and(|networks| !networks.tenants.is_empty());
+    // The host needs an agent if `netpipe setup` has installed its unit, or if there are tenants.
     let needs_agent =
         paths.effective_unit_file(AGENT_UNIT).exists() || (has_store && has_tenants());
     let fix = error.hints().join("; ");
@@ -141,6 +148,8 @@ fn failed_repair_finding(mut problem: UnrepairedProblemReport) -> Finding {
         "the agent cannot repair {}: {}",
         problem.name, problem.detail
     );
+    // `netpipe check --repair` can retry an object that has a record. For any other problem, the
+    // agent's log is the place to look.
     let is_recorded = ObjectKind::ALL
         .iter()
         .any(|kind| kind.as_str() == problem.kind);

@@ -1,9 +1,14 @@
-//! Finds bridge settings that break VLANs: multicast snooping, and connection tracking by
-//! br_netfilter.
+//! The checks of `netpipe status` for two bridge settings that break VLANs in ways that are hard to
+//! trace.
 //!
-//! Connection tracking reassembles fragmented datagrams, and the bridge's trunks then lose those
-//! above the MTU. netpipe therefore exempts its VLANs from tracking, with an nftables table of its
-//! own (the notrack table). In the messages, "them" means the VLANs.
+//! The first is multicast snooping. With it, a multicast querier in one VLAN can stop IPv6 from
+//! working in the bridge's other VLANs.
+//!
+//! The second is connection tracking by br_netfilter. It reassembles fragmented datagrams, and a
+//! trunk, a port that carries tagged VLANs, then loses those above the MTU. Small packets keep
+//! working. netpipe therefore exempts its VLANs from tracking, with an nftables table of its own
+//! (the notrack table). `TrackingCause` lists the reasons why that exemption may not be in effect.
+//! In its messages, "them" means the VLANs.
 
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
@@ -34,6 +39,8 @@ fn check_multicast_snooping(bridge: &VlanFilteringBridge) -> Option<Finding> {
     let detail = format!(
         "`{name}` has multicast snooping on, so a querier in one VLAN can break IPv6 in the others"
     );
+    // A repair changes the setting on netpipe's own bridges. On another tool's bridge, the user has
+    // to do so.
     let fix = if is_created_by_netpipe(&bridge.link) {
         REPAIR_HINT.into()
     } else {

@@ -1,8 +1,14 @@
-//! Finds certificates that have expired or expire soon. Only the store and the fabric use TLS.
-//! Start reading at `check_file_expiry`.
+//! The checks of `netpipe status` for TLS certificates that have expired, or expire within 30 days.
 //!
-//! A fabric is a set of hosts that are joined by tunnels and share a store. A member is one server
-//! of a shared store.
+//! Hosts use certificates to reach the store, the database that they share, and an expired one cuts
+//! them off from it. This host can have such files for three purposes: as a client of the store,
+//! for a member (a server of the store) that it runs, and for a fabric, in which netpipe joins the
+//! hosts and issues the certificates itself. Each kind is renewed differently, so each file carries
+//! its own remedy.
+//!
+//! A member may also run on a machine without netpipe, where nobody checks the files.
+//! `check_store_server_expiry` therefore looks at the certificates that the members present. Start
+//! reading at `check_file_expiry`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -228,6 +234,8 @@ fn read_local_member_cert_files(ctx: &Context) -> Vec<CertificateFile> {
     let settings = options.read_settings_file().ok();
     let member = settings.and_then(|file| file.member).unwrap_or_default();
 
+    // The member's options can be in netpipe's settings, or in an etcd configuration file that
+    // those settings name.
     let yaml = member
         .get("config-file")
         .and_then(|path| fs::read_to_string(path).ok());

@@ -1,8 +1,15 @@
-//! Finds the Compose projects whose hooks have not all taken effect.
+//! The check of `netpipe status` for Compose projects whose netpipe commands have not all taken
+//! effect.
 //!
-//! A hook is a netpipe command that Compose runs in the project's netpipe container, the sidecar. A
-//! run is one pass through all hooks of a sidecar. A recorded hook is expired if a later run has
-//! replaced it, or has ended without it.
+//! A Compose project can contain a netpipe container, the sidecar, in which Compose runs commands
+//! such as `netpipe attach web br0 auto`. Each command is a hook, and one pass through all of them
+//! is a run. netpipe records the hooks, and marks one as expired if a later run has replaced it, or
+//! has ended without it.
+//!
+//! Suppose the user edits the file, and the second of three hooks then fails. The third never runs,
+//! and its old version stays in effect. The containers work, but the network no longer matches the
+//! file. This check recognises that case by the sidecar's exit status, or by unexpired hooks from
+//! two different runs.
 
 use std::collections::BTreeMap;
 
@@ -26,6 +33,7 @@ pub(super) fn find_failed_or_unfinished_hooks(
             compose_project_and_service(&container.labels)
                 .is_some_and(|(project, _)| project == record.project)
         };
+        // A project that has no container left has been taken down, and is not reported.
         if containers.iter().any(is_in_project)
             && let Some(run) = find_unfinished_run(&record.hooks, containers)
         {

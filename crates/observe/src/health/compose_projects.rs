@@ -1,8 +1,18 @@
-//! Finds DNS names that resolve to several Compose projects, or to several copies of a database.
-//! Either can be intended, as in a blue-green deployment, so these findings are warnings.
+//! The check of `netpipe status` for DNS names that lead to more containers than the user may
+//! think.
 //!
-//! A container answers to the name of its Compose service. A load-balanced service is a separate
-//! thing: a name and address of a tenant, whose containers are called backends.
+//! A container answers to the name of its Compose service. If the projects `live` and `test` both
+//! have a service `db` in the same network, the application of `test` can end up in the database of
+//! `live`. Similarly, starting one project on two hosts gives two copies of `db`, each with its own
+//! volume, under one name. Either can be intended, as in a blue-green deployment, so these findings
+//! are warnings.
+//!
+//! A load-balanced service is a separate thing from a Compose service. It is a name and an address
+//! in a tenant (an isolated group of networks), and its containers are called backends. Two
+//! projects can share one of those by accident too.
+//!
+//! `collect_name_usage` indexes the names of all containers, and the three checks then read that
+//! index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -106,6 +116,8 @@ fn collect_name_usage(records: &[AttachmentRecord]) -> NameUsage<'_> {
             .or_default()
             .insert(compose_service);
 
+        // Backends are intended replicas, and were counted above. A one-off job belongs to a
+        // Compose service, but does not answer to its name.
         let answers_to_service_name = !backends.contains(&(project, compose_service))
             && record
                 .dns_names()

@@ -1,7 +1,14 @@
-//! Checks the usage of the conntrack table, and the tenants' connection limits.
+//! The checks of `netpipe status` for a full conntrack table, and for tenants at their connection
+//! limit.
 //!
-//! A tenant is an isolated group of networks. Its router is a network namespace, which reaches the
-//! host through a link called the uplink.
+//! When the kernel's table of tracked connections is full, new connections are dropped for
+//! everyone. Each tenant, an isolated group of networks, therefore has a limit on its outbound
+//! connections. Its router, a network namespace, enforces that limit. A tenant that has reached the
+//! limit lately is also rate-limited by the host, on the link between the two, the uplink.
+//!
+//! A container sees all of these as mere timeouts, so this file reads the counters and names the
+//! cause. Connections that are being dropped now are a problem. Earlier drops, or a limit so high
+//! that one tenant could take half of the table, are a warning.
 
 use crate::conntrack_usage::{
     RouterConntrackCounters, enlarge_table_hint, raise_tenant_limit_hint, table_full_message,

@@ -1,8 +1,13 @@
-//! Finds containers on netpipe's networks that have crashed, are unhealthy, have stopped, or have
-//! lost their network.
+//! The check of `netpipe status` for containers that have crashed, are unhealthy, have stopped, or
+//! have lost their network.
 //!
-//! An attachment is an interface that netpipe has given to a container. A hook target is a
-//! container that a Compose hook (a netpipe command in a Compose file) should have attached.
+//! When `web` cannot reach `db`, the network is often fine and `db` is not. So the status also
+//! covers the containers that use netpipe. Those are the containers with an attachment, an
+//! interface from netpipe, and those that should have one: because of their network, their labels,
+//! or a netpipe command in their Compose file, a hook. The last kind are called hook targets.
+//!
+//! The details take one request to the container engine for each container. The engine's listing is
+//! therefore used first, to skip attached containers that have been running well for a while.
 
 use std::collections::BTreeSet;
 
@@ -59,6 +64,7 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
         }
 
         let run_state = match engine.query_run_state(&container.id, interrupt) {
+            // The container was removed after the engine had listed it.
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             result => result?,
         };
@@ -67,6 +73,8 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
             // Collect a stopped container only if it has no attachments. Leftover attachments are
             // reported by the check that compares the records with the kernel.
             ContainerRunState::Stopped if !is_attached => stopped.push(container.name.clone()),
+            // The container runs, but has neither an interface from netpipe nor a network of the
+            // engine.
             ContainerRunState::Running(_) if !is_attached && container.endpoints.is_empty() => {
                 findings.extend(disconnected_finding(&container.name, &usage));
             }

@@ -1,8 +1,13 @@
-//! Decides whether problems have lasted long enough to count. No state is stored, so each command
-//! observes the problems itself.
+//! Decides whether a problem has lasted long enough for `netpipe status` to report it.
 //!
-//! The caller runs all health checks in rounds. Each kind of problem has a minimum duration, and a
-//! problem is confirmed once it has been seen for that long.
+//! During a deployment, a container may lack its link for a moment, and that should not wake anyone
+//! up. Each kind of problem therefore has a minimum duration. No state is kept between commands, so
+//! the command has to watch the problem itself, by running all health checks in rounds.
+//!
+//! Suppose the first round finds lost packets, which count after three seconds. If a later round no
+//! longer finds them, the command succeeds. If they are still there after three seconds, the
+//! problem is confirmed and the rounds end. On a busy host, new short-lived problems could keep the
+//! rounds going forever, so those that appear late are reported as warnings instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -61,6 +66,8 @@ impl ProblemDebouncer {
             }
         }
 
+        // No problem is confirmed yet. Another round is needed if one of them appeared early enough
+        // to be waited for.
         let is_worth_waiting = self
             .first_seen
             .values()

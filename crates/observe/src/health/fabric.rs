@@ -1,5 +1,10 @@
-//! The findings about a fabric. `doctor` shows the fabric's faults only as warnings, because this
-//! host still works.
+//! The findings of `netpipe status` and `netpipe doctor` about a fabric, a set of hosts that are
+//! joined by tunnels.
+//!
+//! The module `crate::fabric` probes the hosts, and this file turns its result into findings. It
+//! adds the risks that concern the fabric as a whole, such as unencrypted traffic between public
+//! addresses, or a host whose old release ignores the containers' firewall rules (access lists).
+//! `doctor` shows the fabric's faults only as warnings, because this host still works.
 
 use crate::fabric;
 use crate::finding::{Finding, FindingCode};
@@ -59,6 +64,7 @@ pub fn status_to_findings(status: &Result<fabric::FabricStatus>) -> Vec<Finding>
     findings.extend_from_slice(&status.warnings);
 
     let addresses = Vec::from_iter(status.hosts.iter().map(|host| host.address));
+    // A fabric of one host sends no traffic that could be read.
     if let Some(warning) = status.transport.unencrypted_traffic_warning(&addresses)
         && addresses.len() > 1
     {

@@ -1,8 +1,13 @@
-//! Checks that the host's firewall lets the traffic of bridges, tunnels, routes and NAT pass.
+//! The check of `netpipe status` that the host's firewall lets the traffic of bridges, tunnels,
+//! routes and NAT pass.
 //!
-//! A blocker is a firewall rule that drops such traffic, with a suggested fix. Each `check_` call
-//! adds the blockers that it finds to a collector. A record's `firewall` is false if the user
-//! passed `--no-firewall`, and such traffic is not checked.
+//! A tunnel can be set up perfectly and still carry nothing, because a firewall rule drops its UDP
+//! port. This file goes through everything that netpipe has recorded on this host, and asks a
+//! `FirewallBlockerCollector` about the traffic that each thing needs. For each rule in the way,
+//! the collector keeps a blocker, with a suggested fix, and the blockers become findings.
+//!
+//! A record's `firewall` is false if the user passed `--no-firewall`, and such traffic is not
+//! checked.
 
 use std::collections::BTreeMap;
 

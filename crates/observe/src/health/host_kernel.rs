@@ -1,4 +1,9 @@
-//! Checks the privileges of this process, and the host's settings for namespaces and packets.
+//! The checks of this process's privileges, and of the kernel settings that netpipe depends on.
+//!
+//! These checks need none of netpipe's records. Some tell `netpipe doctor` whether netpipe can run
+//! here at all, such as those for `CAP_NET_ADMIN` and the kernel's namespace cookies. Others look
+//! for settings that drop packets silently, such as a strict `rp_filter` or a neighbour table that
+//! has overflowed. Each result is a finding, with a fix where there is one.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -10,6 +15,7 @@ use netpipe_sys::firewall::{FilterTableForwardPolicy, ForwardFilterState, IpFami
 use netpipe_sys::mounts::{self, MountInfo};
 use netpipe_sys::{netns, sysctl};
 
+/// Returns how serious the lack of `capability` is, and what fails without it.
 fn missing_capability_impact(capability: Capability) -> (FindingCode, &'static str) {
     match capability {
         Capability::NetAdmin => (FindingCode::HostUnusable, "links cannot be created"),
@@ -94,6 +100,7 @@ pub fn forward_policy_info_findings() -> Vec<Finding> {
         Err(error) => return vec![FindingCode::HostSetup.finding_from_error("firewall", &error)],
     };
 
+    // A family whose firewall rules could not be read gets a warning in addition to its summary.
     let warnings = state
         .families
         .iter()

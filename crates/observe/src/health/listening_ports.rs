@@ -1,6 +1,12 @@
-//! Compares a container's published and allowed ports with the ports on which it listens.
+//! The check of `netpipe status` for a container that does not listen where its configuration says
+//! it should.
 //!
-//! The allowed ports are those in the container's inbound access list, which users write as `in`. A
+//! A common mistake is to publish `80:80` for a program that listens on 8080, or only on 127.0.0.1.
+//! Another is to allow `3306 from app` in the inbound access list (the firewall rules that users
+//! write as `in`) of a database that listens on 5432. Both look like network faults.
+//!
+//! This file enters the container's namespace and compares its listening sockets with those ports.
+//! Many containers publish or allow more ports than they use, so only clear cases are reported. A
 //! list with `watch` only logs traffic instead of blocking it, and is ignored here.
 
 use std::net::{IpAddr, SocketAddr};
@@ -41,6 +47,7 @@ fn probe_in_current_netns(
     list: Option<&InboundList>,
 ) -> Option<String> {
     let mut listening = listeners::list_listen_addresses(L4Protocol::Tcp);
+    // That listener belongs to the container's DNS resolver, not to its program.
     listening.retain(|address| address.ip() != IpAddr::from(EMBEDDED_DNS_IP));
     let (port, need) = find_port_without_listener(published, list, &listening)?;
 
@@ -137,6 +144,8 @@ fn find_closed_allowed_port(list: &InboundList, open_ports: &[u16]) -> Option<u1
         let has_listener = open_ports
             .iter()
             .any(|port| range.contains(range.protocol, *port));
+        // The list may well be right if it allows a port that is open, or one of another protocol,
+        // whose listeners were not read.
         if range.protocol != PortProtocol::Tcp || has_listener {
             return None;
         }

@@ -1,12 +1,19 @@
-//! The health checks shared by `status`, `doctor`, `check`, `top`, `fabric status`,
+//! The health checks shared by `netpipe status`, `doctor`, `check`, `top`, `fabric status`,
 //! `fabric upgrade` and the metrics.
 //!
-//! Each check returns findings. Each host examines itself, and the querying host merges the
-//! findings of all hosts. A root cause is a finding that no other finding explains. Start reading
-//! at `HealthReport::collect`, which the other `collect_` functions build on.
+//! The user runs `netpipe status` on one host, and wants to hear about all of them. But much can be
+//! seen only locally, such as a closed firewall. So each host examines itself: this host runs the
+//! checks in the submodules, and asks the agents (netpipe's daemons) on the others to do the same.
+//! The question travels through the store, the database that the hosts share. In a fabric, where
+//! the hosts are also joined by tunnels, this host probes those tunnels meanwhile.
 //!
-//! A fabric is a set of hosts that are joined by tunnels and share a store. A manager is a host
-//! that runs a member (a server) of that store, and a voter is a manager that votes in Raft.
+//! Each check returns findings, which are merged into a `HealthReport`. If a full disk has broken
+//! three other things, `root_causes` keeps only the disk.
+//!
+//! Some problems pass by themselves. After a host has joined a fabric, for example, the managers
+//! that run the store's servers (members) take a moment to become voters in Raft. The other
+//! `collect_` functions and `recheck_until_confirmed` repeat the checks for such cases. Start
+//! reading at `HealthReport::collect`.
 
 mod access_lists;
 mod agent;
@@ -302,6 +309,8 @@ fn group_remote_findings(
             let faults = fabric_status.map(|status| &status.faults[..]);
             responses.into_findings_per_host(&ctx.host, faults.unwrap_or_default())
         }
+        // The fabric's findings already say that the store is down, which explains why the query
+        // failed.
         Err(_) if fabric_status.is_some_and(|status| !status.store_answers) => Vec::new(),
         Err(error) => {
             let error = error.with_prefix("cannot query the other hosts");

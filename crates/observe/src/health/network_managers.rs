@@ -1,4 +1,10 @@
-//! Checks that the host's network managers leave netpipe's links alone.
+//! The check of `netpipe status` that network managers, such as NetworkManager or systemd-networkd,
+//! leave netpipe's links alone.
+//!
+//! After `netpipe bridge port add br0 eth0`, a network manager that still has a configuration for
+//! `eth0` may take the NIC out of the bridge again. A configuration file that matches every link
+//! can do the same to netpipe's own veth pairs, bridges and tunnels. Each such case becomes a
+//! warning, with the commands that prevent it.
 
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;

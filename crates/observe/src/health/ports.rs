@@ -1,5 +1,9 @@
-//! Finds the published ports that some clients cannot reach. Start reading at
-//! `check_published_ports`.
+//! The checks of `netpipe status` for published ports that some clients cannot reach.
+//!
+//! A port that is published as `8080:80` can work in a local test and still fail for real clients.
+//! The host may have no default route. Clients may arrive over IPv6, while the container has only
+//! IPv4. Or another NAT rule or program may use port 8080 too. Each case gives a warning. Start
+//! reading at `check_published_ports`.
 
 use std::collections::BTreeSet;
 
@@ -59,6 +63,8 @@ fn find_ports_of_ipv4_only_containers(
         .iter()
         .any(|address| global_unicast.contains(address.ip.ip()));
     let is_ipv6_only = !has_ipv4_route && !host_addresses.is_empty();
+    // IPv6 clients are to be expected only if the host has a public IPv6 address, or cannot be
+    // reached by IPv4.
     if !has_public_ipv6 && !is_ipv6_only {
         return None;
     }

@@ -1,7 +1,14 @@
-//! Queries the other hosts' agents for their findings, and responds to their queries.
+//! Lets `netpipe status` on one host collect the findings of all the others.
 //!
-//! The querying host calls `request_health_from_agents`. The query travels through the shared
-//! store, and each agent answers it with `run_checks_and_publish_findings`.
+//! Suppose the user runs the command on `h1`, and the disk of `h2` is full. `h1` calls
+//! `request_health_from_agents`, which writes a query to the store, the database that the hosts
+//! share. netpipe's daemon on `h2`, the agent, sees the query and answers with
+//! `run_checks_and_publish_findings`. `h1` then marks the finding as coming from `h2`, and adds "on
+//! h2:" to its fix.
+//!
+//! A host that does not answer is a finding in itself. Hosts also report on their tunnels to each
+//! other, so a single dead host would be reported by all the rest, and `into_findings_per_host`
+//! drops those duplicates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -138,6 +145,8 @@ pub fn request_health_from_agents(
 ) -> Result<HealthResponses> {
     let started = Instant::now();
     let can_query = ctx.records.is_shared() && ctx.records.up_to_date_registry()?.is_some();
+    // Without a shared store there are no other hosts, which is fine. A shared store that cannot be
+    // reached is an error.
     if !can_query {
         return match ctx.records.outage_error() {
             Some(error) => Err(error),

@@ -1,8 +1,13 @@
-//! Finds services without healthy backends, drained hosts, and containers that are missing from
-//! discovery.
+//! The checks of `netpipe status` for load-balanced services, drained hosts, and discovery.
 //!
-//! Discovery is the read-only Docker API through which a client container lists the containers of
-//! its networks on all hosts. A listing is the description of a container that discovery serves.
+//! A service such as `api` spreads connections over containers, its backends. If one of three
+//! backends is unhealthy, that backend is reported. If none is healthy, the service itself is. A
+//! host that the user has drained for maintenance gets a reminder, because its backends receive no
+//! connections until the drain is undone.
+//!
+//! Discovery is a read-only Docker API through which a client, such as a reverse proxy, lists the
+//! containers of its networks on all hosts. It serves a description of each container, the listing,
+//! from the container's record. A container without a usable listing is invisible to such a client.
 
 use super::containers::failed_health_check_hint;
 use crate::finding::{Finding, FindingCode};
@@ -128,6 +133,8 @@ fn failed_backend_findings(service: &ServiceView) -> Vec<Finding> {
     let is_drained = backends
         .iter()
         .any(|backend| backend.state == BackendState::Drained);
+    // The service is down if a backend has failed or is drained. If its containers are just stopped
+    // or starting, it is merely idle, which is a warning.
     let (code, fix) = match backends.iter().find_map(fix_for) {
         Some(fix) => (FindingCode::ServiceDown, fix),
         None if is_drained => (FindingCode::ServiceDown, service.show_command_hint()),

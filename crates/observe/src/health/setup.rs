@@ -1,8 +1,13 @@
-//! Checks the files that `netpipe setup` installs. Containers attached by hand need none of these
-//! files, so a broken file is a fault, but a missing file is not.
+//! The checks of `netpipe status` and `netpipe doctor` for the files and systemd units that
+//! `netpipe setup` installs.
 //!
-//! The CDI (Container Device Interface) file and Podman's OCI hook make an engine call netpipe when
-//! a container starts. The member unit runs a server of the shared store.
+//! Two of the files make a container engine call netpipe when a container starts: the CDI
+//! (Container Device Interface) file, and Podman's OCI hook. They and the units name netpipe's
+//! program by its path, so they break if someone moves or replaces the program. A user who attaches
+//! containers by hand needs none of them, so a broken file is a fault, but a missing file is not.
+//!
+//! One unit, the member unit, runs a server of netpipe's shared database. Most hosts do not have
+//! it.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -208,6 +213,8 @@ fn check_engine_reads_cdi(engine: &EngineInfo, paths: &SetupPaths) -> Finding {
         return Finding::ok(DEVICES_CHECK_NAME, support);
     };
     let is_spec_dir = |path: &Path| path.canonicalize().ok() == spec_dir;
+    // The engine must search the directory of netpipe's file. If that directory does not exist yet,
+    // there is nothing to compare.
     if spec_dir.is_none() || search_dirs.iter().any(|path| is_spec_dir(path)) {
         return Finding::ok(DEVICES_CHECK_NAME, support);
     }

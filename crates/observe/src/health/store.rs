@@ -1,4 +1,10 @@
-//! Checks the embedded or the shared store.
+//! The checks that netpipe's database, the store, can be read, and that its directory is writable
+//! and has room.
+//!
+//! The store is either embedded, as a file in the state directory, or shared with other hosts and
+//! reached over the network. `netpipe doctor` may be the first command that a user ever runs, so
+//! neither the file nor the directory has to exist yet. The checks then look at the nearest
+//! existing parent directory, and create nothing.
 
 use std::path::Path;
 

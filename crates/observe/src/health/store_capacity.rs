@@ -1,5 +1,10 @@
-//! Checks that a shared store has free space. netpipe only prints the fix and never compacts,
-//! because other programs may need the history.
+//! The check of `netpipe status` that a shared store, netpipe's etcd-compatible database, has room
+//! left.
+//!
+//! Each of the store's servers, or members, has a quota, and the history of old revisions counts
+//! towards it. Once the quota is reached, nothing new can be recorded. The check warns from 80 %.
+//! It only prints the commands that free the space, and does not run them, because other programs
+//! may need the history.
 
 use crate::finding::{Finding, FindingCode};
 use netpipe_context::Context;

@@ -1,5 +1,15 @@
-//! The health checks that must run on the host that they examine. Start reading at
-//! `run_all_checks`.
+//! The health checks that must run on the host that they examine, for `netpipe status` and similar
+//! commands.
+//!
+//! The checks depend on each other. If Docker is stopped, it is pointless to ask it about each
+//! container, and a dozen failed checks would bury the one cause. `run_all_checks` therefore starts
+//! with the basics, such as the disk and the container engine, and skips whatever they rule out. If
+//! the store, netpipe's shared database, is unreachable, many checks can still use this host's
+//! local copy of the records.
+//!
+//! One check compares those records with the kernel, as `netpipe check` does. A difference is
+//! called drift. The drift of a container that the user has stopped is only a warning, and that of
+//! a container already reported as crashed is left out.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -112,6 +122,8 @@ fn run_feature_checks(ctx: &Context, prerequisites: Prerequisites, findings: &mu
         compares_records,
         has_containers,
     } = prerequisites;
+    // The check for denied traffic asks netpipe's DNS server too, so it is skipped if that server
+    // is known to be down.
     let has_dns = findings
         .iter()
         .all(|finding| finding.code != Some(FindingCode::DnsDown));

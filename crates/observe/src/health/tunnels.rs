@@ -1,8 +1,13 @@
-//! Checks this host's tunnels, and the VLANs of its bridge ports.
+//! The checks of `netpipe status` for this host's tunnels, and for the VLANs of its bridge ports.
 //!
-//! A remote is one of the addresses that a tunnel sends to, and each has a prober. A tunnel is
-//! silent if neither a reply nor an ICMP error comes back from a remote. A risk is a fault that is
-//! reported only as a warning.
+//! A tunnel's link is up even if nothing gets through, so the only way to know is to send
+//! something. Each address that a tunnel sends to, a remote, has a prober for that. Bridges are
+//! probed for loops, which arise easily when three hosts are all connected to each other.
+//!
+//! A tunnel is silent if neither a reply nor an ICMP error comes back. That may mean a closed
+//! firewall, or just that the containers at the other end are stopped.
+//! `downgrade_unproven_silent_tunnels` decides once the other hosts have reported. A fault with
+//! `is_risk` is such an unproven one, or another that normally deserves only a warning.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -39,6 +44,8 @@ pub fn find_tunnel_faults_and_unrecorded_vlans(ctx: &Context) -> Result<Vec<Find
 }
 
 fn fault_to_finding(fault: TunnelFault) -> Finding {
+    // A fault that names a remote host is reported for that host, and any other for the tunnel or
+    // bridge here.
     let finding = if let Some(silent_host) = fault.lost_host {
         let code = if fault.is_risk {
             FindingCode::TunnelSilent
@@ -58,6 +65,8 @@ fn fault_to_finding(fault: TunnelFault) -> Finding {
     finding.with_check_name("tunnels").with_fix(fault.hint)
 }
 
+/// Finds VLANs that someone has added to a bridge port by hand. They work now, but netpipe cannot
+/// restore them after a reboot.
 fn find_unrecorded_vlans(ctx: &Context) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     for (bridge, port, unrecorded) in vlan::list_unrecorded_port_vlans(ctx)? {
@@ -166,6 +175,8 @@ fn find_vlan_fault(
     vlans.insert(tunnel.vlan_ids().last().unwrap_or(DEFAULT_VLAN));
 
     let fault = vlans.into_iter().find_map(|vlan| {
+        // With STP, a loop is broken up, but possibly in a way that cuts off a VLAN. Without STP,
+        // the loop itself is the danger.
         if bridge.link.stp {
             find_vlan_cut_off_by_stp(bridge, vlan)
         } else {

@@ -1,9 +1,17 @@
-//! Checks the host's routes and routing rules against the tenants' source NAT (SNAT) addresses.
+//! The checks of `netpipe status` for host routes and routing rules that clash with the tenants'
+//! source NAT (SNAT).
 //!
-//! A tenant's router translates outbound traffic to one address from the SNAT range, and sends the
-//! traffic to the host through a veth pair, the uplink. The host's ends of the uplinks are named
-//! `npr…`. The range is normally a private one. It can also be link-local, for example if no
-//! private range is free. The user's own rules for private ranges then do not match the tenants.
+//! A tenant is an isolated group of networks with its own router. That router translates outbound
+//! traffic to one address from the SNAT range, and sends it to the host through a veth pair, the
+//! uplink, whose host end is named `npr…`. The host thus does not see the containers' own
+//! addresses.
+//!
+//! This surprises a user who adds `ip rule add from 10.1.0.0/24 table 7` to send a tenant's network
+//! through a VPN: the rule does not match. The fix is a rule for the uplink. Trouble also arises if
+//! a tenant's SNAT address lies in a network that the host has a route to.
+//!
+//! The range is normally a private one. It can also be link-local, for example if no private range
+//! is free, and the user's own rules for private ranges then do not match the tenants.
 
 use std::net::IpAddr;
 

@@ -1,5 +1,10 @@
-//! The `netpipe_access_…` metrics. Their labels name no client or port, because a port scan would
-//! add a time series for each port.
+//! The `netpipe_access_…` metrics, which count the containers that have firewall rules (access
+//! lists), and the packets that those rules have denied.
+//!
+//! A list either enforces its entries, or has `watch` and merely logs what it would deny. The
+//! counters are kept for each tenant, an isolated group of networks. Their labels name no client or
+//! port, because a port scan would add a time series for each port. `netpipe denied` shows those
+//! details.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,11 @@
-//! The `netpipe_…` metrics: attachments, addresses, leases, tunnels, the agent and the store. An
-//! attachment is an interface that netpipe has given to a container.
+//! netpipe's own metrics, named `netpipe_…`, as opposed to those that imitate cAdvisor.
+//!
+//! `netpipe metrics` prints them for Prometheus. They cover the attachments, which are the
+//! interfaces that netpipe has given to containers, as well as free addresses, leases, tunnels,
+//! netpipe's daemon (the agent) and its database (the store).
+//!
+//! Metrics matter most while something is broken. A group that cannot be read therefore causes only
+//! a warning, and the other groups are still written.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -52,6 +58,7 @@ fn append_attachment_and_tenant_metrics(
 ) -> Result<()> {
     let attachments =
         list::read_attachment_link_states(ctx, ctx.registry()?.attachments()?.records)?;
+    // The count of `active` attachments is reported even if it is zero.
     let mut counts_by_state: BTreeMap<&str, u32> = [("active", 0)].into();
     for attachment in &attachments {
         *counts_by_state
@@ -119,6 +126,8 @@ struct AddressPool {
 /// Appends the total and the free number of addresses of each network, by address family.
 fn append_address_pool_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> Result<()> {
     let networks = network::list(ctx)?;
+    // Without the other hosts' addresses, the count of free addresses would be too high, so none is
+    // reported.
     if !knows_addresses_of_all_hosts(ctx) {
         return Ok(());
     }
@@ -206,6 +215,8 @@ fn append_tunnel_up_metric(ctx: &Context, text: &mut MetricsTextBuilder) -> Resu
         let mut down_count = 0;
         for link_record in record.per_link_records() {
             let link = links::find(&mut ctx.open_host_netlink()?, &link_record.name)?;
+            // The alias shows that the link is netpipe's own, and not another link with the same
+            // name.
             let is_link_up =
                 link.is_some_and(|link| link.up && link.alias == Some(link_record.owner_mark()));
             if !is_link_up {

@@ -1,4 +1,10 @@
 //! The `netpipe_tenant_…` metrics, and the metric of published ports.
+//!
+//! A tenant is an isolated group of networks with its own router, a network namespace. Its traffic
+//! to the outside passes one veth pair between that router and the host, the uplink, so the
+//! uplink's counters give the tenant's external traffic. The router supplies the counts of tracked
+//! connections and dropped packets. A tenant without a router on this host has no samples for
+//! those.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -151,6 +157,7 @@ fn collect_tenant_metrics<'a>(
 
     let tenants = managed_networks.tenants().into_iter().map(|name| {
         let router = open_router_netns(ctx, name).ok().flatten();
+        // A router that is absent because this host does not need it must not look like a failure.
         let needs_router = router.is_some() || host_needs_tenant_router(ctx, name).unwrap_or(true);
         let has_router = needs_router.then_some(router.is_some());
 

@@ -1,9 +1,17 @@
-//! The services of all tenants, as this host sees them. A service is a load-balanced name and
-//! address for containers, which are called its backends. The field names of the views are the keys
-//! of `--json`.
+//! The load-balanced services of all tenants, as `netpipe service list`, `netpipe status` and the
+//! metrics show them.
 //!
-//! The mesh is what this host knows about the other hosts' containers and services. The agent saves
-//! it in a file, for use during an outage of the store.
+//! A service such as `api` is a name and an address in a tenant, an isolated group of networks. Its
+//! connections go to containers, the backends, which can be on any host. `AllServicesStatus::read`
+//! gets the services and the backends' states from the store, the database that the hosts share.
+//! Only a backend's own host knows its open connections, so `fetch_host_reports` asks for those
+//! separately.
+//!
+//! While the store is unreachable, this host has just a copy of its own records. netpipe's daemon,
+//! the agent, also saves what it knows about the other hosts, the mesh, in a file, and the remote
+//! backends are then taken from there.
+//!
+//! The field names of the views are the keys of `--json`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,5 +1,9 @@
 //! An index of this host's attachments, the interfaces that netpipe has given to containers and
-//! other targets. The statistics use it to name each interface's network and published ports.
+//! other namespaces (targets).
+//!
+//! The kernel tells `netpipe stats` that `eth1` of `web` has received so many bytes, but not which
+//! bridge, VLAN or network that interface belongs to. netpipe's records do, and they also have the
+//! published ports that the container engine does not know about.
 
 use std::collections::HashMap;
 

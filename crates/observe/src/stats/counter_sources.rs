@@ -1,7 +1,13 @@
-//! Finds where each container's usage counters can be read: its cgroup, and the interfaces of its
-//! network namespace. Such a pair is a source. Start reading at `find_all_sources`.
+//! Finds where `netpipe stats` can read each container's usage counters.
 //!
-//! The containers are found by walking the cgroup tree, without asking a container engine.
+//! CPU, memory and disk usage are in the container's cgroup. Its traffic is in
+//! `/proc/<PID>/net/dev` of any process in that cgroup. Such a pair of places is a source.
+//!
+//! The containers are found by walking the cgroup tree, without asking a container engine. A name
+//! such as `docker-<ID>.scope` contains the container's ID, by which the source is later matched
+//! with the engine's list. A namespace such as `netns:lab`, to which netpipe has given an
+//! interface, has no cgroup, and gets a source for its traffic alone. Start reading at
+//! `find_all_sources`.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -67,6 +73,7 @@ pub(super) fn find_all_sources(
     let mut sources = find_sources_with_cgroups(files, attachments);
     for target in &attachments.targets {
         let key = target.to_string();
+        // Containers were already found by their cgroups, and the host has statistics of its own.
         if matches!(target, Target::Container(_) | Target::Host) || sources.contains_key(&key) {
             continue;
         }

@@ -1,4 +1,12 @@
-//! Fetches the engines' lists of containers and images in background threads.
+//! Fetches the container engines' lists of containers and images for `netpipe stats`.
+//!
+//! The kernel has the usage counters, but only an engine such as Docker or Podman knows the
+//! containers' names and images. A host can run several engines, so each is queried in its own
+//! thread, while the caller reads the counters.
+//!
+//! With many containers, Docker's answer is the slowest part of the command. A long list is
+//! therefore saved in a file, together with a bookmark into the engine's events. The next command
+//! reuses the list if no event since that bookmark shows a change.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,10 @@
-//! Statistics of the host itself: processors, memory, file systems and network interfaces.
+//! Statistics of the host itself for `netpipe stats`: processors, memory, file systems and network
+//! interfaces.
+//!
+//! A host with a hundred containers also has a hundred veth ends and many overlay mounts. Listing
+//! them would bury the few interfaces and disks that the user cares about, so much of this file
+//! filters them out. How much is read depends on the `SamplingMode`: `netpipe top`, for example,
+//! needs neither disks nor interfaces.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -249,6 +255,8 @@ fn read_interface_stats(
     let is_host_end =
         |link: &Link| link.peer_in_other_netns && link.kind.as_deref() == Some("veth");
 
+    // A veth pair into another namespace normally leads to a container. One that leads to a
+    // tenant's router is kept, because it carries that tenant's traffic.
     let host_links = links
         .iter()
         .filter(|link| !is_host_end(link) || tenant_of(link).is_some());

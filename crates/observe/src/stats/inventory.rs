@@ -1,9 +1,14 @@
-//! Combines the list of running containers with two samples of their counters into statistics.
-//! Start reading at `ContainerInventory::build_container_stats`.
+//! Combines the list of running containers with two samples of their counters into the rows of
+//! `netpipe stats`.
 //!
-//! A listing is one container engine's list of containers. A source is the cgroup and network
-//! namespace from which a container's counters are read, and its key is normally the container's
-//! ID. An attachment is an interface that netpipe has given to a container.
+//! Three things are known about a container such as `web`, each from a different place. An engine's
+//! listing has its name, image and ID. Under that ID as the key, a source says which cgroup and
+//! network namespace its counters are read from. And netpipe's records of its interfaces, the
+//! attachments, say that `eth1` is on `br0`. The inventory holds all three.
+//!
+//! They do not always match up. A source that no engine lists, such as an LXC container or a plain
+//! namespace, still gets a row if it has a name. Start reading at
+//! `ContainerInventory::build_container_stats`.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -218,7 +223,8 @@ impl ContainerStats {
         self
     }
 
-    /// Builds the statistics of a namespace, or of a container that no engine lists.
+    /// Builds the statistics of a namespace, or of a container that no engine lists. Returns `None`
+    /// if no name is known for it.
     fn from_unlisted_target(
         source: &ContainerCounterSource,
         samples: &UsageSamplePair<'_>,

@@ -1,6 +1,9 @@
-//! Saves the counters of the last `netpipe stats` in the state directory. Rates since that saved
-//! sample are more accurate than rates over a short interval, and the next command needs only one
-//! sample of its own.
+//! Saves the counters of the last `netpipe stats`, so that the next one can answer at once.
+//!
+//! A rate needs two samples. On its own, the command takes both, a tenth of a second apart, which
+//! costs time and gives rough numbers. If a script runs it every five seconds, the previous run's
+//! sample serves as the first one instead. The sample is kept in a file in the state directory,
+//! with only the counters that rates are computed from, and is used for at most ten seconds.
 
 use std::collections::HashMap;
 use std::path::PathBuf;

@@ -1,5 +1,12 @@
-//! Resource usage of this host and its containers. This file has the report, whose serialised field
-//! names are the stable `--json` output. `StatsSampler` produces the reports.
+//! Resource usage of this host and its containers, for `netpipe stats`, `netpipe top` and the
+//! metrics.
+//!
+//! The kernel keeps only running totals, such as the bytes that an interface has received. A rate
+//! therefore takes two samples: 1000 bytes and then 1500 bytes half a second later make 1000 bytes
+//! per second. Without an earlier sample, or after a counter was reset, the rate is zero.
+//!
+//! This file has the report, whose serialised field names are the stable `--json` output.
+//! `StatsSampler` produces the reports.
 
 mod attachments;
 mod counter_sources;

@@ -1,12 +1,19 @@
-//! Takes samples of the counters, and turns them into reports. Start reading at
-//! `StatsSampler::sample`.
+//! Takes the samples behind `netpipe stats`, `netpipe top` and the metrics, and turns them into
+//! reports.
 //!
-//! A rate needs two samples of a counter. If the previous command saved a recent sample, this
-//! command takes only the second sample, while it queries the container engines. Otherwise it takes
-//! both samples.
+//! A report needs an inventory, the list of running containers with the cgroup and network
+//! namespace (the source) from which each one's counters are read. It also needs two snapshots of
+//! all counters, to compute rates. The rest of this file is about getting these quickly.
 //!
-//! A snapshot is one sample of all counters. The inventory is the list of running containers, with
-//! the cgroup and the network namespace (the source) from which each container's counters are read.
+//! A single `netpipe stats` reads the counters while it waits for the container engines. If the
+//! previous command has saved a recent snapshot, that is the only reading. Otherwise a second one
+//! follows.
+//!
+//! `netpipe top` samples every second by default. It keeps the inventory until a link changes,
+//! which happens when a container with a network starts or stops. For containers that are not near
+//! the screen, it reads only the CPU time. The metrics have no rates, and need just one snapshot.
+//!
+//! Start reading at `StatsSampler::sample`.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -240,6 +247,8 @@ impl<'a> StatsSampler<'a> {
         })
     }
 
+    /// Closes the cached file descriptors of cgroups that no longer belong to a container, so that
+    /// a long-running sampler does not accumulate them.
     fn close_files_of_removed_cgroups(&self, sources: &CounterSourcesByContainer) {
         let groups: HashSet<_> = sources
             .values()

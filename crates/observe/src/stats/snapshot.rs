@@ -1,7 +1,12 @@
-//! One sample of the counters of the host and of all containers.
+//! One sample of the counters of the host and of all containers. `netpipe stats` and `netpipe top`
+//! compute rates from two such snapshots.
 //!
-//! A source is the cgroup and network namespace from which a container's counters are read, and its
-//! key is normally the container's ID. A detailed sample has all counters, not only processor time.
+//! Each container's counters are read from its source, a cgroup and a network namespace, and are
+//! stored under the source's key, normally the container's ID.
+//!
+//! Reading everything every second is costly with many containers. `netpipe top` therefore takes a
+//! detailed sample only of those near the screen. For the others it reads the processor time, which
+//! it needs for sorting, and carries their other counters over from the previous snapshot.
 
 use std::collections::HashMap;
 use std::path::PathBuf;

@@ -1,11 +1,20 @@
-//! Finds the access lists on a path, and their verdicts on the traced connection and on its probes.
-//! Start reading at `find_access_lists_on_path`.
+//! The part of `netpipe trace` that finds the firewall rules (access lists) on a path, and works
+//! out their verdicts.
 //!
-//! An access list is a container's inbound (`in`) or outbound (`out`) firewall rules. A list with
-//! `watch` logs the traffic that it does not allow, instead of blocking it. A container without a
-//! list of its own has its network's default, and a list from its image can only narrow that
-//! default. The outer address of a published port is the host's, and the inner address is the
-//! container's.
+//! Suppose `db` has the inbound list `5432 from api`, and the user runs
+//! `netpipe trace web db:5432`. The probes would just vanish. Evaluating the list from netpipe's
+//! records gives a better answer: it has no entry for that port from `web`, and `5432 from web` is
+//! the entry to add. The verdicts also decide which probes make sense, because a list can allow a
+//! TCP port but no pings.
+//!
+//! Which lists apply depends on the path. Inside a tenant, an isolated group of networks, it is the
+//! destination's inbound list (`in`). Traffic that leaves the tenant passes the source's outbound
+//! list (`out`). If it then enters a published port, from the host's outer address to the
+//! container's inner one, that container's inbound list applies too.
+//!
+//! A list with `watch` logs what it would deny, instead of blocking it. A container without a list
+//! of its own has its network's default, and a list from its image can only narrow that default.
+//! Start reading at `find_access_lists_on_path`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -72,6 +81,7 @@ impl<'a> PathWalker<'a> {
             return AccessListsOnPath::default();
         }
 
+        // Without a route or a source address, no packet is sent, so no list can be in the way.
         let Ok(egress) = self.from.look_up_route(ip, self.to, topology) else {
             return AccessListsOnPath::default();
         };
@@ -351,6 +361,8 @@ impl AccessListCheck<'_> {
                 self.missing_entry_message(),
                 self.peer.format_allow_entry(self.traffic)
             ))
+        // The recorded list denies the traffic, yet the probes passed, so the rules in the kernel
+        // are out of date. A list with DNS names may allow addresses that the records do not show.
         } else if verdict == AccessVerdict::Denied && has_passed && !self.has_dns_names() {
             Some(format!(
                 "{}, but the packets have passed; on that host, run: netpipe check --repair",
@@ -454,6 +466,8 @@ impl<'a> AccessListsOnPath<'a> {
         self.checks.iter().find(|check| check.verdict() == state)
     }
 
+    /// Returns the blockage for the first list that denies the traced traffic, or `None` if no list
+    /// does.
     pub fn first_denial(&self) -> Option<Blockage> {
         let check = self.first_with_verdict(AccessVerdict::Denied)?;
         let entry = check.peer.format_allow_entry(check.traffic);
@@ -518,6 +532,7 @@ impl<'a> AccessListsOnPath<'a> {
         let is_denied = self.first_with_verdict(AccessVerdict::Denied).is_some();
         for check in &self.checks {
             probes.extend(check.probe_log_entries(is_denied));
+            // The lists behind a denial never see the probes.
             if check.verdict() == AccessVerdict::Denied {
                 break;
             }
@@ -526,6 +541,8 @@ impl<'a> AccessListsOnPath<'a> {
     }
 }
 
+/// Describes a connection from the outside address `client` through a published port, as the list
+/// of the container at `inner` sees it.
 fn build_published_port_check<'a>(
     attachment: &'a AttachmentWithAccessLists,
     client: IpAddr,

@@ -1,9 +1,13 @@
-//! Traces the path within one layer 2 segment: the containers' host ends (the host's side of their
-//! veth pairs), their bridge, its VLANs and its packet filters. Start reading at
-//! `walk_across_bridge`.
+//! The part of `netpipe trace` that follows packets across a bridge.
 //!
-//! A link called `inner` is the interface inside a container. A blockage says where and why packets
-//! stop, and each `check_` function returns one, or `None` if the packets pass.
+//! Suppose `web` and `db` are both attached to `br0`. A packet leaves the interface inside `web`,
+//! which the code calls `inner`, and comes out at the host's side of that veth pair, the host end.
+//! It then crosses the bridge to the host end of `db`. Much can stop it on the way: a port that is
+//! down, two different VLANs, a duplicate MAC address, or the host's firewall, which also sees
+//! bridged frames if br_netfilter is on.
+//!
+//! Each `check_` function looks for one such cause. It returns a blockage, which says where and why
+//! packets stop, or `None` if they pass. Start reading at `walk_across_bridge`.
 
 use std::net::IpAddr;
 
@@ -32,10 +36,13 @@ impl PathWalker<'_> {
             }
         };
 
+        // The next hop is a gateway, and the caller follows the path from there.
         if next_hop != self.address {
             return Ok(None);
         }
 
+        // A destination that is not on this host can only be behind one of the bridge's tunnels or
+        // other ports.
         let blockage = match self.to {
             None => self.walk_through_tunnels(&source_port)?,
             Some(to) => self.check_destination_bridge_port(&egress.link, &source_port, to),
@@ -107,6 +114,8 @@ impl PathWalker<'_> {
         };
         let kind = inner.kind.as_deref().unwrap_or_default();
         self.add_hop(&self.ctx.host, &parent.name, format!("{kind} on it"));
+        // The next hop is the host's own address on the parent NIC, which a macvlan cannot reach
+        // directly. That explanation is saved in case no reply arrives.
         if topology.host.link_by_address(next_hop) == Some(parent) {
             self.if_unanswered = Some(self.missing_host_shim_blockage(self.from, inner, parent));
         }
@@ -272,6 +281,8 @@ impl PathWalker<'_> {
         })
     }
 
+    /// Returns a blockage if both ports have the bridge's `isolated` flag. An isolated port can
+    /// still reach ports without the flag.
     fn check_port_isolation(
         &self,
         source_port: &Link,

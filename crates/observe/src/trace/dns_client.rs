@@ -1,4 +1,10 @@
-//! Sends DNS queries from the source's namespace, to the servers that the source's programs use.
+//! A small DNS client, with which `netpipe trace` resolves a name the way the source container
+//! would.
+//!
+//! Packets from `web` may reach `db` while the name `db` does not resolve there. Asking the host's
+//! resolver would not show that. So this file reads the container's own `/etc/hosts` and
+//! `/etc/resolv.conf`, and sends queries to the listed servers from inside the container's network
+//! namespace.
 
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
@@ -41,6 +47,8 @@ pub(super) fn first_three_resolv_conf_servers(conf: &ResolvConf) -> Vec<IpAddr> 
         .netpipe_server
         .map(|nameserver| nameserver.server)
         .into_iter();
+    // netpipe's own server comes first. The servers that the container engine had configured
+    // follow, unless netpipe has hidden them.
     let engine_servers = (!conf.is_only_server && !conf.hides_fallback)
         .then(|| resolv_conf::parse_nameservers(&conf.engine_lines));
     netpipe_server

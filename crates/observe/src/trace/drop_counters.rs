@@ -1,8 +1,15 @@
-//! Finds the firewall rule or reverse path filter that drops a trace's probes, by comparing the
-//! drop counters before and after the probes. Start reading at `DropCounters::confirm_drop_cause`.
+//! Finds the firewall rule or reverse path filter that drops the probes of `netpipe trace`.
 //!
-//! The walker has the path that the probes take. A blockage says where and why packets stop. A
-//! tenant is an isolated group of networks with its own router.
+//! When probes vanish although the configuration looks right, the kernel's counters can tell where.
+//! They are read before and after the probes, in every namespace on the path, which the
+//! `PathWalker` knows. A drop rule whose counter has grown by the number of probes is a suspect.
+//! Other traffic could have raised it too, so the probes are sent again, and the rule is blamed
+//! only if its counter grows again.
+//!
+//! What to tell the user depends on whose rule it is. For a rule of Docker, the hint is to connect
+//! both containers to one network. For the connection limit of a tenant (an isolated group of
+//! networks), it is to raise the limit. For an unknown rule, it is the commands to see and delete
+//! it. The result is a `Blockage`. Start reading at `DropCounters::confirm_drop_cause`.
 
 use std::path::Path;
 

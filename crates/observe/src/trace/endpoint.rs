@@ -1,4 +1,11 @@
-//! One end of a trace: a namespace of this host with its links, addresses and routes.
+//! One end of the path in `netpipe trace`: an open network namespace of this host, with a snapshot
+//! of its links, addresses and routes.
+//!
+//! The namespace can be a container's, the host's own, or that of the router of a tenant (an
+//! isolated group of networks). The trace treats them alike, except in its hints. A command that
+//! fixes something inside `web` must be run there, so each endpoint knows a prefix such as
+//! `netpipe exec web --`. The checks here return a `Blockage`, which says where and why packets
+//! stop.
 
 use std::net::IpAddr;
 

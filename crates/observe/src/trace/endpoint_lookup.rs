@@ -1,9 +1,16 @@
-//! Resolves the endpoints of a trace. Tenants may use the same addresses, so the source's networks
-//! decide which owner of an address is meant.
+//! Works out what the two arguments of `netpipe trace FROM TO` refer to.
 //!
-//! The entry points are `resolve_and_open_source_netns` and `resolve_destinations`. An endpoint is
-//! an open network namespace on this host: that of a container, of another target, or of the host.
-//! An attachment is an interface that netpipe has given to a target.
+//! The source must be on this host, and becomes an endpoint: an open network namespace. The
+//! destination is harder. Tenants, which are isolated groups of networks, can each have a container
+//! `db` and can use the same addresses. In `netpipe trace web db`, the user means the `db` that
+//! `web` would reach, so names and addresses are looked up from the source's point of view.
+//!
+//! A name can lead to several destinations, such as the replicas of a Compose service on different
+//! hosts. A container can also have several interfaces from netpipe (attachments), and the trace
+//! then takes the address that the source reaches most directly. `AttachmentDistance` and
+//! `AddressDistance` define those preferences.
+//!
+//! The entry points are `resolve_and_open_source_netns` and `resolve_destinations`.
 
 use std::net::IpAddr;
 
@@ -29,6 +36,8 @@ pub(super) struct TraceDestination {
     pub remote_attachment: Option<AttachmentRecord>,
 }
 
+/// Opens the namespace in which the trace starts. An address is accepted if it belongs to exactly
+/// one container on this host, or else to the host itself.
 pub(super) fn resolve_and_open_source_netns(
     topology: &HostTopology<'_>,
     endpoint: &TraceEndpointArg,
@@ -205,6 +214,8 @@ fn resolve_in_tenant_dns(
     let is_in_tenant = topology
         .attachments_of(from)
         .any(|record| record.tenant.is_some());
+    // The source's own `db` may be stopped. Saying so is better than going on to find a running
+    // `db` of another tenant.
     if is_in_tenant
         && let Some(stopped_error) = name_lookup::stopped_container_error(topology, target, from)
     {

@@ -1,5 +1,10 @@
-//! Simulates the host's firewall and the destination's firewall, for the parts of a path that pass
-//! through those firewalls.
+//! The part of `netpipe trace` that asks whether a firewall would let the traced traffic pass.
+//!
+//! No packet is sent here. The traffic is described as a flow, with its interfaces, addresses and
+//! protocol, and the rules are evaluated against that description. This can name the rule or the
+//! chain's policy that is in the way, together with a command that allows the traffic. Both the
+//! host's firewall and the one inside the destination container are checked, first for pings, and
+//! later for the TCP port that the user asked about.
 
 use super::endpoint::EgressRoute;
 use super::{Blockage, PathWalker};
@@ -93,6 +98,8 @@ fn strip_shell_comment(command: &str) -> &str {
         .map_or(command, |(command, _)| command)
 }
 
+/// Converts a blocking rule in the namespace called `at` into the trace's result. If the firewall
+/// denies by default, this explanation outranks one from a rule's drop counter.
 pub(super) fn firewall_blocker_to_blockage(at: &str, blocker: FirewallBlockerAdvice) -> Blockage {
     Blockage {
         is_certain: matches!(blocker.cause, DropCause::Policy | DropCause::LastRule),

@@ -1,8 +1,13 @@
-//! Traces the part of the path that this host routes between its interfaces.
+//! The part of `netpipe trace` that follows packets which this host routes between its interfaces.
 //!
-//! `egress` is the source's own route to the destination, and `host_route` is the route on which
-//! this host forwards the packets. A link called `inner` is the interface inside a container. A
-//! blockage says where and why packets stop; `None` means that none was found.
+//! Suppose `web` is on `br0`, its gateway is the host's address on that bridge, and the user traces
+//! to 192.0.2.1. The container's own route is called `egress`, and the route on which the host
+//! sends the packets onward is `host_route`. The host must have forwarding on, its `rp_filter` must
+//! accept the packets, and its firewall must let them through. The replies also need a way back,
+//! which usually takes masquerading.
+//!
+//! The same steps lead to another container, whose own interface is called `inner`. Each function
+//! returns a blockage, which says where and why packets stop, or `None` if it finds none.
 
 use std::net::IpAddr;
 
@@ -35,6 +40,8 @@ impl PathWalker<'_> {
         let has_nat = self.is_nat_gateway(egress, gateway);
         let topology = self.topology;
         let Some(ingress_link) = topology.host.link_by_address(gateway) else {
+            // netpipe should have put this gateway address on the bridge, so someone has removed
+            // it. Any other gateway is just another machine.
             if has_nat {
                 let reason = format!("the gateway {gateway} is missing on its bridge");
                 return Ok(Some(Blockage::with_repair_hint(&self.ctx.host, reason)));
@@ -291,10 +298,14 @@ impl PathWalker<'_> {
         let host = &self.ctx.host;
         let to = self.address;
         let link = &host_route.link;
+        // The host itself reaches the destination, so the likely fault is that replies cannot find
+        // their way back to the container.
         if reachability::answers_ping(to, SMALL_PING_BYTES) {
             return Ok(self.check_missing_masquerade(egress, host_route));
         }
 
+        // The host gets no reply either. Asking for the next hop's MAC address shows whether the
+        // fault is on the local link or further away.
         let next_hop = host_route.gateway.unwrap_or(to);
         let source = link
             .mac

@@ -1,8 +1,15 @@
-//! This host's side of a trace: which bridge, VLAN or NIC a container's interface is plugged into.
+//! What `netpipe trace` knows about this host: its links, netpipe's records, and how containers are
+//! plugged in.
 //!
-//! In this module, `inner` is an interface inside a container, and its host end is the other side
-//! of its veth pair. An endpoint is the open network namespace of a container or of the host. An
-//! attachment is an interface that netpipe has given to one of those.
+//! A trace starts with an interface inside a container, called `inner` here, and needs to know
+//! where it leads. If it is a veth pair, the other side is a link on the host, the host end, which
+//! is a port of a Linux or Open vSwitch bridge. If it is a macvlan, it sits on one of the host's
+//! NICs. The bridge or NIC, together with the port's VLANs, is a segment.
+//!
+//! These answers come from the kernel, because the point of a trace is to find where reality
+//! differs from what was intended. The records of the interfaces that netpipe has created
+//! (attachments) mainly supply names and hints. An endpoint is the open network namespace of a
+//! container or of the host.
 
 use std::cell::OnceCell;
 use std::fmt;
@@ -153,6 +160,8 @@ impl<'a> HostTopology<'a> {
         })
     }
 
+    /// Returns the host's side of the veth pair `inner`, or `None` if `inner` is no veth or its
+    /// peer is not on the host.
     pub fn find_host_veth_end(&self, inner: &Link) -> Option<&Link> {
         let is_veth = |link: &Link| link.kind.as_deref() == Some("veth");
         // Exclude links to routers, including the host's own links into tenants' networks. Their
@@ -168,6 +177,8 @@ impl<'a> HostTopology<'a> {
         if !is_veth(inner) {
             return None;
         }
+        // An interface index is unique only within one namespace, so both links must name each
+        // other as their peer.
         self.host_links().find(|link| {
             !is_router_link(link)
                 && is_veth(link)

@@ -1,12 +1,19 @@
-//! Determines the tenant of each endpoint of a trace, and detects endpoints that tenant isolation
-//! separates.
+//! The part of `netpipe trace` that recognises endpoints which are kept apart because they are in
+//! different tenants.
 //!
-//! Probes cannot detect tenant isolation, because the same address may belong to another container
-//! in the source's tenant.
+//! A tenant is an isolated group of networks with its own router, and two tenants can use the same
+//! addresses. Suppose `web` is in `acme`, and `db` is in `emca` with the address 10.1.0.5. A ping
+//! from `web` to that address might well be answered, but by another container of `acme`. So probes
+//! cannot detect this isolation, and it is worked out from netpipe's records of the containers'
+//! interfaces, the attachments.
 //!
-//! A tenant is an isolated group of networks with its own router. An attachment is an interface
-//! that netpipe has given to a container. Drift is a difference from the records. A fabric is a set
-//! of hosts that share their tenants.
+//! A container can be in several tenants, and then its route to the address decides which one
+//! counts. The result is a blockage that explains the separation and suggests a way through, such
+//! as a published port.
+//!
+//! This file also checks whether a tenant's router differs from the records (drift), and explains
+//! why a tenant cannot ping the other hosts of its fabric, the cluster of hosts that share the
+//! tenants.
 
 use std::net::IpAddr;
 

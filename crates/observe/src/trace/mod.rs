@@ -1,13 +1,21 @@
 //! Traces the path from one container, host or address to another, and finds where it is blocked.
+//! This is the work behind `netpipe trace web db:5432`.
 //!
-//! The trace first walks the kernel's configuration: interfaces, ports, VLANs, routes and routers.
-//! Then it sends probes, and the rules' counters show which rule dropped the probes. A blockage
-//! says where and why the packets stop.
+//! A failed ping says nothing about the cause, so the trace has two phases. First, a `PathWalker`
+//! follows the kernel's configuration hop by hop without sending anything: the route in `web`, its
+//! bridge port, the VLANs, any router, and the link of `db`. That may already predict a `Blockage`,
+//! which says where and why packets stop and how to fix it. Then it sends probes to test the
+//! prediction. If they are lost unexpectedly, the firewall rules' counters show which rule dropped
+//! them.
 //!
-//! A tenant is an isolated group of networks with its own router. An access list is a container's
-//! firewall rules. Drift is a difference between a container's interface and its record.
+//! Some paths are blocked on purpose. `web` and `db` may be in different tenants, which are
+//! isolated groups of networks with their own routers. Or the firewall rules of `db`, its access
+//! list, may not admit `web`. The blockage then explains the design. At the other extreme, an
+//! endpoint's interface may no longer match netpipe's record of it, which is called drift, and the
+//! hint is then to repair it.
 //!
-//! Start reading at `trace_and_probe_path`, then `Tracer::trace_destination`.
+//! The submodules add the steps of the walk to `PathWalker`. Start reading at
+//! `trace_and_probe_path`, then `Tracer::trace_destination`.
 
 mod access_lists;
 mod bridged;
@@ -307,14 +315,15 @@ pub fn trace_and_probe_path(
         trace.service = None;
     }
 
-    // Put the failed traces first. If all passed, also check that the source can resolve the
-    // destination's name.
+    // The failed traces come first, so that the top-level result shows a failure if there is one.
     traces.sort_by_key(|trace| trace.reached);
     let mut traces = traces.into_iter();
     let mut first = traces
         .next()
         .ok_or_else(|| Error::not_found("the destination has no address"))?;
 
+    // Packets reach every address, but the user's program connects by name, so the source must also
+    // be able to resolve that name.
     if let TraceEndpointArg::Target(target) = to
         && first.reached
     {
@@ -482,6 +491,8 @@ impl PathWalker<'_> {
         port: Option<u16>,
     ) -> Result<(Option<IpAddr>, Option<Blockage>)> {
         let from = self.from;
+        // The source is tracing to one of its own addresses, so the packets stay inside its
+        // namespace.
         if let Some(link) = from.link_by_address(self.address) {
             return Ok((Some(self.address), self.trace_to_own_address(link, port)?));
         }
@@ -533,6 +544,8 @@ impl PathWalker<'_> {
         if leaves_source && let Some(denial) = denial {
             return ProbePlan::ConfirmIntended(denial);
         }
+        // Explaining a loss takes pings. If an access list forbids them, the predicted blockage is
+        // only confirmed.
         if self.may_ping {
             ProbePlan::Full(Some(blockage))
         } else {
@@ -586,6 +599,7 @@ impl PathWalker<'_> {
             return;
         }
 
+        // With fewer than two hops, there is only the source's, which stays.
         let [_, .., last] = &self.hops[..] else {
             return;
         };

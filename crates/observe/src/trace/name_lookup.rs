@@ -1,8 +1,13 @@
-//! Resolves a name as the source's DNS server would, to every address that a client may get.
+//! The name lookups of `netpipe trace`, which follow what the source container would see.
 //!
-//! A tenant is an isolated group of networks with its own DNS names. An attachment is an interface
-//! that netpipe has given to a container. A `dns_record` is one name with one address, and a plain
-//! `record` is that of an attachment.
+//! For `netpipe trace web db`, the name is needed twice. At the start, it is looked up in netpipe's
+//! own tables, to find every address that `web` may get. The tables are separate for each tenant,
+//! an isolated group of networks. In this file, a `dns_record` is one name with one address, and a
+//! plain `record` describes the container's interface that has the address, an attachment.
+//!
+//! At the end, if packets reach those addresses, `check_source_can_resolve` tries the lookup for
+//! real, with the container's `/etc/hosts` and DNS servers. A stale `--add-host` entry or a stopped
+//! DNS server breaks the user's program just as a missing route does.
 
 use std::net::{IpAddr, ToSocketAddrs as _};
 
@@ -184,6 +189,8 @@ pub(super) fn check_source_can_resolve(
     from: &TraceEndpointNetns,
 ) -> Result<Option<Blockage>> {
     let conf = dns_client::read_container_etc_file(from, "resolv.conf");
+    // Only a container's name can be a DNS name, and only a source with a readable resolv.conf can
+    // be tested.
     let Target::Container(name) = target else {
         return Ok(None);
     };

@@ -1,7 +1,11 @@
-//! Traces to an address that the source has itself, so that the packets never leave its namespace.
+//! The case of `netpipe trace` in which the source itself has the destination's address.
 //!
-//! That is a fault if the user meant another container with the same address. A segment is a layer
-//! 2 network, such as a VLAN of a bridge. Separate segments may reuse an address on purpose.
+//! Suppose `web` and `db` both have 10.0.0.5. A ping from `web` to that address succeeds without
+//! ever leaving `web`, so a naive trace would report that `db` is reachable. If the user has named
+//! another container, the trace reports a blockage instead.
+//!
+//! The explanation depends on where the two are. On the same layer 2 segment, such as one VLAN of a
+//! bridge, the duplicate is a mistake. Separate segments may reuse an address on purpose.
 
 use super::endpoint::TraceEndpointNetns;
 use super::{Blockage, PathWalker, probing};
@@ -29,6 +33,8 @@ impl PathWalker<'_> {
         let address = self.address;
         self.add_hop(name, &link.name, address.to_string());
 
+        // The user may really mean the source itself, and then only the TCP port, if any, is left
+        // to test.
         let Some(twin) = self.find_address_twin(link) else {
             let Some(port) = port else { return Ok(None) };
             let no_egress = None;

@@ -1,5 +1,10 @@
-//! Detects packets and replies that port security drops. Port security lets a container send only
-//! from the MAC and IP addresses that netpipe has given it.
+//! The part of `netpipe trace` that detects packets and replies which port security drops.
+//!
+//! Port security lets a container send only from the MAC and IP addresses that netpipe has given
+//! it. If someone runs `ip address add 10.0.0.9/24` inside such a container, everything looks right
+//! there, but the packets from that address are dropped at the container's bridge port. The checks
+//! compare what the container would send with netpipe's record of its interface. They return a
+//! blockage, or `None` if port security is not in the way.
 
 use std::net::IpAddr;
 
@@ -27,6 +32,7 @@ impl PathWalker<'_> {
     /// address by itself, while port security is enabled on its link. Port security drops that
     /// container's replies, because the address is not in its attachment's record.
     pub(super) fn check_unrecorded_address_owner(&self, egress: &EgressRoute) -> Option<Blockage> {
+        // This case concerns an address on the source's own link for which no owner is known.
         if self.to.is_some() || self.remote_attachment.is_some() || egress.gateway.is_some() {
             return None;
         }

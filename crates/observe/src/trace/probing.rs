@@ -1,10 +1,17 @@
-//! Verifies a path with probe packets: pings, ARP or neighbour discovery, and TCP connections.
-//! Start reading at `probe_path_and_explain_loss`.
+//! The second phase of `netpipe trace`, which tests a path with real packets and explains any loss.
 //!
 //! The walker has already followed the path through the kernel's configuration, and may have
-//! predicted a blockage: a place where packets stop, and the reason. A certain blockage is
-//! preferred to one that is derived from drop counters. If `walker.is_proxied`, a router answers
-//! ARP for all neighbours, so ARP replies prove nothing.
+//! predicted a blockage: a place where packets stop, and the reason. The probes start with small
+//! pings from the source's namespace.
+//!
+//! If the pings are answered, the trace is not over. Another machine may have answered for the same
+//! address, large packets may be lost, or nothing may listen on the TCP port. If the pings are
+//! lost, the best explanation is a predicted blockage that is marked as certain. Next comes a
+//! firewall rule whose counter shows the drops, then any other prediction, and finally
+//! `diagnose_unexplained_loss` tries the remaining causes one by one.
+//!
+//! Several tests use ARP or neighbour discovery. They are skipped if `walker.is_proxied`, because a
+//! router then answers for all neighbours. Start reading at `probe_path_and_explain_loss`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -127,6 +134,7 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
         return Ok(blockage);
     }
 
+    // The gateway is neither a tenant's router nor this host, so netpipe cannot look any further.
     let is_foreign = |ip: &IpAddr| {
         walker.router.is_none() && walker.topology.host.link_by_address(*ip).is_none()
     };
@@ -168,6 +176,7 @@ fn check_conntrack_full(walker: &PathWalker<'_>) -> Option<Blockage> {
         .or_else(|| full_table_blockage(&walker.router.as_ref()?.name, router_usage))
 }
 
+/// Returns a blockage if the destination is on this host and its kernel is set to ignore pings.
 fn check_echo_ignore_sysctl(walker: &PathWalker<'_>) -> Option<Blockage> {
     let key = match walker.address {
         IpAddr::V4(_) => "net/ipv4/icmp_echo_ignore_all",
@@ -508,6 +517,8 @@ pub(super) fn probe_tcp_port_for_blockage(
         return Ok(None);
     }
 
+    // A firewall that denies by default is checked before the port is blamed, because a rule can
+    // also refuse a connection.
     if let Some(blockage) = walker.check_firewalls_for_port(egress, port)?
         && blockage.is_certain
     {
@@ -542,6 +553,8 @@ fn diagnose_unanswered_connection(
         return Ok(blockage);
     }
 
+    // If pings are allowed, they were answered, so something drops this port in particular.
+    // Otherwise nothing is known about the rest of the path.
     Ok(if walker.may_ping {
         let reason = format!("a firewall there drops connections to port {port}");
         closed_port_blockage(

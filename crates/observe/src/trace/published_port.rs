@@ -1,8 +1,14 @@
-//! Traces a connection to a published port of this host. Start reading at `trace_published_port`.
+//! The part of `netpipe trace` that follows a connection to a published port of this host.
 //!
-//! `outer` is the host's address and port, to which the client connects. `inner` is the container's
-//! address and port, to which NAT forwards the connection. A tenant is an isolated group of
-//! networks behind its own router. A blockage says where and why packets stop.
+//! Suppose `db` publishes `8080:80`, and the user runs `netpipe trace web host:8080`. The real
+//! destination is then not the host. NAT forwards the connection from the host's address and port
+//! 8080, called `outer`, to the address of `db` and port 80, called `inner`. If `db` is in a
+//! tenant, an isolated group of networks, the packets also pass that tenant's router.
+//!
+//! A ping would only reach the host, so this path is tested with a TCP connection. If that fails, a
+//! second connection goes from the container's gateway straight to `inner`. Its result shows
+//! whether the program in `db` or the NAT before it is at fault. The answer is a blockage, which
+//! says where and why packets stop. Start reading at `trace_published_port`.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -71,6 +77,7 @@ pub(super) fn find_dnat_address(
         .find(|address| address.is_ipv4() == ip.is_ipv4())?;
     Some(SocketAddr::new(
         *address,
+        // A mapping can cover a range of ports, in which each port keeps its offset.
         mapping.container_port + (port - mapping.host_port),
     ))
 }

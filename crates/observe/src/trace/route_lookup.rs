@@ -1,4 +1,11 @@
-//! Looks up an endpoint's route to an address, and diagnoses a missing route.
+//! Looks up the route from a container or the host to an address for `netpipe trace`, and explains
+//! a missing route.
+//!
+//! "Network is unreachable" has many causes, each with its own fix. The container may have no
+//! interface at all, or one that is down. It may have no address of the right family, an address in
+//! another subnet than the destination's, or just no default route. `diagnose_missing_route` goes
+//! through these from the most basic one, and returns a `Blockage` with the command that fixes the
+//! first that applies.
 
 use std::net::IpAddr;
 
@@ -150,6 +157,8 @@ impl TraceEndpointNetns {
         Blockage::new(name, reason, hint)
     }
 
+    /// Returns the command that adds a route to `destination`, through a guessed gateway in the
+    /// subnet of `address`, or else the placeholder `ROUTER`.
     fn missing_route_hint(
         &self,
         destination: &str,

@@ -1,12 +1,16 @@
-//! Traces a connection to a service: to the service's address, or to a port of a host that the
-//! service's backends publish.
+//! The part of `netpipe trace` that follows a connection to a load-balanced service.
 //!
-//! The router picks a backend at random, so one probe proves little. For a service's address, each
-//! healthy backend is therefore traced separately, and the address itself is probed only if all
-//! backends are reachable. A frontend is an address at which a client reaches the service.
+//! Suppose the service `api` has three containers as backends, and one of them is cut off. The
+//! tenant's router picks a backend at random, so a single probe of the service would usually
+//! succeed and prove little. For `netpipe trace web api`, each healthy backend is therefore traced
+//! separately. The service's own address is probed only if all of them are reachable.
 //!
-//! For a published port, `outer` is the host's address and port, and `inner` is the backend's. A
-//! blockage says where and why packets stop, and its proof is the probe result that confirms it.
+//! A service can also be reached at a port that its backends publish on a host. There, `outer` is
+//! the host's address and port, and `inner` is the backend's. Both kinds of address are called
+//! frontends.
+//!
+//! A failure is reported as a blockage, which says where and why packets stop. Its proof is the
+//! probe result that confirms it.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -384,6 +388,8 @@ impl TracedFrontend<'_> {
         Ok(ProbeOutcome::Failed { proof })
     }
 
+    /// Returns the blockage for a service without a healthy backend. If its address answers anyway,
+    /// the router is out of date, and the hint is a repair.
     fn diagnose_no_healthy_backend(&self, problem: &str, port: Option<u16>) -> Result<Blockage> {
         let reason = format!("service `{}` has {problem}", self.service.name);
         let hint = if self.service.backends.is_empty() {
@@ -531,6 +537,8 @@ impl TracedFrontend<'_> {
             );
         }
 
+        // If the packets stop at the host's port, they never reach the router, so the router's hop
+        // is left out.
         let is_blocked_at_host = published
             .zip(blockage.as_ref())
             .is_some_and(|(published, blockage)| blockage.at == published.host);

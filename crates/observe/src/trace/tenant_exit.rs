@@ -1,5 +1,10 @@
-//! Traces the path from a tenant's uplink (the link from its router to the host) to its exit: the
-//! address or link through which the tenant's outbound traffic must leave.
+//! The part of `netpipe trace` that follows a tenant's outbound traffic through the tenant's exit.
+//!
+//! A tenant is an isolated group of networks, whose router reaches the host over a link called the
+//! uplink. After `netpipe tenant set acme --exit wg0`, the traffic from that uplink must leave the
+//! host by `wg0`, whatever the host's own routes say. An exit can also be a source address. If
+//! `wg0` is missing or down, the tenant has no outbound access, and the trace names the exit as the
+//! cause.
 
 use super::{Blockage, PathWalker};
 use netpipe_base::Result;

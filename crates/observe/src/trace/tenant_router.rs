@@ -1,14 +1,19 @@
-//! Traces the path through a tenant's router: into its networks, or outward through the router's
-//! NAT and the host's NAT. The router is a network namespace, and its uplink is the veth pair that
-//! connects it to the host. Start reading at `walk_through_router`.
+//! The part of `netpipe trace` that follows packets through a tenant's router.
 //!
-//! In a routed network, each container has a veth pair to the router, which answers ARP for all
-//! neighbours (proxy ARP). Any other network is a VLAN of a bridge. A fabric is a set of hosts
-//! whose routers are joined by tunnels.
+//! A tenant, such as `acme`, is an isolated group of networks, and its router is a network
+//! namespace. In a routed network, each container has a veth pair straight to the router, which
+//! answers ARP for all neighbours (proxy ARP). Any other network is a VLAN of a bridge, to which
+//! the router has a link.
+//!
+//! From the router, a packet of `web` can go three ways. If `db` is on this host, it leaves by the
+//! link to `db`. If `db` is on another host of the fabric, it enters a tunnel to that host's
+//! router. Any address outside the tenant is reached through the uplink, a veth pair to the host,
+//! with NAT in the router and again on the host. Some destinations, such as the host's own
+//! addresses, are blocked by design.
 //!
 //! A blockage says where and why packets stop. Steps that cannot fail otherwise return it as the
 //! error of `OkOrBlockage`, so that `?` works. Steps that can fail return
-//! `Result<Option<Blockage>>`.
+//! `Result<Option<Blockage>>`. Start reading at `walk_through_router`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -62,6 +67,8 @@ impl<'a> PathWalker<'a> {
             self.to_tenant_attachment(self.topology.attachment_of_link(self.from, &egress.link)?)?;
         let spec = &attachment.network.spec;
         let next_hop = egress.gateway.unwrap_or(self.address);
+        // In a routed network, every packet passes the router. In a VLAN, only packets for the
+        // gateway do.
         (spec.is_routed() || spec.gateways.contains(&next_hop)).then_some(attachment)
     }
 
@@ -101,6 +108,7 @@ impl<'a> PathWalker<'a> {
             return self.walk_to_external_address(attachment);
         };
 
+        // The destination is a gateway address, which belongs to the router itself.
         if network.spec.gateways.contains(&ip) {
             self.add_hop(&attachment.router_label(), "", ip.to_string());
             return Ok(None);

@@ -1,8 +1,15 @@
-//! Follows a path from a bridge through its tunnels to another host.
+//! The part of `netpipe trace` that follows packets from a bridge through its tunnels to another
+//! host.
 //!
-//! A bridge's uplink is a port that leads off the host: a tunnel or a NIC. A tunnel end is the
-//! tunnel as one host has recorded it. A prober tests one tunnel towards one of its remote
-//! addresses. A blockage says where and why packets stop. Start reading at `walk_through_tunnels`.
+//! Suppose `web` is on `br0` here, `db` is on `br0` of `h2`, and a VXLAN tunnel joins the two
+//! bridges. The frames need an uplink, a port that leads off the host, which must carry their VLAN.
+//! The tunnel must also match its counterpart on `h2`, in its key for example. This host cannot
+//! look into the kernel of `h2`, but each host records its own end of a tunnel, so the ends can be
+//! compared.
+//!
+//! If the records agree, the walk cannot tell more. It keeps a prober for each likely tunnel and
+//! remote address, and these are tried only if the trace's own probes are lost. Each check returns
+//! a blockage, which says where and why packets stop. Start reading at `walk_through_tunnels`.
 
 use super::endpoint::EgressRoute;
 use super::firewall_check::firewall_blocker_to_blockage;
@@ -59,6 +66,8 @@ impl<'a> PathWalker<'a> {
         let Some(&first_prober) = probers.first() else {
             return Ok(None);
         };
+        // No tunnel carries the VLAN, so the frames can only leave through a NIC, which the walk
+        // cannot follow.
         if !first_prober.local_end.carries_vlan(vlan) {
             return Ok(None);
         }
@@ -139,6 +148,8 @@ impl<'a> PathWalker<'a> {
         // Only then is it clear that the destination should have been reached.
         faults.retain(|fault| !fault.is_risk || self.remote_attachment.is_some());
 
+        // The destination's host has a tunnel on the right bridge, but this host's tunnel does not
+        // send to it.
         if let Some(remote_end) = self.destination_tunnel_end()
             && !self.leads_to_destination_host(first_prober)
             && remote_end.local_address().is_some()
@@ -280,6 +291,8 @@ impl<'a> PathWalker<'a> {
         let reached = tunnel_topology.simulate_broadcast(attachment_host_bridge_vlan(source));
         let may_be_connected = attachments_likely_share_network(source, remote)
             || reached.contains(&attachment_host_bridge_vlan(remote));
+        // Say nothing if the two may be connected, or if the destination is not on a bridge in a
+        // way that the simulation covers.
         if may_be_connected || !tunnel_topology.attachments.contains(remote) {
             return None;
         }

@@ -1,8 +1,19 @@
-//! Compares the records of a tunnel's two ends. An end is the tunnel as one host has recorded it,
-//! and a segment is one VLAN of a bridge on one host. Start reading at `find_config_mismatches`.
+//! Finds mistakes in a tunnel's configuration by comparing the records of its two ends, for
+//! `netpipe status` and `netpipe trace`.
 //!
-//! A fault has two independent flags. A risk is reported only as a warning. A doubtful fault is
-//! dropped if a probe gets a reply through the tunnel.
+//! The user runs `netpipe tunnel add` once on each host, and each host records its own end. Nothing
+//! fails if `h1` says `--key 7` and `h2` says `--key 8`; the packets are just dropped. This file
+//! finds the end that was probably meant as the counterpart, and reports what differs and which
+//! host to change.
+//!
+//! Ends that agree can still be wrong. One may lack a VLAN, or swapped keys may join two networks
+//! that should be apart. Those checks look at the containers in each segment, which is one VLAN of
+//! a bridge on one host.
+//!
+//! Records cannot settle everything, so a fault has two independent flags. A risk may be intended,
+//! and is reported only as a warning. A doubtful fault might be explained by manual configuration
+//! or NAT, and is dropped if a probe gets a reply through the tunnel. Start reading at
+//! `find_config_mismatches`.
 
 use std::net::IpAddr;
 
@@ -91,6 +102,8 @@ impl TunnelTopology {
         if local_end.kind_key_and_port() != remote_end.kind_key_and_port() {
             return vec![self.explain_mismatch(local_end, remote_end).doubtful()];
         }
+        // The remote end does not send to this host. If it sends to an address that no recorded end
+        // has, that may be this host's address as seen through NAT.
         if !remote_end.has_as_remote(local_end) {
             let is_unknown = |ip| self.ends_at_address(ip).next().is_none();
             let may_be_nat = remote_end.record.remotes().any(is_unknown);
@@ -209,6 +222,8 @@ impl TunnelTopology {
                 .iter()
                 .any(|b| attachments_likely_share_network(a, b))
         };
+        // Some containers on both sides appear to be in the same network, so the tunnel joins what
+        // it should.
         if local_attachments.iter().any(shares_network) {
             return None;
         }
@@ -262,6 +277,8 @@ impl TunnelTopology {
             // A matching bridge name alone is weak, because unrelated bridges often have the same
             // name.
             let matches_by_name = attachment_non_default_network_name(counterpart).is_some();
+            // The same VLAN on the opposite host is proof only if the tunnel leads into a different
+            // VLAN there.
             let matches_by_vlan = counterpart.vlan.is_some() && local.vlan != remote.vlan;
             if matches_by_name || matches_by_vlan {
                 return Some(Evidence::Proof);
@@ -434,6 +451,8 @@ fn attachment_non_default_network_name(record: &AttachmentRecord) -> Option<&Net
 
 /// Returns whether two attachments on different hosts appear to be in the same network.
 pub fn attachments_likely_share_network(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
+    // Different VLANs rule it out. Otherwise the networks' names decide, or without names a common
+    // VLAN or bridge name.
     if a.vlan != b.vlan {
         return false;
     }
@@ -472,6 +491,8 @@ pub fn missing_peer_fault(from: &TunnelEnd, to: &TunnelEnd) -> TunnelFault {
         .map_or("ADDRESS".into(), |ip| ip.to_string());
 
     let detail = format!("tunnel {label} does not have host `{peer}`, {address}, as a peer");
+    // A peer can be added to an existing tunnel if the settings match, except to a `gre` tunnel.
+    // Otherwise the hint creates another tunnel.
     let command = if from.kind_key_and_port() == to.kind_key_and_port()
         && record.encap.kind != TunnelKind::Gre
     {

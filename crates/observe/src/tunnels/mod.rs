@@ -1,8 +1,14 @@
-//! Diagnoses the tunnels that `netpipe tunnel add` creates. `status` and `trace` share this code.
+//! Diagnoses the tunnels that `netpipe tunnel add` creates, for `netpipe status` and
+//! `netpipe trace`.
 //!
-//! An end is a tunnel as one host has recorded it. A remote is an address that an end sends to, and
-//! a prober tests one end towards one remote. A bridge's uplink is a port that leads off the host:
-//! a tunnel or a NIC. The underlay is the network that carries a tunnel's outer packets.
+//! A tunnel is set up separately on each host, and fails silently if the two sides disagree, say
+//! with VNI 10 on `h1` and VNI 11 on `h2`. Each host records its own side, called an end, so any
+//! host can compare them. This file takes a snapshot of all ends, and of this host's live bridges
+//! with their uplinks, the ports that lead off the host.
+//!
+//! Other faults lie in the underlay, the network that carries the tunnel's outer packets, and show
+//! up only when something is sent. An end can send to several addresses, its remotes, and a prober
+//! tests one end towards one remote.
 
 pub mod compare;
 pub mod probe;
@@ -156,11 +162,14 @@ fn read_underlay_mtu(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> Opti
     Some(underlay.mtu)
 }
 
+/// Returns whether a container's interface is a bridge port with at most one VLAN, so that it
+/// belongs to a single layer 2 segment.
 fn is_on_bridge_without_trunk(record: &AttachmentRecord) -> bool {
     let is_trunk = record.vlan.is_some() && record.access_vlan().is_none();
     matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs) && !is_trunk
 }
 
+/// Tests `bridge` for a loop with a probe, and returns the fault, or `None` if no loop was found.
 pub fn probe_for_loop(bridge: &LiveBridge, interrupt: &Interrupt) -> Option<TunnelFault> {
     let detail = format!(
         "there is a loop: {}",

@@ -1,9 +1,15 @@
-//! Probes the path to one remote of a tunnel. A missing reply proves little: Open vSwitch, other
-//! vendors' routers and hosts with `arp_ignore` do not answer ARP for their own addresses.
+//! Tests whether a tunnel carries packets to one of the addresses that it sends to, a remote.
 //!
-//! A remote is an address that a tunnel sends to, and an end is the tunnel as one host has recorded
-//! it. A fault that is a risk is only a warning. A doubtful fault is derived from the records, and
-//! a reply through the tunnel disproves it. Start reading at `TunnelProber::find_fault`.
+//! Suppose `vx10` sends to 192.0.2.2. The prober sends ARP requests through the tunnel, for that
+//! host and for some containers that are recorded behind it. Any reply shows that the tunnel works.
+//! A missing reply proves little, because Open vSwitch, other vendors' routers and hosts with
+//! `arp_ignore` do not answer ARP for their own addresses. So the prober then looks for ICMP
+//! errors, and pings 192.0.2.2 outside the tunnel to tell a dead host from a closed port. Another
+//! probe checks that the path carries the tunnel's largest packets.
+//!
+//! The probes are combined with a comparison of the tunnel's two ends, as each host has recorded
+//! its own. A doubtful fault from that comparison is dropped if a reply comes through. A fault that
+//! is a risk is only a warning. Start reading at `TunnelProber::find_fault`.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -72,6 +78,7 @@ impl TunnelProber<'_> {
             !is_disproved
         };
         let recorded_fault = faults.into_iter().find(is_confirmed);
+        // The records show a real problem, which the probes could only confirm.
         if recorded_fault.as_ref().is_some_and(|fault| !fault.is_risk) {
             return recorded_fault;
         }
@@ -272,6 +279,8 @@ impl TunnelProber<'_> {
             .used_vlans(local_end)
             .iter()
             .any(|id| *id != DEFAULT_VLAN);
+        // Frames are tagged if the tunnel's port is a trunk, or if it has no VLAN settings and
+        // passes the containers' VLANs unchanged.
         let has_tags = local_end.is_trunk() || (local_end.vlans.is_none() && has_vlans);
         let tag_overhead = if has_tags { VLAN_TAG_BYTES } else { 0 };
 
@@ -287,6 +296,8 @@ impl TunnelProber<'_> {
         let local_end = self.local_end;
         let record = &self.local_end.record;
         let remote = self.remote;
+        // An Open vSwitch tunnel has no MTU of its own, so its largest packets are those of its
+        // containers.
         let mtu = if record.ovs {
             self.topology.max_container_mtu(local_end)?
         } else {
@@ -294,6 +305,8 @@ impl TunnelProber<'_> {
         };
 
         let overhead = self.overhead_bytes();
+        // A tunnel that fragments its packets does not depend on the path's MTU, and a multicast
+        // group is no single path to measure.
         if record.fragments || remote.is_multicast() {
             return None;
         }

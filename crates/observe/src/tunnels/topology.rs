@@ -1,8 +1,15 @@
-//! The tunnels and attachments of all hosts in the store, and a simulation of where a broadcast
-//! spreads among them.
+//! A model of the tunnels and bridges of all hosts, built from their records, and a simulation of
+//! where a broadcast spreads in it.
 //!
-//! An attachment is a container's interface on a bridge. An end is a tunnel as one host has
-//! recorded it. A segment is one VLAN of one bridge of a host, and has the type `HostBridgeVlan`.
+//! To diagnose a tunnel, `netpipe status` and `netpipe trace` need to know which containers should
+//! be able to reach each other. The unit of the model is a segment, one VLAN of one bridge of a
+//! host, such as VLAN 10 of `br0` on `h1`. Each container's interface, or attachment, is in one
+//! segment. Each host has recorded its own end of a tunnel, and two ends that agree and send to
+//! each other connect their segments.
+//!
+//! `simulate_broadcast` follows those connections as a frame would. If the frame reaches the
+//! segment of `db`, then `db` should be reachable. If it comes back to where it started, the
+//! tunnels form a loop.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -103,6 +110,8 @@ impl TunnelEnd {
             return None;
         }
 
+        // A port without VLAN settings passes frames as they are, so those of any VLAN but the
+        // default one leave with their tag.
         let is_tagged = self
             .vlans
             .as_ref()

@@ -1,5 +1,9 @@
-//! The `container_fs_…` metrics: the host's file systems and disks, and each container's disk I/O.
-//! Their names and values follow cAdvisor's.
+//! The `container_fs_…` metrics of `netpipe metrics --cadvisor`: the host's file systems and disks,
+//! and each container's disk I/O.
+//!
+//! Their names and values follow cAdvisor's, so that existing dashboards work. The same name can
+//! have two sources. `container_fs_reads_total` comes from `/proc/diskstats` for the host's mounted
+//! disks, which get the label `id="/"`, and from the cgroup's counters for a container.
 
 use procfs::DiskStat;
 
@@ -112,6 +116,7 @@ pub(super) fn append_space_and_io_metrics(
 ) {
     let mut mounted = Vec::new();
     for fs in host.iter().flat_map(|host| &host.disks) {
+        // A tmpfs has no device, so its mount point identifies it.
         let device = match fs.kind.as_str() {
             "tmpfs" => &fs.mount,
             _ => &fs.device,

@@ -1,6 +1,12 @@
 //! The metrics that imitate cAdvisor, with cAdvisor's names, labels and units
-//! (<https://github.com/google/cadvisor/blob/master/docs/storage/prometheus.md>). These metrics are
-//! opt-in, because sums would double on a host that also runs cAdvisor.
+//! (<https://github.com/google/cadvisor/blob/master/docs/storage/prometheus.md>).
+//!
+//! Many dashboards for containers query names such as `container_cpu_usage_seconds_total`. With
+//! `netpipe metrics --cadvisor`, they work without running cAdvisor itself. The values come from
+//! each container's cgroup, and the host is reported as the root cgroup, with the label `id="/"`.
+//! Where cAdvisor has a quirk, this module copies it.
+//!
+//! These metrics are opt-in, because sums would double on a host that also runs cAdvisor.
 
 mod disks;
 
@@ -283,6 +289,7 @@ fn append_cpu_metrics(
     let help = "Cumulative cpu time consumed in seconds.";
     text.write_header(MetricKind::Counter, name, help);
     for (labels, cgroup) in cgroups {
+        // A cgroup that has no times for the single processors gets one sample with the total.
         if cgroup.detail.by_processor.is_empty() {
             let labels = labels.with_label("cpu", "total");
             text.write_sample(name, &labels, cgroup.usage.cpu.as_secs_f64());
