@@ -1,14 +1,21 @@
-//! Applies a topology file, in this order: unmanaged networks, VLANs, bridges, tunnels, managed
-//! networks, attachments. Start reading at `apply`; `plan` is its dry run.
+//! Makes the host match a file, as `netpipe apply -f site.yaml` asks.
 //!
-//! Each change runs the same operation as the matching command. This module compares the file with
-//! the records and orders the changes. Comparing the host with a record, and repairing the host, is
-//! left to the reconciler, the crate `netpipe_reconcile`.
+//! The file, a topology, lists networks, bridges, tunnels and attachments, which are the
+//! containers' interfaces. This module compares it with netpipe's records of what has been set up,
+//! and runs for each difference the same operation as the matching command. Comparing the kernel
+//! with a record, and repairing it, is left to the crate `netpipe_reconcile`.
 //!
-//! To prune is to remove the objects that the file does not list. A managed network has a tenant or
-//! NAT, so netpipe provides its gateway. Objects whose names or addresses a new object may need are
-//! pruned first: attachments, tunnels, and managed networks without members. Objects that an old
-//! object may still use are pruned last: bridges and other networks.
+//! The main job here is the order, because `web` cannot be attached to `br0` before that bridge
+//! exists. The order is unmanaged networks, VLANs, bridges, tunnels, managed networks, and
+//! attachments. A managed network is one whose gateway netpipe provides, because it has a tenant or
+//! NAT.
+//!
+//! With `--prune`, objects that the file does not list are removed, in two rounds. If the file has
+//! moved 10.0.0.5 from `old` to `web`, the attachment of `old` must go first. So attachments,
+//! tunnels, and managed networks without members are pruned before anything is added. Bridges and
+//! other networks may still be in use until then, and are pruned last.
+//!
+//! Start reading at `apply`; `plan` is its dry run.
 
 mod attachment_apply;
 mod attachment_plan;
