@@ -1,7 +1,16 @@
 //! The `netpipe agent`, `netpipe dns-server` and `netpipe events` commands.
 //!
-//! The agent is the background service that repairs this host's networks. A pause suspends the
-//! agent's repairs of one object or of the whole host. Start reading at `AgentCommand::run`.
+//! Networks break after they have been set up: a container restarts and loses its interface, or
+//! someone deletes a bridge. The agent is the background service that notices and repairs such
+//! damage. It starts the DNS server as a separate process, and `netpipe events` follows what the
+//! agent reports.
+//!
+//! Repairs get in the way of a user who wants to change something by hand.
+//! `netpipe agent pause br0 --for 30m` therefore suspends the repairs of `br0`, or of the whole
+//! host if no object is named. Pauses are written to a file in the state directory, so they survive
+//! a restart of the agent.
+//!
+//! The agent's own logic is in the crate `netpipe_agent`. Start reading at `AgentCommand::run`.
 
 use std::path::PathBuf;
 
@@ -193,6 +202,7 @@ impl AgentCommand {
     }
 }
 
+/// Runs `netpipe agent status`, which asks the running agent for its state and prints the answer.
 fn print_status(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
     let status = netpipe_context::agent::query_status(
         &global.with_settings_file_defaults()?.state_dir_or_default(),
@@ -263,6 +273,8 @@ fn pause_arg_to_recorded_object_name(ctx: &Context, object_arg: &str) -> Result<
     if names.iter().any(|name| name == object_arg) {
         return Ok(object_arg.to_owned());
     }
+    // No record has the name as the user typed it. The argument may still be another way to refer
+    // to a recorded container, such as its ID.
     if let Ok(target) = object_arg.parse()
         && let Ok(recorded_name) = ctx.recorded_target_name(&target)
         && names.contains(&recorded_name.to_string())
@@ -286,6 +298,7 @@ fn open_read_only_context(global: &GlobalOptions) -> Result<Context> {
     global.build_context(StoreAccessMode::Report, Interrupt::default())
 }
 
+/// Runs `netpipe agent pause`. If `object_arg` is `None`, the pause covers the whole host.
 fn pause_repairs(
     global: &GlobalOptions,
     out: &ConsolePrinter,
@@ -307,6 +320,7 @@ fn pause_repairs(
     pause::update_pause_file(
         &global.with_settings_file_defaults()?.state_dir_or_default(),
         |pauses| {
+            // A new pause replaces an earlier pause of the same object.
             pauses.retain(|other| other.name != pause.name);
             pauses.push(pause.clone());
         },
@@ -317,6 +331,8 @@ fn pause_repairs(
     Ok(())
 }
 
+/// Runs `netpipe agent resume`. If `object_arg` is `None`, every pause ends, including the pauses
+/// of single objects.
 fn resume_repairs(
     global: &GlobalOptions,
     out: &ConsolePrinter,
@@ -366,6 +382,7 @@ pub(super) fn format_time_ago(seconds: u64) -> String {
     format!("{} ago", format_duration(seconds))
 }
 
+/// Formats a duration in at most two units, such as `45 s` or `2 h 5 min`, rounding down.
 fn format_duration(seconds: u64) -> String {
     let days = seconds / 86_400;
     let hours = seconds / 3600 % 24;

@@ -1,5 +1,12 @@
-//! The `netpipe apply` command, which applies a topology file: a YAML description of networks,
-//! bridges, tunnels and attachments.
+//! The `netpipe apply -f topology.yaml` command, which makes the host match a file.
+//!
+//! The file, called a topology, describes networks, bridges, tunnels and the containers that are
+//! attached to them. The `apply` module that this file imports works out the changes and makes
+//! them. This file loads the topology, shows a progress bar, and prints the report.
+//!
+//! A run can succeed in part. If the attachment of `web` fails and that of `db` works, `db` stays
+//! attached. The report therefore has one result for each change, and is printed in full before
+//! `require_all_applied` decides whether the command has failed.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -84,13 +91,14 @@ impl RunCommand for ApplyTopologyCommand {
         progress_bar.finish_and_clear();
         let report = report?;
 
-        // Update the Docker networks that mirror the changed netpipe networks.
+        // A netpipe network can have a Docker network that mirrors it, and that mirror has to
+        // follow the changes that were just made.
         mirrored_network::sync_changed_networks(ctx, &list_changed_networks(&report));
         print_apply_report(&report, out);
         renewer_process::warn_if_leases_will_expire(ctx, list_attached_records(&report));
 
-        // The cleanup after a Compose project's hooks must not remove objects that this file
-        // requests too.
+        // A Compose project may have created a bridge or tunnel that this file requests too. That
+        // object must now survive the cleanup that follows the project's end.
         let requested_objects = HostObjectRequest::list_objects_of_file(topology.topology());
         hooks::exempt_objects_from_hook_cleanup(ctx, &requested_objects)?;
 
@@ -98,6 +106,7 @@ impl RunCommand for ApplyTopologyCommand {
     }
 }
 
+/// Returns the networks that `apply` has successfully added, changed or removed.
 fn list_changed_networks(report: &ApplyReport) -> Vec<NetworkName> {
     let mut names = Vec::new();
     for (change, result) in &report.changes {

@@ -1,12 +1,19 @@
 //! The `netpipe attach` command, which connects a container to a network.
 //!
-//! The target is the container or network namespace to connect. An attachment is one interface that
-//! netpipe adds to a target, together with the interface's addresses and settings. Drift is a
-//! difference between an attachment's record and the kernel. A renewer is the process that renews
-//! an attachment's DHCP leases.
+//! `netpipe attach web br0 10.0.0.5/24` gives the container `web`, the target, a new interface on
+//! the bridge `br0`. That interface with its addresses and settings is an attachment, and netpipe
+//! keeps a record of it. This file turns the arguments into an `AttachRequest`, hands the request
+//! to the library, and prints the outcome.
 //!
-//! Start reading at `AttachCommand::run`. The last `impl` block serves Compose hooks and
-//! `netpipe batch`, which reuse this command's arguments.
+//! The command can be repeated. netpipe then adds what is missing, and repairs any drift, which is
+//! a difference between the record and the kernel. With `--exact`, it also removes the settings
+//! that the command omits. With `--dry-run`, it prints the equivalent iproute2 commands instead.
+//!
+//! An address from DHCP expires unless some process renews its lease. `--hold` starts such a
+//! process, the renewer, once the attach has succeeded.
+//!
+//! Start reading at `AttachCommand::run`. The last `impl` block serves `netpipe batch` and the
+//! commands that Docker Compose runs (Compose hooks), which reuse this command's arguments.
 
 use std::time::Duration;
 
@@ -183,6 +190,7 @@ impl RunCommand for AttachCommand {
 }
 
 impl AttachCommand {
+    /// Refuses `--hold` if all addresses are static, because there would be no lease to renew.
     fn validate_hold_option(&self) -> Result<()> {
         let has_leased_address = self
             .args
@@ -210,8 +218,8 @@ impl AttachCommand {
         let mut request = attach::build_request(ctx, target, args)?;
         request.no_service = self.no_service;
 
-        // The word `host` means a container if one has that name. The host itself can join a routed
-        // network, so there the user may have meant the host.
+        // The user typed `host`, but a container has that name and takes precedence. The host
+        // itself can join a routed network, so the user may have meant the host and gets a warning.
         let host_resolved_to_container = user_typed_host && request.target != Target::Host;
         if host_resolved_to_container && request.link.kind == Some(LinkKind::Routed) {
             ctx.warn_container_named_host();
@@ -235,6 +243,8 @@ impl AttachCommand {
 
         if let Some(seconds) = self.wait {
             let target = self.target.clone().into_target_as_container();
+            // The target may name a Compose service with several containers, and then the command
+            // waits for each of them.
             let containers = ctx
                 .compose_service_containers(&target)
                 .unwrap_or_else(|| vec![target]);
@@ -452,6 +462,8 @@ fn warn_about_unprinted_changes(ctx: &Context, request: &AttachRequest) {
             ctx.warn(format!("`{ifname}` would be updated: {reason}"));
         }
 
+        // The request asks for nothing new on the link, but the kernel no longer matches the
+        // record, so a real run would repair the attachment.
         if difference.leaves_link_unchanged() && !attachment.drift.is_empty() {
             let drift = comma_list_or_dash(&attachment.drift);
             ctx.warn(format!("`{ifname}` would be repaired: {drift}"));

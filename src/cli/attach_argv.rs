@@ -1,6 +1,10 @@
-//! Finds the positional arguments of an attach command line without parsing their values. Error
-//! hints need their positions to suggest a corrected command, such as one with two arguments
-//! swapped.
+//! Finds the positional arguments of an attach command line without parsing their values.
+//!
+//! Suppose the user types `netpipe attach --mtu 1400 br0 web`, with the container and the bridge in
+//! the wrong order. The error's hint should show the same line with those two words swapped. That
+//! requires the words as they were typed and the positions of `br0` and `web`, which the parsed
+//! arguments no longer have. So this file scans the line again, and asks clap's definitions which
+//! options take a value, in order to skip words such as `1400`.
 
 use std::ffi::OsString;
 
@@ -64,6 +68,8 @@ fn option_takes_next_arg(options: &Command, option: &str) -> bool {
             // the first letter is followed by its value or by more short options.
             None => option.len() == 1 && arg.get_short() == option.chars().next(),
         });
+    // An option such as `--wait=30` takes its value after an equals sign, so the next word is not
+    // its value.
     definition.is_some_and(|arg| arg.get_action().takes_values() && !arg.is_require_equals_set())
 }
 

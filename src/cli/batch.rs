@@ -1,4 +1,9 @@
 //! The `netpipe batch` command, which runs a file of attach commands.
+//!
+//! Each line, such as `attach web br0 10.0.0.5/24`, is split as a shell would split it and parsed
+//! like netpipe's own command line. All lines are parsed before anything is attached, so a syntax
+//! error in the last line changes nothing. After that, a failed attachment does not stop the
+//! others, and the failures are reported together at the end, with their line numbers.
 
 use std::path::PathBuf;
 

@@ -1,8 +1,13 @@
-//! The `netpipe bridge` commands, which manage Linux and Open vSwitch (OVS) bridges. Start reading
-//! at `BridgeCommand::run`.
+//! The `netpipe bridge` commands, which manage Linux and Open vSwitch (OVS) bridges.
 //!
-//! A view is a struct that defines the `--json` output of a value. A bridge is owned if netpipe
-//! created it.
+//! `netpipe bridge add br0 --address 10.0.0.1/24` creates a bridge or adds settings to an existing
+//! one. The library makes the changes, so most of this file is about output. `bridge list` and
+//! `bridge show` also cover bridges that other tools have created, and call a bridge owned if
+//! netpipe created it.
+//!
+//! The two kinds of bridge are described by different types, but are printed in one table. Both are
+//! therefore converted to a `BridgeView`, whose fields are also the `--json` output. Start reading
+//! at `BridgeCommand::run`.
 
 use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
@@ -186,6 +191,8 @@ impl BridgeAddArgs {
 /// Prints whether `bridge add` created the bridge, or the changes that it made.
 fn print_add_outcome(name: &IfName, outcome: &BridgeAddOutcome, out: &ConsolePrinter) {
     let BridgeAddOutcome { created, changes } = outcome;
+    // A repeated `bridge add` can change an existing bridge. If there are no such changes to list,
+    // one line says whether the bridge was created.
     if changes.is_empty() {
         out.print_named_change("made", *created, "bridge", name.as_str());
         return;
@@ -226,6 +233,7 @@ fn format_table_row(view: &BridgeView<'_>) -> Vec<String> {
     ]
 }
 
+/// Returns the bridge's VLAN protocol, or a dash if the bridge does not filter by VLAN.
 fn format_vlan_protocol(view: &BridgeView<'_>) -> String {
     comma_list_or_dash(view.vlan_filtering.then_some(view.vlan_protocol))
 }
@@ -279,6 +287,8 @@ define_json_view! {
 
 impl<'a> From<&'a ovs_bridge::OvsBridgeState> for BridgeView<'a> {
     fn from(state: &'a ovs_bridge::OvsBridgeState) -> Self {
+        // An OVS bridge can be in the OVS database without having a link on the host. Such a bridge
+        // is shown as down, with an MTU of 0.
         let link = state.link.as_ref();
         Self {
             name: &state.bridge.name,
@@ -376,6 +386,8 @@ fn print_ovs_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Resul
     Ok(())
 }
 
+/// Formats a port for `bridge show`: its name, followed in parentheses by any details such as its
+/// VLAN and its owner.
 fn format_ovs_port(port: &OvsPortView<'_>) -> String {
     let mut parts = Vec::new();
     if !port.kind.is_empty() {

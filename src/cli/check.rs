@@ -1,12 +1,19 @@
-//! The `netpipe check` command, which compares the host with its records and can repair the
+//! The `netpipe check` command, which compares the host with netpipe's records and can repair the
 //! differences.
 //!
-//! Drift is a difference between an object and its record. A remedy says what would remove the
-//! drift, such as a repair or starting a container. Start reading at `CheckDriftCommand::run`.
+//! Suppose `web` was attached with 10.0.0.5/24, and someone has since deleted that address by hand.
+//! Such a difference from the record is called drift. `netpipe check` prints it and fails, and
+//! `netpipe check --repair` puts the address back. Not all drift can be repaired: if `web` has
+//! stopped, the remedy is `docker start`, which the error suggests in a hint.
 //!
-//! Each checked object has an outcome with three parts. `diff.lines` describes the drift.
-//! `diff.remedy` is set if anything needs doing, which for the record of an unfinished command is
-//! the case even without lines. `repair` is the result of the repair, if one was attempted.
+//! The crate `netpipe_reconcile` compares and repairs, and returns one outcome for each object. In
+//! an outcome, `diff.lines` describes the drift. `diff.remedy` is set if anything needs doing,
+//! which for the record of an unfinished command is the case even without lines. `repair` is the
+//! result of the repair, if one was attempted.
+//!
+//! This file selects and prints the outcomes, and decides the exit status. It also warns of
+//! problems that are not drift, such as another host that is down. Start reading at
+//! `CheckDriftCommand::run`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -64,8 +71,8 @@ impl RunCommand for CheckDriftCommand {
             return StoreAccessMode::Read;
         }
 
-        // Both of the following modes use the local copy of the records if the store is
-        // unreachable.
+        // A repair should work even while the store, the database of records, is unreachable. Both
+        // of the following modes then use this host's local copy of the records.
         if self.host {
             // Use a timeout: the boot waits for `check --host --repair`, and the network or the
             // store's members may not be up yet.
@@ -102,6 +109,8 @@ impl RunCommand for CheckDriftCommand {
         self.warn_of_net_admin_targets(ctx, &outcomes, out);
         self.warn_of_other_problems(ctx, scope, out);
 
+        // A repair of everything also covers Compose containers that started after their project's
+        // netpipe commands had run.
         let hooks_result = if self.repair && matches!(scope, ReconcileScope::All) {
             rerun_recorded_compose_hooks(ctx, out)
         } else {
@@ -160,6 +169,8 @@ impl CheckDriftCommand {
             _ => None,
         };
 
+        // An access list such as `--in '5432 from api'` may name a client that its tenant does not
+        // have.
         if !self.host {
             let warnings = access::unknown_client_warnings(ctx, target);
             for warning in warnings.iter().flatten() {
@@ -215,6 +226,8 @@ impl CheckDriftCommand {
         }
     }
 
+    /// Returns one object's row of the `--json` output. Its `repaired` field is null if no repair
+    /// was attempted.
     fn object_drift_to_json(&self, ctx: &Context, outcome: &ObjectReconcileOutcome) -> Value {
         let fields = match outcome.object.attachment_record() {
             Some(record) => json!(AttachmentView::from(record)),
@@ -227,6 +240,8 @@ impl CheckDriftCommand {
 
         let repaired = match &outcome.repair {
             Some(result) => Some(result.is_ok()),
+            // An unreadable record cannot be repaired, so `--repair` reports a failure for it
+            // although nothing was attempted.
             None if self.repair && is_record_unreadable(outcome) => Some(false),
             None => None,
         };
@@ -387,6 +402,7 @@ fn print_object_drift(outcome: &ObjectReconcileOutcome, out: &ConsolePrinter) {
     for line in &outcome.diff.lines {
         out.print_line(&format!("  {line}"));
     }
+    // A failed repair's error is printed unless the same text was just printed as drift.
     if let Some(Err(error)) = &outcome.repair
         && !outcome.diff.lines.contains(&error.to_string())
     {

@@ -1,7 +1,13 @@
 //! The `netpipe completions` command, and the completion candidates that its shell scripts request.
 //!
-//! `generate_script` returns the script that the user installs. On each Tab, that script runs
-//! netpipe again, and `print_candidates_if_shell_asks` answers.
+//! A user who types `netpipe attach web net:` and presses Tab wants to see the networks that exist
+//! right now, which a fixed script cannot know. So the script that `generate_script` returns
+//! contains no names. On each Tab, it runs netpipe again with an environment variable set, and
+//! `print_candidates_if_shell_asks` answers.
+//!
+//! clap completes subcommands and options by itself. For names, this file walks clap's command tree
+//! and gives each suitable argument a function that lists containers, bridges or networks. If
+//! netpipe's records cannot be opened, the user sees no names and no error.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -67,6 +73,8 @@ pub(super) fn generate_script(name: &str) -> Result<String> {
     Ok(match name {
         "bash" => {
             BASH_WORD_JOIN_SCRIPT.to_owned()
+                // Bash must call the wrapper `_netpipe`, which in turn calls clap's completion
+                // function.
                 + &clap_script.replace("-F _clap_complete_netpipe", "-F _netpipe")
         }
         _ => clap_script.into(),
@@ -182,6 +190,8 @@ fn name_lister_for_arg(parent: &str, argument: &str) -> Option<ListNamesFn> {
     })
 }
 
+/// Returns the DNS names of all tenants, sorted and without duplicates. The list is empty if the
+/// names cannot be read.
 fn list_dns_names(ctx: &Context) -> Vec<String> {
     let tables = NameTablesByTenant::read(ctx);
     let names = tables
@@ -195,6 +205,8 @@ fn list_dns_names(ctx: &Context) -> Vec<String> {
 /// Completes a `LINK` argument, including the name after a prefix such as `macvlan:`.
 fn complete_link_arg(input: &OsStr) -> Vec<CompletionCandidate> {
     let input = input.to_str().unwrap_or_default();
+    // For the input `net:sh`, `kind` is `net:` and `name_prefix` is `sh`. Without a colon, `kind`
+    // is empty.
     let name_start = input.find(':').map_or(0, |colon| colon + 1);
     let (kind, name_prefix) = input.split_at(name_start);
     let list_names: ListNamesFn = match kind {

@@ -1,8 +1,18 @@
-//! The `netpipe compose` command, through which Docker Compose uses netpipe as a provider: a
-//! program that Compose calls to bring a service up or down, instead of running a container.
+//! The `netpipe compose` command, which Docker Compose calls to set up a project's bridges,
+//! networks and tunnels.
 //!
-//! A claim is a Compose service's use of a bridge, network or tunnel. Start reading at
-//! `ComposeProviderCommand::run`.
+//! A service in `compose.yaml` can name a provider instead of an image. Compose then starts no
+//! container for it, and runs the provider's program instead. For the service `net` of the project
+//! `lamp`, the call looks like `netpipe compose --project-name=lamp up --bridge=br-lamp
+//! net`, and a matching `down` follows when the project is taken down.
+//!
+//! Several services can ask for the same bridge, so each service's use of an object is recorded as
+//! a claim, and `down` leaves an object that others still use. The `provider` module that this file
+//! imports does that work.
+//!
+//! This file deals with Compose's conventions. Compose hides the provider's stderr and reads one
+//! JSON message per line from stdout, so warnings and errors have to be sent that way too. Start
+//! reading at `ComposeProviderCommand::run`.
 
 use std::ffi::{OsStr, OsString};
 
@@ -134,6 +144,7 @@ fn is_call_from_compose(args: &[OsString]) -> bool {
 /// Reports a usage error as a provider message on stdout, because Compose hides stderr.
 pub fn print_usage_error_for_compose(out: &ConsolePrinter, error: &clap::Error) {
     let text = error.to_string();
+    // Keep clap's message and its tips, and drop the usage line and the pointer to `--help`.
     let mut lines = text
         .lines()
         .map(str::trim)
@@ -256,6 +267,7 @@ fn list_service_teardown_commands(
     }
 }
 
+/// Runs `compose list`, for one project or, if `project` is `None`, for all of them.
 fn print_provider_service_table(
     ctx: &Context,
     project: Option<&ComposeName>,

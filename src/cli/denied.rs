@@ -1,7 +1,14 @@
 //! The `netpipe denied` command, which shows the traffic that access lists have denied.
 //!
-//! An access list is a container's or a network's `--in` or `--out` firewall rules. A gap is a part
-//! of the deny logs that could not be collected, such as the log of a host that did not respond.
+//! An access list is a container's or a network's firewall rules. Suppose `db` was attached with
+//! `--in '5432 from api'`, and the container `worker` now fails to connect to it. The command shows
+//! a row for that traffic, with the list that blocked it and the entry that would allow it. With
+//! `--suggest`, it prints Compose labels with such entries instead, as YAML that can be saved as an
+//! override file.
+//!
+//! Each host logs the packets that it denies, so the logs are first collected from all hosts. A
+//! host may fail to respond, and such a missing part of the logs is called a gap. The output
+//! mentions gaps, so that an incomplete result is not mistaken for proof that nothing was denied.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -65,8 +72,8 @@ impl RunCommand for DeniedTrafficCommand {
         let target = target.as_ref();
         let rows = deny_logs.build_denied_rows(target);
 
-        // Report an unknown target only if the store is reachable: otherwise the containers of
-        // other hosts cannot be looked up.
+        // An empty result may be due to a mistyped target. That can be checked only while the store
+        // is reachable, because the containers of other hosts are looked up there.
         if let Some(target) = target
             && rows.is_empty()
             && !ctx.records.is_offline()
@@ -136,6 +143,7 @@ fn format_nothing_denied(deny_logs: &CollectedDenyLogs, target: Option<&Target>)
 }
 
 fn print_table(rows: &[DeniedTrafficRow], show_hosts: bool, out: &ConsolePrinter) {
+    // The `TENANT` column is useful only if the rows belong to different tenants.
     let show_tenants = rows.iter().any(|row| row.tenant != rows[0].tenant);
     let mut header = vec!["FROM", "TO", "PORT", "PACKETS", "STATE"];
     if show_tenants {
@@ -171,6 +179,8 @@ fn print_table(rows: &[DeniedTrafficRow], show_hosts: bool, out: &ConsolePrinter
         }
         // `row.of` is the container or service that has the list.
         cells.push(format!("{} of {}", row.list.as_str(), row.of));
+        // No entry can allow a client whose address NAT has replaced, so the last column says so
+        // instead of suggesting one.
         let masquerade_label = row.is_masqueraded.then_some("(masqueraded)");
         cells.push(masquerade_label.unwrap_or(&row.entry).to_owned());
         cells
@@ -208,6 +218,8 @@ fn suggestions_to_compose_yaml(suggestions: &[AccessListSuggestion]) -> Vec<Stri
     lines
 }
 
+/// Returns the comment that starts a suggestion's YAML document. Suggestions with the same title
+/// share a document.
 fn document_title(suggestion: &AccessListSuggestion) -> String {
     match &suggestion.project {
         Some(project) => format!("# project {project}"),

@@ -1,9 +1,14 @@
-//! The `netpipe detach` command, which disconnects a container from a network. Start reading at
-//! `DetachCommand::run`.
+//! The `netpipe detach` command, which disconnects a container from a network.
 //!
-//! A target is a container or another network namespace. An attachment is an interface that netpipe
-//! has given to a target. A search term is a word that identifies an attachment, such as its
-//! address. Both arguments of `detach` can be search terms.
+//! The library does the removal, so this file is mostly about working out what the user means.
+//! Suppose the container `web` has the interface `eth1` on `br0`, with 10.0.0.5. Then
+//! `netpipe detach web eth1`, `netpipe detach web br0` and `netpipe detach 10.0.0.5` all remove
+//! that interface, or attachment. The code calls the container the target, and a word such as `br0`
+//! or `10.0.0.5` a search term.
+//!
+//! `select_attachments` turns the arguments into a `DetachScope`. Finding nothing to detach is
+//! normally not an error, so that the command can be repeated. Start reading at
+//! `DetachCommand::run`.
 
 use clap::Args;
 
@@ -64,8 +69,8 @@ impl RunCommand for DetachCommand {
     }
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        // In a Compose hook, TARGET may name a Compose service. Detach each container of that
-        // service.
+        // When Docker Compose runs this command, `TARGET` may name a Compose service, and each
+        // container of that service is detached.
         let containers = match &self.target {
             TargetOrSearchTerm::Target(TargetArg::Exact(target)) => {
                 ctx.compose_service_containers(target)
@@ -135,7 +140,7 @@ impl DetachCommand {
     ) -> Result<DetachScope> {
         let target = match target_arg {
             TargetOrSearchTerm::Target(arg) => ctx.resolve_target_arg(arg)?,
-            // The argument cannot be a target, such as `fd00::5`.
+            // The argument does not have the syntax of a target, as with the address `fd00::5`.
             TargetOrSearchTerm::Name(term) => {
                 let scope = self.select_by_search_term(ctx, term)?;
                 return Ok(scope.unwrap_or_else(|| DetachScope::NoTarget(term.clone())));
@@ -166,6 +171,8 @@ impl DetachCommand {
         };
 
         let Some(ifname) = select::resolve_search_term_to_ifname(ctx, &target, term)? else {
+            // No interface matches. If the reason is a typo in the target's name, the user gets an
+            // error instead of "nothing to detach".
             spelling::reject_misspelled_target(ctx, &target)?;
             return Ok(DetachScope::NoInterface(target));
         };

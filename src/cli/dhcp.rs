@@ -1,8 +1,12 @@
 //! The `netpipe dhcp` commands, which list, renew and release leases.
 //!
-//! An attachment is an interface that netpipe has given to a container. Its renewer is the process
-//! that renews its leases. The command that runs a renewer is `hold`, so the output calls that
-//! process the holder.
+//! After `netpipe attach web br0 dhcp`, the new interface of `web` (an attachment) has a leased
+//! address, which the kernel removes when the lease expires. Something therefore has to keep
+//! renewing the lease. netpipe's daemon, the agent, does so if it is running. Otherwise
+//! `netpipe dhcp hold web` runs a process for that purpose.
+//!
+//! The code calls that process the renewer, while the output, after the command's name, calls it
+//! the holder. `netpipe attach --hold` starts it through this file too.
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;

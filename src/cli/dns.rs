@@ -1,4 +1,13 @@
 //! The `netpipe dns` command, which shows the DNS records of containers and services.
+//!
+//! A user who wonders why `web` does not resolve has two questions: whether the name exists, and
+//! whether a server answers. `netpipe dns web` answers the first from netpipe's records, without
+//! sending a query. `netpipe dns` alone lists all names, and then also says at which addresses DNS
+//! is served, or why it is not.
+//!
+//! A tenant is an isolated group of networks. Each tenant has its own table of names, which is
+//! served at the gateways of its networks. The names without a tenant are served at the addresses
+//! of the host's bridges.
 
 use clap::Args;
 
@@ -151,8 +160,9 @@ impl ListDnsRecordsCommand {
             return table.reverse_lookup(ip, None).into_iter().collect();
         }
 
-        // `tasks.SERVICE` has no record of its own. It resolves to the backends outside the
-        // excluded hosts.
+        // The name `tasks.SERVICE` has no record of its own. It resolves to the service's backend
+        // containers, except those on excluded hosts, such as a host that is drained for
+        // maintenance.
         table
             .find(name, client_subnet)
             .or_else(|| all_tables.excluded_hosts.resolve_tasks_name(table, name))

@@ -1,4 +1,9 @@
 //! The `netpipe doctor` command, which checks that this host can run netpipe.
+//!
+//! The library runs the checks and returns a finding for each, which this file prints as a table
+//! with a verdict. Many checks concern features that a given host does not use. Their findings have
+//! `matters` set to `false`: they are shown only with `--all` or `--json`, and they do not affect
+//! the verdict or the exit status.
 
 use std::path::PathBuf;
 

@@ -1,9 +1,17 @@
-//! The `netpipe host drain` command, which stops new service connections to a host's backends.
+//! The `netpipe host drain` command, which takes a host out of load balancing before maintenance.
 //!
-//! A service is a load-balanced address, and its backends are the containers that receive its
-//! connections. A fabric is a group of hosts that share their services. The impact of a drain lists
-//! the affected backends, and in `awaited` the containers whose connections the drain waits for.
-//! Start reading at `DrainArgs::run`.
+//! Suppose the service `api`, a load-balanced address, has backend containers on `node2` and
+//! `node3`. Switching off `node3` would cut the connections that are open there.
+//! `netpipe host drain node3` first records the host as drained, so that new connections go to
+//! `node2`, and then waits until the open connections have ended. If some remain at the timeout,
+//! the command fails, or with `--close` closes them. The host stays drained until `--undo`.
+//!
+//! Before recording the drain, the command reads its impact: the affected backends, the services
+//! that are left without one, and in `awaited` the containers whose connections it waits for.
+//!
+//! systemd runs the command with `--shutdown` when a host goes down. That drain applies to a host
+//! in a fabric, a group of hosts that share their services, and it ends with the next boot. Start
+//! reading at `DrainArgs::run`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -73,6 +81,8 @@ impl DrainArgs {
         }
 
         if self.no_wait {
+            // `--no-wait` does not count connections, and `None` makes the JSON output show null
+            // instead of a misleading zero.
             let not_counted = ConnectionsLeftOnDrainedHost(None);
             let name = escape_and_truncate(host);
             out.print_json(&drain_result_to_json(host, changed, &impact, &not_counted));
@@ -230,6 +240,8 @@ fn drain_result_to_json(
     })
 }
 
+/// Fails if `host` is neither this host nor a host that the store or the fabric lists, so that a
+/// typo does not record a useless drain.
 fn require_known_host(ctx: &Context, host: &str) -> Result<()> {
     if host == ctx.host {
         return Ok(());
@@ -276,6 +288,8 @@ fn drain_for_shutdown(
         Ok(())
     };
 
+    // Someone has stopped or restarted the systemd unit while the host keeps running, which must
+    // not drain the host.
     if matches!(
         boot::query_systemd_phase(),
         Some(BootPhase::Starting | BootPhase::Running)

@@ -1,6 +1,9 @@
 //! The output of `--exact`, which `attach`, `bridge add`, `network add` and `tunnel add` share.
-//! That option changes an existing object to match the command, and removes the settings that the
-//! command omits.
+//!
+//! These commands normally add to what exists. With `--exact`, they change the object to match the
+//! command, and remove the settings that the command omits. If `br0` has 10.0.0.1/24, then `netpipe
+//! bridge add br0 --address 10.0.0.2/24 --exact` takes the old address away. The user may not
+//! expect that, so the output lists each difference that was corrected.
 
 use serde_json::{Value, json};
 

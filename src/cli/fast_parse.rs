@@ -1,5 +1,11 @@
-//! A fast path for parsing the command line. It builds only the invoked subcommand's clap
-//! definition, because building all definitions takes longer than parsing.
+//! A fast path for parsing the command line.
+//!
+//! clap normally builds the definitions of all subcommands before it parses anything, which takes
+//! longer than the parsing itself. For `netpipe attach web br0 auto`, this file looks at the first
+//! word, builds the definition of `attach` alone, and parses with that.
+//!
+//! The fast path prints no help and no errors. Whenever it does not succeed, it returns `None`, and
+//! the caller parses the same line again with the full definition.
 
 use std::ffi::OsString;
 

@@ -1,7 +1,13 @@
 //! Lays out the command line for help texts, usage lines and manual pages.
 //!
-//! Parsing uses the unmodified clap definition. The layout is applied only for display, because
-//! applying it builds every subcommand's definition, which is slow.
+//! `netpipe attach` has dozens of options, and clap's default help would list them in one block
+//! with the examples at the very end. This file moves the examples to the top, groups the options
+//! under headings such as "VLAN", and hides most options of the shared store, which every
+//! subcommand inherits.
+//!
+//! Applying the layout builds every subcommand's definition, which is slow. Parsing therefore uses
+//! the unmodified clap definition, and if that ends in a help request, the line is parsed again
+//! with the layout.
 
 use std::ffi::OsString;
 
@@ -39,6 +45,8 @@ compose-up: Network: network subnet gateway range exclude address port-security 
 compose-up: Tunnel: tunnel kind local remote group key vni dev
 compose-up: Tunnel: ttl tos port mtu learning tunnel-address route";
 
+/// Returns the heading under which `option` of `subcommand` is shown, or `None` if
+/// `OPTION_GROUP_HEADINGS` does not list the option.
 fn find_option_heading(subcommand: &str, option: &str) -> Option<&'static str> {
     OPTION_GROUP_HEADINGS.lines().find_map(|line| {
         let (name, group) = line.split_once(": ")?;
@@ -121,6 +129,8 @@ pub fn rerender_help_or_usage_error(args: &[OsString], error: clap::Error) -> cl
         _ => return error,
     };
 
+    // clap produces its text while it parses, so the arguments are parsed again. If the second
+    // parse ends differently, the original error is kept.
     match command.try_get_matches_from(args) {
         Err(rerendered) if rerendered.kind() == error.kind() => rerendered,
         _ => error,

@@ -1,4 +1,9 @@
 //! The overview of commands that `netpipe --help` prints, and the topics of `netpipe help`.
+//!
+//! clap's own top-level help lists every command, option, file and environment variable, which is
+//! too long for a first look. `netpipe --help` therefore prints the one-screen `TOP_LEVEL_HELP`.
+//! The rest stays reachable by topic: `netpipe help files` renders clap's full help and cuts out
+//! the section "Files".
 
 use std::ffi::OsString;
 

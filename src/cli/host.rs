@@ -1,11 +1,18 @@
 //! The `netpipe host` commands, which list, drain and remove hosts.
 //!
-//! A fabric is a set of hosts that netpipe has joined with tunnels and a shared store.
-//! `ctx.membership` is set if this host is in a fabric. A manager is a host of a fabric that keeps
-//! a copy of the store and admits hosts. To revoke a host is to record its key as removed. The
-//! agent is netpipe's daemon on each host.
+//! Hosts can keep their records in one shared store. If `node3` dies for good, its records stay
+//! there, and the addresses of its containers stay allocated. `netpipe host del node3`, run on
+//! another host, deletes those records. It normally refuses while the agent, netpipe's daemon, is
+//! still running on `node3`.
 //!
-//! Start reading at `HostCommand::run`.
+//! There is more to do in a fabric, where netpipe has also joined the hosts with tunnels;
+//! `ctx.membership` is set there. The removed host still has credentials, so it is revoked: its key
+//! is recorded as removed. If it was a manager, a host that keeps a copy of the store and admits
+//! other hosts, its disk also has the key of the fabric's certificate authority (CA). `--force`
+//! then replaces the CA.
+//!
+//! A removal first reads and checks everything in `HostRemoval::prepare`, which is all that a dry
+//! run needs. Draining is in the module `drain`. Start reading at `HostCommand::run`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -168,6 +175,8 @@ struct HostStatusInFabric {
 }
 
 impl HostStatusInFabric {
+    /// Reads what the fabric knows about `host`. Returns the default if this host is not in a
+    /// fabric.
     fn read(ctx: &Context, host: &str) -> Result<Self> {
         if ctx.membership.is_none() {
             return Ok(Self::default());
@@ -211,7 +220,9 @@ impl<'a> HostRemoval<'a> {
         let host = request.host;
         let status = HostStatusInFabric::read(ctx, host)?;
 
-        // An interrupted removal must be finished even if the host's agent is running again.
+        // A running agent normally prevents the removal. The exceptions are `--force` in a fabric,
+        // and a host that an interrupted removal has already revoked, because that removal must be
+        // finished.
         let is_forced_in_fabric = request.force && ctx.membership.is_some();
         let allow_running = status.is_revoked || is_forced_in_fabric;
         let records = if allow_running {
@@ -402,6 +413,7 @@ fn print_hosts(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         .agents_by_host
         .iter()
         .any(|(host, agent)| *host != ctx.host && agent.is_none());
+    // A host without an agent may be lost for good, so the user is told how to remove it.
     if other_host_lacks_agent && !out.is_json() {
         ConsolePrinter::print_notice(
             "hint: if a host is permanently lost, remove it and free its addresses: netpipe host \

@@ -1,10 +1,17 @@
-//! The `netpipe ip` commands, which reserve, release and list addresses. Start reading at
-//! `IpReservationCommand::run`.
+//! The `netpipe ip` commands, which reserve, release and list addresses.
 //!
-//! The record of an address says who has the address in one of three ways: `host_link` names a link
-//! of the host itself, `owner` names an attachment (a container's interface), or the note of a
-//! reservation does. A note is free text, but netpipe also encodes Docker containers and services
-//! in notes, which `ReservationNote` parses.
+//! netpipe records every address that it hands out, so that no two containers get the same one.
+//! `netpipe ip reserve lamp 10.50.0.9` sets an address of the network `lamp` aside, for a later
+//! `netpipe attach --reserved`.
+//!
+//! Most of this file serves `netpipe ip list`, which has to say who has each address. A record can
+//! say so in three ways. `host_link` names a link of the host itself, such as a bridge. `owner`
+//! names an attachment, which is a container's interface. Otherwise the address is a reservation,
+//! and its note may tell more. A note is usually the user's free text, but netpipe also stores the
+//! addresses of Docker containers and of services as reservations, with notes that
+//! `ReservationNote` parses.
+//!
+//! Start reading at `IpReservationCommand::run`.
 
 use std::net::IpAddr;
 
@@ -61,6 +68,7 @@ fn parse_reservation_note(text: &str) -> std::result::Result<String, String> {
     if text.len() > MAX_NOTE_BYTES || text.chars().any(char::is_control) {
         return Err("a note is at most 256 bytes, without control characters".into());
     }
+    // netpipe recognises its own reservations by this prefix, so a user's note must not imitate it.
     if text.starts_with(OWNER_MARK_PREFIX) {
         return Err(format!(
             "notes that start with `{OWNER_MARK_PREFIX}` are reserved for netpipe"
@@ -188,7 +196,7 @@ fn find_veth_peer_with_ip(
 }
 
 /// Returns the network of an allocated or gateway address, and a description of the address's
-/// owner.
+/// owner. Returns `None` if `ip` is neither.
 pub(super) fn find_address_owner(
     ctx: &Context,
     ip: IpAddr,

@@ -1,5 +1,9 @@
-//! The `netpipe route`, `netpipe rule` and `netpipe tc` commands, which run iproute2 in a target's
-//! network namespace.
+//! The `netpipe route`, `netpipe rule` and `netpipe tc` commands, which run iproute2 in a
+//! container's network namespace.
+//!
+//! Many container images have no `ip` program. `netpipe route web show` therefore runs the host's
+//! `ip route show` inside the network namespace of the container `web`, the target. The three
+//! commands differ only in the program and their help text, so one macro defines them.
 
 use std::ffi::OsString;
 

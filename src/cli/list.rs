@@ -1,8 +1,16 @@
 //! The `netpipe list` command, which prints a table of attachments: the network interfaces that
-//! netpipe has given to containers. Start reading at `ListAttachmentsCommand::run`.
+//! netpipe has given to containers.
 //!
-//! A service is a load-balanced address, of which an attachment can be a backend. An alias is an
-//! additional DNS name of an attachment.
+//! A row combines netpipe's record with what the kernel says now. If someone has deleted `eth1` of
+//! `web` by hand, the row still has the recorded addresses, and `missing` in the `KERNEL` column.
+//! The kernels of other hosts cannot be asked, so with `--all-hosts` their rows show a dash there.
+//!
+//! In `netpipe list db`, the word `db` is normally a container. If there is no such container, it
+//! may be an alias, an additional DNS name that several attachments can share.
+//!
+//! The full table is wide. Some columns, such as the load-balanced services that an attachment
+//! serves, therefore appear only if they have a value, and `hideable_columns` picks those that a
+//! narrow terminal can do without. Start reading at `ListAttachmentsCommand::run`.
 
 use std::collections::BTreeSet;
 
@@ -253,13 +261,15 @@ fn build_rows(attachments: &[ListedAttachment]) -> Vec<AttachmentRow<'_>> {
 fn hideable_columns(rows: &[AttachmentRow<'_>], host: &str) -> Vec<&'static str> {
     let mut columns = Vec::new();
 
-    // First come the columns that only repeat NETWORK, or that show no fault.
+    // The columns that tell nothing new are hidden first: those that repeat `NETWORK` in every row,
+    // and those in which no row shows a fault.
     if rows.iter().all(|row| link_repeats_network(row.record)) {
         columns.push("LINK");
     }
     if rows.iter().all(|row| !row.record.is_unfinished()) {
         columns.push("STATE");
     }
+    // Rows of other hosts have no kernel state, so they are no reason to keep the `KERNEL` column.
     if rows
         .iter()
         .all(|row| row.kernel == KernelLinkState::Up || row.record.owner.host != host)

@@ -1,9 +1,16 @@
-//! The `netpipe man` command, which renders manual pages from the clap definition. Start reading at
-//! `ManCommand::run`, then `render_page`.
+//! The `netpipe man` command, which renders manual pages from the clap definition.
 //!
-//! Pages are written in roff, where a line that starts with `.` is an instruction. `.TH` sets the
-//! title, `.SH` starts a section and `.SS` a subsection, `.PP` starts a paragraph, `.B` and `.BR`
-//! set text in bold, and the lines between `.nf` and `.fi` keep their layout.
+//! The pages are generated from the same texts as `--help`, so the two cannot disagree.
+//! `netpipe man attach` shows one page, and `netpipe setup` installs them all. Each command has one
+//! page that also covers its subcommands, so the installed `netpipe-bridge-add.1` merely redirects
+//! to `netpipe-bridge.1`.
+//!
+//! The crate `clap_mangen` renders some sections, such as the options, and this file writes the
+//! rest in roff. In roff, a line that starts with `.` is an instruction. `.TH` sets the title,
+//! `.SH` starts a section and `.SS` a subsection, `.PP` starts a paragraph, `.B` and `.BR` set text
+//! in bold, and the lines between `.nf` and `.fi` keep their layout.
+//!
+//! Start reading at `ManCommand::run`, then `render_page`.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -62,6 +69,8 @@ impl ManCommand {
         if !ConsolePrinter::is_terminal() {
             out.write_raw(page.as_bytes());
         } else if !try_display_with_man(&page) {
+            // man(1) is missing or has failed, and roff source is hard to read, so show the long
+            // help instead.
             let help = command.clone().render_long_help();
             out.write_raw(help.to_string().as_bytes());
         }

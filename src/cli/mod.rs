@@ -1,10 +1,19 @@
-//! The command line. Most subcommands have one file with their arguments, help text and
-//! implementation. Start reading at `main`, then `Command::dispatch`.
+//! The entry point of the `netpipe` program, and its list of subcommands.
 //!
-//! The store is the key-value database that holds netpipe's records. A member is one server of a
-//! replicated store. A sidecar is a netpipe container in a Docker Compose project, and a Compose
-//! hook is a netpipe command that Compose runs in the sidecar. The module `hook` is unrelated: it
-//! has the OCI hook, which a container runtime calls when a container starts.
+//! One binary plays several roles. A user types `netpipe attach web br0 10.0.0.5/24`, but a shell
+//! also calls the program for completions, and a container engine calls it as a CNI or netavark
+//! plugin, or in place of runc. `main` works out the role first. An ordinary command line then goes
+//! to `Command::dispatch`.
+//!
+//! Most subcommands have one file with their arguments, help text and implementation. Most also
+//! need netpipe's records of what it has set up, which are kept in a key-value database, the store.
+//! These subcommands implement `RunCommand`, and receive a `Context` that gives access to the
+//! store. Hosts can share a replicated store, whose servers are called members.
+//!
+//! A Docker Compose project can contain a netpipe container, the sidecar, in which Compose runs
+//! netpipe commands. Such a command is a Compose hook: netpipe records the bridges or tunnels that
+//! it requests, so that they can be removed later. The module `hook` is unrelated. It has the OCI
+//! hook, which a container runtime calls when a container starts.
 
 mod agent;
 mod apply;
@@ -163,6 +172,8 @@ pub fn main() -> ExitCode {
     }
 
     parse_args_and_run(args, |mut cli, out| {
+        // A sidecar container has a file system of its own, so a command in a sidecar may first
+        // have to switch to the host's.
         sidecar::enter_host_mount_namespace(&mut cli.global.host)?;
         cli.command.dispatch(&cli.global, out)
     })
@@ -179,6 +190,7 @@ fn run_if_cni_or_netavark_call(args: &[OsString]) -> Option<ExitCode> {
     if let Some(text) = reply.text {
         out.write_raw(format!("{text}\n").as_bytes());
     }
+    // The plugin call also counts as failed if its reply could not be written to the engine.
     Some(if out.take_write_error().is_ok() && !reply.is_error {
         ExitCode::SUCCESS
     } else {
@@ -250,6 +262,8 @@ fn report_parse_error(args: &[OsString], error: clap::Error, called_by_compose: 
     let error = escape_user_input_in_clap_error(error);
     let error = suggest::add_corrected_command_hint(args, error);
 
+    // Compose has called netpipe with invalid options, so the error is also printed in the form
+    // that Compose shows to its user. `use_stderr` is false for help and version text.
     if called_by_compose && error.use_stderr() {
         compose::print_usage_error_for_compose(&text_printer(), &error);
     }
@@ -311,6 +325,8 @@ macro_rules! define_subcommands {
 
             fn requested_objects(&self, ctx: &Context) -> Option<HostObjectRequest> {
                 match self {
+                    // A read-only command, such as a dry run, creates nothing that would need
+                    // cleaning up.
                     _ if self.store_access().is_read_only() => None,
                     $(Self::$name(command) => command.requested_objects(ctx),)*
                     _ => None,
@@ -400,6 +416,8 @@ impl Command {
     /// Runs the subcommand. Those that need no `Context`, or build their own, are run directly.
     fn dispatch(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         match self {
+            // `netpipe wait` is also the main process of a sidecar container, where it has a
+            // different job than waiting for an interface.
             Self::Wait(_) if sidecar::is_sidecar_entrypoint() => {
                 sidecar::wait_for_hooks_then_prune(global, out)
             }

@@ -1,8 +1,17 @@
 //! The `netpipe network` commands, which create, list, show and remove networks.
 //!
-//! A tenant is an isolated group of networks with its own router. A tenant's exit is the address or
-//! link through which its outbound traffic leaves. A managed network is one whose gateway netpipe
-//! provides, for a tenant or with `--nat`; a Docker network of the same name mirrors it.
+//! A network is a named set of subnets from which containers get addresses.
+//! `netpipe network add lab --subnet 10.1.0.0/24` creates just that. A plain
+//! `netpipe network add shop` does much more: it puts the network into a tenant `shop`, an isolated
+//! group of networks with its own router. A network whose gateway netpipe provides, for a tenant or
+//! with `--nat`, is called managed. A Docker network of the same name mirrors it, so that
+//! `docker run --network shop` works.
+//!
+//! `network add` also changes existing networks, in two ways. With `--exact`, the command describes
+//! the whole network, and omitted settings are removed. Without it, a few settings can be updated
+//! in place while the others stay: the default access lists (`--in`, `--out`), IPv6, and the
+//! tenant's exit, which is the address or link through which its outbound traffic leaves. So
+//! `netpipe network add shop --out internet` changes one list and nothing else.
 //!
 //! Start reading at `NetworkCommand::run`, then `NetworkAddArgs::run`.
 
@@ -155,7 +164,8 @@ impl RunCommand for NetworkCommand {
 
 /// Runs `network del`.
 fn delete_network(ctx: &Context, name: &NetworkName, out: &ConsolePrinter) -> Result<()> {
-    // A stray link is attached to the network but has no record. The removal would cut it off.
+    // A link can be attached to the network without having a record, for example after records were
+    // lost. Removing the network would cut off such a stray link.
     let is_being_removed = |candidate: &NetworkName, _: &NetworkSpec| candidate == name;
     stray_links::refuse_network_removal_if_strays(ctx, is_being_removed)?;
 
@@ -232,7 +242,8 @@ impl NetworkAddArgs {
             mirrored_network::sync_changed_networks(ctx, std::slice::from_ref(&self.name));
         }
 
-        // Warn if the network keeps access lists or an exit that the command did not mention.
+        // The user has described an existing network in full, and might expect an omitted access
+        // list or exit to be gone. Warn if the network has kept one.
         if let Some(stored_spec) = &stored_spec
             && outcome.change != NetworkChange::Created
             && !self.is_partial_update(&requested_spec)
@@ -245,7 +256,8 @@ impl NetworkAddArgs {
             )?;
         }
 
-        // Show the network's settings only if netpipe may have chosen some of them.
+        // The output repeats the network's settings if netpipe may have chosen some of them, such
+        // as the VLAN for `--vlan auto` or the subnet of a managed network.
         let shown_spec = if auto_vlan || is_managed {
             stored_spec
         } else {
@@ -313,13 +325,16 @@ impl NetworkAddArgs {
     /// Returns whether the command names only settings to update in place, and is therefore meant to
     /// keep all other settings.
     fn is_partial_update(&self, requested: &NetworkSpec) -> bool {
-        // Compared with an empty spec, only the access lists and the exit are set.
+        // The request equals an empty spec apart from its access lists and exit, as with
+        // `netpipe network add shop --in none`.
         let omits_other_settings = requested.eq_ignoring_access_and_exit(&NetworkSpec::default());
         self.requests_in_place_update(requested) && !self.exact && omits_other_settings
     }
 
     /// Returns the existing network if the command asks for an in-place update, and the network
     /// matches the command's other settings.
+    ///
+    /// After `None`, the command is treated as a request to create the network.
     fn find_network_to_update_in_place(
         &self,
         ctx: &Context,
@@ -406,8 +421,9 @@ impl NetworkAddArgs {
             return Ok(NetworkChange::Unchanged);
         }
 
-        // A network that only manages addresses is useful if it is named after a link, because
-        // attachments to a link use the network of the same name.
+        // A network with nothing but a subnet is useful if it is named after a link such as `br0`,
+        // because attachments to a link use the network of the same name. With any other name, the
+        // user may have wanted a network for Docker.
         let name = self.name.as_str();
         if only_manages_addresses && !is_named_after_link(name) {
             out.print_warning(&format!(

@@ -1,5 +1,14 @@
-//! How records are shown in tables and as JSON. A view is a struct that defines a value's `--json`
-//! output; its field names are a stable interface.
+//! How records are shown in tables and as JSON.
+//!
+//! Scripts depend on the output of commands such as `netpipe list --json`, so that output cannot
+//! simply follow netpipe's internal records. Each kind of value instead has a view: a struct whose
+//! field names are the stable JSON keys, filled in from the record. `define_json_view!` declares
+//! such a struct together with its conversion.
+//!
+//! The largest view is that of an attachment, a network interface that netpipe has given to a
+//! container. Two facts about an attachment are not in its record: the firewall rules (access
+//! lists) that it inherits from its network, and its health as a backend of a load-balanced
+//! service. `NetworkAclAndServiceStatusLookup` reads those once for a whole listing.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -176,6 +185,7 @@ impl NetworkAclAndServiceStatusLookup {
 
         let mut inherited = Vec::new();
         for ((direction, default_list), (_, own_list)) in defaults.into_iter().zip(overrides) {
+            // An attachment's own list replaces the network's default for that direction.
             if let Some(text) = default_list
                 && own_list.is_none()
             {
@@ -199,11 +209,15 @@ impl NetworkAclAndServiceStatusLookup {
     }
 }
 
+/// Returns the mode of a macvlan, an ipvlan or an InfiniBand child. Other kinds of link have no
+/// mode.
 fn attachment_link_mode(record: &AttachmentRecord) -> Option<LinkMode> {
     let ipoib_mode = record.ipoib.mode.map(LinkMode::Ipoib);
     record.nic_mode().map(LinkMode::Nic).or(ipoib_mode)
 }
 
+/// Returns the name of the interface that `--host-shim` has added on the host, or `None` if the
+/// attachment has none.
 pub fn host_shim_name(record: &AttachmentRecord) -> Option<String> {
     let shim = record.host_shim().ok().flatten();
     shim.map(|shim| shim.name.to_string())

@@ -1,5 +1,12 @@
-//! The `netpipe pipework` command, which accepts the command line of the shell script pipework. As
-//! in that script, the guest is the container to connect.
+//! The `netpipe pipework` command, which accepts the command line of the shell script pipework.
+//!
+//! Users of that script have commands such as `pipework br1 web 192.168.1.1/24`, which connects the
+//! container `web`, the guest, to the bridge `br1`. Those commands keep working if `pipework` is a
+//! link to netpipe. The library translates the script's arguments into an ordinary attach request,
+//! so the new interface is recorded like any other.
+//!
+//! This file runs the request and keeps the script's habits: it prints nothing on success, and
+//! exits with status 1 on failure.
 
 use std::ffi::OsString;
 
@@ -128,6 +135,8 @@ fn with_interface_conflict_hint(error: Error) -> Error {
     )
 }
 
+/// Runs `pipework route`, `rule` or `tc` by replacing this process with the program, in the guest's
+/// network namespace. Returns only on failure.
 fn exec_in_guest_netns(
     ctx: &Context,
     out: &ConsolePrinter,
@@ -172,6 +181,8 @@ fn attach_guest(
     }
     out.print_json(&AttachOutcomeView::from(&outcome));
 
+    // The user has named a DHCP client that would stay running, so netpipe renews the lease in the
+    // background.
     if resolved.keeps_renewing {
         ensure_renewer_is_running(ctx, &outcome)?;
     }

@@ -1,4 +1,10 @@
 //! The `netpipe plan` command, which shows the changes that `netpipe apply` would make.
+//!
+//! `netpipe plan -f topology.yaml` compares a file that describes the host's networks, a topology,
+//! with what exists. Each difference is printed as in a diff, such as `+ br0` under the heading
+//! `bridges`, followed by the commands that would carry it out. A change that cannot be made is
+//! printed with its error, and makes the command fail after the whole plan has been shown.
+//! `netpipe apply --dry-run` prints through `print_plan` too.
 
 use clap::Args;
 use serde_json::{Value, json};

@@ -1,4 +1,10 @@
 //! The `netpipe bridge port` commands, which add host interfaces to a bridge and remove them.
+//!
+//! Containers on `br0` reach the LAN once a NIC such as `eth0` is a port of that bridge. But a
+//! NIC's own addresses stop working when it becomes a port, which can cut the host off.
+//! `netpipe bridge port add br0 eth0 --take-address` therefore moves the addresses and routes to
+//! the bridge; the output calls them taken. `bridge port del` moves them back. The library does the
+//! work, and this file prints the results.
 
 use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
@@ -176,6 +182,8 @@ impl BridgePortAddArgs {
         }
 
         let added = port::add(ctx, &request)?;
+        // Addresses may have moved to the bridge, and netpipe's NAT enables forwarding on the links
+        // that have an address.
         netpipe_tenants::sync_nat_with_host_routing(ctx);
 
         let NicPortAddRequest { bridge, nic, .. } = &request;

@@ -1,8 +1,13 @@
-//! Prints the tenants' services for `netpipe service list` and `show`. A service is a load-balanced
-//! name and address for containers, which are called its backends.
+//! Prints the tenants' services for `netpipe service list` and `show`.
+//!
+//! After `netpipe attach api-1 net:shop --service api`, the container `api-1` is a backend of the
+//! service `api`: a name and an address whose connections are balanced over the backends. The
+//! service belongs to a tenant, an isolated group of networks. The table has one row for each
+//! backend, with its host, its health and its open connections.
 //!
 //! The subcommands are defined in the crate `kv-cli`, because they also handle addresses announced
-//! in the store.
+//! in the store, netpipe's database. That crate calls back into this file through
+//! `TenantServiceLister`.
 
 use super::output_view::colourize_backend_state;
 use netpipe_base::Result;
@@ -23,6 +28,8 @@ impl TenantServiceLister for TenantServicePrinter {
         tenant: Option<&TenantName>,
     ) -> Result<TenantServiceListOutput> {
         if let Some(tenant) = tenant {
+            // The call serves to fail if the tenant does not exist, instead of printing an empty
+            // table.
             tenant::require_local_overview(ctx, tenant)?;
         }
 
@@ -92,6 +99,7 @@ impl TenantServiceLister for TenantServicePrinter {
     }
 }
 
+/// Completes `services` with the reports of the backends' hosts, and returns the views to print.
 fn fetch_connection_counts_and_ports(
     ctx: &Context,
     mut services: AllServicesStatus,
@@ -161,6 +169,7 @@ fn print_backends_and_port_conflicts(services: &[ServiceView], out: &ConsolePrin
     }
 }
 
+/// Describes each port of the service that something else already uses on one of the hosts.
 fn format_port_conflicts(service: &ServiceView) -> impl Iterator<Item = String> {
     service.conflicts.iter().map(|conflict| {
         let port = conflict.port;

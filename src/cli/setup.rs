@@ -1,9 +1,19 @@
 //! The `netpipe setup` command, which installs or removes the host's settings, engine hooks and
-//! systemd units. Start reading at `SetupCommand::run`.
+//! systemd units.
 //!
-//! The store is the database of netpipe's records, and a member is one server of a shared store.
-//! A plan lists the files to write or remove, each as one step. "Man files" are the manual pages
-//! and the shell completions.
+//! Having the binary is not enough for `docker run --network shop` to work: the container engine
+//! must know about netpipe, and netpipe's daemon, the agent, must be running. `netpipe setup`
+//! writes the necessary files and starts the units. It can be repeated, for example with `--kv` to
+//! move the host's records to another database, or store. With `--member`, the host also runs one
+//! server of such a shared store.
+//!
+//! There are two ways back. `--undo` stops the units and removes the files, but keeps the settings.
+//! `--undo --all` also removes all networks and records, after asking.
+//!
+//! Installing and undoing first build a `SetupPlan`, with one step for each file, so a dry run can
+//! print the steps without running them. The manual pages and shell completions, "man files" below,
+//! are handled here instead, because they are rendered from the clap definition. Start reading at
+//! `SetupCommand::run`.
 
 use std::path::PathBuf;
 
@@ -167,6 +177,8 @@ impl SetupCommand {
 
     /// Returns whether this command should start or stop units, provided that the host has systemd.
     fn manages_units(&self, paths: &SetupPaths) -> bool {
+        // `is_host` is false when `--root` points at another directory, such as that of a package
+        // being built.
         paths.is_host && !self.no_start && !self.dry_run
     }
 

@@ -1,6 +1,12 @@
 //! The `netpipe shape` command, which limits bandwidth or adds delay and loss on an interface.
 //!
-//! A Compose hook is a netpipe command that a Compose file runs for one of its containers.
+//! `netpipe shape web --rate 10mbit` limits what the container `web`, the target, can send. Unlike
+//! a plain `tc` command, it also records the settings, so that they can be restored after the
+//! container restarts. The same command without any setting shows the current shaping, so `run`
+//! first decides which of the two the user means.
+//!
+//! A Compose file can run this command for one of its containers, as a Compose hook. The command is
+//! then recorded through `build_hook_request` and not run directly.
 
 use clap::Args;
 

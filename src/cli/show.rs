@@ -1,9 +1,14 @@
-//! The `netpipe show` command, which prints the details of attachments, and their drift: the
-//! differences between an attachment's record and the kernel.
+//! The `netpipe show` command, which prints the details of attachments: the interfaces that netpipe
+//! has given to containers.
 //!
-//! An attachment is an interface that netpipe has given to a target, such as a container. A search
-//! term is any other name that `netpipe ls` prints, such as a network or an address. Start reading
-//! at `ShowAttachmentsCommand::run`.
+//! `netpipe show web` prints each recorded setting of the container `web`, the target. It then
+//! lists any drift, a difference between the record and the kernel, such as an address that someone
+//! has deleted by hand. Attachments on other hosts are shown without that comparison.
+//!
+//! The user may also pass any other name that `netpipe ls` prints, such as the network `shop` or
+//! the address `10.0.0.5`. The code calls these search terms. A bare word is ambiguous, so
+//! `find_by_target` tries it as an alias (an additional DNS name), then as a search term if no
+//! target has that name, and finally as a target. Start reading at `ShowAttachmentsCommand::run`.
 
 use clap::Args;
 
@@ -190,6 +195,8 @@ fn find_attachments_by_name(
     let mut records = ctx.find_local_attachments(name)?;
     records.extend(ctx.find_remote_attachments(name)?);
 
+    // The address may belong to a gateway, a service or a reservation. Naming that owner helps the
+    // user more than "nothing is attached".
     if records.is_empty()
         && let Some(address) = name.to_ip()
         && let Some((network, owner)) = ip::find_address_owner(ctx, address)?

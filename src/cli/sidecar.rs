@@ -1,8 +1,18 @@
 //! Runs netpipe inside a sidecar: a netpipe container in a Docker Compose project.
 //!
-//! Each hook is a netpipe command that Compose runs in the sidecar to declare a part of the
-//! project's network. netpipe records the hooks, so that it can restore their objects and later
-//! remove them. Start reading at `run_compose_hook`.
+//! A project can set up its own network by having Compose run netpipe commands in the sidecar, such
+//! as `netpipe attach web br0 10.0.0.5/24`. Each such command is a hook. A hook differs from a
+//! command on the host in three ways.
+//!
+//! First, the process starts in a container, but needs the host's files, so it switches to the
+//! host's mount namespace. Second, `web` may be the name of a Compose service, and then stands for
+//! that service's containers. Third, the hook is recorded, so that netpipe can repeat it for a
+//! container that starts later, and can remove its objects when the project no longer asks for
+//! them.
+//!
+//! The sidecar's main process waits for the last hook, and then removes the objects that no hook
+//! has requested. An environment variable tells each process which role it has. Start reading at
+//! `run_compose_hook`.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -171,6 +181,8 @@ pub fn run_compose_hook(
     out: &ConsolePrinter,
 ) -> Result<()> {
     let command_ctx = global.build_context(command.store_access(), interrupt.clone())?;
+    // If no sidecar container is found for this process, there is no project to record the hook
+    // for, and the command runs as it would on the host.
     let Some(sidecar) = OwnComposeSidecarContext::find_for_own_container(&command_ctx)? else {
         return run_and_print_warnings(command_ctx, out, |ctx| command.run(ctx, out));
     };
@@ -273,6 +285,8 @@ fn command_to_recordable_hook(
         return Ok(None);
     }
 
+    // A Compose service is recorded by its name, so that the hook also applies to the containers
+    // that the service gets later.
     let resolve_target = |arg: &TargetArg| {
         let target = arg.clone().into_target_as_container();
         if ctx.compose_service_containers(&target).is_some() {
@@ -341,6 +355,8 @@ fn clap_matches_to_canonical_argv(definition: &clap::Command, matches: &ArgMatch
         .filter(|arg| !arg.is_global_set())
     {
         let id = arg.get_id().as_str();
+        // clap also reports values that come from defaults or from the environment, which the user
+        // did not write in the hook.
         let is_on_command_line = matches.ids().any(|matched_id| matched_id == id)
             && matches.value_source(id) == Some(ValueSource::CommandLine);
         if !is_on_command_line {

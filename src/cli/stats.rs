@@ -1,4 +1,9 @@
 //! The `netpipe stats` command, which shows containers' resource usage and traffic.
+//!
+//! The output resembles that of `docker stats`, but it also has a row for each interface, with the
+//! link, VLAN and network that the interface belongs to. `StatsSampler` takes the measurements.
+//! This file prints a sample as up to four tables (the host's interfaces, the images, the
+//! containers and their interfaces), once or, with `--watch`, repeatedly.
 
 use std::collections::HashSet;
 use std::time::Duration;

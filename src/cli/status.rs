@@ -1,4 +1,12 @@
 //! The `netpipe status` command, which summarises the health of all hosts.
+//!
+//! The command answers "is all well?" for a person or for a cron job. It collects findings, each of
+//! which is either a problem, such as an unreachable host, or a warning, such as a missing backup.
+//! Only problems make the command fail.
+//!
+//! Some problems are normal for a moment during a deployment, so they are checked again before they
+//! count. The output is then a table of hosts, a few lines about the store (netpipe's database),
+//! the networks and the services, and each finding with its fix.
 
 use std::io::IsTerminal as _;
 
@@ -156,6 +164,8 @@ fn format_store_and_network_summary(summary: &StatusSummary) -> Vec<(&'static st
         return vec![("store", "does not respond".into())];
     }
 
+    // `copies` names the hosts that have an up-to-date copy of the store. If there are none,
+    // `place` says where the store is.
     let location = match &store.copies[..] {
         [] => store.place.clone(),
         copies => format!(
@@ -217,6 +227,8 @@ fn format_truncated_list(items: impl ExactSizeIterator<Item = String>) -> String
     }
 }
 
+/// Formats the age of a Unix timestamp. `None` stands for a backup that was never made, and gives
+/// `none`.
 fn format_time_ago(timestamp: Option<u64>) -> String {
     let Some(timestamp) = timestamp else {
         return "none".into();

@@ -1,7 +1,13 @@
 //! Suggests a corrected command line after a usage error.
 //!
-//! The positional arguments of `attach` are numbered: 0 is the target, 1 the link, and the
-//! addresses follow.
+//! A user who types `netpipe attach web 10.0.0.5/24 br0` has swapped the link and the address, but
+//! clap can only say that some value is invalid. This file recognises a few such mistakes, and
+//! replaces the error by one that shows the right command. It also recognises the habits of other
+//! tools, such as Docker's `network connect`, or the argument order of the shell script pipework,
+//! `br0 web 10.0.0.5/24`.
+//!
+//! The positional arguments of `attach` are numbered: 0 is the container (the target), 1 the link,
+//! and the addresses follow.
 
 use std::ffi::OsString;
 use std::net::IpAddr;
@@ -118,6 +124,8 @@ fn diagnose_separate_gateway(argv: &OriginalAttachArgv) -> Option<Diagnosis> {
     let previous = argv.positional_arg(position - 1)?;
     let address: StaticAddress = previous.parse().ok()?;
     let ip: IpAddr = gateway.parse().ok()?;
+    // A gateway is another address in the same subnet, and the preceding address must not have one
+    // yet.
     let could_be_gateway =
         address.gateway.is_none() && address.ip.contains(ip) && address.ip.ip() != ip;
     if !could_be_gateway {
@@ -175,6 +183,8 @@ fn pipework_or_docker_syntax_hints(args: &[OsString]) -> Vec<String> {
         _ => {}
     }
 
+    // pipework takes the link first and netpipe the container, so a name that looks like a bridge
+    // tells which order the user had in mind.
     let is_bridge = |name: &str| name.starts_with("br") || name.starts_with("ovs");
     match texts.as_slice() {
         // The arguments are in netpipe's order, and only the word `attach` is missing.

@@ -1,7 +1,13 @@
 //! The `netpipe tenant` commands, which list, show, change and remove tenants.
 //!
-//! A tenant is an isolated group of networks with its own router. Its exit is the address or link
-//! through which its outbound traffic leaves. An overview is a tenant's state on this host. Start
+//! A tenant is an isolated group of networks with its own router, which is a network namespace.
+//! There is no `tenant add`: `netpipe network add shop --tenant acme` creates the tenant `acme`
+//! along with its first network. `netpipe tenant set acme --exit wg0` then chooses its exit, the
+//! address or link through which its outbound traffic leaves.
+//!
+//! Hosts that netpipe has joined into a fabric share their tenants, so the containers of `acme` can
+//! be spread over several hosts. The library returns an overview of a tenant's state on this host,
+//! and `TenantAcrossHosts` adds the containers' interfaces (attachments) on the other hosts. Start
 //! reading at `TenantCommand::run`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -134,6 +140,7 @@ fn delete_tenant(ctx: &Context, tenant: &TenantName, out: &ConsolePrinter) -> Re
     // Remove the Docker networks that mirror the removed networks.
     mirrored_network::sync_changed_networks(ctx, &networks);
 
+    // A tenant exists through its networks, so if no network was removed, there was no such tenant.
     let removed = !networks.is_empty();
     let line = if removed {
         format!(
@@ -270,11 +277,14 @@ fn router_state_label(overview: &tenant::LocalTenantOverview) -> &'static str {
 
 fn format_table_row(tenant: &TenantAcrossHosts) -> Vec<String> {
     let local = &tenant.local;
+    // One mapping can publish a range of ports, and each port of the range is counted.
     let ports: usize = tenant
         .attachments()
         .flat_map(|record| &record.publish)
         .map(|mapping| usize::from(mapping.count))
         .sum();
+    // This host neither has nor needs the router, because all of the tenant's containers run on
+    // other hosts.
     let is_elsewhere = !local.is_up && !local.is_needed && !tenant.remote_hosts.is_empty();
     let state = if is_elsewhere {
         "elsewhere"

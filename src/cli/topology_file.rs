@@ -1,5 +1,9 @@
-//! Reads the topology file for `netpipe apply` and `netpipe plan`. The file describes networks,
-//! bridges, tunnels and attachments in YAML.
+//! Reads the topology file for `netpipe apply` and `netpipe plan`.
+//!
+//! The file, given as `-f topology.yaml` or `-f -`, describes networks, bridges, tunnels and the
+//! containers attached to them. It is checked in two rounds before anything changes: first for its
+//! syntax, and then against this host. Each round reports all of its problems at once, so that the
+//! user does not have to fix them one run at a time.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -76,6 +80,8 @@ impl TopologyApplyArgs {
             topology.name = Some(name.clone());
         }
 
+        // The outer error is a failure to carry out the validation. The inner one lists the
+        // problems in the file.
         apply::resolve_and_validate(ctx, topology, &self.to_apply_options())?
             .map_err(|problems| self.report_problems(problems, out))
     }
@@ -141,8 +147,8 @@ impl TopologyApplyArgs {
 /// Reads a file, or standard input for `-`. Returns at most `max_bytes + 1` bytes, so that the
 /// caller can detect an oversized file.
 pub fn read_file_or_stdin(file: &Path, max_bytes: u64) -> std::io::Result<Vec<u8>> {
-    // In a Compose hook, the path may refer to a file in the sidecar or on the host. The sidecar's
-    // file takes precedence.
+    // When Docker Compose runs netpipe in a helper container, the sidecar, the path may refer to a
+    // file in that container or on the host. The container's file takes precedence.
     let sidecar_path = path_into_own_container_root(file);
     match file.as_os_str().as_encoded_bytes() {
         b"-" => file::read_stream_truncated(std::io::stdin(), max_bytes + 1),

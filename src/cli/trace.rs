@@ -1,8 +1,16 @@
-//! The `netpipe trace` command, which finds where packets stop on a path. Start reading at
-//! `TracePathCommand::run`.
+//! The `netpipe trace` command, which finds where packets stop on a path.
 //!
-//! A destination can have several addresses: those of a DNS name, or the backends of a
+//! When the container `web` cannot reach its database, `netpipe trace web db:5432` follows the path
+//! hop by hop, sends a few packets, and says where and why they stop. The library does the tracing.
+//! This file parses the destination and prints the result.
+//!
+//! The destination needs care, because a colon does not always introduce a port: `pid:80` is the
+//! process 80, and `fd00::5:80` is an address. `DestinationArg` keeps both readings of an ambiguous
+//! argument until it is known which endpoints exist.
+//!
+//! A destination can also have several addresses: those of a DNS name, or the backends of a
 //! load-balanced service. A `TraceResult` is for one address, and its `others` are for the rest.
+//! Start reading at `TracePathCommand::run`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -70,6 +78,8 @@ impl RunCommand for TracePathCommand {
             destination.ok_or_else(|| Error::usage("no destination is given"))?;
 
         let separate_port = self.port.or(self.named_port);
+        // The port can be written as `db:5432` or as a separate argument. Giving both is fine if
+        // they agree.
         if inline_port.is_some() && separate_port.is_some() && inline_port != separate_port {
             return Err(Error::usage("two ports are given").with_hint("specify only one port"));
         }

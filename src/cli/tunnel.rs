@@ -1,8 +1,13 @@
 //! The `netpipe tunnel` commands, which manage GRE, VXLAN and Geneve tunnels and their peers.
-//! Start reading at `TunnelCommand::run`.
 //!
-//! A peer is a remote host of a tunnel. A recorded tunnel is in netpipe's store. A foreign tunnel
-//! exists in the kernel or in Open vSwitch (OVS), but netpipe has no record of it.
+//! `netpipe tunnel add vxlan vx10 --remote 192.0.2.2 --vni 10 --bridge
+//! br0` extends the bridge `br0` to the host 192.0.2.2. Further remote hosts, or peers, can be
+//! added with `tunnel peer add`. The library makes the changes and keeps a record of each tunnel.
+//!
+//! `tunnel list` and `tunnel show` draw on three sources: netpipe's record, the kernel's link, and
+//! the port in Open vSwitch (OVS). Any of them can be absent. A foreign tunnel, which another tool
+//! has created, has no record, and a recorded tunnel may have been deleted by hand. `TunnelView`
+//! takes each field from the sources that exist. Start reading at `TunnelCommand::run`.
 
 use std::net::IpAddr;
 
@@ -366,6 +371,8 @@ fn state_label(entry: &TunnelListEntry) -> &'static str {
     let ovs_port = entry.ovs_port.as_ref();
 
     if let Some(record) = &entry.record {
+        // The record's own state applies if the link exists, or if a command is still creating or
+        // removing the tunnel. Otherwise the tunnel is missing, unless it lives in Open vSwitch.
         if link.is_some() || record.is_unfinished() {
             return record.state_label();
         }

@@ -1,4 +1,10 @@
 //! The `netpipe vlan` commands, which manage the VLANs of bridge ports.
+//!
+//! A container gets its VLAN from `netpipe attach --vlan 10`. For that VLAN to reach other hosts,
+//! the bridge's port to the LAN must carry it too, which is what `netpipe vlan add br0 eth0 10`
+//! arranges. Unlike iproute2's `bridge vlan add`, the command is recorded, so the VLANs can be
+//! restored after a reboot. `vlan list` also shows the containers' ports, each with its container
+//! (the target) and interface name.
 
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -120,6 +126,7 @@ impl RunCommand for VlanCommand {
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::Add(add) => {
+                // A port has a single PVID, the VLAN that its untagged frames are put into.
                 if add.pvid && add.port.vlans.ids().nth(1).is_some() {
                     return Err(Error::usage("--pvid accepts only one VLAN")
                         .with_hint("add the other VLANs with a second command"));
@@ -140,6 +147,7 @@ impl RunCommand for VlanCommand {
     }
 }
 
+/// Runs `vlan add` or `vlan del`, as `op` selects, and prints whether the port has changed.
 fn change_port_vlans(
     ctx: &Context,
     out: &ConsolePrinter,

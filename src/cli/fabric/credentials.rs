@@ -1,5 +1,12 @@
-//! The `netpipe fabric token` and `netpipe fabric rotate-ca` commands. A token lets a host join the
-//! fabric, and the CA (certificate authority) signs the hosts' certificates.
+//! The `netpipe fabric token` and `netpipe fabric rotate-ca` commands.
+//!
+//! A fabric is a cluster of hosts, which identify each other by certificates from the fabric's own
+//! certificate authority (CA). A new host has no certificate yet, so it joins with a secret token,
+//! such as one from `netpipe fabric token --uses 1 --ttl 10m`. Tokens are listed and revoked by an
+//! ID, so that the secret is not shown again.
+//!
+//! If the CA's key may have leaked, `rotate-ca` replaces the CA. Both commands run on a manager,
+//! one of the hosts that admit others.
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -73,6 +80,7 @@ impl JoinTokenCommand {
                 // Parse the token here and not in clap, whose errors would quote the secret.
                 let id: Option<TokenId> = token.map(|arg| arg.parse()).transpose()?;
                 let admin = open_admin("revoke a token")?;
+                // clap requires either a token or `--all`, so a missing ID means all tokens.
                 let ids = match id {
                     Some(id) => {
                         admin.revoke_token(id)?;

@@ -1,5 +1,13 @@
 //! The `netpipe fabric add` and `netpipe fabric upgrade` commands, which install netpipe on other
 //! hosts through SSH.
+//!
+//! A fabric is a cluster of hosts that share their networks. `netpipe fabric add root@h2 root@h3`
+//! copies netpipe to both hosts and joins them, and first creates the fabric if this host is in
+//! none. `netpipe fabric upgrade` later brings all hosts to this program's version, one at a time.
+//!
+//! The library's `deploy` module does the work. Either command can fail halfway through the hosts,
+//! so it fills in a report as it goes, and this file prints the finished hosts before it returns
+//! the error.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -72,6 +80,7 @@ impl FabricAddArgs {
         }
 
         out.print_json(&report);
+        // This host was in no fabric, so the command has created one here before adding the others.
         if report.created
             && let Ok(settings) = global.load_settings()
             && let Some(membership) = settings.membership

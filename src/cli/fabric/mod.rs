@@ -1,9 +1,17 @@
-//! The `netpipe fabric` commands, which create and manage a fabric: a cluster of hosts that share a
-//! store and are joined by tunnels.
+//! The `netpipe fabric` commands, which create and manage a fabric: a cluster of hosts that share
+//! their networks.
 //!
-//! The underlay is the network between the hosts. A manager is a host that keeps a copy of the
-//! store and admits other hosts. Enrolment means making this host part of a fabric, by creating,
-//! joining or restoring the fabric. Start reading at `FabricCommand::run`.
+//! The hosts of a fabric keep their records in one replicated database, the store, and are joined
+//! by tunnels over the existing network between them, the underlay. `netpipe fabric init` on `h1`
+//! creates a fabric and prints a secret token, with which `h2` runs `netpipe fabric join`. `h1` is
+//! then a manager: a host that keeps a copy of the store and admits other hosts.
+//!
+//! `init`, `join` and `restore` all make this host part of a fabric, which the code calls
+//! enrolment. The crate `netpipe_fabric` does the enrolment itself. This file installs the manual
+//! pages, as `netpipe setup` would, tests the tunnels to the other hosts after `init` and `join`,
+//! and tells the user what to do next.
+//!
+//! Start reading at `FabricCommand::run`.
 
 pub(super) mod credentials;
 mod deploy;
@@ -277,6 +285,8 @@ impl FabricCommand {
                 yes,
                 timeout,
             } => {
+                // Leaving cuts this host's containers off from the other hosts, so a user at a
+                // terminal is asked first.
                 if !force && !yes && out.is_interactive() {
                     prompt_before_leaving_fabric(global)?;
                 }
@@ -387,6 +397,8 @@ fn leave_fabric(
     Ok(())
 }
 
+/// Runs the controller, the long-running process that the agent starts to keep this host connected
+/// to its fabric.
 fn run_controller(global: &GlobalOptions) -> Result<()> {
     netpipe_sys::heap::tune_malloc_for_low_memory();
     match std::env::var("NETPIPE_LOG_FORMAT").as_deref() {
@@ -413,6 +425,8 @@ fn warn_if_unencrypted_or_firewalled(ctx: &Context) {
         ));
     }
 
+    // The addresses of future hosts are not known yet, so the firewall is tested with a sample
+    // address.
     let sample_address = firewall_check::sample_external_address(membership.address.is_ipv6());
     let rules = FabricPreflightConfig::from_membership(membership)
         .check_firewall(ctx, &[sample_address])
@@ -541,6 +555,8 @@ fn prompt_before_leaving_fabric(global: &GlobalOptions) -> Result<()> {
         .with_hint("pass --yes to leave without confirmation"))
 }
 
+/// Parses the join token. With `-`, the token comes from standard input, which keeps the secret off
+/// the command line.
 fn read_join_token_from_arg_or_stdin(arg: &str) -> Result<JoinToken> {
     if arg != "-" {
         return arg.parse();

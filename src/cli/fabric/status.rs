@@ -1,4 +1,13 @@
 //! The `netpipe fabric status` command, which probes the fabric's hosts and prints the result.
+//!
+//! A fabric is a cluster of hosts that are joined by tunnels and share a database, the store. A
+//! tunnel can pass small packets and still lose large ones, so each host is probed three times:
+//! with a small ping, a full-size ping and a TCP segment. These are the columns `SMALL`, `FULL` and
+//! `TCP`. A problem of the fabric itself is a fault, which makes the command fail. Other problems
+//! of the hosts are shown as warnings.
+//!
+//! To a host that has been removed with `netpipe host del`, the fabric looks merely unreachable.
+//! The command checks for that case, and then reports the removal.
 
 use netpipe_base::{Error, Result};
 use netpipe_console::GlobalOptions;

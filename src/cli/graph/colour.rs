@@ -1,4 +1,7 @@
-//! Assigns each network a colour, which is the same in every output format.
+//! Assigns each network a colour for `netpipe graph`, which is the same in every output format.
+//!
+//! The colour lets a reader follow one network across bridges, tunnels and hosts. The first ten
+//! networks get colours from a fixed palette, and any further colours are computed.
 
 /// Colours that most people can tell apart, partly taken from Okabe and Ito's palette.
 const BASE_PALETTE: [&str; 10] = [

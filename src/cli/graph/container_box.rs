@@ -1,5 +1,13 @@
-//! The text and the size of a container's box in the drawing of a host. The box shows the
-//! container's name, and a few rows of text for each interface.
+//! The text and the size of a container's box in the image that `netpipe graph` draws.
+//!
+//! The box of the container `web` has that name at the top, and then a few rows for each interface.
+//! The first row has the interface's name and first address, such as `eth1` and 10.0.0.5/24, and
+//! further rows have more addresses, published ports and notes. In the graph, an interface is an
+//! edge, so each box remembers at which row an edge starts, and the edge's line can be drawn from
+//! there.
+//!
+//! A veth pair between two containers is a single edge that appears in two boxes. The container at
+//! the edge's `to` end is the peer end, and shows the edge's `peer_` fields.
 
 use std::collections::HashMap;
 
@@ -154,6 +162,7 @@ fn build_interface_rows(edge: &GraphEdge, is_peer_end: bool) -> Vec<InterfaceTex
     push_truncated_list(&mut rows, addresses, |ip| {
         InterfaceTextRow::normal(ip.to_owned())
     });
+    // The edge's published ports belong to its `from` end, so the peer's box does not show them.
     if !is_peer_end {
         push_truncated_list(&mut rows, &edge.publish, |port| {
             InterfaceTextRow::faint(format!("port {port}"))

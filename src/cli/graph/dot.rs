@@ -1,4 +1,8 @@
-//! Renders the network graph in the Graphviz language (dot(1)).
+//! Renders the network graph in the Graphviz language (dot(1)), for `netpipe graph --format dot`.
+//!
+//! Graphviz does the layout, so this file only lists the nodes and edges, with a cluster for each
+//! host. A node's shape shows its kind, and its colour shows its network, unless the node is
+//! missing or down.
 
 use std::fmt::Write as _;
 

@@ -1,8 +1,16 @@
-//! Lays out the drawing of one host in three columns: containers, parent devices, and ports.
+//! Lays out one host in the image that `netpipe graph` draws, in three columns: containers, parent
+//! devices, and ports.
 //!
-//! A parent device is a bridge, a NIC or a tenant's router. A segment is a box inside a parent
-//! device: a VLAN, a router's network, or the device's untagged traffic. A port is a tunnel, an
-//! uplink, a service, or a NIC without segments.
+//! Suppose the container `web` is in VLAN 10 of the bridge `br0`, and the tunnel `vx10` leads from
+//! that bridge to another host. `web` is drawn on the left. `br0` is in the middle, as a parent
+//! device, which can also be a NIC or a tenant's router. Inside the bridge's box is a smaller box
+//! for VLAN 10, a segment. A router's networks and a device's untagged traffic are segments too.
+//! `vx10` is on the right, as a port, together with any uplinks, services, and NICs without
+//! segments.
+//!
+//! Each segment is made as tall as the containers beside it, so that their lines stay short. The
+//! boxes are placed first, and their positions are remembered for the lines that are drawn between
+//! them.
 //!
 //! The ports are at the inner edge, which faces the other hosts. That edge is on the right; hosts
 //! in the right-hand column of the image are mirrored afterwards. Start reading at `draw_host`.
@@ -290,6 +298,8 @@ impl<'g> HostDrawingBuilder<'g> {
             .iter()
             .filter(|container| !container.parent_id.is_some_and(is_drawn));
         let containers_bottom = self.draw_container_column(unattached, container_column, y);
+        // If no such container was drawn, the drawing ends at the last parent device, without the
+        // gap that was added below it.
         if containers_bottom > y {
             containers_bottom
         } else {
@@ -352,6 +362,8 @@ impl<'g> HostDrawingBuilder<'g> {
             self.draw_container_box(container, area);
             y = area.bottom() + BOX_GAP_PX;
         }
+        // The gap after the last box does not count. Without any box, the column ends where it
+        // starts.
         if y > top { y - BOX_GAP_PX } else { top }
     }
 
@@ -496,6 +508,8 @@ impl<'g> HostDrawingBuilder<'g> {
     }
 
     fn lay_out_parent_box(&mut self, node: &'g GraphNode, area: Rect) -> DiagramBox {
+        // The segment for untagged traffic has the device's own ID, and keeps its entry so that
+        // lines lead to that segment.
         self.node_areas.entry(&node.id).or_insert(area);
         let addresses: String = node.addresses.iter().map(|ip| ip.clone() + "\n").collect();
         DiagramBox {
@@ -566,6 +580,8 @@ impl<'g> HostDrawingBuilder<'g> {
         ] {
             for node in self.graph.nodes_on_host(host, kind) {
                 let is_drawn = self.node_areas.contains_key(node.id.as_str());
+                // A NIC with segments has already been drawn as a parent device, and is not
+                // repeated here.
                 if kind == NodeKind::Tunnel || !is_drawn {
                     ports.push((self.preferred_port_y(node), node));
                 }
@@ -576,6 +592,8 @@ impl<'g> HostDrawingBuilder<'g> {
         ports
     }
 
+    /// Returns the height at which a port's box is level with the box that it connects to, or
+    /// `NO_PREFERRED_Y` if it connects to no drawn box.
     fn preferred_port_y(&self, node: &GraphNode) -> i32 {
         let Some(edge) =
             edges_of_kind(self.graph, EdgeKind::Port).find(|edge| edge.from == node.id)

@@ -1,8 +1,14 @@
-//! Lays out the whole diagram: hosts in two columns that face each other, tunnels in the lane
-//! between the columns, and the title and legend at the top.
+//! Lays out the whole image that `netpipe graph` draws.
 //!
-//! A peer is a tunnel's remote endpoint that is not drawn as a host. An anchor is the point at
-//! which a tunnel's line meets a host. Start reading at `lay_out_hosts_and_tunnels`.
+//! Each host is drawn on its own by `host_layout`, with its tunnels at one edge. This file arranges
+//! the hosts in two columns that face each other, below a title and a legend. With the hosts `h1`,
+//! `h2` and `h3`, the first row has `h1` and a mirrored `h2`, and the second row has `h3`. All
+//! tunnels then start at the empty lane between the columns, and their lines can run there without
+//! crossing a host.
+//!
+//! The point at which a line meets a host is called an anchor. A tunnel may also lead to an address
+//! such as 192.0.2.9 that belongs to none of the drawn hosts. That endpoint, a peer, gets a small
+//! box in the lane. Start reading at `lay_out_hosts_and_tunnels`.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -110,6 +116,7 @@ impl TunnelLane {
 /// Returns the width of the lane between the host columns, which must fit the widest peer's box.
 fn tunnel_lane_width(graph: &NetworkGraph, host_count: usize, peers: &[&GraphNode]) -> i32 {
     if let Some(widest) = peers.iter().map(|peer| peer_box_width(peer)).max() {
+        // With a single host, lines reach a peer's box from one side, so one clearance is enough.
         return if host_count == 1 {
             widest + PEER_CLEARANCE_PX
         } else {
@@ -380,6 +387,7 @@ fn draw_title_and_legend(
     for entry in legend_entries(graph, palette, width) {
         let entry_width = ENTRY_BASE_WIDTH_PX + FontStyle::Plain.text_width(&entry.text);
         let overflows = x + entry_width > width - MARGIN_PX;
+        // An entry that is first in its line stays there even if it is too wide.
         if overflows && x > MARGIN_PX {
             x = MARGIN_PX;
             y += LINE_HEIGHT_PX;

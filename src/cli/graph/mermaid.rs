@@ -1,5 +1,8 @@
-//! Renders the network graph as a Mermaid flowchart, which GitHub and similar sites display inside
-//! Markdown.
+//! Renders the network graph as a Mermaid flowchart, for `netpipe graph --format mermaid`.
+//!
+//! GitHub and similar sites display such a chart inside Markdown, and do the layout themselves. The
+//! output lists the nodes, with a subgraph for each host, then the links, such as `n1 --- n2`, and
+//! last the colours of both.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;

@@ -1,4 +1,13 @@
 //! The `netpipe graph` command, which draws the network as SVG, Graphviz or Mermaid.
+//!
+//! For `netpipe graph > network.svg`, the library builds a `NetworkGraph`. Its nodes are things
+//! such as hosts, bridges and containers, and its edges are the links between them. `dot` and
+//! `mermaid` merely translate the graph into another tool's language. An SVG image needs
+//! coordinates, which `layout` computes and `svg` writes out. The helpers at the end of this file
+//! are shared by these modules.
+//!
+//! With `--access`, the command draws a different picture, in the module `access`: who may connect
+//! to whom in each tenant (an isolated group of networks), and which connections were denied.
 
 mod access;
 mod colour;

@@ -1,7 +1,9 @@
-//! The contents and the width of a parent device's box in the drawing of a host.
+//! The contents and the width of a parent device's box in the image that `netpipe graph` draws.
 //!
-//! A parent device is a bridge, a NIC or a tenant's router. A segment is a box inside a parent
-//! device: a VLAN, a router's network, or the device's untagged traffic.
+//! A parent device is something that containers are attached to: a bridge, a NIC, or the router of
+//! a tenant (an isolated group of networks). Its box is divided into segments. If `br0` has one
+//! container in VLAN 10 and one without a VLAN, its box contains the segments "untagged" and "VLAN
+//! 10". A router has a segment for each of its networks instead.
 
 use super::edges_of_kind;
 use super::text_metrics::{FontStyle, compare_natural_order};
@@ -75,6 +77,8 @@ fn collect_segments<'g>(
         .collect();
     segments.sort_by(|a, b| compare_natural_order(&a.name, &b.name));
 
+    // An interface without a VLAN leads to the device itself, so the device's own node serves as
+    // the segment for those interfaces.
     let has_untagged_attachments =
         edges_of_kind(graph, EdgeKind::Attachment).any(|edge| edge.to.as_ref() == Some(&parent.id));
     if has_untagged_attachments {

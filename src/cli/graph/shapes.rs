@@ -1,4 +1,8 @@
-//! The elements of a drawing, with their positions.
+//! The elements of the image that `netpipe graph` draws: boxes, text and lines, with their
+//! positions.
+//!
+//! The layout code produces a `Diagram`, and the module `svg` writes it out. Coordinates are in
+//! pixels, from the top left corner.
 
 use netpipe_observe::graph::model::GraphElementState;
 

@@ -1,5 +1,8 @@
-//! Renders a diagram as SVG 1.1, with real text and tooltips on the boxes and lines. The image
-//! references no external file, font or script.
+//! Renders the diagram of `netpipe graph` as SVG 1.1.
+//!
+//! The layout has already placed every box and line, so this file only chooses their order and
+//! style. The image has real text, and tooltips on the boxes and lines. It references no external
+//! file, font or script.
 
 use std::fmt::Write as _;
 
@@ -89,6 +92,7 @@ fn draw_box(out: &mut String, diagram_box: &DiagramBox) {
         DiagramBoxKind::Host => "stroke=\"#d1d9e0\"".to_owned(),
         _ => format_stroke_for_link_state(colour, diagram_box.state),
     };
+    // The title is a box of size zero, of which only the labels are drawn.
     if area.w > 0 {
         let _ = write!(
             out,

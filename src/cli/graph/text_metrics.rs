@@ -1,4 +1,8 @@
 //! Estimates the width of text without a font, and sorts names in natural order.
+//!
+//! `netpipe graph` has to size its boxes to fit their text, but the font is chosen later, by the
+//! program that displays the SVG image. The widths are therefore estimated from the kind of each
+//! character, and err on the wide side.
 
 use std::cmp::Ordering;
 
@@ -72,6 +76,8 @@ pub fn compare_natural_order(left_name: &str, right_name: &str) -> Ordering {
         let (right_digits, right_rest) = split_leading_digits(right);
         let number_order = match (left_digits.is_empty(), right_digits.is_empty()) {
             (false, false) => {
+                // Without leading zeros, the longer number is the larger one. Comparing the digits
+                // as text also works for numbers too large for an integer.
                 let a = left_digits.trim_start_matches('0');
                 let b = right_digits.trim_start_matches('0');
                 a.len().cmp(&b.len()).then(a.cmp(b))
@@ -85,6 +91,7 @@ pub fn compare_natural_order(left_name: &str, right_name: &str) -> Ordering {
         let mut right_rest = right_rest.chars();
         match (number_order, left_rest.next(), right_rest.next()) {
             (Ordering::Equal, Some(a), Some(b)) if a == b => {}
+            // Names such as `web02` and `web2` are equal so far, and their plain text decides.
             (Ordering::Equal, None, None) => return left_name.cmp(right_name),
             (Ordering::Equal, a, b) => return a.cmp(&b),
             (order, ..) => return order,

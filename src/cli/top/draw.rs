@@ -1,8 +1,12 @@
-//! Draws the screen of `netpipe top`, adapting the columns to the terminal's width. Start reading
-//! at `draw_screen`.
+//! Draws the screen of `netpipe top`: a summary of the host, a table of containers, and a line with
+//! the keys.
 //!
-//! A service is a load-balanced address, and its backends are the containers behind it.
-//! `screen.services` has all services, and `screen.backends` has the service names by container.
+//! The table adapts to the terminal. Each column in `TABLE_COLUMNS` has a minimum terminal width,
+//! so 80 characters show the addresses and the traffic, and the image appears from 140.
+//!
+//! Some containers are backends of a service, a load-balanced address. The header counts each
+//! service's healthy backends, from `screen.services`. The `SERVICE` column comes from
+//! `screen.backends`, which has the service names by container. Start reading at `draw_screen`.
 
 use indicatif::HumanBytes;
 use ratatui::Frame;

@@ -1,4 +1,12 @@
 //! The `netpipe top` command, a live terminal view of containers.
+//!
+//! The main loop takes a sample of the containers' resource usage and traffic, and then redraws the
+//! screen and handles keys until the next sample is due. `screen_state` holds what is shown and
+//! reacts to the keys, and `draw` renders it. A background thread supplies one more line, with the
+//! health of all hosts.
+//!
+//! While the view is open, it owns the terminal, so warnings cannot be printed as usual. One is
+//! shown on the screen at a time, and all are printed after the user quits.
 
 mod draw;
 mod screen_state;
@@ -132,6 +140,8 @@ impl TopCommand {
 
         loop {
             let height = terminal.size().map_or(0, |size| usize::from(size.height));
+            // Detailed statistics are collected for the containers that are on the screen or could
+            // scroll into view, unless the sort order needs them for all.
             sampler.set_detailed_containers(screen.containers_near_selection(height));
             screen.update_stats(sampler.sample()?);
             if let Some(health) = health_receiver.try_iter().last() {
@@ -146,6 +156,8 @@ impl TopCommand {
             }
 
             let warnings = ctx.take_warnings();
+            // A sample that did not query the container engines cannot tell whether an engine has
+            // recovered, so the old warning stays unless there is a new one.
             if sampler.has_queried_engines() || !warnings.is_empty() {
                 screen.warning = warnings.first().cloned();
             }

@@ -1,4 +1,12 @@
 //! The state of the `netpipe top` screen, and how keys change it. Drawing is in `draw`.
+//!
+//! The state holds the latest sample of the containers, and the user's choices of order, filter and
+//! grouping. The table's rows are not stored, but computed from these whenever they are needed. A
+//! container is identified by its `target`, which is its name.
+//!
+//! Rows move all the time, because the table is sorted by CPU usage at first. If the user has
+//! selected `db` and `web` then overtakes it, the selection has to follow `db`.
+//! `update_keeping_selection` takes care of that.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
@@ -231,6 +239,7 @@ impl ScreenState {
         let mut container_rows = (0..rows.len())
             .filter(|index| matches!(rows[*index], NetworkHeadingOrContainerRow::Container(_)));
         let selected = container_rows.nth(self.selected);
+        // Scroll just far enough for the selected row to be the last one on the screen.
         let first = selected
             .unwrap_or(0)
             .saturating_sub(max_rows.saturating_sub(1));
@@ -282,6 +291,7 @@ impl ScreenState {
         if key.modifiers.contains(KeyModifiers::CONTROL) && key.code == KeyCode::Char('c') {
             return KeyPressAction::Quit;
         }
+        // Any key closes the popup, and has no other effect.
         if self.popup.is_some() {
             self.popup = None;
             return KeyPressAction::Nothing;

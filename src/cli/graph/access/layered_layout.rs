@@ -1,10 +1,17 @@
 //! Places boxes in columns, so that arrows lead from left to right (Sugiyama, Tagawa and Toda,
-//! 1981). Start reading at `compute_layout`. Its input is nodes and edges. Its output has a box for
-//! each node, and an arrow for each edge.
+//! 1981).
 //!
-//! A slot is a vertical space in one column. Boxes are in the even columns, and labels in the odd
-//! ones. Each arrow gets a slot in every column between its two boxes, and one of these slots holds
-//! its label. Thus no arrow crosses a box or a label.
+//! `netpipe graph --access` uses this layout for its image of who may connect to whom. Suppose
+//! there are arrows from `web` to `api`, from `api` to `db`, and from `web` to `db`. The three
+//! boxes go into the columns 0, 2 and 4, and the odd columns stay free for the arrows' labels.
+//!
+//! The arrow from `web` to `db` must get past `api`. So each arrow reserves a slot, a piece of
+//! vertical space, in every column between its two boxes, and the last of these slots holds its
+//! label. Boxes occupy slots too, and thus no arrow crosses a box or a label.
+//!
+//! What remains is to order the slots of each column so that few arrows cross each other, and to
+//! move the slots up or down so that the arrows are nearly straight. Start reading at
+//! `compute_layout`, which returns a box for each node and an arrow for each edge.
 
 use super::super::shapes::Rect;
 
@@ -447,6 +454,8 @@ impl ColumnGrid {
             for position in 1..self.columns[column].len() {
                 let pair = &self.columns[column][position - 1..=position];
                 let has_box = pair.iter().any(|slot_id| *slot_id < node_count);
+                // A swap is worth trying only while crossings remain, and if one of the two slots
+                // is a box.
                 if fewest_crossings == 0 || !has_box {
                     continue;
                 }

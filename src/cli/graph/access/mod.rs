@@ -1,7 +1,13 @@
-//! Renders `netpipe graph --access`: each tenant's services, with arrows for their traffic.
+//! Renders `netpipe graph --access`, which shows who may connect to whom.
 //!
-//! An arrow's verdict is allowed, denied, or watched: recorded but not blocked, because the access
-//! list has the entry `watch`.
+//! Each tenant, an isolated group of networks, gets its own graph, with a box for each service. If
+//! `db` has the access list `5432 from api`, a green arrow labelled with that port leads from `api`
+//! to `db`. A connection that a list has blocked is a red, dashed arrow. The third verdict is
+//! "watched", for a connection that was recorded but not blocked, because the list has the entry
+//! `watch`.
+//!
+//! This file has the labels and colours, and the output for Graphviz and Mermaid, which do their
+//! own layout. The SVG image is in `svg`.
 
 mod layered_layout;
 mod svg;
@@ -188,6 +194,8 @@ pub fn render_mermaid(graphs: &[AccessGraph]) -> String {
         out.push_str("  end\n");
     }
 
+    // Mermaid styles a link by its position among all links, so the colours follow in the order in
+    // which the edges were written.
     for (index, edge) in graphs.iter().flat_map(|graph| &graph.edges).enumerate() {
         let _ = writeln!(
             out,

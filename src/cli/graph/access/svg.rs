@@ -1,7 +1,13 @@
-//! Renders access graphs as SVG: a legend, and below it a frame for each tenant.
+//! Renders `netpipe graph --access` as SVG: a legend, and below it a frame for each tenant.
 //!
-//! A tenant is an isolated group of networks. Its access graph has an arrow for each connection
-//! that its access lists allow, or that was observed. Start reading at `render_svg`.
+//! A tenant is an isolated group of networks. Its graph has a box for each service, and an arrow
+//! for each connection that its firewall rules (access lists) allow, or that was observed. The
+//! arrow's colour and dashes show the verdict: allowed, denied, or merely watched.
+//!
+//! This file measures the text of the boxes and labels, lets `layered_layout` place them, and
+//! writes the SVG elements. That layout cannot draw an arrow from a box to itself, so traffic
+//! between the replicas of one service becomes a line of text in its box. Start reading at
+//! `render_svg`.
 
 use std::fmt::Write as _;
 
