@@ -1,11 +1,17 @@
-//! The names by which DNS and access lists refer to an attachment, and the access lists that apply
-//! to it. An attachment is an interface that netpipe has added to a target, such as a container.
+//! Works out the names by which DNS and access lists know a container, and which lists apply to it.
 //!
-//! "Service" has two meanings here. The fields `service` and `dns.service` name the container's
-//! Compose service. `services()` are the load-balanced services of which it is a backend.
+//! Everything is read from an `AttachmentRecord`, which describes one interface that netpipe has
+//! added to a *target*, usually a container. Take the Compose container `shop-web-1`, attached with
+//! `--alias www --service api`. Its DNS names include `shop-web-1`, `www` and `web`, its Compose
+//! service. An *access list* (a firewall rule such as `5432 from api`) also matches it as `api`,
+//! the load-balanced service that it is a backend of.
 //!
-//! While `awaits_engine_move()` holds, the engine has not yet moved the link into its container.
-//! The record's target is then only a placeholder.
+//! So "service" has two meanings here. The fields `service` and `dns.service` name the Compose
+//! service, whereas `services()` lists the load-balanced ones.
+//!
+//! On a Docker network, the record is written before Docker has moved the interface into the
+//! container. Until Docker reports the container's start, `awaits_engine_move()` is true, and the
+//! record's target is just a placeholder.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,8 +22,11 @@ use netpipe_spec::{
 };
 
 impl AttachmentRecord {
-    /// Returns the name of the veth peer of an attachment in a tenant's network: the port in the
-    /// tenant's router, or the bridge port for a VLAN network.
+    /// Returns the name of the other end of the container's veth pair in a *tenant*, an isolated
+    /// group of networks.
+    ///
+    /// That end is a port of the tenant's router, or a bridge port if the network is a VLAN. `None`
+    /// if the attachment is in no tenant.
     pub fn tenant_port_name(&self) -> Option<&IfName> {
         match &self.router_port {
             Some(router_port) => Some(router_port),

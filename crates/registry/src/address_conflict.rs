@@ -1,16 +1,20 @@
-//! Addresses that have more than one owner.
+//! Handles IP addresses that have ended up with more than one owner.
 //!
-//! A store that has lost records may allocate an address a second time. Neither owner is
-//! disconnected for that. The later claim is recorded as a rival of the first owner, and takes over
-//! when the first owner releases the address. The address is therefore never free while any owner
-//! still uses it.
+//! netpipe's database, the *store*, normally gives each address to one owner. But suppose a backup
+//! is restored that was made before the container `web` got `10.0.0.5`, and another host then gives
+//! that address to `db`. When the host of `web` writes its records back, both containers are using
+//! it. Nothing here disconnects either one. `web` is recorded as the `rival` of `db`, and becomes
+//! the owner when `db` releases the address, so the address is never free while anyone uses it.
+//! `find_disputed_addresses` finds such cases so that they can be reported.
 //!
-//! An owner of an address is one `AddressRecord`. It stands for an attachment, a link of a host, or
-//! a reservation. Only for an attachment is the record's field `owner` set, to the attachment's ID.
+//! Each owner is one `AddressRecord`. It can stand for an *attachment* (an interface that netpipe
+//! gave to a container), in which case its field `owner` is set. It can also stand for a host's own
+//! link, or for a *reservation*, such as `netpipe ip reserve` makes. An attachment may borrow a
+//! reserved address, and gives it back when it is detached.
 //!
-//! A reservation is an address record with a note and no attachment. An attachment may borrow it,
-//! and returns it when detached. A segment is a layer 2 network, whose addresses may be recorded
-//! under several network names, called address spaces.
+//! Several networks can share one layer 2 *segment*, such as `lan` and `lab` on the bridge `br0`.
+//! Each has its own keys, called an *address space*, so the search for owners has to look in all of
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -99,8 +103,10 @@ impl AddressRecord {
     }
 
     /// Removes the address's owner if that owner is on `host`, and returns what remains of the
-    /// record. If the owner was using a reservation that is not tied to `host`, the reservation
-    /// remains. `self` must have a single owner.
+    /// record.
+    ///
+    /// `None` means that nothing remains. If the owner had borrowed a reservation that is not tied
+    /// to `host`, the reservation remains. `self` must have a single owner.
     pub(super) fn without_owner_on_host(self, host: &str) -> Option<Self> {
         if self.owner_host() != Some(host) {
             return Some(self);
@@ -233,9 +239,10 @@ impl Registry<'_> {
         Err(concurrent_change_error())
     }
 
-    /// Adds an attachment to the owners of each of its addresses, after any existing owners. If an
-    /// address was requested with `--reserved` and has an unused reservation, the attachment
-    /// becomes the user of that reservation instead of a further owner.
+    /// Adds an attachment to the owners of each of its addresses, after any existing owners.
+    ///
+    /// If an address was requested with `--reserved` and has an unused reservation, the attachment
+    /// borrows that reservation instead of becoming a further owner.
     pub fn add_as_address_owner(&self, record: &AttachmentRecord) -> Result<()> {
         let Some(network) = &record.network else {
             return Ok(());
@@ -287,6 +294,8 @@ impl Registry<'_> {
     ) -> Result<Vec<DisputedAddress>> {
         let used_addresses = self.list_addresses_in_use(records)?;
         let used_keys = || used_addresses.iter().flat_map(|address| &address.keys);
+        // An address that one of `records` uses is checked against that record, and need not be
+        // checked by its key as well.
         for key in used_keys() {
             other_keys.remove(key);
         }
@@ -413,7 +422,11 @@ fn detect_address_dispute(
 ) -> Option<DisputedAddress> {
     let mut distinct_owners: Vec<AddressRecord> = Vec::new();
     for entry in entries.into_iter().flat_map(AddressRecord::into_owners) {
+        // With `--reserved`, the attachment was meant to use the reserved address, so the
+        // reservation is no rival.
         let is_own_reservation = entry.owner.is_none() && record.reserved.contains(&ip);
+        // The same attachment can be recorded in several address spaces of the segment, and counts
+        // once.
         let is_duplicate = entry.owner.is_some()
             && distinct_owners
                 .iter()

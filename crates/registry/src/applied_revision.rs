@@ -1,6 +1,13 @@
-//! Tracks up to which store revision each host of a fabric has applied changes to its routers. A
-//! fabric is a group of hosts that share a store. On each host, netpipe's daemon, the agent, keeps
-//! one router per tenant (group of networks) in line with that store.
+//! Tells how far each host has caught up with the changes in a shared database.
+//!
+//! The hosts of a *fabric* share one database, the *store*, which numbers its changes with rising
+//! *revisions*. On each host, netpipe's daemon (the *agent*) follows the store, and updates that
+//! host's router for each tenant (an isolated group of networks). That takes a moment, so a change
+//! that is in the store is not necessarily in effect everywhere.
+//!
+//! Each agent therefore writes a report of the revisions that it has applied. If an access list
+//! changed at revision 120 and the host `h2` reports 118 for `networks`, then `h2` may still be
+//! enforcing the old list.
 
 use std::collections::BTreeMap;
 

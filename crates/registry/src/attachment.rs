@@ -1,7 +1,20 @@
-//! The stored record of an attachment, and its conversion from and to the options of a request. An
-//! attachment is one interface that netpipe has added to a target, which is a container, a process
-//! or a network namespace. A cookie is the kernel's ID of a network namespace, unique within one
-//! boot. An owner mark is the alias by which netpipe recognises its own links.
+//! What netpipe remembers about one *attachment*, an interface that it has added to a container.
+//!
+//! `netpipe attach web br0 10.0.0.5/24` writes an `AttachmentRecord` to netpipe's database, the
+//! *store*. Here `web` is the *target*, which could also be a process or a network namespace. The
+//! record holds what the user asked for, and what netpipe chose, such as the MAC. Later commands
+//! work from it: `detach` undoes the changes, and a *repair* recreates the link after the container
+//! has restarted.
+//!
+//! The record is first written as `pending`, before the kernel is touched, so that whoever finds it
+//! after a crash can finish or undo the work. `phase` says which change is under way.
+//!
+//! Names alone do not prove that the kernel still has the same objects. So the record has the
+//! boot's ID and the namespace's *cookie*, an ID from the kernel that is unique within one boot,
+//! and these reveal a restarted container. The link itself gets an *owner mark*, an alias by which
+//! netpipe recognises it.
+//!
+//! `new` builds a record from a request, and `to_link_config` turns a record back into options.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -332,9 +345,11 @@ pub struct ContainerDnsNamesAndServers {
 pub const LO_DISABLE_IPV6_SYSCTL: &str = "net/ipv6/conf/lo/disable_ipv6";
 
 impl AttachmentRecord {
-    /// Returns whether the link keeps the kernel's default of accepting router advertisements, as
-    /// pipework's links do. A link in a tenant or with port security does not, so that a neighbour
-    /// cannot become its router.
+    /// Returns whether the link accepts IPv6 router advertisements, as the kernel does by default.
+    ///
+    /// That applies to links made with the `pipework` command, like those of the original script. A
+    /// link in a tenant or with port security is an exception, so that a neighbour cannot become
+    /// its router.
     pub fn accepts_ra(&self) -> bool {
         self.pipework_for.is_some() && self.tenant.is_none() && !self.has_port_security()
     }
@@ -470,6 +485,8 @@ impl AttachmentRecord {
             peer_ifname: peer.map(|peer| peer.ifname.clone()),
             peer_addresses: peer_addresses.collect(),
             peer_mac: peer.map(|peer| LiteralOrHashedMac(peer.mac)),
+            // The record does not store this flag. It must have been given if a NIC had a default
+            // route on the host before it moved.
             take_default_route: original_routes.any(RawRoute::is_default),
             pkey: self.ipoib.pkey,
             dhcp_client_id: dhcp.client_id.clone(),
@@ -538,8 +555,10 @@ impl AttachmentRecord {
     }
 
     /// Returns the side, name and MAC of the interface by which the attachment is found and
-    /// deleted. That is the host's end of a veth pair, or else the interface in the target. The MAC
-    /// is `None` if the interface shares its parent's MAC.
+    /// deleted.
+    ///
+    /// That is the host's end of a veth pair, or else the interface in the target. The MAC is
+    /// `None` if the interface shares its parent's MAC, as an ipvlan does.
     pub fn primary_link(&self) -> (NetnsSide, &IfName, Option<Mac>) {
         match self.host_end() {
             Ok((name, mac)) => (NetnsSide::Host, name, Some(mac)),
@@ -614,8 +633,11 @@ impl AttachmentRecord {
         self.network.as_ref() == network && self.all_addresses().any(|address| address.ip() == ip)
     }
 
-    /// Returns the value that this attachment requires for a namespace-wide sysctl, either because
-    /// the user set it or because the attachment's IPv6 addresses need it.
+    /// Returns the value that this attachment needs for the namespace-wide sysctl `key`, or `None`
+    /// if any value will do.
+    ///
+    /// A value is needed if the user set it with `--sysctl`. An attachment with IPv6 also needs
+    /// IPv6 to be enabled on the loopback interface.
     pub fn required_sysctl_value(&self, key: &str) -> Option<&str> {
         let requested = self.sysctls.iter().find(|sysctl| sysctl.key == key);
         let has_ipv6 =

@@ -1,5 +1,12 @@
-//! Lists attachment records. Unreadable records are reported separately, so that one bad record
-//! does not hide the others.
+//! Lists the records of *attachments*, the interfaces that netpipe has added to containers.
+//!
+//! The records are JSON values in a key-value store that several hosts may share. One of them can
+//! be unreadable, for example because a newer netpipe wrote it. Failing the whole list would hide
+//! all other records, and skipping the bad one silently would make its interface look abandoned. So
+//! an `AttachmentList` has both the readable records and the errors, and each caller decides what
+//! to do about the latter.
+//!
+//! A *target* is the container, process or namespace that has the interface.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::{Mutex, OnceLock};

@@ -1,9 +1,13 @@
-//! The records of bridges that netpipe was explicitly asked to create, and of the VLANs of any
-//! bridge's ports. An automatic bridge is one that `attach` created on demand, and a foreign bridge
-//! is one that netpipe did not create.
+//! What netpipe remembers about a bridge, so that it can set the bridge up again.
 //!
-//! A topology is a file that declares a host's objects. A repair makes the kernel match a record
-//! again, for example after a reboot.
+//! The kernel forgets bridges at a reboot. So after `netpipe bridge add br0 --address 10.0.0.1/24`,
+//! the settings are stored in a `BridgeRecord`, from which a *repair* recreates the bridge. The
+//! same goes for a bridge that is declared in a *topology*, a file for `netpipe apply`.
+//!
+//! Two kinds of bridge have no recorded settings: an *automatic* one, which `netpipe attach`
+//! created on demand, and a *foreign* one, which netpipe did not create. They can still have a
+//! record, because `netpipe vlan add br0 eth0 10` works on any bridge, and those VLANs have to be
+//! restored as well.
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};

@@ -1,12 +1,18 @@
-//! An in-memory cache of the records for long-running processes (`RecordCache`), with an index of
-//! the addresses in use (`UsedIpsByNetwork`). `RecordCache` dereferences to the store's `KvCache`,
-//! which holds the raw keys and values.
+//! Keeps netpipe's records in memory, for long-running processes such as its daemon.
 //!
-//! An address space holds the address records under one network name. A reservation is an address
-//! that no attachment uses, with a note that says whom it is kept for.
+//! The records live in a key-value database, the *store*. `KvCache` holds a raw copy of them, which
+//! it keeps current with a watch. `RecordCache` wraps that copy, dereferences to it, and decodes
+//! each change once for all subscribers. Besides changes, subscribers get the events `Listed` (all
+//! keys have been read afresh), `Lost` (the watch has disconnected) and `Resumed` (it has
+//! reconnected).
 //!
-//! Besides changes, subscribers get the events `Listed` (all keys have been read afresh), `Lost`
-//! (the watch has disconnected) and `Resumed` (it has reconnected).
+//! One subscriber is built in. It maintains `UsedIpsByNetwork`, which can tell which addresses of
+//! the network `lab` are taken without asking the store. The addresses that are recorded under one
+//! network's name are called an *address space*.
+//!
+//! That index also tracks this host's *reservations*. These are addresses that no interface has at
+//! the moment, but that are kept for someone, such as a stopped Docker container. A note that
+//! starts with `netpipe:<HOST>/` says for whom.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -239,6 +245,8 @@ impl UsedIpsByNetwork {
         }
 
         space.used.insert(*ip);
+        // The address is reserved by a container engine of this host if no interface owns it, and
+        // its note has this host's prefix.
         if let Some(record) = now.get()
             && record.owner.is_none()
             && let Some(note) = &record.note
@@ -257,6 +265,8 @@ impl UsedIpsByNetwork {
 
     /// Returns the address spaces in which at least one address of `subnet` is in use.
     pub fn networks_using_subnet(&self, subnet: IpNetwork) -> impl Iterator<Item = &NetworkName> {
+        // The addresses are sorted, so it is enough to check the first one at or after the subnet's
+        // start.
         let uses_subnet = move |space: &AddressSpaceIndex| {
             let mut from_subnet_start = space.used.range(subnet.network()..);
             from_subnet_start

@@ -1,9 +1,18 @@
-//! The records of Compose provider services. Such a service has netpipe as its `provider` and runs
-//! no container. It declares a bridge, a network, a tunnel and reserved addresses. A claim records
-//! that the service uses one of these objects, whether or not it was created for the service.
+//! What netpipe remembers about a Compose service that has netpipe as its `provider`.
 //!
-//! An address space holds the address records under one network name, and a layer 2 segment can
-//! have several. Start reading at `ComposeServiceRecord`.
+//! Such a service runs no container. Instead it declares, say, the bridge `br-shop`, the network
+//! `shop` and a few reserved addresses, which `docker compose up` creates and `down` removes. But
+//! the bridge may have existed before, and then it is not the service's to delete. So
+//! `ComposeServiceRecord`, the place to start reading, has a *claim* for each bridge, network or
+//! tunnel that the service uses, which says whether the object was created for it.
+//!
+//! Reserved addresses are not listed in that record. Each has an address record of its own, with a
+//! note such as `netpipe:compose h1/shop/net spare` that names the host, project, service and
+//! label. `commit_compose_record` writes the service's record and its reservations in one
+//! transaction.
+//!
+//! Several networks can share one layer 2 *segment*, such as a bridge. Each has its own address
+//! keys, called an *address space*, and a new reservation must be free in all of them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -129,9 +138,11 @@ impl ComposeServiceRecord {
         }
     }
 
-    /// Returns the label in an address's reservation note: `Some(None)` if this service reserved
-    /// the address without a label, and `None` if this service did not reserve it. The note remains
-    /// while an attachment uses the address.
+    /// Returns the label under which this service has reserved an address.
+    ///
+    /// `Some(Some(label))` is a reservation with a label, and `Some(None)` one without. `None`
+    /// means that this service did not reserve the address. The answer stays the same while a
+    /// container uses the address, because the note remains.
     pub fn reservation_label<'a>(
         &self,
         address_record: &'a AddressRecord,
@@ -306,8 +317,9 @@ impl Registry<'_> {
     /// Makes `txn` require that `new_ips` are also free in the other address spaces of their
     /// segments.
     fn require_free_on_segments(&self, new_ips: IpsByNetwork<'_>, txn: &mut Txn) -> Result<()> {
-        // One later comparison guards the service's record. The store client adds the other, so that a
-        // request whose response was lost cannot be applied later.
+        // A transaction may have just `MAX_TXN_OPS` comparisons, and two are still to come. One
+        // guards the service's record. The store client adds the other, so that a request whose
+        // response was lost cannot be applied later.
         const COMPARES_ADDED_LATER: usize = 2;
 
         for (network, ips) in new_ips {

@@ -1,6 +1,14 @@
-//! The record of a Compose project's hooks on one host: the commands that the hooks ran, and the
-//! links and host objects that resulted. A hook is a netpipe command in the `post_start` list of a
-//! helper container, the sidecar. A run is one start of the sidecar, which executes its hooks.
+//! What netpipe remembers about the *hooks* of a Compose project on one host.
+//!
+//! Users can put commands such as `netpipe attach web br0 10.0.0.5/24` into the `post_start` list
+//! of a helper container, the *sidecar*. Compose executes these hooks one by one each time that the
+//! sidecar starts, which is called a *run*.
+//!
+//! netpipe treats the list as a description of what should exist. A later container of `web` gets
+//! the link too, and if the user deletes a hook from the file, its link is removed. Both need a
+//! memory of earlier runs. So the record has each hook's command, the latest run that included it,
+//! and the interfaces that it has been applied to. It also lists the *host objects* that hooks use,
+//! such as bridges and tunnels.
 
 use std::net::IpAddr;
 

@@ -1,7 +1,13 @@
-//! The data that the discovery API shows about a container, called its listing. The API lets a
-//! container, such as a reverse proxy, list the other containers in its networks. The listing is
-//! part of the attachment's record while any container in the network uses discovery, so it is
-//! saved, republished and deleted with that record. docs/design/discovery.md has the reasons.
+//! The data that netpipe's discovery API shows about a container, called its *listing*.
+//!
+//! A reverse proxy such as Traefik needs to know which containers there are, with their labels and
+//! ports. With the label `netpipe.discovery=true`, it can ask netpipe for the containers in its
+//! networks, including those on other hosts. So each host copies those details from its container
+//! engine into netpipe's database.
+//!
+//! The listing is a field of the *attachment* record, which describes the container's interface,
+//! and is filled in while any container in the network uses discovery. It is therefore saved,
+//! republished and deleted with that record. `docs/design/discovery.md` has the reasons.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -142,6 +148,8 @@ impl AttachmentRecord {
         let is_ready = |listing: &ContainerDiscoveryRecord| {
             listing.health == BackendHealth::Healthy && !listing.container.is_too_large
         };
+        // The link has to work. It does while addresses are being added or settings changed, but
+        // not while it is being created, recreated or removed.
         let is_usable = matches!(
             self.phase(),
             LifecyclePhase::Active | LifecyclePhase::Extending | LifecyclePhase::Updating

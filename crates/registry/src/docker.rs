@@ -1,9 +1,14 @@
-//! The records of Docker networks that use netpipe's driver. Docker passes a network's options only
-//! once, at creation, so they must be stored.
+//! What netpipe remembers about a Docker network that has netpipe as its driver.
 //!
-//! A tenant is an isolated group of netpipe networks with its own router. A Docker network with the
-//! option `tenant` declares such a network, the tenant network. That network's record lists
-//! everyone who declared it in `users`.
+//! Docker passes the options of `docker network create -d netpipe` just once, at creation. When a
+//! container connects later, Docker names the network by its ID alone. So the options are stored in
+//! a `DockerNetworkRecord`, in the form of arguments for `netpipe attach`, together with any bridge
+//! or tunnel that was created for the network.
+//!
+//! With `-o tenant=acme`, the Docker network also *declares* a network of netpipe's own, the
+//! *tenant network*. A tenant is an isolated group of such networks with its own router. Docker
+//! networks on several hosts can declare the same tenant network, so its record lists each of them
+//! in `users`, as `docker:<HOST>/<ID>`.
 
 use std::net::IpAddr;
 
@@ -87,8 +92,10 @@ pub struct DockerNetworkRecord {
 }
 
 impl DockerNetworkRecord {
-    /// Returns the name of the tenant network that the option `tenant` declared, or `None` while
-    /// that name is unknown.
+    /// Returns the name of the tenant network that the option `tenant` declared.
+    ///
+    /// `None` means that the Docker network has no such option, or that Docker has not reported the
+    /// network's name yet.
     pub fn tenant_network_name(&self) -> Option<NetworkName> {
         let Ok(LinkArg::Network(name)) = self.link_arg() else {
             return None;
@@ -197,8 +204,10 @@ impl AttachmentRecord {
     }
 
     /// Returns the first 12 digits of the container's ID, or `None` if the ID is unknown or not
-    /// hexadecimal. Docker does not pass the container to its network drivers, so for a Docker
-    /// endpoint the ID is the first automatic DNS name.
+    /// hexadecimal.
+    ///
+    /// Docker does not tell its network drivers which container is connecting. So on a Docker
+    /// network, the ID is taken from the container's automatic DNS names, of which it is the first.
     pub fn short_container_id(&self) -> Option<&str> {
         let id = match &self.engine_network {
             Some(network) if network.is_docker() => self.dns.as_ref()?.names.first()?.as_str(),

@@ -1,6 +1,12 @@
-//! Reads and writes the records that say who uses a network, bridge or tunnel. Topologies are
-//! listed as users in the object's own record. Compose services and Docker networks instead name
-//! the object in their records, which are called the engine records.
+//! Finds out who still uses a network, bridge or tunnel, so that its last user can remove it.
+//!
+//! Some users are easy to find: *topologies* (the files of `netpipe apply`) are listed in the
+//! object's own record. But a Compose service or a Docker network names the object in a record of
+//! its own, so all of those *engine records* have to be read.
+//!
+//! That leaves a race. Just after this host has found the network `shop` unused, a Compose service
+//! on another host may start to use it. So reading the engine records also yields conditions that
+//! none has been written since, and `delete_network_if_unused` makes the deletion depend on them.
 
 use crate::compose::ComposeServiceRecord;
 use crate::docker::DockerNetworkRecord;

@@ -1,7 +1,16 @@
-//! The records of a fabric: a group of hosts whose tenant networks are joined by tunnels. The
-//! managers are the hosts that admit new hosts, and a controller is the process that keeps a host
-//! in its fabric. Each host has a node record, which a manager writes, and a tunnel endpoint (VTEP)
-//! record, which the host keeps up to date itself.
+//! The records of a *fabric*: a group of hosts that netpipe has joined with tunnels and a shared
+//! database (the *store*).
+//!
+//! `netpipe fabric init` on `h1` writes the `FabricRecord`, with the settings that all hosts share.
+//! `h1` is then a *manager*, a host that admits others. When `h2` runs `netpipe fabric join` with a
+//! token (`JoinTokenRecord`), it gets two records. Its `NodeRecord` is written by a manager, and
+//! says who the host is. Its `VtepRecord` says how to reach its tunnel endpoint (VTEP), and the
+//! host keeps that one up to date itself. The process that keeps a host in its fabric is called its
+//! *controller*.
+//!
+//! The tunnels carry the networks of *tenants*, which are isolated groups of containers. Hosts can
+//! run different releases of netpipe, so `FabricHosts` also has checks that refuse a feature while
+//! some host is too old for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -43,8 +52,9 @@ const EPOCH_SHIFT: u32 = 32;
 
 impl FabricRecord {
     /// Returns the time of the store's last recovery or restore, in seconds since 1970, or 0 for
-    /// the original store. The epoch is encoded in `generation`, so that earlier releases also
-    /// honour and preserve it.
+    /// the original store.
+    ///
+    /// The epoch is encoded in `generation`, so that earlier releases also honour and preserve it.
     pub fn epoch(&self) -> u64 {
         self.generation >> EPOCH_SHIFT
     }

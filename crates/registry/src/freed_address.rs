@@ -1,11 +1,19 @@
-//! Records of freed tenant addresses, kept for as long as a host of the fabric may still know an
-//! address's previous owner. A tenant is an isolated set of networks, a fabric is the group of
-//! hosts that carry those networks, and an address's owner is the attachment (a container's
-//! interface) that uses it.
+//! Remembers who last had a freed IP address, until all hosts have heard that it was freed.
 //!
-//! A freed-address record is written when the owner's record is deleted, or afterwards. A host that
-//! has applied the record's revision has therefore forgotten the owner. An agent deletes the record
-//! once all hosts have applied that revision.
+//! Suppose the container `api` on host `h1` has `10.1.0.5`, and the firewall rule (*access list*)
+//! of `db` on `h2` lets `api` in. When `api` is removed, `h2` needs a moment to learn of it. If
+//! another container got `10.1.0.5` in that moment, `h2` would still take it for `api`. This
+//! concerns a *fabric*, where several hosts share a database and carry the same *tenants* (isolated
+//! sets of networks).
+//!
+//! So releasing the address leaves a freed-address record, written when the owner's record is
+//! deleted or afterwards. A host that has applied the database's changes up to that record's
+//! revision has therefore forgotten the owner. Once all hosts have, netpipe's daemon deletes the
+//! record.
+//!
+//! The record has the previous owner's host and names. A restarted `api` on `h1` has the same
+//! rights anyway, and `is_previous_owner` recognises it. An *attachment* is a container's
+//! interface.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -76,9 +84,10 @@ impl FreedIpPreviousOwners {
     }
 
     /// Returns whether the attachment `record` can count as the address's previous owner, as a
-    /// restarted container does. It must be on the same host and have all of the previous owners'
-    /// names, which gives it the same access rights. Returns `false` if the previous owners are
-    /// unknown.
+    /// restarted container does.
+    ///
+    /// It must be on the same host and have all of the previous owners' names, which gives it the
+    /// same access rights. Returns `false` if the previous owners are unknown.
     pub fn is_previous_owner(&self, record: &AttachmentRecord) -> bool {
         self.host == record.owner.host
             && !self.names.is_empty()
@@ -97,7 +106,10 @@ impl Registry<'_> {
     }
 
     /// Returns the previous owners of a freed address, and the revision at which the address was
-    /// freed. An unreadable record counts as unknown owners.
+    /// freed.
+    ///
+    /// `None` means that the address has no freed-address record. An unreadable record counts as
+    /// unknown owners.
     pub fn freed_address_record(
         &self,
         tenant: &TenantName,
@@ -120,6 +132,8 @@ impl Registry<'_> {
         ip: IpAddr,
         owners: Option<FreedIpPreviousOwners>,
     ) -> Result<Op> {
+        // A record may remain from an earlier release of the address. Some host may then still know
+        // that earlier owner too, so its names are kept.
         let earlier = self
             .freed_address_record(tenant, ip)?
             .map(|(earlier, _)| earlier);

@@ -1,9 +1,14 @@
-//! Records which machine owns each host name in a shared store, and which agents are running. An
-//! agent is netpipe's daemon on a host. Two machines with one name would mistake each other's
-//! records for their own, garbage-collect them, and reallocate their addresses.
+//! Records which machine is behind each host name, and on which hosts netpipe's daemon (the
+//! *agent*) runs.
 //!
-//! One machine may run under several host names, which then share its links. The machine IDs let
-//! `link_users_on_machine` find a link's attachments under all of those names.
+//! Hosts that share a database, the *store*, keep their records apart by host name. If two machines
+//! both called themselves `h1`, each would mistake the other's records for its own, garbage-collect
+//! them, and reallocate their addresses. So the store notes a machine ID for each name.
+//!
+//! The opposite is allowed: one machine may run under several host names, which then share its
+//! links. To tell whether any container is still plugged into `br0`, it is then not enough to look
+//! under one name. `link_users_on_machine` uses the machine IDs to find those containers'
+//! interfaces (*attachments*) under all names that may be this machine's.
 
 use std::collections::{BTreeMap, BTreeSet};
 

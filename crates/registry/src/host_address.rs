@@ -1,9 +1,16 @@
-//! The addresses that hosts have on their bridges and tunnels.
+//! Keeps containers from being given an address that a host has on one of its own links.
 //!
-//! The record of a bridge, port or tunnel lists its addresses. Each address also has an entry among
-//! the addresses of its layer 2 segment, which changes in the same transaction as the record.
-//! Bridges with the same name on several hosts need not be connected, so an entry's key ends with
-//! the host and link that own the address.
+//! After `netpipe bridge add br0 --address 10.0.0.1/24`, that address is listed in the bridge's
+//! record. But the code that allocates addresses looks at address records, not at bridges. So the
+//! address also gets an *entry* among the addresses of its layer 2 *segment*, which changes in the
+//! same transaction as the bridge's record. Tunnels and bridge ports are treated alike.
+//!
+//! The entry's key ends with the host and the link, as in `br0@/10.0.0.1/h1/br0`. That is because
+//! two hosts may each have a `br0` with `10.0.0.1`, which is fine while nothing connects the
+//! bridges. `are_connected_by_tunnel` helps to tell whether something does.
+//!
+//! Earlier releases know nothing of these entries. So this file can also add the ones that are
+//! missing, and find those whose link is gone.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -247,10 +254,12 @@ impl Registry<'_> {
         Ok(())
     }
 
-    /// Returns whether an address entry is stale, meaning that its link's record is missing or no
-    /// longer lists the address. This happens because earlier releases delete a bridge but not its
-    /// address entries. With `free`, a stale entry is also deleted, and the result is `false` if
-    /// the record changed meanwhile.
+    /// Returns whether an address entry is stale, because its link's record is missing or no longer
+    /// lists the address.
+    ///
+    /// That happens when an earlier release deletes a bridge, since it leaves the address entries
+    /// behind. With `free`, a stale entry is also deleted, and the result is `false` if the link's
+    /// record changed meanwhile.
     pub fn find_or_free_stale_address(&self, entry: &HostAddress, free: bool) -> Result<bool> {
         let Some(still_stale) = self.staleness_condition(entry)? else {
             return Ok(false);
@@ -271,6 +280,8 @@ impl Registry<'_> {
             return Ok(Some(Compare::key_missing(key)));
         };
 
+        // A record that cannot be decoded, such as a later release's, might still list the address,
+        // so its entry is kept.
         let may_list_address = !decodes_as_bridge_port_or_tunnel(&link_record)
             || ips_in_bridge_port_or_tunnel_record(&link_record).contains(entry);
         if may_list_address {
@@ -320,6 +331,8 @@ fn are_tunnel_peers(a: &TunnelRecord, b: &TunnelRecord) -> bool {
     let sends_to = |sender: &TunnelRecord, receiver: &TunnelRecord| {
         let mut destinations = sender.encap.remote.iter().chain(&sender.peers);
         destinations.any(|destination| {
+            // A VXLAN tunnel with a multicast group reaches each tunnel that has joined the same
+            // group.
             if destination.is_multicast() {
                 receiver.encap.remote == Some(*destination)
             } else {

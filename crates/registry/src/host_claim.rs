@@ -1,9 +1,17 @@
-//! A host's first checks on a shared store: whether the host may use its name, and up to which
-//! revision the store has the host's changes. Start reading at `claim_host_name`.
+//! Makes sure that no two machines use the same host name in a shared database (the *store*).
 //!
-//! A name belongs to one machine. An agent is netpipe's daemon on a host, whose key in the store
-//! lives as long as its etcd lease. A running agent with this name but from another boot shows that
-//! the machine has been cloned.
+//! Records are filed by host name, so two machines named `h1` would remove each other's records. A
+//! host therefore starts by reading its `StoredHostRegistration`, which also says how far the store
+//! has the host's changes. If the name is free, `claim_host_name` registers it with the machine's
+//! ID, and if another machine has it, that is an error.
+//!
+//! A cloned virtual machine can have the same ID, though. It gives itself away by its boot ID.
+//! netpipe's daemon, the *agent*, keeps a key in the store with an etcd lease, and that key names
+//! its boot. A key from another boot means either that this machine has just rebooted, or that the
+//! original is still running. To find out which, the newcomer sets a flag in that key, and waits
+//! 1.5 seconds for a live agent to rewrite it. Without an answer, it deletes the key.
+//!
+//! Start reading at `claim_host_name`.
 
 use std::time::{Duration, Instant};
 
@@ -98,9 +106,11 @@ impl StoredHostRegistration {
         self.restored.map_or(0, |restored| restored.at)
     }
 
-    /// Returns whether the host name needs no further claiming. That is so if the claimant's
-    /// machine owns the name (or has no machine ID), and no agent from another boot is registered
-    /// under the name. Fails if another machine owns the name.
+    /// Returns whether the host name needs no further claiming.
+    ///
+    /// That is so if the claimant's machine owns the name (or has no machine ID), and no agent from
+    /// another boot is registered under the name. After `false`, `claim_host_name` has work to do.
+    /// Fails if another machine owns the name.
     pub fn is_claimed_by(&self, claimant: &HostNameClaimant<'_>) -> Result<bool> {
         let needs_claim = self.check_name_ownership(claimant)? == NameOwnership::Unclaimed;
         Ok(!needs_claim && decode_other_boot_agent(self.agent.as_ref(), claimant).is_none())
@@ -130,6 +140,8 @@ impl StoredHostRegistration {
     /// running.
     pub fn claim_host_name(&self, kv: &dyn Kv, claimant: &HostNameClaimant<'_>) -> Result<()> {
         let ownership = self.check_name_ownership(claimant)?;
+        // An agent of another boot has this name. It is either left over from before a reboot, or
+        // is running on the machine that this one was cloned from.
         if let Some((pair, agent)) = decode_other_boot_agent(self.agent.as_ref(), claimant)
             && evict_agent_unless_alive(kv, pair, agent, claimant)? == AgentStatus::Alive
         {

@@ -1,9 +1,18 @@
-//! Reads the part of a shared store that a host copies to its own disk. The host needs this local
-//! copy to restore its own links. `read_records_for_local_copy` reads all of that part, and
-//! `LocalCopyDelta::read` only what has changed.
+//! Reads the part of a shared database (the *store*) that a host copies to its own disk.
 //!
-//! The copy holds whole key ranges (`host_key_ranges`), and the records of the addresses that the
-//! host owns. Addresses are read key by key, because their ranges mix the addresses of all hosts.
+//! A host may reboot while the store is unreachable, and still has to restore its own links. For
+//! that it keeps a *local copy* of its own records, such as those of its containers' interfaces
+//! (*attachments*), and of all networks and services. `read_records_for_local_copy` reads all of
+//! that, and `LocalCopyDelta::read` just what has changed since the last time.
+//!
+//! Two things make this awkward. Most of the copy consists of whole key ranges (`host_key_ranges`),
+//! but the range of a network's addresses mixes those of all hosts. So addresses are read key by
+//! key, going by the records that use them.
+//!
+//! Also, asking for the keys written since some revision does not reveal deletions. The caller
+//! names the keys that it may have deleted itself. Deletions by others show up as a difference in
+//! the number of keys in a range (`find_key_count_mismatches`), after which `find_unsynced_keys`
+//! finds them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,8 +35,9 @@ pub trait LocalCopyReader {
 }
 
 /// Reads everything that belongs in a host's local copy: its records and addresses, and all
-/// networks and services. Also returns the revision of the read; the addresses are read afterwards,
-/// so they may be newer.
+/// networks and services.
+///
+/// Also returns the revision of the read. The addresses are read afterwards, so they may be newer.
 ///
 /// No record refers to the addresses that the host's container engines have reserved. The caller
 /// must pass their possible keys in `candidate_keys`.
@@ -223,9 +233,11 @@ impl LocalCopyDelta {
         }))
     }
 
-    /// Returns the ranges in which the copy's key count will still differ from the shared store's
-    /// after this update, because another process has deleted keys. `growth` has 1 for each key
-    /// that the update adds, and -1 for each key that it deletes.
+    /// Returns the ranges in which the copy will still have another number of keys than the shared
+    /// store after this update.
+    ///
+    /// That happens when another process has deleted keys. `growth` has 1 for each key that the
+    /// update adds, and -1 for each key that it deletes.
     pub fn find_key_count_mismatches(
         &self,
         copy: &dyn Kv,
@@ -330,8 +342,8 @@ fn add_own_addresses(
     let owned_by_changed_records = collect_address_keys(&pairs);
     pairs.extend(get_given_keys_in_batches(shared, address_keys)?);
 
-    // The stored owner counts too, because another attachment on this host may have taken over a
-    // released address.
+    // An address stays in the copy if a changed record uses it. It also stays if the store names an
+    // owner on this host, because another attachment here may have taken over a released address.
     pairs.retain(|pair| {
         !is_address_key(&pair.key)
             || owned_by_changed_records.contains(&pair.key)
@@ -375,9 +387,11 @@ fn collect_address_keys(pairs: &[KeyValue]) -> BTreeSet<Vec<u8>> {
     attachment_keys.chain(host_link_keys).collect()
 }
 
-/// Returns the key of the record that `key` belongs to. An attachment or host link changes together
-/// with its addresses and its entry in the link user index, so those keys map to the owner's key.
-/// Any other key maps to itself.
+/// Returns the key of the record that `key` belongs to.
+///
+/// An attachment or a host's link changes together with its addresses, and an attachment also with
+/// its entry in the index of a link's users. Those keys therefore map to the owner's key. Any other
+/// key maps to itself.
 pub fn owning_attachment_or_link_key(key: &[u8], value: &[u8]) -> Vec<u8> {
     let address_record = decode::<AddressRecord>(key, value).ok();
     if let Some(address_record) = &address_record

@@ -1,6 +1,13 @@
-//! Removes all records and addresses of a host that has left permanently, for `netpipe host del`.
-//! `records_of_stopped_host` lists them, and `delete_host_records` deletes them. A host counts as
-//! running while its agent, netpipe's daemon, holds a lease in the store.
+//! The database side of `netpipe host del h3`, which forgets a host that is gone for good.
+//!
+//! Several hosts share one database, the *store*, and each normally cleans up its own records. If
+//! `h3` has died, nobody does, and its containers' addresses stay taken. So the user runs this
+//! command on another host. `records_of_stopped_host` lists what `h3` has, and
+//! `delete_host_records` deletes it.
+//!
+//! Doing that to a live host would free addresses that are in use. A host counts as running while
+//! netpipe's daemon there, the *agent*, holds a lease in the store, and the deletion is conditional
+//! on the agent's key being absent.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -118,8 +125,10 @@ impl Registry<'_> {
     }
 
     /// Deletes a host's records, and then removes the host from the owners of its addresses. Fails
-    /// if the host's agent is running. The host's last-write key is deleted too, so a host that
-    /// returns sees that the store lacks its changes, and republishes them.
+    /// if the host's agent is running.
+    ///
+    /// The key that marks the host's last write is deleted too. If the host returns after all, it
+    /// therefore sees that the store lacks its changes, and writes them back.
     pub fn delete_host_records(&self, host: &str, to_remove: &HostRecordsToRemove) -> Result<()> {
         let records = keys::host_record_prefixes(host).map(Op::delete_prefix);
         let single_keys = [
@@ -137,8 +146,8 @@ impl Registry<'_> {
             return Err(host_running_error(host));
         }
 
-        // In a fabric, other hosts may still know the previous owners of the addresses, so each
-        // address is also recorded as freed.
+        // If the hosts are joined by tunnels (a *fabric*), some may still associate an address with
+        // its previous owner, so each address is also recorded as freed.
         let is_fabric = self.kv.get(&keys::fabric_settings_key())?.is_some();
         let tracking_registry = self.with_freed_address_tracking(is_fabric);
         for key in &to_remove.address_keys {
@@ -155,6 +164,8 @@ impl Registry<'_> {
 
     /// Adds a `host del` hint to `error` for up to three hosts that have addresses in `network` but
     /// no running agent.
+    ///
+    /// If the store cannot be read, `error` is returned unchanged.
     pub fn add_offline_host_hints(&self, network: &NetworkName, error: Error) -> Error {
         let (Ok(used_addresses), Ok(agents)) = (
             self.used_address_results(Some(network)),

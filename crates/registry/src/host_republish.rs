@@ -1,13 +1,18 @@
-//! Republishes one host's records to a store that has lost changes, such as a store restored from a
-//! backup. To republish is to write the host's own copy of its records back into the store. Start
-//! reading at `republish_host_records`.
+//! Writes a host's records back into a shared database (the *store*) that has lost them.
 //!
-//! The snapshot's `position` divides the store's revisions. A value written up to `position`
-//! predates the data loss, and may be outdated. A later value was written after the loss, by a host
-//! that may not have known of this host's addresses.
+//! Suppose `h1` gives `10.0.0.5` to the container `web`, and an older backup of the store is then
+//! restored. `web` keeps running, but the store no longer knows of it. Each host has a copy of its
+//! own records, the *snapshot*, and *republishes* that copy when it notices the loss. For records
+//! that belong to one host, the snapshot simply wins.
 //!
-//! An address can have several owners. Each host restores only its own owners, and leaves those of
-//! other hosts alone unless they are known to be outdated.
+//! Addresses are harder, because the store may by now say that `db` on `h2` has `10.0.0.5`. The
+//! snapshot's `position` helps to judge such an entry. One written up to that revision predates the
+//! loss, and may be outdated. A later one was written after the loss, by a host that may not have
+//! known of `web`, so that both containers really use the address.
+//!
+//! An address can therefore have several owners. Each host restores just its own, and leaves those
+//! of other hosts alone unless they are known to be outdated, or merely keep the address for a
+//! stopped container. Start reading at `republish_host_records`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -108,9 +113,10 @@ fn read_addresses_and_host_records(kv: &dyn Kv, host: &str) -> Result<StoredKeyV
 }
 
 impl LocalRecordSnapshot<'_> {
-    /// Returns whether this host's local records are newer than the `stored` value. They are if the
-    /// value comes unchanged from a restored backup, and the host has read the store since that
-    /// backup was taken.
+    /// Returns whether this host's local records are newer than the `stored` value.
+    ///
+    /// They are if the value comes unchanged from a restored backup, and the host has read the
+    /// store since that backup was taken.
     pub fn is_newer_than_stored(&self, stored: &KeyValue) -> bool {
         self.restored.is_some_and(|backup| backup.is_outdated)
             && stored.mod_revision <= self.position
@@ -139,6 +145,8 @@ impl LocalRecordSnapshot<'_> {
                     });
                 }
             } else if own_prefixes.iter().any(|prefix| key.starts_with(prefix)) {
+                // A record that just the store has is one that this host has deleted since. But
+                // that conclusion needs a snapshot that is known to be complete.
                 let op = match local_value {
                     Some(value) => Op::put(key.clone(), value.clone()),
                     None if self.is_complete => Op::delete(key.clone()),
@@ -196,9 +204,10 @@ impl LocalRecordSnapshot<'_> {
             self.settle_claims_after_restore(&mut local, &mut stored, is_from_outdated_backup);
         }
 
-        // A stored reservation that belongs to no host is dropped if an owner on this host is using it.
-        // It is also dropped if it predates the data loss, because it must have ended before this host
-        // took the address.
+        // The store may have a reservation that belongs to no host, as from `netpipe ip reserve`.
+        // If an owner on this host has borrowed it, that owner's entry stands for it. If it
+        // predates the data loss, it must have ended before this host took the address. In both
+        // cases it is dropped.
         let is_borrowed_here = local.iter().any(|owner| owner.reserved);
         if predates_data_loss || is_borrowed_here {
             stored.retain(|owner| owner.owner_host().is_some());
@@ -215,13 +224,15 @@ impl LocalRecordSnapshot<'_> {
         stored: &mut Vec<AddressRecord>,
         is_from_outdated_backup: bool,
     ) {
-        // This host has taken the address since the backup was made.
+        // The stored owners come from a backup that is older than this host's knowledge. This host
+        // has taken the address since then, so the other hosts' claims have ended.
         if is_from_outdated_backup {
             stored.retain(|owner| !self.is_on_other_host(owner));
             return;
         }
 
-        // An address that is only kept for a stopped container goes to the other side.
+        // A claim that merely keeps the address for a stopped container loses to the other side. If
+        // both sides are stopped, the store's owner stays. If both are in use, both stay.
         let is_in_use_here = !local.iter().all(AddressRecord::is_for_stopped_container);
         if is_in_use_here {
             stored.retain(|owner| {
@@ -273,6 +284,8 @@ impl LocalRecordSnapshot<'_> {
         if !self.is_complete {
             return stored;
         }
+        // This host has released the address since the store's entry was written, so its owners are
+        // removed.
         stored
             .into_iter()
             .filter_map(|owner| owner.without_owner_on_host(self.host))

@@ -1,6 +1,13 @@
-//! The settings that an attachment (a container's interface) inherited from its network, so that
-//! the attachment can be updated when the network changes. `auto` is the address argument that lets
-//! netpipe choose an address from the network's subnets.
+//! Remembers which of an interface's settings came from its network, so that they can follow when
+//! the network changes.
+//!
+//! Suppose `web` was attached to `net:lan` and got its default route from the network's gateway,
+//! while `db` was attached with a `--gateway` of its own. If the network's gateway changes, `web`
+//! should follow and `db` should not. The interfaces (*attachments*) look alike afterwards, so each
+//! one's record keeps the network's settings as they were, and notes what the request specified
+//! itself.
+//!
+//! `auto` is the address argument that lets netpipe choose an address from the network's subnets.
 
 use std::net::IpAddr;
 use std::ops::Not;

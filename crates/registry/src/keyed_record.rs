@@ -1,6 +1,13 @@
-//! Generic reads and writes for records that determine their own key, such as those of bridges and
-//! tunnels. Such a record may list addresses of the host, each of which has a separate address
-//! entry in the store.
+//! Reads and writes those records of netpipe's key-value database that can compute their own key.
+//!
+//! The record of the bridge `br0` on the host `h1`, for example, belongs under `bridges/h1/br0`.
+//! Tunnels, Docker networks and others work alike, so one set of methods serves them all through
+//! `KeyedRecord`. An update takes the record as the caller read it, and fails if somebody else has
+//! changed it since.
+//!
+//! Some of these records give the host an address, such as `10.0.0.1/24` on the bridge. Each such
+//! address also has an *address entry* under a separate key, which keeps containers from getting
+//! the address. The methods here write and delete those entries together with the record.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -1,5 +1,15 @@
-//! The layout of the store's keys for records. Other modules use these functions to build and parse
-//! keys. All keys start with `/netpipe/v1/`, and the file has one section per group:
+//! Builds and parses the keys of netpipe's key-value database, the *store*.
+//!
+//! After `netpipe attach web br0 10.0.0.5/24` on the host `h1`, the new interface has a record
+//! under a key such as `/netpipe/v1/attachments/h1/web/eth1`, and its address has one under
+//! `/netpipe/v1/addresses/br0/10.0.0.5`. The parts go from general to specific, so that one read of
+//! a prefix finds, say, all interfaces of `web`.
+//!
+//! A few keys are in surprising places, such as services under `addresses`. That is because hosts
+//! that share a store may write only under the prefixes that they were granted when they joined,
+//! perhaps by an earlier release.
+//!
+//! All keys start with `/netpipe/v1/`, and the file has one section per group:
 //!
 //! | Keys | Contents |
 //! |---|---|
@@ -367,8 +377,11 @@ pub fn network_addresses_prefix(network: &NetworkName) -> Vec<u8> {
     build_key(["addresses", network.as_str(), ""])
 }
 
-/// Returns a key prefix that covers a subnet's addresses: the leading octets or groups that all of
-/// the addresses share as text. The prefix ends in `10.1.` for `10.1.16.0/20`.
+/// Returns a key prefix that covers a subnet's addresses: the leading octets or groups that they
+/// all share as text.
+///
+/// For `10.1.16.0/20`, the prefix ends in `10.1.`, so it can cover addresses outside the subnet as
+/// well.
 pub fn subnet_addresses_prefix(network: &NetworkName, subnet: IpNetwork) -> Vec<u8> {
     // Leave out the last octet or group, because no separator follows it.
     const MAX_IPV4_OCTETS: usize = 3;

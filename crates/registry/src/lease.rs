@@ -1,5 +1,12 @@
-//! The address leases of an attachment (a container's interface), from DHCP servers or from router
-//! advertisements.
+//! What netpipe remembers about addresses that a container got from a DHCP server or a router.
+//!
+//! With `netpipe attach web eth0 dhcp`, netpipe's own client obtains the address, and the command
+//! then exits. Some other process has to renew the lease later, usually netpipe's daemon (the
+//! *agent*). So the record of the container's interface (the *attachment*) keeps all that is needed
+//! for that: the server, the client's identity, and the lease's timers.
+//!
+//! Addresses from router advertisements (`slaac`) are recorded as leases too, but the kernel keeps
+//! those alive itself.
 
 use std::net::IpAddr;
 
@@ -166,7 +173,9 @@ impl DhcpConfigAndLeases {
     }
 
     /// Returns whether the record has no DHCP lease and `keep_renewed` is off, as after
-    /// `dhcp release`. A lease that has merely expired stays in the record.
+    /// `netpipe dhcp release`.
+    ///
+    /// A lease that has merely expired stays in the record, and so does not count as released.
     pub fn is_released(&self) -> bool {
         let has_dhcp_lease = self.leases.iter().any(|lease| lease.kind.is_from_server());
         !self.keep_renewed && !has_dhcp_lease

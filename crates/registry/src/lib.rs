@@ -3,14 +3,18 @@
 //! written by compare-and-swap. This crate defines their JSON, and must not know how records become
 //! links, routes or rules.
 //!
-//! An attachment is one interface that netpipe has added to a container or namespace. Its record is
-//! written as pending, together with its addresses, before the kernel is changed, and is activated
-//! afterwards. An address space holds the address records under one network name. One layer 2
-//! segment can have several, and an address must be unique across them.
+//! Take `netpipe attach web br0 10.0.0.5/24`. The new interface is called an *attachment*, and
+//! `br0` is its *parent link*. Before the kernel is changed, one transaction writes the
+//! attachment's record as pending and claims `10.0.0.5`, so that of two commands that want the
+//! address, one fails cleanly. Once the interface works, the record is activated. A crash in
+//! between leaves a pending record that says what to clean up.
 //!
-//! A reservation keeps an address for later. An attachment may borrow it, and gives it back when
-//! detached. An attachment's parent link is the bridge, NIC or VLAN link of the host that it sits
-//! on.
+//! Addresses are filed under the name of a network, which makes an *address space*. One layer 2
+//! *segment* can have several, such as the networks `lan` and `lab` on `br0`, so the transaction
+//! also requires the address to be free in the others.
+//!
+//! A *reservation*, as from `netpipe ip reserve`, keeps an address for later. An attachment may
+//! borrow it, and gives it back when it is detached.
 //!
 //! Start reading at `Registry::reserve_attachment`. The main groups of modules are:
 //!
@@ -228,10 +232,11 @@ impl<'a> Registry<'a> {
             .collect())
     }
 
-    /// Reads the key-value pairs of several key ranges. On a shared store without a cache
-    /// (`local_copy` is set), the reads are batched into transactions to save round trips. Other
-    /// stores are read range by range, because a transaction would bypass the cache, or fail on a
-    /// read-only embedded store.
+    /// Reads the key-value pairs of several key ranges.
+    ///
+    /// On a shared store without a cache (`local_copy` is set), the reads are batched into
+    /// transactions to save round trips. Other stores are read range by range, because a
+    /// transaction would bypass the cache, or fail on a read-only embedded store.
     fn read_ranges(
         &self,
         requests: impl IntoIterator<Item = RangeRequest>,
@@ -319,6 +324,8 @@ impl<'a> Registry<'a> {
 
     /// Returns whether no attachment other than `owners` uses `link`.
     pub fn are_only_link_users(&self, owners: &[&AttachmentId], link: &IfName) -> Result<bool> {
+        // One more entry than there are `owners` is enough to show whether anybody else uses the
+        // link.
         let limit = i64::try_from(owners.len() + 1).unwrap_or(i64::MAX);
         let request =
             RangeRequest::for_prefix(keys::link_users_prefix(self.host, link)).with_limit(limit);
@@ -363,9 +370,11 @@ impl<'a> Registry<'a> {
         Err(concurrent_change_error())
     }
 
-    /// Reserves several new attachments in one transaction, all or none. Returns `false` if a
-    /// record already exists, an address is taken or requested twice, or the writes do not fit. The
-    /// caller must limit the number of records: see [`reservation_op_count`].
+    /// Reserves several new attachments in one transaction, all or none.
+    ///
+    /// Returns `false` if a record already exists, an address is taken or requested twice, or the
+    /// writes do not fit. The caller must limit the number of records, with the help of
+    /// `reservation_op_count`.
     pub fn reserve_attachments(&self, records: &[&AttachmentRecord]) -> Result<bool> {
         let ips_by_record: Vec<Vec<IpAddr>> = records
             .iter()
@@ -440,7 +449,9 @@ impl<'a> Registry<'a> {
     }
 
     /// Marks a pending record as active, frees whatever the attachment replaces, and returns the
-    /// active record. The write is not synced: a power cut destroys the attachment anyway, and the
+    /// active record.
+    ///
+    /// The write does not wait for the disk. A power cut destroys the attachment anyway, and the
     /// reservation is already on disk.
     pub fn activate_attachment(&self, record: &AttachmentRecord) -> Result<AttachmentRecord> {
         let active = record.to_active();
@@ -503,9 +514,10 @@ pub fn reservation_op_count(record: &AttachmentRecord) -> usize {
     FIXED_OPS + record.all_addresses().count() + veth_index_ops
 }
 
-/// Returns whether writing these records must wait for a disk sync. No sync is needed if every link
-/// is still waiting for its engine to move it into the container: a power cut removes such a link,
-/// and its record is written again after the move.
+/// Returns whether writing these records must wait for a disk sync.
+///
+/// No sync is needed if every link is still waiting for its container engine to move it into the
+/// container. A power cut removes such a link, and its record is written again after the move.
 fn disk_sync_mode_for_attachments(records: &[&AttachmentRecord]) -> DiskSyncMode {
     if records.iter().all(|record| record.awaits_engine_move()) {
         DiskSyncMode::Later

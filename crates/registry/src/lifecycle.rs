@@ -1,9 +1,16 @@
-//! The lifecycle phases of recorded objects. A record is written before the kernel is changed, so
-//! after a crash its phase tells what to finish or to roll back.
+//! The phases that a recorded object goes through, which make it possible to recover from a crash.
 //!
-//! Attachments (containers' interfaces), ports (host NICs in a bridge), direct routes (to
-//! containers on other hosts), tunnels and Compose services pass through the same phases, which
-//! their records encode in different fields. A repair recreates an object from its record.
+//! Creating a tunnel takes several kernel calls, and netpipe can be killed between any two. So it
+//! first writes the tunnel's record as `Pending`, then changes the kernel, and then marks the
+//! record as `Active`. Whoever later finds a record in an unfinished phase knows what to do: a
+//! half-made object is rolled back, and a half-removed one is removed completely.
+//!
+//! A *repair*, which recreates an object from its record, has a phase of its own. Treating it as
+//! pending would delete the record, and with it the user's configuration.
+//!
+//! The phases apply to *attachments* (containers' interfaces), *ports* (host NICs in a bridge),
+//! *direct routes* (to containers on other hosts), tunnels and Compose services, although their
+//! records encode them in different fields.
 
 use serde::{Deserialize, Serialize};
 
@@ -102,8 +109,10 @@ impl RecordLifecycle {
     }
 
     /// Returns the state from before a repair began to recreate the object, or `None` unless the
-    /// phase is `Restoring`. The result is active, but has an empty boot ID, so that the object
-    /// counts as created in an earlier boot.
+    /// phase is `Restoring`.
+    ///
+    /// The result is active, but has an empty boot ID, so that the object counts as created in an
+    /// earlier boot.
     pub fn state_before_restore(&self) -> Option<Self> {
         (self.phase() == LifecyclePhase::Restoring).then(|| Self {
             boot_id: String::new(),

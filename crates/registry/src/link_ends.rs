@@ -1,9 +1,14 @@
-//! The parts of an attachment's record that describe its other side: the peer end of a veth pair,
-//! or a moved NIC's original state on the host.
+//! Extra record fields for two special kinds of *attachment*, an interface that netpipe has put
+//! into a container or namespace (the *target*).
 //!
-//! An attachment is an interface that netpipe put into a target, which is a container or a network
-//! namespace. An owner mark is the text in a link's alias by which netpipe recognises the link as
-//! its own.
+//! `netpipe attach web veth:db 10.0.0.1/30` joins two targets with a veth pair. There is just one
+//! record, which belongs to `web`, and `VethPeerRecord` describes the end in `db`. `peer_view`
+//! turns the record around, for code that works on `db`.
+//!
+//! `netpipe attach web phys:eth1 10.0.0.5/24` moves the host's NIC into the container, where it may
+//! get another name and loses its addresses and routes. `OriginalNicState` saves what is needed to
+//! give it back. The old name also goes into the link's alias, after the *owner mark* by which
+//! netpipe recognises its links, as in `netpipe:… was eth1`.
 
 use std::path::PathBuf;
 

@@ -1,6 +1,14 @@
-//! A cache of the alternative names and default VLANs of this host's links, used to recognise
-//! different spellings of the same segment. A segment is a link and a VLAN, on which an address
-//! must be unique. An address space is the address records under one network name.
+//! Recognises different spellings of the same layer 2 *segment*, so that an address is not given
+//! out twice on it.
+//!
+//! A segment is a link and a VLAN. Addresses are recorded under a network name, called an *address
+//! space*, which by default is derived from what the user typed: `br0` for the bridge, or `br0.10`
+//! for its VLAN 10. But a NIC can have alternative names, so that `eth0` and `enp3s0` may be the
+//! same link. And `br0` with `--vlan 1` is the same as plain `br0` if 1 is the bridge's default
+//! VLAN.
+//!
+//! Telling that takes facts from the kernel. Callers pass the links that they look up to
+//! `insert_link`, and the cache then maps each spelling to one canonical form.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -117,6 +125,8 @@ impl LinkAltnameCache {
         let is_on_segment = |vlan: Option<VlanId>| {
             self.canonical_segment(&Segment::new(&record.link, vlan)) == secured_segment
         };
+        // A port without VLANs is on the bridge's plain segment. A trunk is on the network if any
+        // of its VLANs is.
         let Some(vlan_mode) = &record.vlan else {
             return is_on_segment(None);
         };

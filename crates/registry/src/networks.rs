@@ -1,10 +1,19 @@
-//! Reads and writes the records of networks, and of the addresses reserved in them. A reservation
-//! keeps an address from being allocated, and its note says for whom. An attachment may borrow a
-//! reservation, which is "unused" otherwise.
+//! Reads and writes the records of networks, and of the addresses that are reserved in them.
 //!
-//! An address space holds the address records under one network name. A layer 2 segment can have
-//! several, and an address must be unique across them. A tenant is an isolated group of networks,
-//! and has a number that the store keeps track of.
+//! The first half is about *reservations*. `netpipe ip reserve lab 10.1.0.2 --note printer` keeps
+//! that address from being given to a container, and the note says whom it is for. netpipe reserves
+//! addresses in the same way for Docker containers and Compose services, with notes of its own. A
+//! container's interface (an *attachment*) may borrow a reservation, which is called *unused* until
+//! then.
+//!
+//! Addresses are recorded under a network's name, which makes an *address space*. One layer 2
+//! segment, such as a bridge, can have several spaces, and a new reservation has to be free in all
+//! of them.
+//!
+//! The second half is about the networks themselves, as created by `netpipe network add`. Its main
+//! concern is not to pull a network away from under its containers: a network with addresses in use
+//! cannot be deleted, nor lose the subnets that they are in. A *tenant* is an isolated group of
+//! networks, and has a number that is stored along with them.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -106,8 +115,10 @@ impl Registry<'_> {
     }
 
     /// Reserves an address with an optional note. Returns `false` if the address is already in use
-    /// on the network's layer 2 segment. As an exception, a user may manually reserve an address
-    /// that a host has on one of its links.
+    /// on the network's layer 2 segment.
+    ///
+    /// As an exception, `netpipe ip reserve` may reserve an address that a host has on one of its
+    /// links, since such a reservation merely keeps containers away.
     pub fn add_reservation(
         &self,
         network: &NetworkName,
@@ -189,9 +200,11 @@ impl Registry<'_> {
         Ok(freed.is_some())
     }
 
-    /// Ends the reservation of an address. Returns whether the address was reserved. A reserved
-    /// address that is in use stays with its attachment, and is freed when that attachment is
-    /// detached.
+    /// Ends the reservation of an address. Returns `true` if it was reserved, and `false` if the
+    /// address was free anyway.
+    ///
+    /// A reserved address that is in use stays with its attachment, and is freed when that
+    /// attachment is detached.
     ///
     /// # Errors
     /// [`AddressConflict`] as the inner error if the address belongs to an attachment or a service

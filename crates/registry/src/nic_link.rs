@@ -1,8 +1,14 @@
-//! The record of a macvlan or ipvlan on a host NIC, and the host shim that lets the host reach such
-//! links. The kernel passes no traffic between a NIC and its subinterfaces, so the shim is one more
-//! subinterface, which stays on the host.
+//! The record of a container's macvlan or ipvlan on a host NIC, and the *host shim* that lets the
+//! host reach it.
 //!
-//! An owner mark is the text in a link's alias by which netpipe recognises the link as its own.
+//! After `netpipe attach web macvlan:eth0 dhcp`, the whole LAN can reach `web`, but the host itself
+//! cannot. That is because the kernel passes no traffic between a NIC and its subinterfaces.
+//! `--host-shim` works around it with one more subinterface of `eth0`, which stays on the host.
+//!
+//! The containers on a NIC share one shim, which has no record of its own. Its name and MAC are
+//! computed from the host, the NIC and the ID of netpipe's database, so each container's record (an
+//! *attachment*) arrives at the same shim. The shim's alias is an *owner mark*, by which netpipe
+//! recognises the link as its own.
 
 use serde::{Deserialize, Serialize};
 

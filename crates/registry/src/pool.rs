@@ -1,5 +1,15 @@
-//! Chooses free addresses in a network, for `auto`. An address space holds the address records
-//! under one network name. An address must be free in all address spaces of its layer 2 segment.
+//! Chooses free addresses for a container that is attached with `auto`, as in
+//! `netpipe attach web net:lab auto`.
+//!
+//! The addresses in use are keys in netpipe's database (the *store*), filed under a network's name,
+//! which makes an *address space*. One layer 2 segment, such as a bridge, can have several spaces,
+//! and the address must be free in all of them. Nothing is reserved here. The caller does that, and
+//! asks again if another host took the address first.
+//!
+//! The lowest free address would be the natural choice, but finding it in a /16 could mean reading
+//! tens of thousands of keys for each container. So if `10.0.0.1` to `10.0.2.88` are taken, netpipe
+//! just counts them, guesses that `10.0.2.89` is free, and looks that one up. The price is that a
+//! gap further down may stay unused.
 //!
 //! `AddressPool::find_free_addresses` reads as little of the store as it can:
 //!
@@ -98,9 +108,10 @@ impl<'a> AddressPool<'a> {
         }
     }
 
-    /// Chooses one free address from each of the network's subnets, without reserving it. The
-    /// caller reserves the addresses by compare-and-swap, and calls again if another host was
-    /// faster. `lost_races` counts those retries: the higher it is, the more addresses the random
+    /// Chooses one free address from each of the network's subnets, without reserving it.
+    ///
+    /// The caller reserves the addresses by compare-and-swap, and calls again if another host was
+    /// faster. `lost_races` counts those retries. The higher it is, the more addresses the random
     /// choice is spread over, so that concurrent hosts pick different addresses.
     ///
     /// # Errors
@@ -160,6 +171,8 @@ impl<'a> AddressPool<'a> {
         let mut known_used =
             self.read_large_spaces_in_subnet(registry, subnet, known_in_network)?;
 
+        // Sampling searches from the bottom of the subnet, so it is of no use if the highest free
+        // address is wanted.
         let should_sample = !known_used.unread_spaces.is_empty() && !self.from_top;
         if should_sample
             && let Some(free) =

@@ -1,6 +1,16 @@
-//! The records of host NICs that are bridge ports, with the configuration that moved to the bridge,
-//! and of direct routes. A direct route leads to the containers' subnet on another host, without a
-//! tunnel.
+//! The records of a host NIC that netpipe has put into a bridge, and of a direct route to another
+//! host's containers.
+//!
+//! `netpipe bridge port add br0 eth0 --take-address` puts the host's NIC into a bridge. A bridge
+//! port cannot use IP addresses itself, so the NIC's addresses and routes move to the bridge.
+//! `NicPortRecord` keeps what was moved and how both links were set up before, so that the move can
+//! be undone.
+//!
+//! `netpipe direct-route add 10.2.0.0/24 via 192.0.2.20` adds a route to the containers of another
+//! host, without a tunnel. `DirectRouteRecord` keeps the route, and the sysctls and firewall rules
+//! that go with it.
+//!
+//! A *topology* is a file for `netpipe apply`, which can declare such a port too.
 
 use std::net::IpAddr;
 

@@ -1,8 +1,14 @@
-//! Finds records by their contents.
+//! Finds records by their contents, such as all interfaces that publish a port or have a given MAC.
 //!
-//! A host may have thousands of records, and decoding a record costs far more than searching its
-//! text. A query therefore first searches the raw JSON for a substring, and then decodes and checks
-//! only the records that contain the substring.
+//! The record of an *attachment* (an interface that netpipe gave to a container) is a JSON value,
+//! which the database can look up by key but not by content. A host may have thousands of them, and
+//! decoding one costs far more than searching its text. So each `AttachmentFilter` comes with a
+//! substring that every match must contain, such as `"publish":`. Just the records with that
+//! substring are decoded and properly checked.
+//!
+//! If the database is shared over the network, even fetching all records is expensive. The host
+//! then searches its *local copy* on disk first, and fetches just the likely matches and the
+//! records that are newer than the copy.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -307,6 +313,8 @@ impl Registry<'_> {
         link: &IfName,
         predicate: impl Fn(&AttachmentRecord) -> bool,
     ) -> Result<Vec<AttachmentRecord>> {
+        // Without a local copy there is nothing to search in advance, so the link's users are found
+        // through their index.
         if self.local_copy.is_none() {
             return Ok(self
                 .attachments_on_link(link)?

@@ -1,10 +1,19 @@
-//! The encoding of netpipe's records as versioned JSON (`encode`, `decode`), the records of
-//! addresses and networks, and owner marks, in that order. An owner mark is the alias by which
-//! netpipe recognises a link as its own.
+//! How netpipe's records are encoded, the records of addresses and networks, and owner marks.
 //!
-//! An attachment is an interface that netpipe has added to a target, such as a container. A
-//! reservation keeps an address from being allocated. An address space holds the address records
-//! under one network name. A tenant is an isolated group of networks with its own router.
+//! A record is a JSON value in a key-value database, the *store*, which hosts with different
+//! releases of netpipe may share. `decode` ignores unknown fields, so that an older release can
+//! read a newer record. That would be dangerous where the new field is a protection, such as a
+//! network's firewall rules (*access lists*). Such a network is written with a higher `version`,
+//! which older releases refuse.
+//!
+//! An `AddressRecord` says who has one IP address. That is usually an *attachment*, an interface
+//! that netpipe has added to a *target* such as a container. It can also be a *reservation*, which
+//! just keeps the address from being allocated. The address records under one network's name form
+//! an *address space*. A `NetworkRecord` has a network's settings, and those of its *tenant*, an
+//! isolated group of networks with its own router.
+//!
+//! An *owner mark* is the way back from the kernel to the store. It is an interface alias such as
+//! `netpipe:0123abcd/h1/web/eth1`, by which netpipe recognises a link as its own.
 
 use std::net::IpAddr;
 
@@ -302,8 +311,9 @@ pub fn format_owner_mark(store: Option<StoreId>, owner: &str) -> String {
 }
 
 /// Returns `text` unchanged if it fits into `max_bytes`, and otherwise its start followed by a
-/// digest of the whole text. The digest is needed because names of containers and cgroups may
-/// differ only at their very end.
+/// digest of the whole text.
+///
+/// The digest is needed because names of containers and cgroups may differ only at their very end.
 pub(super) fn truncate_with_digest(text: String, max_bytes: usize) -> String {
     if text.len() <= max_bytes {
         return text;

@@ -1,9 +1,15 @@
-//! The record changes that the cache passes to its subscribers, with lazily decoded values. The
-//! cache is an in-memory copy of the store, and `RecordChange::new` classifies each changed key.
+//! Turns a changed key in netpipe's database into a typed event, such as "this network has
+//! changed".
 //!
-//! An attachment is a container's interface. It may be a backend, which receives connections to a
-//! service, and it may have a discovery listing. A fabric is a group of hosts joined by tunnels,
-//! and an agent is netpipe's daemon on a host.
+//! netpipe's daemon, the *agent*, keeps an in-memory copy of the database (the *cache*), and
+//! several parts of the daemon subscribe to its changes. `RecordChange::new` works out from the key
+//! which kind of record is concerned. Most subscribers ignore most changes, so the old and new
+//! values stay raw JSON until one of them asks, and are then decoded once for all.
+//!
+//! For example, a subscriber may care about just those container interfaces (*attachments*) that
+//! are *backends* of a load-balanced service, or that have a *listing* in the discovery API.
+//! `get_if_backend` and `get_if_has_listing` rule out the others with a text search. A *fabric* is
+//! a group of hosts joined by tunnels.
 
 use std::cell::OnceCell;
 use std::net::IpAddr;

@@ -1,8 +1,17 @@
-//! Deletes attachment records and frees their addresses. An attachment is an interface that netpipe
-//! has added to a container or namespace. Start reading at `Registry::delete_attachment`.
+//! The database side of `netpipe detach`: deletes an interface's record and frees its addresses.
 //!
-//! An address space holds the address records under one network name. An address may be recorded in
-//! several: in its network, and in the per-host space of its link (see `segment`).
+//! The interface is called an *attachment*. Its record is first marked as detaching, so that the
+//! removal is finished even after a crash. Once the link is gone, `Registry::delete_attachment`
+//! deletes the record, and is the place to start reading. The file also frees the addresses that an
+//! attachment gives up when it is changed or replaced.
+//!
+//! The danger is to free an address that has meanwhile gone to somebody else. So each address
+//! record is read first, and is changed only if it still names this attachment and is unchanged
+//! since.
+//!
+//! An address may be recorded under more than one name (*address space*): under its network, such
+//! as `lab`, and under its link on this host, such as `br0@h1`. The module `segment` explains why.
+//! Both records have to go.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -37,9 +46,10 @@ pub(super) fn attachment_address_keys(record: &AttachmentRecord) -> BTreeSet<Vec
 }
 
 impl Registry<'_> {
-    /// Marks attachments as detaching, and returns the updated records. Each batch is marked
-    /// atomically, and attachments without a record are skipped. The write is not synced, because a
-    /// power cut destroys the links anyway.
+    /// Marks attachments as detaching, and returns the updated records.
+    ///
+    /// Each batch is marked atomically, and attachments without a record are skipped. The write
+    /// does not wait for the disk, because a power cut destroys the links anyway.
     pub fn mark_detaching(&self, owners: &[&AttachmentId]) -> Result<Vec<AttachmentRecord>> {
         let mut marked = Vec::with_capacity(owners.len());
         for batch in owners.chunks(MAX_ADDRESSES_PER_TXN) {
@@ -83,9 +93,11 @@ impl Registry<'_> {
         Err(concurrent_change_error())
     }
 
-    /// Deletes an attachment's record and frees the addresses that it still owns. Both happen in
-    /// one transaction if they fit, because a record without its addresses would claim addresses
-    /// that others may have taken. Succeeds if the record has already been deleted.
+    /// Deletes an attachment's record and frees the addresses that it still owns. Succeeds if the
+    /// record is already gone.
+    ///
+    /// Both happen in one transaction if they fit, because a record without its addresses would
+    /// claim addresses that others may have taken.
     pub fn delete_attachment(&self, record: &AttachmentRecord) -> Result<()> {
         let address_keys = attachment_address_keys(record);
         // Each round reads which addresses are left. So a round continues after a committed batch, and
@@ -137,9 +149,10 @@ impl Registry<'_> {
         Ok(ops)
     }
 
-    /// Returns the keys from [`attachment_address_keys`] that the record still needs. Usually those
-    /// are only the keys in its own network. It needs all keys while it replaces another record, or
-    /// if its network is on another segment than its link.
+    /// Returns those keys from `attachment_address_keys` that the record still needs.
+    ///
+    /// Usually those are just the keys in its own network. It needs all keys while it replaces
+    /// another record, or if its network is on another segment than its link.
     fn needed_address_keys(&self, record: &AttachmentRecord) -> Result<BTreeSet<Vec<u8>>> {
         let mut address_keys = attachment_address_keys(record);
         if record.replaces.is_some() || self.is_network_on_other_segment(record)? {
@@ -178,6 +191,8 @@ impl Registry<'_> {
             return Ok(Txn::default());
         };
 
+        // The old addresses that the new attachment uses as well must stay. `replaces` is cleared
+        // in this copy, since the old addresses would otherwise all count as needed.
         let mut new_record = record.clone();
         new_record.replaces = None;
         let mut unneeded_keys = attachment_address_keys(replaced);
@@ -270,6 +285,8 @@ impl Registry<'_> {
         };
 
         self.remove_address_owner(&key, owner)?;
+        // The conflict was found in the address's extra record under its link, so the main record
+        // in its network has to go too.
         if let Some(network) = &conflict.existing.actual_network {
             self.remove_address_owner(&keys::address_key(network, conflict.ip), owner)?;
         }
@@ -279,6 +296,8 @@ impl Registry<'_> {
     /// Removes `owner` from an address's owners. Returns whether `owner` was among them.
     pub(super) fn remove_address_owner(&self, key: &[u8], owner: &AttachmentId) -> Result<bool> {
         let is_owned = |record: &AddressRecord| record.has_owner(owner);
+        // If several hosts share the network, they may still associate the address with its owner.
+        // So the address is noted as freed before it becomes available.
         if self.records_freed_addresses
             && let Some(entry) = self.read_versioned_address(key)?
             && is_owned(&entry.record)

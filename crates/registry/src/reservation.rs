@@ -1,10 +1,16 @@
-//! Reserved addresses, and the attachments (containers' interfaces) that may borrow them. An
-//! attachment that uses an address is its owner. An engine is a container runtime, such as Docker.
+//! What happens to a reserved address when a container borrows it and gives it back.
 //!
-//! An address keeps a single record throughout. While an attachment uses a reserved address, the
-//! record has the owner, the flag `reserved` and the note. A detach removes only the owner. If the
-//! reservation ends first, only the flag is removed, and the address is freed when its owner is
-//! detached.
+//! `netpipe ip reserve lab 10.1.0.2 --note printer` writes an address record that has a note but no
+//! owner. `netpipe attach web net:lab 10.1.0.2/24 --reserved` borrows the address: the same record
+//! now also names the new interface (the *attachment*) as its `owner`, and has the flag `reserved`.
+//!
+//! The two can end in either order. A detach removes the owner, and the plain reservation is back.
+//! If the reservation ends first, just the flag is removed, and the address is freed when its owner
+//! is detached.
+//!
+//! A container *engine* such as Docker also has addresses reserved for its containers, with notes
+//! that start with `netpipe:`. And after the database has lost records, an address can have further
+//! owners, which are chained in the field `rival`.
 
 use std::net::IpAddr;
 
@@ -82,6 +88,8 @@ impl AddressRecord {
 
     /// Returns whether the attachment `record` may borrow this reservation.
     fn can_be_borrowed_by(&self, record: &AttachmentRecord) -> bool {
+        // The reservation is already borrowed, or is the address of a load-balanced service, which
+        // no container may have.
         if self.owner.is_some() || self.service_name().is_some() {
             return false;
         }
@@ -194,7 +202,10 @@ impl Registry<'_> {
     }
 
     /// Applies `change` to an address record by compare-and-swap, if the record satisfies
-    /// `predicate`. Returns the previous record if it was changed.
+    /// `predicate`.
+    ///
+    /// Returns the record as it was before the change. `None` means that there is no record, or
+    /// that it does not satisfy `predicate`.
     pub(super) fn update_address_if(
         &self,
         key: &[u8],

@@ -1,7 +1,14 @@
-//! Parses and formats the notes on reserved addresses. netpipe's own notes start with
-//! [`OWNER_MARK_PREFIX`], and say for whom an address is reserved. Examples are
-//! `netpipe:service api`, `netpipe:compose h1/shop/db` and, for the Docker container `web` on the
-//! host `h1`, `netpipe:h1/docker/web/4f/7f`.
+//! Parses and formats the notes that say whom a reserved address is for.
+//!
+//! A user's note is free text, as in `netpipe ip reserve lab 10.1.0.2 --note printer`. netpipe
+//! reserves addresses too, and uses the same field to remember why, with the prefix `netpipe:`.
+//! `netpipe:service api` is the address of a load-balanced service, and
+//! `netpipe:compose h1/shop/db` was reserved by the service `db` of the Compose project `shop` on
+//! the host `h1`.
+//!
+//! A Docker container's note holds the most. `netpipe:h1/docker/web/4f/7f` names the host, the
+//! container's name and ID, and a token for the Docker network. When the container stops, `docker`
+//! becomes `docker-stopped`, and the address is kept for its next start.
 
 use netpipe_spec::{Mac, OWNER_MARK_PREFIX, ServiceName};
 

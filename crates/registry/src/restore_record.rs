@@ -1,9 +1,17 @@
-//! The record that marks a fabric's store as restored from a backup. A fabric is a group of hosts
-//! that share the store. After a restore, each host republishes its records, which means that it
-//! writes them back from its local copy.
+//! The last step of `netpipe fabric restore`, which tells all hosts that their database comes from
+//! a backup.
 //!
-//! A restored store starts with low revisions again. A moment in the fabric's history is therefore
-//! a pair: the time of the last restore, and a revision.
+//! A *fabric* is a group of hosts that share one database, the *store*. After a restore, the store
+//! lacks whatever happened since the backup, although those containers are still running. So a
+//! `RestoreRecord` is written. Each host that sees a new one *republishes* its records, which means
+//! that it writes them back from its local copy.
+//!
+//! A host then needs to know whether its copy is newer than the backup. Revision numbers alone
+//! cannot tell, because a restored store starts with low ones again. A moment in the fabric's
+//! history is therefore a pair: the time of the last restore, and a revision.
+//!
+//! The backup also lacks any *tenants* (isolated groups of networks) that were added later. Their
+//! numbers may still be in use on some host, so the restore skips ahead in the numbering.
 
 use serde::{Deserialize, Serialize};
 
@@ -50,8 +58,9 @@ impl RestoreRecord {
     }
 
     /// Returns whether the backup is older than a point in the store's history, given as the last
-    /// restore time and a revision. If so, a host that read the store at that point has newer data
-    /// than the backup.
+    /// restore time and a revision.
+    ///
+    /// If so, a host that read the store at that point has newer data than the backup.
     pub fn backup_is_older_than(&self, (restored_at, revision): (u64, Revision)) -> bool {
         (self.previous, self.revision) < (restored_at, revision)
     }
@@ -64,12 +73,14 @@ pub fn decode_restore_time(value: Option<impl AsRef<[u8]>>) -> u64 {
     record.map_or(0, |record| record.at)
 }
 
-/// Completes a restore after all keys of a backup, taken at `revision`, have been written. Every
-/// host then republishes its records. A host of an earlier release does so too, because this
+/// Completes a restore after all keys of a backup, taken at `revision`, have been written.
+///
+/// Every host then republishes its records. A host of an earlier release does so too, because this
 /// function deletes the key that marks that host's last write.
 pub fn finalize_restored_store(kv: &dyn Kv, backup_at: u64, revision: Revision) -> Result<()> {
     // Any restore record that is in the store now came from the backup.
     let previous = decode_restore_time(kv.get(&keys::last_restore_key())?.map(|pair| pair.value));
+    // Restores are ordered by this time, so it has to increase even if the clock is behind.
     let restored_at = unix_now_secs().max(previous + 1);
 
     skip_tenant_numbers(kv, restored_at)?;

@@ -1,21 +1,23 @@
-//! Ensures that an address has only one owner on a segment, across all of the segment's address
-//! spaces. A segment is a layer 2 broadcast domain: a link, or one VLAN on a link.
+//! Keeps two containers on the same layer 2 network from getting the same address.
 //!
-//! An address space is the set of addresses recorded under one network name. A segment can have
-//! several: the link's name, its alternative names, and the networks registered for it. The
-//! transaction that reserves an address in one space therefore requires the address to be absent
-//! from all others.
+//! An address is claimed by creating a key such as `addresses/lan/10.0.0.5`, and the keys under one
+//! network's name form an *address space*. That alone is not enough. The networks `lan` and `lab`
+//! may both be on the bridge `br0`, a container may be attached to plain `br0`, and the bridge may
+//! have addresses of its own, which are filed under `br0@`. All of these share one *segment*, which
+//! is a link or one VLAN of a link. So the transaction that claims `10.0.0.5` in `lan` also
+//! requires it to be absent from `lab`, `br0`, `br0@` and the segment's other spaces.
 //!
-//! The addresses of the hosts' own links are in a further address space: see
-//! [`crate::host_address`].
+//! A container's interface (an *attachment*) may also name a network that belongs to another
+//! segment. Its neighbours on the link would not look for addresses there. Its addresses therefore
+//! get an *extra entry* in the link's space for this host, such as `br0@h1`.
 //!
-//! An attachment may name a network that belongs to another segment. Other attachments to its link
-//! would not look for addresses in that network. So its addresses are also recorded in the link's
-//! per-host address space, such as `br0@h1`.
+//! A transaction has room for just 128 comparisons. If there are too many addresses and spaces, it
+//! requires instead that each whole space is unchanged since it was read.
 //!
-//! `segment_address_spaces` lists a segment's spaces; the other `*_address_spaces` methods start
-//! from a link or a network instead. `build_uniqueness_guards` turns those spaces into conditions
-//! for the transaction that reserves attachments, and `build_absence_guards` for a reservation.
+//! `segment_address_spaces` lists a segment's spaces, and the other `*_address_spaces` methods
+//! start from a link or a network instead. `build_uniqueness_guards` turns the spaces into
+//! conditions for attachments, and `build_absence_guards` for a reservation such as
+//! `netpipe ip reserve` makes.
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -47,9 +49,11 @@ impl Segment {
         }
     }
 
-    /// Returns an attachment's segment, with the link named as in the record. Returns `None` for a
-    /// dummy, veth or routed link, and for a link with an outer VLAN tag. A trunk counts as having
-    /// no VLAN.
+    /// Returns an attachment's segment, with the link named as in the record. A trunk counts as
+    /// having no VLAN.
+    ///
+    /// Returns `None` for a dummy, veth or routed link, which is not on a bridge or NIC of the
+    /// host, and for a link with an outer VLAN tag.
     pub fn from_attachment(record: &AttachmentRecord) -> Option<Self> {
         let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
         match record.kind {
@@ -111,9 +115,10 @@ impl AddressUniquenessCheck<'_> {
         Compare::key_missing(first).with_range_end(end)
     }
 
-    /// Returns whether the attachment may take the address despite its `existing` record. It may if
-    /// it already owns the address, as when it replaces its earlier record, or if it requested the
-    /// reserved address with `--reserved`.
+    /// Returns whether the attachment may take the address despite its `existing` record.
+    ///
+    /// It may if it already owns the address, as when it replaces its earlier record, or if it
+    /// requested the reserved address with `--reserved`.
     fn is_compatible_with(&self, existing: &AddressRecord) -> bool {
         self.record.is_some_and(|record| match &existing.owner {
             Some(owner) => *owner == record.owner,
@@ -406,9 +411,11 @@ impl<'a> Registry<'a> {
         Ok(UniquenessPlan::Checks(checks))
     }
 
-    /// Builds the guards that keep the new addresses unique on their segments. If more than
-    /// `max_compares` comparisons would be needed, guards whole address spaces instead, and adds no
-    /// writes. Returns `None` if two of the records would have the same address.
+    /// Builds the guards that keep the new addresses unique on their segments. Returns `None` if
+    /// two of the records would have the same address.
+    ///
+    /// If more than `max_compares` comparisons would be needed, whole address spaces are guarded
+    /// instead, and no extra entries are written.
     pub(super) fn build_uniqueness_guards(
         &self,
         new_addresses: &RecordsWithNewAddresses<'_>,
@@ -455,9 +462,11 @@ impl<'a> Registry<'a> {
         Ok(Some(guards))
     }
 
-    /// Builds one comparison per address space instead of per address, requiring that no entry in
-    /// the space has been written since it was read. If an address is already taken, returns only a
-    /// comparison that fails, so that the caller looks up the owner.
+    /// Builds one comparison per address space instead of per address: nothing in the space may
+    /// have been written since it was read.
+    ///
+    /// If an address is already taken, the result is a single comparison that will fail, so that
+    /// the caller goes on to look up the owner.
     fn build_space_unchanged_guards(
         &self,
         checks: &[AddressUniquenessCheck<'_>],
@@ -548,8 +557,11 @@ fn default_space_of_attachment(record: &AttachmentRecord) -> Option<NetworkName>
 }
 
 /// Returns the address spaces that may hold an attachment's addresses: its network, and its link's
-/// per-host space. The per-host space is listed both with and without the VLAN in its name, because
-/// the name omits the VLAN if that is the bridge's default VLAN.
+/// per-host space.
+///
+/// The per-host space is listed both with and without the VLAN in its name, because the name omits
+/// the VLAN if that is the bridge's default VLAN. The set is empty if the attachment's addresses
+/// are not registered.
 pub(super) fn attachment_address_spaces(record: &AttachmentRecord) -> BTreeSet<NetworkName> {
     let Some(network) = &record.network else {
         return BTreeSet::new();
@@ -567,9 +579,10 @@ pub(super) fn attachment_address_spaces(record: &AttachmentRecord) -> BTreeSet<N
     spaces
 }
 
-/// Returns how many more comparisons fit into a reservation's transaction. One slot is left free:
-/// the store client adds a comparison so that a request whose response was lost cannot be applied
-/// later.
+/// Returns how many more comparisons fit into a reservation's transaction.
+///
+/// One slot is left free, because the store client adds a comparison so that a request whose
+/// response was lost cannot be applied later.
 pub(super) fn remaining_txn_compares(reservation: &ReservationTxn) -> usize {
     (MAX_TXN_OPS - 1).saturating_sub(reservation.txn.compares.len() + reservation.guards.len())
 }

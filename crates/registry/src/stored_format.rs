@@ -1,9 +1,14 @@
-//! Defines how records store kernel state, such as routes, addresses and firewall rules. The stored
-//! format must not change.
+//! Defines the JSON in which netpipe's records store kernel state, such as routes, addresses and
+//! firewall rules.
 //!
-//! The types themselves belong to `netpipe_sys`. Each has a `Stored…` mirror here, which serde's
-//! `remote` attribute uses to read and write it. If a field is renamed in `netpipe_sys`, keep its
-//! stored name here with `#[serde(rename)]`. A record stores a list of such values with
+//! When netpipe moves a NIC into a container, for example, it saves the NIC's routes so that it can
+//! restore them later. That may be after an upgrade, so the stored format must not change. But the
+//! Rust types belong to `netpipe_sys`, where someone could rename a field without thinking of old
+//! records.
+//!
+//! So each type has a `Stored…` mirror here, which serde's `remote` attribute uses to read and
+//! write it. A rename in `netpipe_sys` then breaks the build in this file, and the stored name
+//! should be kept with `#[serde(rename)]`. A record stores a list of such values with
 //! `#[serde(with = "stored_format")]`.
 
 use std::net::IpAddr;

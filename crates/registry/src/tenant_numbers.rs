@@ -1,9 +1,14 @@
-//! Tracks which tenant numbers a fabric has used, so that numbers are not reused too early. A
-//! tenant is an isolated set of networks, and a fabric is the group of hosts whose tunnels carry
-//! them.
+//! Keeps the number of a removed tenant from being given to a new tenant too early.
 //!
-//! A tenant's number determines its VNIs. A host that is cut off from the store may still have a
-//! removed tenant, so a new tenant with the same number would receive the removed tenant's packets.
+//! A *tenant* is an isolated set of networks, and a *fabric* is the group of hosts whose VXLAN
+//! tunnels carry them. Each tenant has a number from 1 to 8191, which determines its VNIs. Suppose
+//! tenant 7 is removed while the host `h2` is cut off from the shared database (the *store*). `h2`
+//! still has that tenant's containers, so a new tenant with the number 7 would receive their
+//! packets.
+//!
+//! Numbers therefore stay `spent` after their tenant is gone. Once more than half of all numbers
+//! are spent, those without a tenant start `cooling`. They become free after 15 minutes, provided
+//! that every host is then following the store, and so knows of the removals.
 
 use std::collections::BTreeSet;
 
@@ -17,9 +22,10 @@ use netpipe_store::{Compare, Op, Txn};
 /// The highest valid tenant number.
 pub const MAX_TENANT_NUMBER: u16 = 8191;
 
-/// How many seconds to wait before a removed tenant's number is reused. By then, every host whose
-/// agent still holds its lease has seen the removal. The delay is far longer than a lease, and than
-/// the expected difference between clocks.
+/// How many seconds to wait before a removed tenant's number is reused.
+///
+/// By then, every host whose daemon still holds its lease in the store has seen the removal. The
+/// delay is far longer than a lease, and than the expected difference between clocks.
 pub const REUSE_DELAY_SECS: u64 = 15 * 60;
 
 /// A set of tenant numbers, stored as a list of inclusive ranges.
@@ -53,9 +59,10 @@ impl From<NumberSet> for Vec<(u16, u16)> {
     }
 }
 
-/// The record of the tenant numbers that are taken. A number enters `spent` when a tenant gets it.
-/// When numbers run short, those of removed tenants also enter `cooling`, and leave both sets after
-/// a delay.
+/// The record of the tenant numbers that are taken.
+///
+/// A number enters `spent` when a tenant gets it. When numbers run short, those of removed tenants
+/// also enter `cooling`, and leave both sets after a delay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedOrRetiredTenantNumbers {
     version: u32,

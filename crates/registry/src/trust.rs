@@ -1,4 +1,13 @@
-//! The records of what a fabric no longer trusts: the keys of removed hosts, and its earlier CAs.
+//! The records with which a *fabric*, a group of hosts that share a database, shuts out a removed
+//! host.
+//!
+//! A host is identified by its key, for which it has a certificate from the fabric's own CA. After
+//! `netpipe host del h3`, that certificate is still validly signed, so `RemovedHosts` lists the key
+//! as one to refuse.
+//!
+//! That is not enough if `h3` was a *manager*, a host that admits others. Managers have the CA's
+//! private key, and could issue themselves a new certificate. `CaRecord` therefore tracks who may
+//! have that key, and whether the CA is due to be replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,6 +1,17 @@
-//! The records of a host's tunnels, and the store operations for listing and deleting them. An
-//! owner mark is the alias by which netpipe recognises a link as its own. A tunnel's mark is
-//! `netpipe:STORE/HOST/tunnel:NAME`, and an attachment's is `netpipe:STORE/HOST/TARGET/IFNAME`.
+//! What netpipe remembers about a tunnel from `netpipe tunnel add`, so that it can recreate or
+//! remove it.
+//!
+//! One record can stand for several links. A kernel VXLAN link reaches any number of hosts, but a
+//! GRE link reaches just one. So `netpipe tunnel add gretap wan --remote 192.0.2.2 --remote
+//! 192.0.2.3 --bridge br0` makes a *mesh*, with one bridge port for each remote host.
+//! `per_link_records` derives the names and MACs of those links.
+//!
+//! A tunnel leaves less room for packets, so it may lower its bridge's MTU. The record keeps the
+//! old value, and `delete_tunnel` hands that on if another tunnel stays on the bridge.
+//!
+//! netpipe recognises its links by an alias, the *owner mark*. A tunnel's is
+//! `netpipe:STORE/HOST/tunnel:NAME`, whereas a container's interface (an *attachment*) has
+//! `netpipe:STORE/HOST/TARGET/IFNAME`.
 
 use std::net::IpAddr;
 
@@ -115,8 +126,10 @@ impl TunnelRecord {
     }
 
     /// Returns whether the tunnel is a mesh, which has a separate bridge port for each of several
-    /// remote hosts. These ports are isolated from each other, so that frames cannot loop. A kernel
-    /// VXLAN tunnel is never a mesh, because one port reaches all hosts.
+    /// remote hosts.
+    ///
+    /// These ports are isolated from each other, so that frames cannot loop. A kernel VXLAN tunnel
+    /// is never a mesh, because one port reaches all hosts.
     pub fn is_mesh(&self) -> bool {
         !self.peers.is_empty() && (self.ovs || self.encap.kind != TunnelKind::Vxlan)
     }
@@ -189,10 +202,12 @@ impl TunnelRecord {
         format_owner_mark(Some(self.store), &self.owner_id())
     }
 
-    /// Returns the interface group in which the tunnel's link is created. The group identifies the
-    /// link as netpipe's until the link gets its alias and leaves the group. This is needed because
-    /// the kernel accepts no alias in the message that creates a link (`rtnl_create_link` in
-    /// net/core/rtnetlink.c), and layer 3 tunnels have no MAC to identify them.
+    /// Returns the interface group in which the tunnel's link is created.
+    ///
+    /// The group identifies the link as netpipe's until the link gets its alias and leaves the
+    /// group. This is needed because the kernel accepts no alias in the message that creates a link
+    /// (`rtnl_create_link` in `net/core/rtnetlink.c`), and layer 3 tunnels have no MAC to identify
+    /// them.
     pub fn creation_group(&self) -> u32 {
         let digest = Md5::digest(self.owner_mark().as_bytes());
         CREATION_GROUP_BASE | u32::from(u16::from_ne_bytes([digest[0], digest[1]]))
@@ -293,9 +308,10 @@ impl Registry<'_> {
         self.get_record(&keys::tunnel_key(self.host, name))
     }
 
-    /// Deletes a tunnel's record. If this tunnel lowered the bridge's MTU, the saved original MTU
-    /// passes to a tunnel that joined the bridge later, if there is one. The caller must hold the
-    /// locks of the tunnel and its bridge.
+    /// Deletes a tunnel's record. The caller must hold the locks of the tunnel and its bridge.
+    ///
+    /// If this tunnel lowered the bridge's MTU, the saved original MTU passes to a tunnel that
+    /// joined the bridge later, if there is one.
     pub fn delete_tunnel(&self, record: &TunnelRecord) -> Result<()> {
         let mut txn = Txn::unconditional([Op::delete(record.key())]);
         let mut guards = Vec::new();

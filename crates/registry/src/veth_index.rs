@@ -1,4 +1,9 @@
-//! The index from the peer end of each veth pair to the attachment that owns the pair.
+//! An index that finds a veth pair between two containers from its far end.
+//!
+//! `netpipe attach web veth:db 10.0.0.1/30` gives an interface to both containers, but writes just
+//! one record (an *attachment*), which is filed under its *target* `web`. A command on `db` would
+//! not find that record without reading all of them. So the end in `db`, the *peer*, gets an index
+//! entry such as `peers/h1/db/eth1`, whose value names the attachment of `web`.
 
 use crate::record::{AddressRecord, AttachmentId, AttachmentRecord, decode, encode};
 use crate::{Registry, keys};
@@ -6,6 +11,8 @@ use netpipe_base::Result;
 use netpipe_spec::{IfName, Target};
 use netpipe_store::{Op, Revision};
 
+/// Returns the key of the index entry for the record's peer, or `None` if the record is not a veth
+/// pair between two targets.
 pub(super) fn peer_index_key(record: &AttachmentRecord) -> Option<Vec<u8>> {
     let peer = record.peer.as_ref()?;
     Some(keys::veth_peer_key(

@@ -1,6 +1,15 @@
-//! The catalog of all services with their backends, and the rule for which backends get new
-//! connections. A service is a virtual address whose connections are balanced across its backends,
-//! which are attachments (containers' interfaces).
+//! Collects all load-balanced services with their backends, and decides which backends get new
+//! connections.
+//!
+//! A *service* such as `api` is a virtual address whose connections are spread over containers, its
+//! *backends*. The service's own record does not list them. Each container's interface (its
+//! *attachment*) names its services instead, so `ServiceCatalog` goes through all attachment
+//! records to put the picture together.
+//!
+//! A backend gets connections if everything is in order: its container is healthy, its interface is
+//! fully set up, and its host is reachable and has not been taken out of service with
+//! `netpipe host drain`. `BackendState` boils that down to one word, which is `healthy` or the most
+//! important reason why not.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,9 +1,17 @@
-//! The records of services, their backends, fabric-wide ports and host drains. A service is a
-//! virtual address (VIP) in a tenant, whose connections are balanced across attachments, its
-//! backends. A drained host's backends get no new connections.
+//! The records of load-balanced services.
 //!
-//! An attachment is a container's interface, a tenant is an isolated set of networks, and a fabric
-//! is a group of hosts joined by tunnels. docs/design/records.md explains the design.
+//! Suppose three containers are attached with `--service api`. The *service* `api` then has a
+//! virtual address (VIP), and connections to it are spread over the three, which are its
+//! *backends*. The service belongs to a *tenant*, an isolated set of networks.
+//!
+//! The `ServiceRecord` has the address, but no list of backends. Instead, the record of each
+//! container's interface (its *attachment*) has a `BackendRecord`, so that a backend can come and
+//! go without writing to a shared key.
+//!
+//! Two more records matter when several hosts are joined into a *fabric*. `FabricPortsRecord` lists
+//! the ports that every host opens for a service, as with `-p fabric:443:8000`. `HostDrainRecord`
+//! is written by `netpipe host drain h2`, after which the backends on `h2` get no new connections.
+//! `docs/design/records.md` explains the design.
 
 mod catalog;
 mod port_claims;
@@ -32,9 +40,11 @@ pub struct ServiceRecord {
     pub addresses: Vec<IpAddr>,
 }
 
-/// A service as stored in the record of each backend. The addresses are copied from the
-/// [`ServiceRecord`], so that changing one backend needs no other record, and a host can republish
-/// the service to a restored store.
+/// A service as stored in the record of each backend.
+///
+/// The addresses are copied from the `ServiceRecord`. That way, changing one backend needs no other
+/// record, and a host can write the service back to a database that was restored from an older
+/// backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceNameAndVips {
     pub name: ServiceName,

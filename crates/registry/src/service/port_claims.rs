@@ -1,6 +1,13 @@
-//! Tracks which service has claimed each port that is published on every host, and converts the
-//! claims from and to their record. A service is a virtual address whose connections are balanced
-//! across containers, its backends. A backend requests such a port with a `fabric:` port mapping.
+//! Tracks which service has each of the ports that are published on every host.
+//!
+//! A *service* is a virtual address whose connections are spread over containers, its *backends*.
+//! If a backend of `api` is attached with `-p fabric:443:8000`, then port 443 of every host in the
+//! group (the *fabric*) leads to `api`. More backends of `api` may ask for the same port, but
+//! another service may not, on whichever host it runs.
+//!
+//! All such *claims* are therefore kept in one record that is changed by compare-and-swap, so that
+//! of two services that race for a port, one loses. In memory there is one claim per port, while
+//! the record joins consecutive ports into ranges.
 
 use std::collections::BTreeMap;
 

@@ -1,10 +1,18 @@
-//! Creates and removes services. A service is a load-balanced name and address in a tenant, and its
-//! backends are the attachments that receive its connections. A service's record and the
-//! reservations of its addresses change in the same transaction.
+//! Creates and removes load-balanced services in netpipe's database, the *store*.
 //!
-//! The second half of the file republishes services: it writes a host's own copy of the records
-//! back into a store that has lost changes. That includes drains, the records that keep new
-//! connections away from a host's backends.
+//! The first container that is attached with `--service api` brings the service `api` into being.
+//! It gets an address such as `10.1.0.254` in the container's *tenant* (an isolated set of
+//! networks). The service's record and the reservation of that address change in one transaction.
+//!
+//! The containers behind a service are its *backends*, and each says so in the record of its
+//! interface (its *attachment*). A service without backends can be removed, but a new backend might
+//! appear on another host at that very moment. So the removal is conditional on no attachment
+//! having been written since the backends were counted.
+//!
+//! The second half of the file deals with a store that has lost changes, as after a restore from a
+//! backup. Each host then *republishes* the services that it knows from its own copy of the
+//! records, the *snapshot*. It does the same for *drains*, the records with which
+//! `netpipe host drain` keeps new connections away from a host's backends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -41,9 +49,10 @@ struct StoredService {
 }
 
 impl StoredService {
-    /// Returns whether this stored service conflicts with the service `id` that has `addresses`. It
-    /// does if it has the same ID but different addresses, or if it is another service of the same
-    /// tenant and has one of the `addresses`.
+    /// Returns whether this stored service conflicts with the service `id` that has `addresses`.
+    ///
+    /// It does if it has the same ID but different addresses, or if it is another service of the
+    /// same tenant and has one of the `addresses`.
     fn conflicts_with(&self, id: &ServiceId, addresses: &[IpAddr]) -> bool {
         if *id == self.id {
             return self.record.addresses != addresses;
@@ -421,8 +430,10 @@ impl SnapshotServices {
     }
 }
 
-/// Returns whether the snapshot has changes that the store has lost. After a restore, the snapshot
-/// must be newer than the backup. Otherwise it must be complete.
+/// Returns whether the snapshot can be trusted to have changes that the store has lost.
+///
+/// After a restore from a backup, that is so if the snapshot is newer than the backup. After any
+/// other loss, it is so if the snapshot is complete.
 fn has_lost_changes(snapshot: &LocalRecordSnapshot<'_>) -> bool {
     match snapshot.restored {
         Some(backup) => backup.is_outdated,
@@ -431,9 +442,11 @@ fn has_lost_changes(snapshot: &LocalRecordSnapshot<'_>) -> bool {
 }
 
 impl Registry<'_> {
-    /// Writes the services of this host's backends back to a store that has lost changes, provided
-    /// that the services' addresses are free. Also removes stored services that conflict with newer
-    /// data, and writes back the records of drained hosts. Returns the number of changes.
+    /// Writes the services of this host's backends back to a store that has lost changes. Returns
+    /// the number of changes.
+    ///
+    /// A service comes back only if its addresses are free. Stored services that conflict with
+    /// newer data are removed, and the records of drained hosts are written back.
     ///
     /// If the host's snapshot is newer than the store, the other services in the snapshot are
     /// republished too. Their backends may be on a host that has not returned yet, and no container
@@ -513,9 +526,12 @@ impl Registry<'_> {
             && self.kv.get(&keys::node_enrolment_key(host))?.is_some())
     }
 
-    /// Removes each service whose network no longer fits it, or whose addresses are no longer
-    /// reserved for it alone, because it could intercept another owner's packets. Also removes
-    /// services for which `is_superseded` holds. Returns the number of removed services.
+    /// Removes the services that have lost their place, and those for which `is_superseded` holds.
+    /// Returns how many were removed.
+    ///
+    /// A service has lost its place if its network no longer fits it, or if its addresses are no
+    /// longer reserved for it alone. That happens when a returning host brings back a container
+    /// with the service's address, whose packets the service could then intercept.
     fn remove_displaced_services(
         &self,
         is_superseded: impl Fn(&StoredService) -> bool,
