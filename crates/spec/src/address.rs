@@ -1,5 +1,17 @@
-//! Parsing and validation of the ADDRESS argument and its gateway. Start reading at
-//! `AddressSpec::from_str`; `check_gateway_usable` is the entry to the checks of a gateway.
+//! Parses the `ADDRESS` argument of `netpipe attach`, and checks that a host could use it.
+//!
+//! In `netpipe attach web eth0 192.0.2.77/24@192.0.2.1`, the last word gives the container `web` an
+//! address and, after the `@`, a default gateway. A keyword such as `dhcp` can stand in its place.
+//! Mistakes are caught here, while the text is parsed, so that the error can say how to correct
+//! them. For example, `192.0.2.0/24` names a subnet rather than a host.
+//!
+//! A gateway normally has to be in the subnet of the address. There are two exceptions. An IPv6
+//! link-local gateway such as `fe80::1` is reachable from any subnet. And an address such as
+//! `198.51.100.9/32` leaves no room for a gateway, so netpipe adds an *on-link route*, which tells
+//! the kernel that the gateway is a direct neighbour.
+//!
+//! Start reading at `AddressSpec::from_str`. The checks of a gateway begin at
+//! `check_gateway_usable`.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -36,7 +48,8 @@ pub enum AddressSpec {
     Dhcp6,
     /// `slaac`: IPv6 addresses of the prefixes that a router advertises (RFC 4862).
     Slaac,
-    /// `none` (pipework's `0/0`): a link without addresses.
+    /// `none`: a link without addresses. `0/0`, the spelling of the older tool `pipework`, means
+    /// the same.
     None,
 }
 
@@ -253,6 +266,7 @@ pub fn check_gateway_in_subnet(address: IpNetwork, gateway: GatewayIp) -> Result
                 .with_hint("specify the address of the router"),
         );
     }
+    // A router is reachable at its link-local address, such as `fe80::1`, whatever the subnet is.
     if is_ipv6_link_local(gateway) {
         return Ok(());
     }

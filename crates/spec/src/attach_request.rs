@@ -1,9 +1,17 @@
-//! The request to attach a target to a link, and the checks that its parts are consistent. Start
-//! reading at `AttachRequest::validated`.
+//! Holds what the user asked of `netpipe attach`, and checks that the parts fit together.
 //!
-//! The target is the container, process or network namespace that gets a new interface. The link is
-//! what the interface is plugged into, such as a bridge or a NIC of the host. The address `auto`
-//! makes netpipe allocate an address. A lease is an address from DHCP, DHCPv6 or SLAAC.
+//! Take `netpipe attach web br0 10.0.0.5/24 --gateway 10.1.0.1`. The container `web` is the
+//! *target*, which gets a new interface, and the bridge `br0` is the *link* that this interface is
+//! plugged into. Each word has already been parsed, and each is fine by itself. Yet the request
+//! cannot work, because the gateway is outside `10.0.0.0/24`. `AttachRequest::validated` finds such
+//! contradictions without looking at the host, and is the place to start reading.
+//!
+//! Some addresses are not known at this point. With `auto`, netpipe later picks a free address of
+//! the network. With `dhcp`, `dhcp6` or `slaac`, a server or router supplies one, which this file
+//! calls a *lease*. Checks that depend on the subnet give such requests the benefit of the doubt.
+//!
+//! A link such as `veth:db` connects two targets directly with a veth pair. The second target is
+//! called the *peer*, and its end has addresses and a MAC of its own to check.
 
 use std::net::IpAddr;
 use std::ops::{Deref, DerefMut};
@@ -18,9 +26,11 @@ use crate::{
 };
 use netpipe_base::{Error, Result};
 
-/// The maximum number of addresses in one request. All addresses are reserved in one etcd
-/// transaction, which may have 128 operations (`--max-txn-ops`). Writing the attachment's record
-/// and its link index entries takes three of these operations, and one more is left spare.
+/// The maximum number of addresses in one request.
+///
+/// All addresses are reserved in one etcd transaction, which may have 128 operations
+/// (`--max-txn-ops`). Three of them write the record of the new interface and the index entries
+/// that lead to that record, and one more is left spare.
 const MAX_ADDRESSES: usize = 124;
 
 /// The arguments and options of `netpipe attach`. Each field is well-formed, but only `validated`
@@ -229,7 +239,8 @@ impl AttachRequest {
         Ok(self)
     }
 
-    /// Checks that `auto` is not combined with `--no-register`.
+    /// Rejects `auto` together with `--no-register`. A free address is picked from the registry,
+    /// netpipe's list of the addresses in use, which that option turns off.
     fn check_auto_has_registry(&self) -> Result<()> {
         if self.wants_auto_address() && self.config.no_register {
             return Err(
@@ -375,6 +386,8 @@ impl AttachRequest {
             }
         }
 
+        // SLAAC is done by the kernel, and netpipe sets `accept_ra` and `autoconf` for it. A
+        // `--sysctl` for either key would compete with those settings.
         let uses_slaac = self.addresses.contains(&AddressSpec::Slaac);
         let slaac_sysctl =
             self.config.sysctls.iter().find(|sysctl| {
@@ -448,8 +461,11 @@ impl AttachRequest {
             .collect()
     }
 
-    /// Adds an on-link host route to each gateway of a /32 or /128 address, unless one of the
-    /// link's subnets or routes already covers the gateway.
+    /// Adds a route that makes the gateway of a /32 or /128 address a direct neighbour.
+    ///
+    /// `198.51.100.9/32@203.0.113.1` has no subnet that contains its gateway, so the request gets a
+    /// route to `203.0.113.1/32`. No route is added if another address or route of the request
+    /// already covers the gateway.
     fn add_onlink_gateway_routes(&mut self) {
         for gateway in self.all_gateways() {
             let static_ips = || self.static_addresses().map(|address| address.ip);
@@ -507,6 +523,8 @@ impl AttachRequest {
             return Ok(());
         }
 
+        // No address reaches the gateway. The first address's error explains why, and there is no
+        // such error if the request has no static address of the gateway's family.
         Err(errors.into_iter().next().unwrap_or_else(|| {
             Error::usage(format!(
                 "gateway `{gateway}` is outside the subnets of this link"

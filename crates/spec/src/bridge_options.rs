@@ -1,7 +1,13 @@
-//! The options of a bridge, which `bridge add`, topology files and the Compose provider share.
-//! `define_options!` derives the clap arguments and the other sources' readers from one struct.
+//! The options of a bridge, as in `netpipe bridge add br0 --vlan-filtering --port eth1`.
 //!
-//! In the methods, `link` is the argument that names the bridge, such as `br0` or `ovs:lan`.
+//! A bridge can also be declared in a topology file, which `netpipe apply` reads, or by a Compose
+//! service that has netpipe as its provider. All three accept the same options, because
+//! `define_options!` derives the clap arguments and the readers for the files from one struct.
+//!
+//! The bridge is either a Linux bridge or an Open vSwitch bridge, and some options fit just one of
+//! them. The choice partly depends on the argument that names the bridge, which the methods receive
+//! as `link`: `br0` is a Linux bridge unless `--ovs` is given, whereas `ovs:lan` and `ovs0` are
+//! Open vSwitch bridges.
 
 use crate::topology::{BridgeItem, BridgePortItem, FilePosition};
 use crate::{

@@ -1,5 +1,13 @@
-//! The network resources that a Compose service declares when it uses netpipe as its provider: a
-//! bridge, a network, a tunnel and reserved addresses.
+//! Describes what a Compose service asks for when it names netpipe as its *provider*.
+//!
+//! Such a service has no container. Compose runs netpipe instead, and passes on the service's
+//! options, as in `netpipe compose --project-name=shop up --bridge=br-shop --network=shop
+//! --subnet=10.5.0.0/24 --address=spare=auto net`. That asks for a bridge, a network on it, and one
+//! reserved address with the label `spare`. A service can declare a tunnel as well.
+//!
+//! `DeclaredNetworkResources` holds the parsed options, and its `validated` method checks that they
+//! make sense together. For example, an address can be reserved only in a network that the same
+//! service declares.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -114,7 +122,8 @@ impl DeclaredNetworkResources {
             }
 
             if let Some(label) = &reservation.label {
-                // Compare labels in the form that they take in environment variable names.
+                // Labels end up in the names of environment variables, where `db-2` and `DB_2`
+                // would collide, so they are compared in that form.
                 let label = reservation_label_to_env_name(label);
                 if !seen_labels.insert(label.clone()) {
                     return Err(Error::usage(format!("label `{label}` is given twice"))
@@ -137,6 +146,7 @@ impl DeclaredNetworkResources {
     }
 }
 
+/// Checks that an address to reserve lies in one of the subnets of the network `name`.
 fn check_in_subnets(ip: IpAddr, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
     if spec.subnets.iter().any(|subnet| subnet.contains(ip)) {
         return Ok(());

@@ -1,4 +1,9 @@
-//! The options of the DHCP client: host name, client ID and timeout.
+//! The options of the DHCP client that `netpipe attach web eth0 dhcp` runs for a container.
+//!
+//! `--dhcp-hostname` and `--dhcp-client-id` say how the client introduces itself to the server, and
+//! `--dhcp-timeout` says how long it waits for an answer. The types here parse those values. An
+//! *attachment* is the interface that the command creates, and its *target* is the container or
+//! namespace that gets it.
 
 use std::fmt;
 use std::str::FromStr;
@@ -149,6 +154,8 @@ fn parse_octet(text: &str) -> Option<u8> {
 
 impl fmt::Display for DhcpClientId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The ID is written as text if that text would parse back to the same ID. Text with a colon
+        // would be read as hex octets.
         let value = self.value();
         let is_plain_text = !value.is_empty()
             && value

@@ -1,5 +1,13 @@
-//! A tenant's exit: the link or source addresses by which its outbound traffic leaves a host. A
-//! tenant is an isolated group of networks with its own router.
+//! Parses the `--exit` option, which says how a tenant's outbound traffic leaves a host.
+//!
+//! A tenant is an isolated group of networks with its own router. With
+//! `netpipe network add private --exit wg0`, its traffic to the outside goes through the host's
+//! link `wg0`. With `--exit 192.0.2.11,2001:db8::11`, the traffic gets one of those source
+//! addresses instead. A tenant can span several hosts, so the list may hold addresses of each of
+//! them.
+//!
+//! The option can be repeated, and its values are merged. The result is either one link or a list
+//! of addresses, and a mixture is an error.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -90,6 +98,8 @@ impl TenantExitSelector {
         };
 
         if let Ok(ip) = text.parse::<IpAddr>() {
+            // An IPv4-mapped address such as `::ffff:192.0.2.11` counts as the IPv4 address that it
+            // wraps.
             let ip = ip.to_canonical();
             if !is_usable_source_address(ip) {
                 return invalid("no packet can leave a host with this source address");

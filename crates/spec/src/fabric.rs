@@ -1,5 +1,12 @@
-//! The transports of a fabric, and the keys and digests in its records. A fabric is a group of
-//! hosts whose tenant networks are joined by tunnels, and its transport is the kind of tunnel.
+//! The kinds of tunnel that can join the hosts of a fabric, and what each costs in packet size.
+//!
+//! A *fabric*, which `netpipe fabric init` starts, is a group of hosts on which containers share
+//! isolated tenant networks. Their packets travel between the hosts in VXLAN. The fabric's
+//! *transport* says whether that VXLAN is sent as it is, or is wrapped once more in GRE or
+//! WireGuard. Each wrapping takes room from the containers: over IPv4 with an MTU of 1500, they are
+//! left with 1450, 1422 or 1390 bytes.
+//!
+//! The file also has `HexBytes32`, the form in which a fabric's keys and digests are stored.
 
 use std::fmt;
 use std::net::IpAddr;

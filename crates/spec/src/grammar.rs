@@ -1,5 +1,12 @@
-//! Helpers that the parsers of this crate share: functions that check text and word error messages,
-//! and macros that define a value type together with its parser, `Display` and serde.
+//! The building blocks that the parsers of this crate share.
+//!
+//! netpipe has many small value types, such as an MTU or a tenant's name. Each must be parsed from
+//! the command line, printed, stored in JSON, and refused with a helpful error if it is malformed.
+//! The macros here write that code: `bounded_number_type!` for a number in a range,
+//! `validated_string_type!` for checked text, and `keyword_enum!` for one of a few words.
+//!
+//! The functions check text and word the errors. For example, `find_similar_name` lets a parser
+//! answer `dchp` with a suggestion of `dhcp`.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -116,6 +123,7 @@ pub fn parse_duration_as_seconds(text: &str) -> Option<u32> {
         return Some(seconds);
     }
 
+    // The text has units. A duration with a fraction of a second is refused rather than rounded.
     let duration = netpipe_base::duration::parse(text)?;
     if duration.subsec_nanos() != 0 {
         return None;

@@ -1,5 +1,10 @@
 //! Parsers for plain IP addresses, subnets and prefix lengths. Options and file formats share these
 //! parsers, so that they accept the same forms.
+//!
+//! Much of the code serves the error messages, because it is easy to write an address where a
+//! subnet belongs, or the reverse. `--subnet 10.1.0.0` is answered with the hint to write
+//! `10.1.0.0/16`, and `--gateway 10.0.0.1/24` with the hint to write `10.0.0.1`. A guessed prefix
+//! length is offered to the user, but is not applied.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -14,7 +19,8 @@ use netpipe_base::{Error, Result};
 /// A usage error that shows the expected syntax.
 pub fn parse_ip(text: &str) -> Result<IpAddr> {
     text.parse().map_err(|_| {
-        // Suggest dropping the prefix length, unless the text looks like a subnet.
+        // For `10.0.0.1/24`, the hint suggests dropping the prefix length. For `10.0.0.0/24` that
+        // would be bad advice, because the rest names a subnet and not a host.
         let bare_ip = text
             .split_once('/')
             .and_then(|(ip, _)| ip.parse::<IpAddr>().ok());

@@ -1,5 +1,12 @@
-//! IP over InfiniBand (RFC 4391): the partition and the mode of a child link. A partition is
-//! InfiniBand's counterpart of a VLAN. A full member of a partition can reach all its members.
+//! The options for attaching a container to an InfiniBand NIC, with IP over InfiniBand (RFC 4391).
+//!
+//! With `netpipe attach web ipoib:ib0 10.0.0.5/24 --pkey 0x8001`, the container gets a child
+//! interface of the host's `ib0`. `--pkey` selects a *partition*, which is InfiniBand's counterpart
+//! of a VLAN, and `--mode` selects how packets are carried.
+//!
+//! The low 15 bits of the key name the partition. The top bit marks a *full member*, which can
+//! reach all members of the partition. The parser sets that bit, so `1` and `0x8001` are the same
+//! key.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,9 +1,16 @@
-//! The LINK argument of a command, and the flags that an attachment needs on a bridge. `LinkArg` is
-//! the whole argument, `LinkSpec` its plain form `[KIND:]NAME`, and `LinkKind` the KIND.
+//! Parses the `LINK` argument of `netpipe attach`, which says what a container is plugged into.
 //!
-//! A target is the container or namespace that is plugged into the link. A tenant is an isolated
-//! group of networks with its own router. pipework is the older script that netpipe can stand in
-//! for.
+//! In `netpipe attach web br0 10.0.0.5/24`, the link is `br0`, and the container `web` is the
+//! *target*. A bare name leaves it to netpipe to look at the host and see what kind of link that
+//! is, while `ipvlan:eth0` states the kind. `LinkSpec` is this plain form, `[KIND:]NAME`, and
+//! `LinkKind` lists the kinds.
+//!
+//! `LinkArg` is the whole argument, which has three more forms that do not name an interface.
+//! `net:shop` refers to a network from `netpipe network add`, `mac:26:2e:71:98:60:8f` to the NIC
+//! with that MAC, and `veth:db` to a second target. If the network belongs to a *tenant*, an
+//! isolated group of networks, the container may be plugged straight into that tenant's router.
+//!
+//! A few rules come from `pipework`, the older script that netpipe can stand in for.
 
 use std::fmt;
 use std::str::FromStr;
@@ -69,8 +76,11 @@ impl FromStr for LinkArg {
     }
 }
 
-/// Reports swapped arguments: a target, such as a path or `netns:NAME`, was given as LINK. No valid
-/// LINK is rejected, because no target prefix is also a link kind.
+/// Catches swapped arguments, as in `netpipe attach br0 netns:blue`, where a target stands in the
+/// place of the link.
+///
+/// A target is recognised by being a path or by a prefix such as `netns:`. No valid link is
+/// rejected, because no prefix of a target is also a kind of link.
 fn reject_target_given_as_link(text: &str) -> Result<()> {
     let is_prefixed_target = text.contains(':') && text.parse::<Target>().is_ok();
     if !text.starts_with('/') && !is_prefixed_target {
@@ -85,7 +95,8 @@ fn reject_target_given_as_link(text: &str) -> Result<()> {
     )
 }
 
-/// Suggests `net:NAME` if an invalid link name is a valid network name, which can be longer.
+/// Adds the hint to write `net:<NAME>` if `text` is no valid link name but could name a network.
+/// Network names may be longer than the 15 bytes of an interface name.
 fn hint_at_network_prefix(error: Error, text: &str) -> Error {
     match text.parse::<NetworkName>() {
         Ok(name) => error.with_hint(format!("for a network, write `net:{name}`")),

@@ -1,9 +1,18 @@
-//! The options of `netpipe attach` ([`AttachLinkOptions`]), and their comparison with an existing
-//! attachment (`AttachmentDiff::add_option_differences`). An attachment is a network interface that
-//! netpipe has given to a target, such as a container.
+//! The options of `netpipe attach`, and their comparison with an interface that already exists.
 //!
-//! Container labels, the networks of container engines, topology files and `export` use the same
-//! definitions. In them, `= parse_ip` after a field's type names the parser of the field's values.
+//! An interface that netpipe has given to a container (the *target*) is called an *attachment*.
+//! Users may run the same `attach` again, or apply the same file twice, so netpipe has to tell
+//! whether the existing attachment is what they ask for. `AttachmentDiff` sorts the differences
+//! into two kinds.
+//!
+//! Suppose the attachment has an MTU of 1500 and the DNS alias `www`, and the new command just says
+//! `--mtu 9000`. The MTU is a *conflict*: something that was requested is not so. The alias is an
+//! *extra*: the request does not mention it, which matters only with `--exact` or `apply --prune`.
+//! The comparison starts at `AttachmentDiff::add_option_differences`.
+//!
+//! Container labels, the networks of container engines, topology files and `netpipe export` use the
+//! same definitions of the options. In those definitions, `= parse_ip` after a field's type names
+//! the parser of the field's values.
 
 // The doc comments in this file are help texts, whose brackets mark optional parts and are not
 // links.
@@ -204,7 +213,8 @@ impl AttachLinkOptions {
         self.vlan.map(PortVlanMode::Access).or_else(trunk)
     }
 
-    /// Adopts the VLAN of the requested network. Fails if the options specify a different VLAN.
+    /// Puts the attachment into the VLAN of the network that it joins, if that network has one.
+    /// Fails if `--vlan` or `--trunk` asks for something else.
     pub fn inherit_network_vlan(&mut self, network_vlan: Option<VlanId>) -> Result<()> {
         if let (Some(requested), Some(vlan_id)) = (self.port_vlan(), network_vlan)
             && requested.access_vlan() != network_vlan
@@ -230,9 +240,11 @@ impl AttachLinkOptions {
         }
     }
 
-    /// Rejects an explicit `--port-security` where it cannot work. Port security needs a veth end
-    /// on the host, a port that is not a trunk, and a link-local address derived from the MAC.
-    /// `kind` is `None` if the link kind is not known yet.
+    /// Rejects an explicit `--port-security` where it cannot work.
+    ///
+    /// Port security lets a container send only from its own addresses. To enforce that, netpipe
+    /// needs a veth end on the host, a port that is not a trunk, and an IPv6 link-local address
+    /// that follows from the MAC. `kind` is `None` if the kind of link is not known yet.
     pub fn check_port_security(&self, kind: Option<LinkKind>) -> Result<()> {
         if !self.port_security {
             return Ok(());
@@ -397,6 +409,8 @@ impl AttachmentDiff {
         self.add_conflict_if_different("mode", &request.nic_mode(), &actual.nic_mode(), "none");
         self.add_conflict_if_different("provider's VLAN", &request.svlan, &actual.svlan, "none");
 
+        // An omitted option is usually no conflict. But `--vlan 10` without `--svlan` asks for
+        // frames with one tag, which an attachment with an outer VLAN does not send.
         let wants_single_tag = vlan.is_some() && request.svlan.is_none();
         if wants_single_tag && let Some(outer_vlan) = actual.svlan {
             self.conflicts
@@ -414,6 +428,8 @@ impl AttachmentDiff {
         }
         self.add_missing_as_conflicts(&request.all_gateways(), &actual.gateways, "it has no default route via {}");
 
+        // `--default-route` names no particular gateway, so a default route through any gateway
+        // satisfies it.
         let has_default = actual.default_route || !actual.gateways.is_empty();
         self.add_conflict_if(request.default_route && !has_default, "it has no default route");
         self.add_conflict_if(request.host_shim && !actual.host_shim, "it has no host shim");
@@ -457,11 +473,14 @@ impl AttachmentDiff {
         request: &AttachRequest,
         actual: &AttachLinkOptions,
     ) {
-        // A lease may bring its own default route.
+        // With `dhcp`, `dhcp6` or `slaac`, the server or router may have supplied a default route,
+        // although the request mentions none.
         if request.wants_lease() {
             return;
         }
 
+        // `--default-route` accepts whichever default route the attachment has. Without it,
+        // gateways that the request does not name are extras.
         if !request.default_route {
             self.add_unrequested_as_extras(
                 &request.all_gateways(),

@@ -1,5 +1,13 @@
-//! Arguments that select attachments by a name that `netpipe ls` prints. An attachment is an
-//! interface that netpipe has added to a target, which is a container, process or namespace.
+//! Lets `netpipe show` and `netpipe detach` take a name that the user saw in `netpipe ls`.
+//!
+//! Those commands work on *attachments*, the interfaces that netpipe has added to a *target* (a
+//! container, process or namespace). Their first argument is usually the target, such as `web`. It
+//! can also be another name from the listing, such as the network `net:shop` or the address
+//! `fd00::5`, which is called a *search term*.
+//!
+//! The text alone often does not tell which is meant: `br0` could be a container or a bridge. So
+//! the parsers here just check that the text could be one of these names, and leave the decision to
+//! the code that searches netpipe's records.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -83,8 +91,8 @@ impl FromStr for TargetOrSearchTerm {
             Err(error) => error,
         };
 
-        // Only text with `:` or `/` is tried as a search term. Any other text is reported as an invalid
-        // target.
+        // Text with `:` or `/`, such as `net:shop`, gets a second chance as a search term. Any
+        // other text is reported as an invalid target.
         if text.contains([':', '/'])
             && let Ok(term) = text.parse::<AttachmentSearchTerm>()
         {

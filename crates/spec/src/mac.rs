@@ -1,5 +1,9 @@
-//! MAC addresses: parsing, formatting, and deriving stable addresses from a seed. As in the older
-//! script pipework, users can write `U:string` for a MAC that is derived from the string.
+//! Parses and prints MAC addresses, and derives stable addresses from text.
+//!
+//! `netpipe attach --mac` accepts the common notations, such as `02:a1:00:00:00:07` and
+//! `02a1.0000.0007`. A user who just wants the same MAC each time can write `--mac U:web`, and the
+//! string after `U:` is hashed into an address. That syntax comes from the older script `pipework`,
+//! and the hash is the same, so a container keeps its MAC when its owner switches tools.
 
 use std::fmt;
 use std::str::FromStr;
@@ -31,10 +35,12 @@ impl Mac {
         Self([0x02, digest[0], digest[1], digest[2], digest[3], digest[4]])
     }
 
-    /// Derives the MAC of a bridge port from `seed`. A bridge without a fixed MAC adopts the lowest
-    /// MAC of its ports (`br_stp_recalculate_bridge_id` in net/bridge/br_stp_if.c), so the result
-    /// starts with `fe:ff` to be higher than any vendor-assigned MAC. libvirt uses a high prefix
-    /// too.
+    /// Derives the MAC of a bridge port from `seed`.
+    ///
+    /// A bridge without a fixed MAC adopts the lowest MAC of its ports
+    /// (`br_stp_recalculate_bridge_id` in `net/bridge/br_stp_if.c`), so a new port could change the
+    /// bridge's address. The result therefore starts with `fe:ff`, which is higher than any MAC
+    /// that a vendor assigns. libvirt uses a high prefix too.
     pub fn from_seed_for_bridge_port(seed: &[u8]) -> Self {
         let digest = Md5::digest(seed);
         Self([0xfe, 0xff, digest[0], digest[1], digest[2], digest[3]])

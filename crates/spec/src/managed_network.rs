@@ -1,6 +1,13 @@
-//! Managed networks, whose gateway netpipe provides: tenant networks and networks with `--nat`. A
-//! tenant is an isolated group of networks that share a router, which is a network namespace on the
-//! host.
+//! The rules for *managed* networks, in which netpipe itself provides the gateway.
+//!
+//! An ordinary network merely describes subnets whose router is somebody else's. There are two ways
+//! to ask for more. With `netpipe network add lan --bridge br0 --nat`, the host becomes the gateway
+//! on the bridge. With `netpipe network add shop --tenant acme`, the network joins a *tenant*: an
+//! isolated group of networks that share a router, which is a network namespace on the host.
+//!
+//! For a managed network, the user may leave the subnets and gateways to netpipe, so a
+//! `NetworkRequest` is a network that may still have gaps. Several options, such as `--internal`
+//! and `--exit`, configure a tenant's router, and the checks here refuse them where there is none.
 
 use std::str::FromStr;
 
@@ -46,6 +53,8 @@ impl NetworkRequest {
             );
         }
 
+        // With `--vlan auto`, the ID is not chosen yet, but the checks need to see that there will
+        // be a VLAN. A placeholder stands in while they run.
         let requested_vlan = self.spec.vlan;
         if self.auto_vlan {
             self.spec.vlan = VlanId::new(PLACEHOLDER_VLAN);

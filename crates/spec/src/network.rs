@@ -1,10 +1,18 @@
-//! Network definitions. A network is a named pool of addresses, optionally on a bridge and a VLAN,
-//! with its subnets and the ranges from which the address keyword `auto` allocates. Start reading
-//! at `NetworkSpec`.
+//! Defines a network, and checks that its subnets, gateways and ranges fit together.
 //!
-//! A tenant is an isolated group of networks with its own router. A fabric is a group of hosts that
-//! every tenant spans. A network is managed if netpipe provides its gateway, for a tenant or with
-//! `--nat`. An address space is a named set of addresses in which each address has one owner.
+//! `netpipe network add lab --bridge br1 --subnet 10.1.0.0/24 --gateway 10.1.0.1` gives a name to a
+//! pool of addresses, here on a bridge. After that, `netpipe attach web net:lab` plugs the
+//! container `web` into `br1` and picks a free address for it, which is what the address keyword
+//! `auto` asks for. `NetworkSpec` holds the options of the first command, and is the place to start
+//! reading.
+//!
+//! The gateway above is an existing router. A network is *managed* if netpipe provides the gateway
+//! instead, either on the host (`--nat`) or in the router of a *tenant*, which is an isolated group
+//! of networks. Tenants can span a group of hosts, called a *fabric*.
+//!
+//! A network's name also identifies an *address space*, within which each address has one owner.
+//! `NetworkName` therefore derives names for links that are used without a declared network, such
+//! as `br0.10` for VLAN 10 of `br0`.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -101,6 +109,8 @@ impl NetworkSpec {
         }
         self.check_ranges()?;
 
+        // `--default-route` needs a gateway to point at. A managed network may have none yet,
+        // because netpipe chooses one later.
         if self.default_route && self.gateways.is_empty() && !self.is_managed() {
             let error = Error::usage("--default-route requires the network's router");
             return Err(error
@@ -153,6 +163,8 @@ impl NetworkSpec {
     /// is in that subnet.
     fn check_gateway(&self, gateway: IpAddr, earlier_gateways: &[IpAddr]) -> Result<()> {
         let in_subnet = self.subnets.iter().any(|subnet| subnet.contains(gateway));
+        // A gateway such as `fe80::1` lies in none of the subnets, yet IPv6 containers can reach
+        // it.
         if is_ipv6_link_local(gateway) && !in_subnet {
             return self.check_link_local_gateway(gateway, earlier_gateways);
         }
@@ -180,6 +192,7 @@ impl NetworkSpec {
             .with_hint("add its subnet with --subnet, such as 2001:db8:5::/64"));
         };
 
+        // If each IPv6 subnet has a gateway of its own, a link-local gateway would be a second one.
         let every_subnet_has_gateway = ipv6_subnets
             .iter()
             .all(|subnet| self.gateways.iter().any(|ip| subnet.contains(*ip)));
@@ -203,9 +216,10 @@ impl NetworkSpec {
         })
     }
 
-    /// Applies a container engine's address `pool` to this network. The pool's subnets replace the
-    /// network's, and so do its allocation ranges if it has any. The pool's gateways go before the
-    /// network's, and its excluded ranges are added to the network's.
+    /// Combines this network with the address `pool` that a container engine has configured.
+    ///
+    /// The pool's subnets replace the network's, and so do its allocation ranges if it has any. The
+    /// pool's gateways go before the network's, and its excluded ranges are added to the network's.
     #[must_use]
     pub fn with_pool(mut self, pool: &Self) -> Self {
         self.subnets.clone_from(&pool.subnets);
@@ -217,8 +231,10 @@ impl NetworkSpec {
         self
     }
 
-    /// Returns the gateway in the subnet of `ip`, or else, for IPv6, a link-local gateway. Never
-    /// returns `ip` itself.
+    /// Returns the gateway for a container with the address `ip`: the one in its subnet, or else an
+    /// IPv6 link-local one.
+    ///
+    /// `None` means that the network has no such gateway, or that `ip` is itself that gateway.
     pub fn gateway_for(&self, ip: IpNetwork) -> Option<IpAddr> {
         // `check_gateway_in_subnet` also accepts an IPv6 link-local gateway, and rejects `ip` itself.
         let usable_gateways: Vec<IpAddr> = self

@@ -1,8 +1,13 @@
-//! The options of a network, which `network add`, topology files and the Compose provider share.
-//! `= parse_ip` after a field's type names the parser of its values.
+//! The options of a network, as in `netpipe network add shop --tenant acme --subnet 10.1.0.0/24`.
 //!
-//! A tenant is an isolated group of networks with its own router. A fabric is a group of hosts that
-//! every tenant spans.
+//! Topology files (which `netpipe apply` reads) and Compose services that have netpipe as their
+//! provider accept the same options. In the definitions, `= parse_ip` after a field's type names
+//! the parser of its values. The help texts mention a *tenant*, which is an isolated group of
+//! networks with its own router, and a *fabric*, which is a group of hosts that every tenant spans.
+//!
+//! The conversion also runs backwards, from a stored `NetworkSpec` to options. That lets netpipe
+//! print the command that would create a network, and compare two networks option by option, so
+//! that it can describe a difference in the words that the user typed.
 
 use std::net::IpAddr;
 
@@ -175,8 +180,10 @@ impl NetworkSpec {
 }
 
 impl NetworkRequest {
-    /// Returns whether the registered network has every setting that the request specifies. Access
-    /// lists and the `--exit` option are not compared.
+    /// Returns whether an existing network has every setting that the request specifies.
+    ///
+    /// The network may have more. For example, a request without `--subnet` is satisfied by any
+    /// subnets. Access lists and `--exit` are not compared.
     pub fn is_satisfied_by(&self, registered: &NetworkSpec) -> bool {
         for (requested, actual) in self.spec.zip_options_with(registered) {
             // The exit may change on an existing network, like the access lists.
@@ -192,6 +199,7 @@ impl NetworkRequest {
             }
         }
 
+        // `--vlan auto` asks for some VLAN, so whichever one the network has will do.
         let satisfies_auto_vlan = !self.auto_vlan || registered.vlan.is_some();
         // Any managed network satisfies a request for `--ipv6`, because an IPv6 subnet can be added
         // to it later.

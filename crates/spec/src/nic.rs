@@ -1,5 +1,14 @@
-//! The modes of macvlan, ipvlan and IPoIB subinterfaces, and validation of the options for links on
-//! a NIC.
+//! The options of `netpipe attach` for a container that shares one of the host's NICs.
+//!
+//! With `netpipe attach web macvlan:eth0 dhcp`, the container gets a *subinterface* of `eth0`. The
+//! kernel has three kinds of them (macvlan, ipvlan, and IPoIB for InfiniBand), and each kind has
+//! its own modes, which `--mode` selects. `--svlan` adds an outer VLAN tag around that of `--vlan`.
+//! `--host-shim` gives the host a subinterface too, because the host cannot reach such a container
+//! through the NIC itself.
+//!
+//! The options are checked in two steps. `check_nic_options` compares them with each other. A plain
+//! `eth0` on the command line does not say which kind of link is meant, so `validated_nic_mode`
+//! does the rest once the kind is known.
 
 use std::fmt;
 use std::str::FromStr;
@@ -159,7 +168,7 @@ impl AttachLinkOptions {
         Ok(())
     }
 
-    /// Checks that source MACs are given exactly if the mode is `source`.
+    /// Checks that `--mode source` and `--source-mac` are given together, or not at all.
     fn check_source_macs_match_mode(&self) -> Result<()> {
         let is_source_mode = self.nic_mode() == Some(NicSubinterfaceMode::Source);
         if is_source_mode && self.source_macs.is_empty() {

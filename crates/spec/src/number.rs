@@ -1,4 +1,8 @@
-//! Numeric types with a limited range, such as VNIs, MTUs and TTLs.
+//! The numbers that options such as `--mtu`, `--vni` and `--ttl` take, each with its valid range.
+//!
+//! Most are plain bounded numbers. A tunnel's TTL and type of service (TOS) are special, because
+//! the kernel gives one value of each the meaning "copy it from the inner packet". Users have to
+//! write that value as `inherit`, so that `--ttl 0` cannot select it by accident.
 
 use std::str::FromStr;
 

@@ -1,4 +1,11 @@
-//! Converts option structs back into text, for topology files, command lines and comparisons.
+//! Turns a struct of parsed options back into the text that a user would have typed.
+//!
+//! netpipe needs this to write topology files, to print the command that would create an object,
+//! and to compare two objects option by option. For example, a struct with `mtu: Some(Mtu(1400))`
+//! and `stp: true` becomes ` --mtu 1400 --stp`.
+//!
+//! No code is written for each option. clap's definition of the struct supplies the options' names
+//! and defaults, and serialising the struct to JSON supplies their values.
 
 use clap::{Arg, Args, Command};
 use serde::Serialize;

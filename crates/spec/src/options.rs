@@ -1,8 +1,15 @@
-//! Options shared by the command line, container engines and topology files. `define_options!`
-//! defines each option once. clap reads the option from command-line arguments, and
-//! [`SettableOptions::set_option`] reads it from any other [`OptionValueReader`], with the same
-//! parser. Driver options are the key-value options that an engine passes to netpipe as its network
-//! driver, such as those of `docker network create -o`.
+//! Lets one definition of an option serve the command line, container engines and topology files.
+//!
+//! A user can set an MTU with `netpipe attach --mtu 1400`, with `docker network create -o mtu=1400`
+//! if netpipe is the network's driver, or with `mtu: 1400` in a topology file for `netpipe apply`.
+//! All three should accept the same values and give the same errors, but clap reads just the first.
+//!
+//! So a struct of options is declared with `define_options!`. The macro derives clap's `Args`, and
+//! also `SettableOptions::set_option`, which fills one field from any `OptionValueReader` with the
+//! same parser that clap would use.
+//!
+//! The second half of the file is the reader for engines. They pass their *driver options* as a map
+//! from names to JSON values, which `DriverOptions` holds while callers take out what they know.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -281,6 +288,7 @@ impl DriverOptions {
         let mut args = Vec::new();
 
         for (key, value) in &self.values {
+            // The map may also hold options that belong to other structs, which are left out.
             let Some(arg) = command
                 .get_arguments()
                 .find(|arg| arg.get_long() == Some(key))
@@ -348,6 +356,8 @@ impl DriverOptions {
         if value.as_array().is_some_and(Vec::is_empty) {
             return Ok(());
         }
+        // `JsonOptionValue` reads the JSON value as a flag, a list or a single value, whichever the
+        // option's field needs.
         options.set_option(arg, &mut JsonOptionValue { arg, key, value })
     }
 

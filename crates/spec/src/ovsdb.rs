@@ -1,4 +1,10 @@
-//! The address of an Open vSwitch database server, and the Open vSwitch datapath types.
+//! Two settings for Open vSwitch: where its database server listens, and which datapath a bridge
+//! uses.
+//!
+//! Open vSwitch keeps its bridges and ports in a database, OVSDB, and netpipe changes them by
+//! talking to that database's server. The server's address is written as for `ovs-vsctl --db`, such
+//! as `unix:/var/run/openvswitch/db.sock`. The *datapath* is the part that forwards packets, either
+//! in the kernel or in a daemon, and `netpipe bridge add --datapath` selects it.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

@@ -1,5 +1,10 @@
-//! Property tests that fuzz the parsers of this crate's argument types: errors are well-formed, and
-//! values stay within bounds and round-trip.
+//! Property tests for the parsers of netpipe's command-line arguments.
+//!
+//! The fuzzer starts from samples such as `10.0.0.5/24@10.0.0.1`, and hands its inputs to each
+//! parser. Most inputs are refused, and then the error must be a short usage error that is safe to
+//! print. An accepted value must be within its bounds, and must parse back from its printed form.
+//! That matters because netpipe stores values as text in its records, which a later run has to
+//! read.
 
 use std::fmt::{Debug, Display};
 use std::str::FromStr;

@@ -1,5 +1,14 @@
-//! Published ports: host ports that are forwarded to a container. A port can also be published on
-//! the whole fabric, which is the group of hosts whose tenant networks are joined by tunnels.
+//! Parses and compares *published ports*, which are host ports that are forwarded to a container.
+//!
+//! `netpipe attach web net:shop -p 8080:80` forwards the host's port 8080 to port 80 of `web`, in
+//! the syntax of `docker run -p`. A mapping can also name one address of the host, or a range of
+//! ports. netpipe adds the form `fabric:443:8000`, which opens the port on every host of the
+//! *fabric*, a group of hosts whose networks netpipe has joined with tunnels.
+//!
+//! A host port can lead to just one place, so much of this file is about finding overlaps. `80:80`
+//! clashes with `10.0.0.1:80:90`, because a mapping without an address covers all addresses, but it
+//! does not clash with `80:80/udp`. Mappings also arrive from Docker and Podman, and
+//! `merge_into_ranges` and `restrict_overlaps_to_ipv4` tidy up what those send.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -146,12 +155,15 @@ impl PortMapping {
     /// Returns the first host port that both mappings claim for the same protocol and an
     /// overlapping address.
     pub fn conflicting_host_port(&self, other: &Self) -> Option<u16> {
+        // `0.0.0.0` and `::` each cover all addresses of their own family. A mapping without an
+        // address covers both families, so it overlaps any other.
         let addresses_overlap = match (self.address, other.address) {
             (Some(a), Some(b)) if a.is_ipv6() != b.is_ipv6() => false,
             (Some(a), Some(b)) => a == b || a.is_unspecified() || b.is_unspecified(),
             _ => true,
         };
 
+        // If two ranges overlap at all, the later of their two starts lies in both.
         let first_common_port = self.host_port.max(other.host_port);
         let ports_overlap = self.host_ports().contains(&first_common_port)
             && other.host_ports().contains(&first_common_port);

@@ -1,5 +1,12 @@
-//! Parsing of the extra routes (`--route`) that netpipe adds inside a target, which is a container,
-//! process or network namespace. Start reading at `RouteSpec::from_str`.
+//! Parses the `--route` option of `netpipe attach`, which adds a route inside the container.
+//!
+//! `--route 10.7.0.0/24` says that the subnet is directly on the new interface, and
+//! `--route 10.9.0.0/16,via=10.0.0.9,metric=5` sends it through a next hop. The *target* that gets
+//! the route can also be a process or a network namespace.
+//!
+//! The ordinary default route has options of its own, `--gateway` and `--default-route`. So the
+//! destination `default` is accepted here only for a separate routing table, as in
+//! `default,via=10.0.0.1,table=7`. Start reading at `RouteSpec::from_str`.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -131,8 +138,10 @@ impl FromStr for RouteSpec {
     }
 }
 
-/// Resolves the destination `default` to `0.0.0.0/0` or `::/0`, by the family of the next hop. Fails
-/// unless the route has both `table=` and a valid `via=`.
+/// Turns the destination `default` into `0.0.0.0/0` or `::/0`.
+///
+/// The word does not say which address family is meant, so the next hop decides. Fails unless the
+/// route has both `table=` and a valid `via=`.
 fn resolve_default_destination(route_text: &str) -> Result<IpNetwork> {
     let invalid = |reason: &str| invalid_destination_error("default", reason);
 

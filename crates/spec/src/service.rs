@@ -1,9 +1,14 @@
-//! Service names, the `netpipe.service` container label, and the health of service backends. A
-//! service is one address in a tenant (an isolated group of networks) whose connections are
-//! balanced across containers, which are the service's backends.
+//! The names of services, and the container label `netpipe.service` that refers to them.
 //!
-//! The same label can also announce a port, as `NAME:PORT`. An announcement balances nothing. It is
-//! only an entry in netpipe's database (the store), which clients can look up.
+//! Suppose three containers have the label `netpipe.service=api`, or were attached with
+//! `--service api`. netpipe then gives the name `api` one address, and spreads the connections to
+//! it over the three containers, which are the service's *backends*. The name is valid within a
+//! *tenant*, an isolated group of networks. `BackendHealth` is what the container engine last said
+//! about a backend.
+//!
+//! An entry with a port, such as `shop:8080`, means something else. Such an *announcement* balances
+//! nothing. It is just an entry in netpipe's database (the *store*), which clients can look up with
+//! `netpipe service resolve`.
 
 use std::str::FromStr;
 

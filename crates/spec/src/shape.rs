@@ -1,5 +1,12 @@
-//! Traffic shaping and network emulation for a link's outgoing packets, with the option names of
-//! tc(8), tc-tbf(8) and tc-netem(8).
+//! The options of `netpipe shape`, which slows down or disturbs the packets that a link sends.
+//!
+//! `netpipe shape web --rate 10mbit --delay 100ms --loss 0.1%` makes a container's link behave like
+//! a poor connection. The options have the names of tc(8), where tc-tbf(8) limits the rate and
+//! tc-netem(8) emulates delay and damage.
+//!
+//! Some options merely refine another: `--burst` means nothing without `--rate`, nor `--jitter`
+//! without `--delay`. `TrafficShape::validated` refuses those combinations, and also runs when a
+//! shape is read from JSON.
 
 use std::fmt;
 

@@ -1,6 +1,12 @@
-//! Rates, sizes, times and percentages in the notation of tc(8) (section PARAMETERS). Ambiguous
-//! units are rejected, not guessed: for example, tc reads a bare time as microseconds, while people
-//! usually mean milliseconds.
+//! Parses and prints the values that `netpipe shape` takes, such as `10mbit`, `32kb`, `100ms` and
+//! `0.1%`.
+//!
+//! The notation is that of tc(8) (section PARAMETERS), except where tc would surprise people. tc
+//! reads a bare time as microseconds, while people usually mean milliseconds, and it reads `10Mbps`
+//! as bytes per second. Such values are rejected rather than guessed.
+//!
+//! Each value is stored as a whole number of a small base unit, so that `1.5s` involves no floating
+//! point, and a printed value parses back to the same number.
 
 use std::fmt;
 use std::ops::RangeBounds;

@@ -1,6 +1,12 @@
-//! The ID of a store, and the owner marks by which kernel objects refer to their store. The store
-//! is netpipe's database of records. An owner mark is a text, such as a link's alias, that
-//! identifies a kernel object as netpipe's.
+//! Lets netpipe tell which of its databases a link in the kernel belongs to.
+//!
+//! netpipe keeps a record of what it creates in a database, the *store*. It also writes an *owner
+//! mark*, such as `netpipe:0a1b2c3d/<OWNER>`, into the alias of a link, so that it can recognise
+//! the link later. A marked link without a record looks like a leftover.
+//!
+//! But a host can have several stores, for example when a second `--state-dir` is in use, and each
+//! knows nothing of the other's records. So each store has a random ID, here `0a1b2c3d`, and the
+//! mark includes that ID.
 
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
@@ -28,7 +34,8 @@ impl StoreId {
         Self(RandomState::new().hash_one(()) as u32)
     }
 
-    /// Extracts the store ID from a link's owner mark, which has the form `netpipe:ID/OWNER`.
+    /// Extracts the store ID from a link's alias of the form `netpipe:<ID>/<OWNER>`. Returns `None`
+    /// if the alias has any other form.
     pub fn from_owner_mark(alias: &str) -> Option<Self> {
         let (id, _) = alias.strip_prefix(OWNER_MARK_PREFIX)?.split_once('/')?;
         id.parse().ok()

@@ -1,4 +1,10 @@
-//! Parsing and comparison of the sysctls (`--sysctl`) of a network namespace.
+//! Parses the `--sysctl` option of `netpipe attach`, which changes a kernel setting in the
+//! container.
+//!
+//! `--sysctl net.ipv4.ip_forward=1` ends up as a write to `/proc/sys/net/ipv4/ip_forward` in the
+//! container's network namespace. Since the key becomes a path, it has to stay below `net`, and may
+//! not contain `..`. Values are compared word by word, because the kernel may print a value with
+//! other whitespace than it was given.
 
 use std::fmt;
 use std::str::FromStr;

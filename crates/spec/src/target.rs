@@ -1,6 +1,12 @@
-//! The TARGET argument of a command: a network namespace. Start reading at `Target::from_str`.
+//! Parses the `TARGET` argument, which names the network namespace that a command works on.
 //!
-//! Some commands also accept the host itself as TARGET, which has these spellings:
+//! In `netpipe attach web br0 10.0.0.5/24`, the target is the container `web`. It could also be
+//! `pid:4242`, `netns:blue`, `cgroup:lxc/web` or the path of a namespace file. Nothing is looked up
+//! here, so the target need not exist. Start reading at `Target::from_str`.
+//!
+//! Some commands also accept the host itself, as in `netpipe attach host net:shop`. That is
+//! awkward, because a container may be named `host` too. Those commands therefore parse a
+//! `TargetArg`, which leaves the question open until the containers can be looked up:
 //!
 //! | Text | `TargetArg` | Meaning |
 //! |---|---|---|
@@ -111,7 +117,8 @@ impl FromStr for TargetArg {
             return Ok(Self::HostWord);
         }
 
-        // No real container can have a name with `@`, so the variant is free to carry this text.
+        // `host@<NAME>` has no variant of its own, and travels as a container's name. That is safe,
+        // because no real container can have a name with `@`.
         if is_named_host(text) {
             return Ok(Self::Exact(Target::Container(text.into())));
         }

@@ -1,4 +1,13 @@
-//! The kinds of tunnel between hosts, their kernel parameters and their per-packet overhead.
+//! What netpipe knows about each kind of tunnel: GRE, VXLAN and Geneve.
+//!
+//! `netpipe tunnel add vxlan vx10 --remote 192.0.2.20 --vni 10` creates a link that wraps packets
+//! and sends them to another host over the existing network, the *underlay*. `TunnelKind` is the
+//! word `vxlan` here, and `TunnelEncapParams` holds the settings that the kernel needs for the
+//! link.
+//!
+//! Two questions come up before such a link is created. The first is its MTU: VXLAN over IPv4 adds
+//! 50 bytes, so an underlay of 1500 leaves 1450. The second is whether the kernel would refuse the
+//! link as a duplicate of an existing tunnel, which `conflicts_with` predicts.
 
 use std::net::IpAddr;
 
@@ -182,6 +191,9 @@ impl TunnelEncapParams {
         let same_kind_family_and_id = this.kind == other.kind
             && this.id == other.id
             && this.is_over_ipv6() == other.is_over_ipv6();
+        // A VXLAN link claims its VNI on a UDP port for all remote hosts. Geneve links can share a
+        // VNI and port if their remote hosts differ, and GRE links can share a key if either end
+        // differs.
         let same_port_or_endpoints = match this.kind {
             TunnelKind::Vxlan => this.port == other.port,
             TunnelKind::Geneve => this.port == other.port && this.remote == other.remote,

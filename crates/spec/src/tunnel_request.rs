@@ -1,4 +1,14 @@
-//! The request to create a tunnel, and the checks that its options are consistent.
+//! Holds what the user asked of `netpipe tunnel add`, and checks that the options fit together.
+//!
+//! One set of options serves all kinds of tunnel, so many combinations make no sense. There are two
+//! typical uses. `netpipe tunnel add vxlan vx10 --remote 192.0.2.20 --vni 10 --bridge
+//! br0` carries Ethernet frames, and extends the bridge `br0` to another host. A plain `gre` tunnel
+//! carries IP packets instead, so it cannot join a bridge, and gets `--address` and `--route`.
+//!
+//! The kinds also differ in how they tell tunnels apart (a key for GRE, a VNI for VXLAN and
+//! Geneve), and in how they find the other hosts: VXLAN alone can use a multicast group, or start
+//! without any remote host. `TunnelSpec::validated` checks all this without looking at the host,
+//! and each error says what to write instead.
 
 use std::net::IpAddr;
 
@@ -94,9 +104,11 @@ impl TunnelSpec {
         self.remote.iter().chain(&self.peers).copied()
     }
 
-    /// Sets the tunnel's VLANs so that it carries a network in `vlan`. With a `trunk`, the trunk
-    /// must include that VLAN. Without a trunk, the tunnel becomes an access port of `vlan`, if
-    /// there is one.
+    /// Sets the VLANs of the tunnel's bridge port so that the tunnel carries a network in `vlan`.
+    ///
+    /// If the user gave a `trunk`, which carries several VLANs with tags, the trunk must include
+    /// that VLAN. Without a trunk, the tunnel becomes an untagged (access) port of `vlan`, if there
+    /// is one.
     pub fn with_network_vlan(self, vlan: Option<VlanId>, trunk: Option<Trunk>) -> Result<Self> {
         let vlans = VlanEdits::from_trunk(trunk);
         if let Some(id) = vlan

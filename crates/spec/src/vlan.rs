@@ -1,8 +1,14 @@
 //! VLAN IDs, sets of VLANs, and the VLAN membership of bridge ports (IEEE 802.1Q).
 //!
-//! - `VlanId` is one VLAN, and `VlanSet` is any number of them.
-//! - `PortVlanMode` is what a user asks for on a port: one untagged VLAN, or a `Trunk`.
-//! - `PortVlans` is a port's membership as the kernel keeps it, which can express more than that.
+//! Users ask for a port's VLANs in one of two ways, which `PortVlanMode` holds.
+//! `netpipe attach --vlan 10` makes an *access port*, which is in one VLAN and whose container sees
+//! no tags. `--trunk 10,20-29,native=5` makes a `Trunk`, which carries VLANs 10 and 20 to 29 with
+//! tags, and VLAN 5 without.
+//!
+//! The kernel has a more general model, which `PortVlans` mirrors. For each VLAN, frames leave the
+//! port either tagged or untagged. Separately, the *PVID* says which VLAN an arriving untagged
+//! frame belongs to. So every request converts into `PortVlans`, but a port with two untagged VLANs
+//! does not convert back.
 
 use std::fmt;
 use std::str::FromStr;
@@ -331,6 +337,8 @@ impl FromStr for Trunk {
         }
 
         let mut tagged: VlanSet = list.parse()?;
+        // The user may have put the native VLAN into the list as well, as in `10-12,native=11`.
+        // That VLAN then counts as untagged.
         if let Some(native) = native {
             tagged.remove(native);
         }

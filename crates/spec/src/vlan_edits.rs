@@ -1,9 +1,14 @@
-//! The changes that netpipe's commands have made to the VLANs of a bridge port. Only the changes
-//! are recorded, not the port's whole VLAN list. So when netpipe applies the record to the port
-//! again (a repair), it does not touch VLANs that somebody else has set.
+//! Remembers what netpipe has changed in the VLANs of a bridge port, so that it can redo or undo
+//! exactly that.
 //!
-//! The PVID is the VLAN to which a port assigns incoming untagged frames. A new port has the
-//! bridge's default VLAN as its untagged PVID.
+//! Suppose an administrator has put `eth0` into VLAN 30 by hand, and then runs
+//! `netpipe vlan add br0 eth0 10`. netpipe should restore VLAN 10 if it goes missing, for example
+//! after a reboot, but VLAN 30 is none of its business. So the record holds the edit "added 10",
+//! and not the port's whole list. `applied_to` redoes the edits, and `reverted_from` undoes them.
+//!
+//! The bridge's default VLAN, usually 1, complicates this. A new port starts as an untagged member
+//! of that VLAN, and has it as its *PVID*, the VLAN that arriving untagged frames belong to. Giving
+//! up that initial state is an edit too, which `no_default` records.
 
 use serde::{Deserialize, Serialize};
 
@@ -60,6 +65,9 @@ impl VlanEdits {
     /// if these edits changed it.
     pub fn reverted_from(&self, mut port: PortVlans, default_pvid: Option<VlanId>) -> PortVlans {
         port.remove(&self.added.all_vlans());
+        // The edits have either taken the port out of the default VLAN, or named that VLAN
+        // themselves, in which case it has just been removed with the other added ones. Either way
+        // the port has to get it back.
         let changed_default_vlan =
             self.no_default || default_pvid.is_some_and(|id| self.added.contains(id));
         if changed_default_vlan {
@@ -93,8 +101,12 @@ impl VlanEdits {
     ) -> Self {
         let no_default = default_pvid.is_some_and(|id| self.has_left_default_vlan(current, id));
 
+        // The result covers the VLANs that earlier commands or this one have named. Their tagging
+        // is read from the port, and those that the port has left drop out.
         let mut edited_vlans = self.added.all_vlans().union(named_vlans);
         if no_default {
+            // Redoing the edits will first remove the default VLAN, so whatever membership the port
+            // still has in that VLAN must be recorded.
             edited_vlans.insert_all(&VlanSet::from_iter(default_pvid));
             // The PVID must be recorded too, because untagged frames need it.
             edited_vlans.insert_all(&VlanSet::from_iter(current.pvid));

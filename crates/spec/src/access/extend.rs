@@ -1,10 +1,16 @@
-//! Extends an access list so that it allows the observed traffic, with entries as narrow as the
-//! list's size limits permit. Both `extended_to_allow` methods rest on
-//! `build_narrowest_extended_list`.
+//! Writes the access lists that `netpipe denied --suggest` proposes.
 //!
-//! A peer is the other side of a connection: a client for an inbound list, and a destination for an
-//! outbound list. A peer's names are the words by which an entry can refer to the peer, such as its
-//! address, its network or `internet`. A list with `watch` blocks nothing.
+//! An access list is a container's firewall, such as `5432 from api`. A user who does not know
+//! which entries a project needs can run it with the list `watch`, which blocks nothing but reports
+//! unlisted traffic. The `extended_to_allow` methods then add entries for that traffic, one method
+//! for each direction. The other side of a connection, whether a client or a destination, is called
+//! the *peer*.
+//!
+//! The entries should be as narrow as possible, but a list has room for just 64. If 100 containers
+//! have connected to port 80, they cannot all be named, and `80 from net:shop` has to do. So each
+//! peer has several *names*, from narrow (a container or an address) to wide (its network,
+//! `internet`, `any`), and ports can be merged into ranges. `build_narrowest_extended_list` tries
+//! ever wider combinations, and takes the first that fits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -182,6 +188,7 @@ fn build_narrowest_extended_list<Name: Ord + Clone, E: AccessEntryGrammar>(
         return (extended, precision);
     }
 
+    // Even the widest entries do not fit, so the list keeps just the entries that it had.
     let unextended = AccessList::from_entries(list.entries.clone());
     (unextended, ListExtensionPrecision::Full)
 }
@@ -244,6 +251,7 @@ fn merge_ports(single_ports: Vec<PortRange>, merging: PortMerging) -> Vec<PortRa
     ranges
 }
 
+/// Returns whether the keyword `internet` in a list would match `client`.
 fn is_public(client: &InboundClient) -> bool {
     client.matching_sources.contains(&InboundSource::Internet)
 }
@@ -262,7 +270,8 @@ fn client_names(
         preferred.clone()
     };
 
-    // If the wider name is a client's preferred name anyway, its entry covers this client too.
+    // If another client of this port is going to be listed under the wider name anyway, that entry
+    // covers this client too, and a narrower one would be redundant.
     let is_wider_name_listed = public_clients.is_some_and(|clients| clients.contains(&wider));
     let has_many_clients =
         public_clients.is_some_and(|clients| clients.len() > MAX_LISTED_PUBLIC_CLIENTS);
@@ -342,6 +351,7 @@ fn destination_names(
         };
     };
 
+    // A wildcard does not allow addresses on the LAN, so a destination there keeps its exact name.
     let widest = match parent_domain_wildcard(domain) {
         Some(wildcard) if !peer.is_lan => wildcard,
         _ => preferred.clone(),

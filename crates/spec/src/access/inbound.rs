@@ -1,5 +1,14 @@
-//! The inbound access list (`in`), whose entries have the form `[PORT… from] CLIENT…`. A tenant is
-//! the group of networks behind one router, which enforces the list.
+//! Parses and prints the inbound access list, which says who may connect to a container.
+//!
+//! Users write the list in the label `netpipe.in` or the option `--in`, as in
+//! `80 443 from proxy lan, backup`. Commas separate the entries, each of the form
+//! `[PORT… from] CLIENT…`. Here the container `proxy` and the LAN may reach ports 80 and 443, and
+//! the container `backup` may reach all ports. The list is enforced by the router of the
+//! container's *tenant*, which is an isolated group of networks.
+//!
+//! A word that is no keyword, network or address counts as a container's name. Since nearly any
+//! word could be one, the parser refuses those that were probably meant otherwise, such as
+//! `everyone` for `any`.
 
 use std::fmt;
 

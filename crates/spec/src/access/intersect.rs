@@ -1,8 +1,16 @@
-//! Intersection of access lists, for lists that may only narrow another list. Container engines do
-//! not distinguish a container's label from the same label in its image, and an image's author must
-//! not be able to open what the host's administrator has closed.
+//! Combines a container's access list (its firewall rules) with the default list of its network.
 //!
-//! Start reading at `AccessList::effective_list`. A list in `watch` mode blocks nothing.
+//! Normally the container's own list simply replaces the default. But container engines do not
+//! distinguish a container's label from the same label in its image, and an image's author must not
+//! be able to open what the host's administrator has closed. A list that may have come from the
+//! image therefore has `only_narrows` set, and is intersected with the default. If the network
+//! allows `80 443 from any` and the image says `443 22 from proxy`, the result is `443 from proxy`.
+//!
+//! The lists are compared by their text, without looking up any container or address. Where the
+//! text does not show that both lists allow something, it is left out, so the result errs on the
+//! side of blocking. A list in `watch` mode blocks nothing, and counts as allowing everything.
+//!
+//! Start reading at `AccessList::effective_list`.
 
 use ipnetwork::IpNetwork;
 
@@ -12,8 +20,10 @@ use super::{
 };
 
 impl<E: AccessEntryGrammar> AccessList<E> {
-    /// Returns the access list that takes effect when `overriding` is set on top of `replaced`. If
-    /// only one list is set, that list applies. If both are set, `overriding` wins, unless its
+    /// Returns the access list that takes effect when `overriding` is set on top of `replaced`, or
+    /// `None` if neither is set.
+    ///
+    /// If just one list is set, that list applies. If both are set, `overriding` wins, unless its
     /// `only_narrows` flag is set: then the two lists are intersected.
     pub fn effective_list(overriding: Option<&Self>, replaced: Option<&Self>) -> Option<Self> {
         let (Some(overriding), Some(replaced)) = (overriding, replaced) else {
@@ -29,7 +39,9 @@ impl<E: AccessEntryGrammar> AccessList<E> {
     /// Returns the list that allows only what both this list and `narrowing` allow. The result takes
     /// the place of this list, and so keeps this list's `only_narrows`.
     fn narrowed_by(&self, narrowing: &Self) -> Self {
-        // If this list is in `watch` mode, even the same entries narrow it, by being enforced.
+        // Nothing changes if `narrowing` blocks nothing (`watch`) or merely repeats this list. The
+        // exception is a list that is itself in `watch` mode, which even the same entries narrow,
+        // because they would then be enforced.
         let is_repetition = narrowing.entries == self.entries && !self.watch;
         if narrowing.watch || is_repetition {
             return self.clone();
@@ -168,7 +180,8 @@ fn destination_covers(outer: &OutboundDestination, inner: &OutboundDestination) 
         (Domain(outer), Domain(inner)) => {
             outer.is_wildcard && outer.matches_name(inner.name.as_str())
         }
-        // A wildcard allows only public addresses, whereas an exact name may also lead into the LAN.
+        // A wildcard allows only public addresses, which `internet` covers. An exact name may also
+        // lead into the LAN, which `internet` does not cover.
         (Internet, Domain(domain)) => domain.is_wildcard,
         _ => *outer == Any,
     }

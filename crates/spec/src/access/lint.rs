@@ -1,5 +1,15 @@
-//! Finds inbound lists that parse, but probably do not mean what their author intended. This
-//! happens easily, because almost any word is a valid container name.
+//! Finds inbound access lists that parse, but probably do not mean what their author intended.
+//!
+//! An inbound list, such as the label `netpipe.in=5432 from api`, names the clients that may
+//! connect to a container. Almost any word is a valid container name, which makes English
+//! dangerous. `80 from any except db` allows three clients, named `any`, `except` and `db`, and so
+//! shuts out nobody.
+//!
+//! Clear cases such as that one are errors. Others get a warning, because the word might really be
+//! a container's name, or the list might be meant as written. In `5432 from api, backup`, for
+//! example, the comma starts a new entry, which opens all ports to `backup`.
+//!
+//! The *tenant* is the isolated group of networks that the container belongs to.
 
 use std::net::IpAddr;
 

@@ -1,9 +1,17 @@
-//! The pair of inbound and outbound access lists of an attachment or network, and the check whether
-//! a network can enforce them. Lists are enforced in the router of a tenant, which is an isolated
-//! group of networks. A list in `watch` mode blocks nothing.
+//! Works out which pair of access lists applies to a container's interface.
 //!
-//! A list from a container's label may have been inherited from the container's image. Such a list
-//! has `only_narrows` set: it can restrict the network's default list, but not widen it.
+//! Access lists are firewall rules: `in` says who may connect to the container, and `out` where it
+//! may connect. A network can have defaults, as with
+//! `netpipe network add shop --in none --out internet`. If a container there has the label
+//! `netpipe.in=5432 from api`, that list replaces the inbound default, while the outbound default
+//! still applies. A list in `watch` mode blocks nothing.
+//!
+//! A label may have been inherited from the container's image, which is not trusted. Such a list
+//! has `only_narrows` set: it can restrict the network's default, but not widen it.
+//!
+//! Lists are enforced in the router of a *tenant*, an isolated group of networks. On a bridge,
+//! containers reach each other without passing that router, so `check_enforceable` refuses lists
+//! there rather than leaving the container unprotected.
 
 use std::fmt::Display;
 
@@ -60,9 +68,11 @@ impl AccessLists {
         }
     }
 
-    /// Returns the lists that the network's `defaults` restrict further, each as its direction
-    /// (`in` or `out`) and its effective text. Only a list with `only_narrows` set is affected by
-    /// the defaults.
+    /// Returns the lists that end up different from what was declared, because the network's
+    /// `defaults` restrict them.
+    ///
+    /// Each is given as its direction (`in` or `out`) and its effective text. This can happen only
+    /// to a list with `only_narrows` set, since any other list replaces the default.
     pub fn narrowed_by_defaults(&self, defaults: Self) -> Vec<(&'static str, String)> {
         let effective = self.clone().with_defaults(defaults);
 
@@ -253,8 +263,11 @@ fn provisional_inbound_list(candidates: &[AccessLists]) -> Option<InboundList> {
     intersection
 }
 
-/// Returns the union of the candidates' outbound lists. Returns `None` if there is no candidate, a
-/// candidate has no list or one in `watch` mode, or the union has too many entries.
+/// Returns an outbound list that allows whatever any of the `candidates` allows.
+///
+/// `None` means that no list is imposed, so that the network's default applies. That is the case if
+/// there is no candidate, if a candidate has no list or one in `watch` mode, or if the union has
+/// too many entries.
 fn provisional_outbound_list(candidates: &[AccessLists]) -> Option<OutboundList> {
     if candidates.is_empty() {
         return None;
@@ -282,9 +295,11 @@ fn provisional_outbound_list(candidates: &[AccessLists]) -> Option<OutboundList>
     })
 }
 
-/// Rewrites an outbound `entry` for a link whose DNS queries netpipe does not answer yet, and for
-/// which it therefore cannot learn a domain's addresses. A domain becomes any address, and DNS
-/// queries are allowed unless the entry names a subnet.
+/// Rewrites an outbound `entry` for a link whose DNS queries netpipe does not answer yet.
+///
+/// netpipe learns a domain's addresses from its own DNS answers, so on such a link it cannot
+/// enforce `api.example.com:443`. That entry becomes `any:443`. Queries to any DNS server are
+/// allowed too, unless the entry names a subnet.
 fn widen_for_foreign_dns(entry: &OutboundEntry) -> Vec<OutboundEntry> {
     const DNS_PORT: u16 = 53;
     let anywhere = |ports| OutboundEntry {

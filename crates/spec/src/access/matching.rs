@@ -1,9 +1,14 @@
-//! Finds the access list entry that allows a connection (`find_allowing_entry`), or suggests an
-//! entry that would. A client or peer is the actual other side of a connection. A source or
-//! destination is the word in a list that may match it.
+//! Says whether an access list allows a connection, and which entry would allow it if none does.
 //!
-//! The kernel does the actual filtering. These functions reproduce its verdict in order to explain
-//! it to the user.
+//! The kernel does the actual filtering. But when `web` cannot reach port 5432 of `db`, whose
+//! inbound list is `5432 from api`, the user wants to know why. So `find_allowing_entry` reproduces
+//! the kernel's verdict, and `suggest_allow_entry` proposes `5432 from web`, as shown by
+//! `netpipe denied`.
+//!
+//! The caller describes the real other side of the connection: an `InboundClient` for an inbound
+//! list, or an `OutboundPeer` for an outbound one. A *source* or *destination* is a word in a list,
+//! such as `api` or `lan`, that may match that other side. Outbound lists govern just the
+//! connections that leave the container's *tenant*, its isolated group of networks.
 
 use std::fmt;
 use std::net::IpAddr;

@@ -1,12 +1,17 @@
-//! Access lists: who may connect to a container (`in`), and where the container may connect outside
-//! its tenant (`out`). A tenant is an isolated group of networks behind one router.
+//! Access lists, which are firewall rules that users write for a container.
 //!
-//! An inbound list looks like `5432 from api, 22 from lan`, and an outbound list like
-//! `api.example.com:443, lan`. A list has only allow entries, and their order does not matter.
-//! docs/access.md describes the grammar.
+//! The label `netpipe.in=5432 from api, 22 from lan` says who may connect to the container.
+//! `netpipe.out=api.example.com:443, lan` says where the container may connect outside its
+//! *tenant*, the isolated group of networks behind one router. The options `--in` and `--out` take
+//! the same text. A list names what is allowed and denies the rest, so the order of its entries
+//! does not matter. `docs/access.md` describes the grammar.
 //!
-//! A list can come from a container's label, and so from the container's image. An image is not
-//! trusted, so such a list can only narrow the network's default list.
+//! This file has what both directions share: `AccessList`, its parser, and the size limits. The two
+//! kinds of entry plug in through `AccessEntryGrammar`.
+//!
+//! A label may have been inherited from the container's image, whose author is not trusted. Such a
+//! list is marked with `only_narrows`, and can restrict the network's default list but not widen
+//! it.
 
 mod extend;
 mod inbound;
@@ -134,8 +139,11 @@ impl<E: AccessEntryGrammar> FromStr for AccessList<E> {
 }
 
 impl<E: AccessEntryGrammar> AccessList<E> {
-    /// Parses a list, accepting misleading entries because an earlier release may have stored them.
-    /// For a common mistake, the error's hint has the corrected list.
+    /// Parses a list, and accepts entries that are valid but misleading, such as
+    /// `80 from any except db`.
+    ///
+    /// An earlier release may have stored such entries, and its records must stay readable. If the
+    /// list is invalid because of a common mistake, the error's hint has the corrected list.
     pub fn parse_lenient(text: &str) -> Result<Self> {
         if text.len() > MAX_LIST_BYTES {
             return Err(list_exceeds_byte_limit_error());

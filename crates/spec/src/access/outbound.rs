@@ -1,6 +1,15 @@
-//! The outbound access list (`out`), whose entries have the form `DESTINATION[:PORT]`. It limits
-//! the connections that leave a tenant, the group of networks behind one router. The agent is
-//! netpipe's daemon, which answers the containers' DNS queries.
+//! Parses and prints the outbound access list, which says where a container may connect.
+//!
+//! Users write the list in the label `netpipe.out` or the option `--out`, as in
+//! `api.example.com:443, *.example.org, lan`. Each entry has the form `DESTINATION[:PORT]`.
+//!
+//! The list governs just the connections that leave the container's *tenant*, the group of networks
+//! behind one router. A container's name, such as `db`, is therefore refused as a destination, with
+//! a hint to use the inbound list of `db` instead.
+//!
+//! Packets carry addresses and not names, so a domain stands for the addresses that DNS has
+//! returned to the container. That works because netpipe's daemon, the *agent*, answers the
+//! container's DNS queries.
 
 use std::fmt;
 

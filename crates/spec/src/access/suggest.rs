@@ -1,10 +1,16 @@
-//! Guesses which access list the user meant by an invalid list. A guess is only shown as a hint,
-//! and never takes effect. Users paste hints, so no guess is made that could allow more than the
-//! user intended.
+//! Guesses what the user meant by an access list that does not parse, for a "did you mean" hint.
 //!
-//! The entry points are `corrected_inbound_list`, for entries such as `80 443 from api`, and
-//! `corrected_outbound_list`, for entries such as `api.example.com:443`. Either list may also
-//! contain the keyword `watch`.
+//! Access lists are a container's firewall rules, and people write them from memory of other tools.
+//! For an inbound list, `api:80` becomes `80 from api`, and `22 from lan 443 from any` gets its
+//! missing comma. For an outbound list, `https://api.example.com/v1` becomes `api.example.com:443`.
+//! Either list may also contain the keyword `watch`, which is passed through.
+//!
+//! A guess is only shown, and never takes effect. But users paste hints, so no guess is made that
+//! could allow more than they intended. In `icmp from lan`, for example, the first word was meant
+//! to restrict the entry, and dropping it would open all ports.
+//!
+//! The entry points are `corrected_inbound_list` and `corrected_outbound_list`. Their results may
+//! still be invalid, and the caller parses them before showing them.
 
 use super::outbound::split_host_and_ports;
 use super::{PortRange, format_subnet, parse_subnet_lenient};
@@ -237,6 +243,8 @@ impl OutboundWord {
     /// Classifies and corrects a word or a URL.
     fn parse(written: &str) -> Self {
         let word = written.trim_matches(['"', '\'']).to_ascii_lowercase();
+        // For a URL, the host part is the destination, and the scheme supplies the port if the URL
+        // has none.
         let (authority, scheme_port) = match word.split_once("://") {
             Some(("https" | "wss", rest)) => (rest.split('/').next(), Some("443")),
             Some(("http" | "ws", rest)) => (rest.split('/').next(), Some("80")),
@@ -245,6 +253,7 @@ impl OutboundWord {
 
         let (host, ports) = split_host_and_ports(authority.unwrap_or(&word));
         let ports = ports.or(scheme_port).map(correct_keyword_subnet_or_port);
+        // In a word such as `:443`, the host is empty and the port is all there is.
         let host_or_ports = match &ports {
             Some(ports) if host.is_empty() => ports.clone(),
             _ => host.to_owned(),

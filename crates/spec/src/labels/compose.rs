@@ -1,4 +1,10 @@
 //! Reads a container's Compose project and service from its labels.
+//!
+//! Compose labels the container `shop-web-1` with the project `shop` and the service `web`, and
+//! netpipe's DNS lets other containers reach it as `web`. Two kinds of container have those labels
+//! but should not get the name. One is a *one-off* container from `docker compose run`, which is a
+//! job and not a replica of the service. The other was started without Compose, and has merely
+//! inherited the labels from an image that Compose built.
 
 use std::collections::BTreeMap;
 
@@ -85,6 +91,8 @@ pub fn is_one_off(labels: &BTreeMap<String, String>) -> bool {
 /// one-off container, for a container that Compose did not create, and if the name is not a valid
 /// DNS name.
 pub fn compose_dns_alias(labels: &BTreeMap<String, String>) -> Option<DnsAlias> {
+    // The service label is no proof that Compose created the container, because an image that
+    // Compose built has that label too.
     let is_created_by_compose = labels.contains_key(COMPOSE_HASH_LABEL);
     if !is_created_by_compose || is_one_off(labels) {
         return None;

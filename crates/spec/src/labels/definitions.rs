@@ -1,6 +1,13 @@
-//! The table of the container labels that configure netpipe, and the entry points at which each
-//! takes effect. An entry point is a way of attaching a container, such as a Docker network or CNI.
-//! docs/reference.md shows the same table.
+//! The table of the container labels that configure netpipe, and of where each one works.
+//!
+//! A container can come to netpipe in several ways, called *entry points*: by joining one of
+//! netpipe's Docker or Podman networks, through CNI, with the device `netpipe/net`, or by
+//! `netpipe attach`. Not every label works with each. `netpipe.attach`, for example, needs the
+//! device, and the table lets netpipe warn a user who sets that label elsewhere.
+//!
+//! The table also says what happens if the container may have inherited a label from its image,
+//! whose author is not trusted. `docs/reference.md` shows the same table, and a test keeps the two
+//! in step.
 
 use self::AttachEntryPointKind::{Attach, Cni, Device, DockerNetwork, Podman};
 use crate::ParsedServiceLabel;

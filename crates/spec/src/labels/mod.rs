@@ -1,11 +1,20 @@
-//! Parses a container's labels, recognises mistyped label names, and removes the labels that an
-//! image must not set. Start reading at `ContainerLabels::parse`.
+//! Reads the `netpipe.*` labels by which a container configures its own networking.
 //!
-//! Access lists (`netpipe.in`, `netpipe.out`) limit a container's connections. A backend is a
-//! container that serves a load-balanced service (`netpipe.service`). A one-off container is one
-//! that `docker compose run` created. The discovery API lets a container ask netpipe about other
-//! containers. A `fabric:` port is published on every host of the fabric, the group of joined
-//! hosts.
+//! For example, `netpipe.in=5432 from api` is an *access list*, a firewall rule that lets just
+//! `api` connect, and `netpipe.out` limits outbound connections. `netpipe.service=api` makes the
+//! container a *backend*, one of those that share the connections to the name `api`.
+//! `netpipe.publish=8080:80` opens a host port, or with `fabric:443:8000` a port on every host of
+//! the group (the *fabric*). `netpipe.discovery=true` lets the container ask netpipe about other
+//! containers.
+//!
+//! Container engines do not check labels, which causes two problems. The first is typos: ignoring
+//! `netpipe.inn=none` would leave the container open, so a name that resembles an access list label
+//! is an error, while most other mistakes are warnings. The second is that a container inherits its
+//! image's labels, and an image's author must not control this host's networking.
+//! `strip_image_labels` deals with those.
+//!
+//! A *one-off* container is one that `docker compose run` created. It has the labels of its Compose
+//! service, but should not get that service's traffic. Start reading at `ContainerLabels::parse`.
 
 mod compose;
 mod definitions;
@@ -67,6 +76,8 @@ impl ServicesAndPorts {
 /// ignoring the label would leave the container open.
 fn parse_access_lists(labels: &BTreeMap<String, String>) -> Result<AccessLists> {
     for (name, value) in labels {
+        // A name such as `image:netpipe.in` is no typo: `strip_image_labels` has given it that
+        // prefix.
         if !is_marked_as_image_label(name)
             && let Some(label) = guess_access_label_from_typo(name)
             && label != name
@@ -246,10 +257,12 @@ pub fn check_known_name_and_bool_value(name: &str, value: &str) -> Result<()> {
     unknown_label_error(name).map_or(Ok(()), Err)
 }
 
-/// Removes the labels that have no effect when a container is attached through the plugin
-/// `entry_point`, and warns about unsupported or invalid netpipe labels. Labels that netpipe does
-/// not read are removed too. An invalid access list stays, and so does a service backend's invalid
-/// service or publish label, so that the container's start fails.
+/// Reduces `labels` to those that take effect when the container is attached through `entry_point`,
+/// such as CNI.
+///
+/// A netpipe label that is invalid, or unsupported there, is removed with a warning. Labels that
+/// netpipe does not read are removed silently. An invalid access list stays, and so does a service
+/// backend's invalid service or publish label, so that the container's start fails.
 pub fn remove_unsupported_and_warn(
     labels: &mut BTreeMap<String, String>,
     entry_point: AttachEntryPointKind,
@@ -288,6 +301,8 @@ enum LabelFate {
 }
 
 fn decide_label_fate(name: &str, value: &str, context: &LabelContext) -> LabelFate {
+    // An access list stays even if its name or value is wrong. Parsing it later fails the start,
+    // whereas dropping it would leave the container open.
     if is_access_list_label(name) {
         return LabelFate::Keep;
     }
@@ -304,10 +319,14 @@ fn decide_label_fate(name: &str, value: &str, context: &LabelContext) -> LabelFa
     }
 
     let is_publish_label = value_kind == Some(LabelValueKind::Ports);
+    // A container of `docker compose run` has its service's labels, but must not take that
+    // service's host ports.
     if is_publish_label && context.is_one_off {
         return LabelFate::Remove;
     }
 
+    // Invalid ports are just a warning for an ordinary container. A backend's ports are not parsed
+    // here, so that the label stays and its error fails the start.
     let error = if is_publish_label && !context.is_backend {
         parse_publish_label(value).err()
     } else {

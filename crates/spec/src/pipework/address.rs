@@ -1,5 +1,13 @@
-//! The ADDRESS of pipework: an address with its gateway, `0/0`, or a DHCP client. "The script" is
-//! the original pipework, whose option `-a` states the address family.
+//! Parses the `ADDRESS` argument of `pipework`, the older script that netpipe can stand in for.
+//!
+//! In `pipework br1 web 192.168.4.25/20@192.168.4.1`, the argument is an address with a default
+//! gateway. It can also be `0/0` for a link without an address, or the name of a DHCP client, such
+//! as `udhcpc`.
+//!
+//! The rules follow the original ("the script") where they differ from netpipe's own. In
+//! particular, the gateway may be outside the subnet, and is then given a route that makes it a
+//! direct neighbour. The script's option `-a` states the address family, and is merely checked
+//! against the address.
 
 use std::net::IpAddr;
 

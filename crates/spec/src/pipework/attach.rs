@@ -1,8 +1,15 @@
-//! Translates the arguments of a pipework attach command into an `AttachRequest`, depending on the
-//! links that exist on this host. Start reading at `into_attach_request`.
+//! Translates a `pipework` command line into the request that `netpipe attach` would make.
 //!
 //! pipework is the older shell script whose command line netpipe accepts:
-//! `pipework LINK GUEST ADDRESS [MAC][@VLAN]`. The guest is the container.
+//! `pipework LINK GUEST ADDRESS [MAC][@VLAN]`, where the guest is the container. The same words
+//! mean different things depending on what the host has. In `pipework eth1 web 10.0.0.5/24 @10`, an
+//! Ethernet NIC `eth1` gives the container a macvlan in VLAN 10. On an InfiniBand NIC, `@10` would
+//! be a partition key in hex. A link that does not exist is created if its name tells the kind, as
+//! `br1` does.
+//!
+//! The work therefore has two steps. `PipeworkAttachArgs::parse` reads what the text alone decides.
+//! `into_attach_request` does the rest with the help of a callback that looks up the host's links,
+//! and is the place to start reading.
 
 use std::fmt;
 
@@ -253,9 +260,11 @@ impl PipeworkAttachArgs {
         Ok(())
     }
 
-    /// Sets the request's VLAN, or on InfiniBand its partition key. With `--direct-phys`, a VLAN
-    /// also replaces the request's link: by `existing_vlan_link`, the NIC's VLAN link, or by a
-    /// macvlan if that link does not exist.
+    /// Applies the `@<VLAN>` argument: sets the request's VLAN, or on InfiniBand its partition key.
+    ///
+    /// With `--direct-phys eth1` and `@10`, the container is to get `eth1.10` rather than `eth1`
+    /// itself, so the request's link is replaced too. It becomes `existing_vlan_link` if the host
+    /// has that link, and otherwise a macvlan.
     fn apply_vlan_arg(
         &self,
         request: &mut AttachRequest,

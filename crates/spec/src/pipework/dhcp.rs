@@ -1,6 +1,14 @@
-//! Translates pipework's DHCP client names and their options into options for netpipe's built-in
-//! client. pipework is the older script that netpipe can stand in for. Start reading at
-//! `DhcpClientArgs::parse`.
+//! Translates the DHCP arguments of `pipework`, the older script that netpipe can stand in for.
+//!
+//! The script runs an external DHCP client, which the user names in the place of an address, with
+//! options after a colon: `pipework br1 web 'udhcpc:-t 5 -T 3 -x hostname:web'`. netpipe has a
+//! built-in client instead, so it has to understand the options of udhcpc, dhclient and dhcpcd. In
+//! the example, it sends the host name `web`, and turns five tries of three seconds into a timeout
+//! of 15 seconds.
+//!
+//! A table for each program maps its options to a `DhcpOptionEffect`. An option without an
+//! equivalent causes a warning rather than an error, but the table still has to know whether it
+//! takes a value, so that the value is skipped with it. Start reading at `DhcpClientArgs::parse`.
 
 use super::super::{
     DhcpClientId, DhcpOptions, DhcpTimeout, escape_and_truncate, parse_digits_only_number,

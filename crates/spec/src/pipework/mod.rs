@@ -1,5 +1,14 @@
-//! Parses the command line of the pipework shell script, for netpipe's pipework-compatible command.
-//! "The script" is that original pipework, and GUEST is its word for the container.
+//! Parses the command line of `pipework`, the older shell script that netpipe can stand in for.
+//!
+//! Existing scripts contain lines such as `pipework br1 -i eth2 web
+//! 192.168.4.25/20@192.168.4.1`. They keep working if `pipework` is a symbolic link to netpipe, or with `netpipe
+//! pipework`. Here `br1` is the host's link, and the container `web` is what pipework calls the `GUEST`. `USAGE`
+//! lists all the forms.
+//!
+//! The arguments are read by position, and the quirks of the original ("the script" in these
+//! comments) are kept. For example, an empty value from an unset shell variable counts as no
+//! option, and surplus arguments cause a warning rather than an error. Start reading at
+//! `parse_command_line`.
 
 mod address;
 mod attach;

@@ -1,8 +1,13 @@
-//! Parses the `attachments` section of a topology file, and writes an attachment's options for
-//! `export`. An attachment connects a target, such as a container, to a link. Its keys are mostly
-//! the options of `netpipe attach`. Start reading at `parse_attachments`.
+//! The `attachments` section of a topology file, which `netpipe apply` reads and `netpipe export`
+//! writes.
 //!
-//! The section is a mapping from targets, or a list:
+//! Each item does what one `netpipe attach` command would: it plugs a *target*, such as the
+//! container `web`, into a link, such as the bridge `br0`. The keys are mostly that command's
+//! options, and the result is the same `AttachRequest`. However, nothing is looked up on the host
+//! yet, so for a link such as `net:shop` the request has a placeholder that is resolved later.
+//!
+//! Mistakes are added to `problems`, and parsing carries on. Start reading at `parse_attachments`.
+//! The section is either a mapping from targets, or a list:
 //!
 //! ```yaml
 //! attachments: { web: [{ link: br0, address: auto }] }
@@ -159,6 +164,8 @@ fn parse_attachment(
         build_attach_request(target.into_target_as_container(), &link, addresses, config);
 
     request.shape = shape;
+    // `peer-shape` and the other `peer-*` keys describe the far end of a link such as `veth:db`.
+    // With any other link, they are a mistake.
     match &mut request.peer {
         Some(peer) => peer.shape = peer_shape,
         None => reject_peer_keys(&fields, problems),

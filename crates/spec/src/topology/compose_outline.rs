@@ -1,6 +1,12 @@
-//! Reads the few facts from Compose files that do not depend on Compose's rules for variables,
-//! profiles and includes. One is the number of each service's `post_start` hooks, which shows
-//! whether Compose has run all of them. The other is a service's `mac_address`.
+//! Reads two facts straight from a project's Compose files, because Docker cannot supply them.
+//!
+//! Users can write netpipe commands as the `post_start` hooks of a service. netpipe sees those
+//! hooks run one by one, so an interrupted `docker compose up` looks just like a file with fewer
+//! hooks. Counting the hooks in the files tells the two apart. The other fact is a service's
+//! `mac_address`, which Compose does not always pass on to Docker.
+//!
+//! This is no full Compose parser, and knows nothing of variables, profiles and includes. So a
+//! count is a lower bound, and a value such as `${MAC}` gives no answer.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,15 @@
-//! Checks that the items of a topology file do not contradict each other. A topology file declares
-//! networks, bridges, tunnels and attachments. An attachment connects a target, such as a
-//! container, to a link. `check_topology` lists the checks.
+//! Checks that the items of a topology file, the input of `netpipe apply`, do not contradict each
+//! other.
+//!
+//! The file declares networks, bridges, tunnels and *attachments*, each of which plugs a *target*
+//! such as a container into a link. Each item has been checked alone by now. But two of them may
+//! still give `10.0.0.5` on `br0` to both `web` and `db`, or make `eth1` a port of two bridges. A
+//! subtler case is a tunnel that is a port of `br0` and also sends its packets through `br0`, so
+//! that each link would be stacked on the other.
+//!
+//! These checks use just the file, so such mistakes are reported with a line number before anything
+//! on the host changes. Files can be very large, which is why the checks build hash maps rather
+//! than compare each pair of items. `check_topology` lists them.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -82,8 +91,10 @@ fn named_interfaces(item: &AttachmentItem) -> Vec<TargetIfName<'_>> {
     interfaces
 }
 
-/// Checks that no veth pair is defined at both of its ends. Two targets may each list a veth to the
-/// other only if all four interfaces are named.
+/// Checks that no veth pair is defined at both of its ends.
+///
+/// If `web` lists `veth:db` and `db` lists `veth:web`, the user has probably described one pair
+/// twice. The file may mean two pairs, but then it has to name all four interfaces.
 fn check_veths_defined_once(topology: &Topology, problems: &mut FileProblems) {
     let mut veths: HashMap<(&Target, &Target), &AttachmentItem> = HashMap::new();
     for item in &topology.attachments {
@@ -154,7 +165,8 @@ impl<'t> NetworkIndex<'t> {
         let LinkArg::Link(link) = &item.link else {
             return None;
         };
-        // The lookup below knows only single VLANs, not those inside an outer VLAN tag.
+        // With `svlan`, the attachment's VLAN is nested in an outer one. The index knows just plain
+        // VLANs, so it cannot tell the network.
         if item.request.svlan.is_some() {
             return None;
         }

@@ -1,5 +1,13 @@
-//! Parses topology files, which describe a host's networks, bridges, tunnels and attachments in one
-//! YAML file. Start reading at `Topology::parse`.
+//! Parses *topology files*, in which a user declares a host's network for
+//! `netpipe apply -f site.yaml`.
+//!
+//! The file has sections for networks, bridges, tunnels, the VLANs of bridge ports, and
+//! *attachments*, which are the interfaces that containers get. Its keys are mostly the options of
+//! the matching commands. `Topology::parse`, the place to start reading, builds a YAML tree, reads
+//! each section, and finally checks the items against each other. It carries on after a mistake, so
+//! that the user sees all problems at once, each with its line and column.
+//!
+//! This file creates the bridge `br0`, and plugs the container `web` into it:
 //!
 //! ```yaml
 //! version: 1
@@ -107,6 +115,9 @@ impl Topology {
     }
 
     /// Moves each `vlans` item that names one of the file's tunnels into that tunnel.
+    ///
+    /// A tunnel can get VLANs from its own `trunk` key and from the `vlans` section. Afterwards,
+    /// the tunnel's spec has both.
     fn fold_vlans_into_tunnels(&mut self) {
         for TunnelItem { spec, .. } in &mut self.tunnels {
             let is_for_tunnel = |item: &mut PortVlanItem| {

@@ -1,4 +1,8 @@
-//! Derives the keys of a topology file from a command's clap options, and reads their values.
+//! Lets a topology file (the input of `netpipe apply`) use a command's options as its keys.
+//!
+//! `--mtu 1400` on the command line becomes `mtu: 1400` in the file, a flag becomes `stp: true`,
+//! and a repeated option becomes a list. The keys are taken from clap's definition of the options,
+//! and the values go through the same parsers, so a new option works in files without further code.
 
 use clap::{Arg, Command};
 

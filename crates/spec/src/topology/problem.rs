@@ -1,4 +1,8 @@
-//! Collects the errors in a topology file, each with its position.
+//! Collects the errors in a topology file, the input of `netpipe apply`.
+//!
+//! The parser carries on after a mistake, so that the user can fix them all in one go. Each error
+//! remembers where it was found, and is printed with a prefix such as
+//! `site.yaml:7:12: attachments.web[0].mtu`.
 
 use std::fmt;
 

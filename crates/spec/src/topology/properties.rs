@@ -1,5 +1,9 @@
-//! Property tests: any text parses or reports located problems, and everything that `export` can
-//! write parses back.
+//! Property tests for topology files, which `netpipe apply` reads and `netpipe export` writes.
+//!
+//! For reading, the fuzzer starts from two valid files. Whatever it makes of them must either parse
+//! into valid requests, or give errors that point at a line. For writing, generated trees full of
+//! YAML's special characters and words, such as `<<` and `null`, must come back unchanged when they
+//! are written and parsed again.
 
 use super::yaml_tree::{self, YamlNode, YamlValue};
 use super::{FileProblems, MappingBuilder, Topology, YamlOutputNode};

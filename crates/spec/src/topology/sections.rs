@@ -1,5 +1,8 @@
-//! Parses the `networks`, `bridges`, `tunnels` and `vlans` sections of a topology file. Each section
-//! maps names to items:
+//! Parses the `networks`, `bridges`, `tunnels` and `vlans` sections of a topology file.
+//!
+//! That file is the input of `netpipe apply`. An item in the first three sections stands for a
+//! `network add`, `bridge add` or `tunnel add` command, and has that command's options as its keys.
+//! An item in `vlans` sets the VLANs of one bridge port. Each section maps names to items:
 //!
 //! ```yaml
 //! networks: { lan: { bridge: br0, subnet: 10.1.0.0/24 } }
@@ -8,10 +11,12 @@
 //! vlans: { eth1: { bridge: br0, tagged: 10 } }
 //! ```
 //!
-//! This module has one block per section: its item type, its allowed keys and its parser. To report
-//! all of an item's mistakes at once, a parser adds each mistake to `problems` and carries on. So
-//! a value that failed to parse stays an `Option`, and gets its `?` only after the other keys have
-//! been read. A grown `problems.count()` shows that one of those keys was invalid.
+//! This module has one block per section: its item type, its allowed keys and its parser.
+//!
+//! The user should hear of all of an item's mistakes at once, so a parser adds each mistake to
+//! `problems` and carries on. That is why a value that failed to parse stays an `Option`, and gets
+//! its `?` only after the other keys have been read. To learn whether any of those keys was
+//! invalid, the parser checks whether `problems.count()` has grown.
 
 use std::sync::LazyLock;
 
@@ -66,6 +71,8 @@ fn parse_network(
 
     let initial_problem_count = problems.count();
     let options = NETWORK_OPTIONS.read_options(&fields, NO_SKIPPED_KEYS, problems)?;
+    // netpipe can choose the subnet of a network with a tenant or NAT. The `tenant` key counts even
+    // if its value is invalid, which avoids a second, misleading error about the subnet.
     let is_managed = options.nat || fields.value_node("tenant").is_some();
     if !is_managed {
         let hint = "specify one, such as subnet: 10.1.0.0/24, or a list for dual stack";
@@ -147,6 +154,8 @@ fn parse_bridge(
     let initial_problem_count = problems.count();
     let name: Option<LinkSpec> = problems.ok_or_add(entry.position, path, entry.key.parse());
     let fields = parse_mapping_with_known_keys(&entry.node, path, &BRIDGE_KEYS, problems)?;
+    // A port may be a mapping with keys of its own, which the option `--port` cannot express, so
+    // ports have a separate parser.
     let skipped_keys = ["port"];
     let options = BRIDGE_OPTIONS.read_options(&fields, &skipped_keys, problems)?;
     let ports = parse_bridge_ports(&fields, problems);

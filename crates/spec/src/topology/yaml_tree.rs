@@ -1,10 +1,13 @@
-//! Parses a YAML document (YAML 1.2.2, which includes JSON) into a tree whose nodes know their file
-//! positions. All scalars stay text, and each key's own parser interprets them, so that `010` or
-//! `no` is never silently converted.
+//! Parses YAML (1.2.2, which includes JSON) into a tree, for the topology files of `netpipe apply`.
 //!
-//! An alias shares its anchor's node, but counts towards the size limit as if it were written out,
-//! so that a few lines cannot expand into millions of nodes. Neither the YAML parser nor the tree
-//! builder recurses: both use an explicit stack.
+//! netpipe builds its own tree from the YAML parser's events, for three reasons. First, each node
+//! keeps its line and column, so that errors can point at it. Second, all scalars stay text, and
+//! each key's own parser interprets them, so that `010` or `no` is never silently converted.
+//!
+//! Third, the size is limited. An alias (`*NAME`) repeats the node that an anchor (`&NAME`) has
+//! marked, and aliases of aliases let a few lines expand into millions of nodes. So an alias shares
+//! its anchor's node, but counts towards the limit as if it were written out. Nesting is tracked on
+//! an explicit stack, both here and in the YAML parser, rather than by recursion.
 
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
@@ -197,6 +200,8 @@ impl TreeBuilder<'_> {
         position: FilePosition,
         anchor: usize,
     ) -> Result<(), FatalParseError> {
+        // An anchor is registered when its node is complete. So it is missing if the alias stands
+        // inside that very node, as in `&a [*a]`.
         let Some(completed) = self.anchors.get(&anchor).cloned() else {
             return Err((
                 position,

@@ -1,4 +1,9 @@
-//! Writes a topology as YAML in block style, with each list of scalars on a single line.
+//! Writes the YAML that `netpipe export` prints, a file that describes the host's network.
+//!
+//! People are going to read and edit that file, so keys keep the order in which they were added, a
+//! list of scalars stays on one line, as in `[eth1, eth2]`, and text is quoted only where
+//! necessary. Callers assemble a tree with `MappingBuilder`, whose methods leave out unset options
+//! and empty sections. The same tree can also be serialised as JSON.
 
 use std::fmt::Write as _;
 
