@@ -1,7 +1,19 @@
-//! Exports this host's networks, bridges, tunnels and attachments as a topology file. The aim is
-//! that applying the file on this host changes nothing, and applying it on an empty host reproduces
-//! the objects. Links that a container engine manages are left out. An automatic bridge is one that
-//! an attachment or tunnel created on demand.
+//! Implements `netpipe export`, which writes this host's setup as a *topology* file for
+//! `netpipe apply`.
+//!
+//! The file has the host's networks, bridges, tunnels and *attachments*, which are the interfaces
+//! that netpipe gave to containers. The aim is that applying it on this host changes nothing, and
+//! that applying it on an empty host reproduces the objects.
+//!
+//! The hard part is what to leave out. After `netpipe attach web br0 10.0.0.5/24`, netpipe's record
+//! also has a MAC, an MTU and a name for the host's veth end, none of which the user chose. Writing
+//! them down would clutter the file and pin them. So each is compared with what netpipe would
+//! choose again, and omitted if it is the same. `br0` itself gets no entry if it is an *automatic*
+//! bridge, one that an attachment or tunnel created on demand. Links that a container engine
+//! manages are left out too.
+//!
+//! Objects that came from a topology remember its name, and `--name` exports just those of one
+//! topology.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -77,6 +89,8 @@ pub fn host_state_to_topology_yaml(
     let mut file = MappingBuilder::new();
     file.add_value("version", 1);
 
+    // If all exported objects came from one topology, the file gets that name even without
+    // `--name`.
     let name = topology_filter.or_else(|| exporter.common_topology());
     file.add_optional("name", name);
 
@@ -286,10 +300,11 @@ impl Exporter<'_> {
     }
 }
 
-/// Returns whether a Linux bridge needs an entry in the exported file. A bridge from `bridge add`
-/// always needs an entry, and another program's bridge never does. A bridge that netpipe created
-/// automatically is recreated by its attachments and tunnels, so it needs an entry only if it has
-/// recorded port VLANs or NIC ports.
+/// Returns whether a Linux bridge needs an entry in the exported file.
+///
+/// A bridge from `netpipe bridge add` always needs one, and another program's bridge never does. A
+/// bridge that netpipe created automatically is recreated by its attachments and tunnels, so it
+/// needs an entry only if it has recorded port VLANs or NIC ports.
 fn needs_bridge_entry(ctx: &Context, name: &IfName, linux_bridge: &LinuxBridge) -> Result<bool> {
     if linux_bridge.link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK) {
         return Ok(true);
@@ -340,6 +355,8 @@ fn linux_bridge_to_yaml(
 ) -> Result<MappingBuilder> {
     let records = port::list_nic_port_records_of_bridge(ctx, name)?;
     let nat_gateways = list_gateways_only_for_nat(ctx, name)?;
+    // Some of the bridge's addresses come back by other means: those that it took over from a NIC
+    // port, and the gateways of networks with NAT. They are not listed under the bridge.
     let own_addresses = linux_bridge
         .addresses
         .iter()
@@ -572,9 +589,10 @@ fn attachment_to_yaml(
     let mut config = without_defaults.to_link_config();
     let default_network = default_network_of_link(record, &config, networks);
 
-    // Omit the settings that the link argument implies. An attachment on the link that has its
-    // network's gateway gets the link `net:NAME`, which implies the network and its VLAN. The VLAN
-    // stays with `vlan-filtering`, which is invalid without one.
+    // The `network` key is omitted where the link implies it. That is so for the link's default
+    // network. It is also so if the attachment is on the link that has its network's gateway, which
+    // is written as `net:<NAME>` and implies the VLAN too. The VLAN stays with `vlan-filtering`,
+    // which is invalid without one.
     if gateway_network.is_some() || config.network == default_network {
         config.network = None;
     }
@@ -685,6 +703,7 @@ fn clear_default_link_options(
 /// Returns whether the attachment's interface would get `mac` even without `--mac`.
 fn is_default_mac(record: &AttachmentRecord, mac: Mac) -> bool {
     match record.kind {
+        // The MAC of an InfiniBand interface cannot be set.
         LinkKind::Ipoib => true,
         LinkKind::Phys => record
             .original_nic_state
