@@ -1,9 +1,17 @@
-//! Sends requests to a container engine through bollard, using the newest API version that both
-//! sides support. The file has three parts: `EngineApiClient`, lenient JSON parsing, and
-//! `HttpTransport`.
+//! Sends requests to a container engine through the bollard crate, using the newest API version
+//! that both sides support.
+//!
+//! netpipe asks Docker or Podman about containers, for example to learn the process id of `web` in
+//! `netpipe attach web br0 10.0.0.5/24`. Both serve Docker's HTTP API on a Unix socket, but in many
+//! versions, and sometimes behind a proxy. So the client first learns the engine's API version from
+//! a ping. Each request has a timeout and a size limit, so that a broken engine cannot hang
+//! netpipe.
 //!
 //! bollard's models follow Docker, and have closed enums for states. Podman has additional states,
-//! so a field that a model rejects is dropped, and the rest of the response is used.
+//! and one unknown value would make the whole response unreadable. So a field that a model rejects
+//! is dropped, and the rest of the response is used.
+//!
+//! The file has three parts: `EngineApiClient`, lenient JSON parsing, and `HttpTransport`.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
@@ -186,6 +194,8 @@ impl EngineApiClient {
         name: &str,
     ) -> EngineApiResult<ContainerInspectResponse> {
         let request = async |client: Docker| client.inspect_container(name, None).await;
+        // Lenient parsing turns any JSON object into a response, so check that the fields which
+        // each container has are there.
         match self.request_object(request).await? {
             container @ ContainerInspectResponse {
                 id: Some(_),
@@ -316,6 +326,8 @@ impl EngineApiClient {
             return Ok(from_ping);
         }
 
+        // The ping named no version, perhaps because a proxy has removed the header. If `/version`
+        // is refused too, requests are sent without a version.
         let system_version = match self.version().await {
             Ok(system_version) => system_version,
             Err(EngineApiError::NoResponse) => return Err(EngineApiError::NoResponse),

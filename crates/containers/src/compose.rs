@@ -1,7 +1,16 @@
-//! Lists the containers of a Compose project, and inspects its *sidecar*, the project's netpipe
-//! container. A *hook* is a command that the Compose file makes Compose run in the sidecar when it
-//! starts. The engine sees each hook as an exec, so `wait_for_compose_hooks` follows the exec
-//! events.
+//! Lists the containers of a Compose project, and follows the commands that Compose runs in the
+//! project's netpipe container.
+//!
+//! A Compose file can have a service that runs netpipe, called the *sidecar*. Its *hooks* are
+//! commands that Compose runs in it after `docker compose up` has started it, such as
+//! `netpipe attach web br0 10.0.0.5/24`. The sidecar's main process wants to know when they are all
+//! done, and whether one has failed, so that it can undo the work of hooks that the file no longer
+//! has.
+//!
+//! Compose tells it neither. But the engine sees each hook as an exec, so `wait_for_compose_hooks`
+//! follows the container's exec events, and takes a quiet period to mean that the last hook has
+//! run. Health checks and `docker compose exec` are execs too, and have to be told apart from
+//! hooks.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -117,7 +126,9 @@ impl EngineClient {
         let label = format!("{COMPOSE_PROJECT_LABEL}={project}");
         let mut containers = Vec::new();
         for mut listed in self.list_containers(&[("label", &[&label])], interrupt)? {
-            // Ignore labels inherited from the image, which could include any of Compose's labels.
+            // An image that Compose has built has some of Compose's labels, and passes them on to
+            // any container that runs it. Just the container's own labels show that Compose has
+            // created it.
             self.remove_image_labels(&mut listed.labels, interrupt)?;
             if !listed.labels.contains_key(COMPOSE_HASH_LABEL) {
                 continue;
@@ -126,6 +137,7 @@ impl EngineClient {
                 continue;
             };
 
+            // A replacement that has not started yet may still have its temporary name.
             if listed.state == "created" {
                 listed.name = strip_old_id_name_prefix(&listed.name).to_owned();
             }
@@ -255,6 +267,8 @@ async fn wait_for_hook_execs(
             Ok(Some(message)) => hooks.handle_event(api, sidecar, message?, on_hook).await?,
             // The event stream has ended.
             Ok(None) => return Err(EngineApiError::NoResponse),
+            // Nothing has happened for the whole quiet period. If a hook still seems to be running,
+            // it is either slow or has failed without an event, so the engine is asked.
             Err(_quiet_period_over) => {
                 if hooks.running.is_empty() {
                     return Ok(hooks.final_outcome());
@@ -328,6 +342,8 @@ impl HookTracker {
         })
     }
 
+    /// Handles the end of an exec. An exec that was not tracked as a hook, such as a health check,
+    /// is unrelated.
     fn handle_exit(&mut self, exec_id: &str, has_succeeded: bool) -> HookProgress {
         match self.running.remove(exec_id) {
             Some(_) if has_succeeded => HookProgress::Active,

@@ -1,6 +1,14 @@
-//! Detects `docker compose down` from the engine's recent events. The container list is not enough:
-//! a script may already have run `up` again, and a tool that updates containers may empty the
-//! project for a moment. The *sidecar* is the project's netpipe container.
+//! Detects `docker compose down` from the engine's recent events.
+//!
+//! A Compose project can set up its network from a netpipe container, the *sidecar*. After `down`,
+//! netpipe's daemon should remove what the project has set up. The list of containers does not show
+//! whether a `down` has happened. A script may already have run `up` again, so that the project is
+//! not empty. And a tool that updates containers may empty the project for a moment, without any
+//! `down`.
+//!
+//! The order of events does show it. A `down` removes the sidecar and then the other containers,
+//! and creates nothing in between. An update by Compose creates each replacement before it removes
+//! the old container.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -73,6 +81,8 @@ enum ProjectEvent {
 }
 
 impl ProjectEvent {
+    /// Converts one of Docker's events. Returns `None` unless it is a prune, or creates or removes
+    /// a container of `project`.
     fn parse(message: EventMessage, project: &ComposeName) -> Option<Self> {
         let actor = message.actor.unwrap_or_default();
         let attributes = actor.attributes.unwrap_or_default();

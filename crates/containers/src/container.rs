@@ -1,4 +1,10 @@
 //! Describes a container, using information from the engine's API or from its state files.
+//!
+//! Usually netpipe asks Docker or Podman, as `docker inspect web` does. But when the engine calls
+//! netpipe in the middle of starting a container, it keeps that container locked and would not
+//! answer. netpipe then reads the engine's own files instead. Both ways produce a `Container`, so
+//! the rest of netpipe need not care, except that some fields are available from just one of the
+//! two sources.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -13,6 +19,7 @@ use crate::runc_init::is_full_container_id;
 use netpipe_spec::labels::is_one_off;
 use netpipe_spec::{BackendHealth, ComposeIdentity, Mac};
 
+/// What netpipe needs to know about one container of Docker or Podman.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Container {
     pub id: String,
@@ -130,6 +137,8 @@ impl From<ContainerInspectResponse> for Container {
 
         let id = inspected.id.unwrap_or_default();
         let state = inspected.state.unwrap_or_default();
+        // A container that is waiting to be restarted is reported as running too, but has no
+        // process that netpipe could use.
         let is_running = state.running == Some(true) && state.restarting != Some(true);
         let pid = if is_running {
             state.pid.unwrap_or_default()

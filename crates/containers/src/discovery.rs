@@ -1,5 +1,14 @@
-//! Queries an engine for service discovery: describes containers, and finds the *clients*, the
-//! containers that have opted in with a label.
+//! Queries an engine for service discovery, with which a container can ask netpipe about the other
+//! containers.
+//!
+//! A reverse proxy, for example, wants to know its backends' names, ports and labels, without being
+//! given Docker's socket. Such a container opts in with the label `netpipe.discovery=true`, and is
+//! then called a *client*. An image must not be able to opt in for the user, so a label that the
+//! container has merely inherited does not count.
+//!
+//! This file finds the clients, and reduces the engine's description of a container to what a
+//! client may see. That leaves out the environment, the command and the mounts, which may hold
+//! secrets.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,15 @@
 //! A blocking client for the Docker Engine API, which Podman's socket also serves.
 //!
-//! Callers use `EngineClient`. On its first request it creates a `BlockingApiClient`, which pairs
-//! the asynchronous `EngineApiClient` with a runtime, and lets signals interrupt a request.
+//! When the user runs `netpipe attach web br0 10.0.0.5/24`, netpipe asks the engine which process
+//! `web` is, and reaches the container's network namespace through that process. So the engine must
+//! run on this kernel, and one in a virtual machine, as with Docker Desktop, is refused. Much of
+//! the file turns a failed request into advice, such as a similar name for a mistyped one.
+//!
+//! Callers use `EngineClient`. When it first needs one, it creates a `BlockingApiClient`, which
+//! pairs the asynchronous `EngineApiClient` with a runtime, and lets Ctrl-C interrupt a request.
+//! There are two shortcuts for finding a container. A plain HTTP request avoids the cost of that
+//! runtime. And while the engine is starting a container and waits for netpipe, it would not answer
+//! about that container, so its files are read instead.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -40,6 +48,8 @@ pub struct EngineClient {
 }
 
 impl EngineClient {
+    /// Creates a client for the socket at `url`. With `None`, the socket is found as Docker's own
+    /// tools would find it.
     pub fn from_url(url: Option<&str>) -> Result<Self> {
         Ok(Self {
             socket: engine_socket::find(url)?,
@@ -224,6 +234,8 @@ impl EngineClient {
             .collect()
     }
 
+    /// Returns the engine's name and version, for display. Fails if the engine runs in a virtual
+    /// machine.
     pub fn version(&mut self, interrupt: &Interrupt) -> Result<String> {
         let version = self.system_version(interrupt)?;
         self.require_same_kernel(&version)?;
@@ -299,11 +311,14 @@ impl EngineClient {
     /// Fails if the engine reports that it runs in a virtual machine. Its containers' PIDs would
     /// then refer to unrelated processes on this host.
     pub fn reject_engine_in_vm(&mut self, interrupt: &Interrupt) -> Result<()> {
+        // An engine that is starting a container has called netpipe itself, so it runs on this
+        // kernel.
         if self.starting.is_some() {
             return Ok(());
         }
         match self.system_version(interrupt) {
             Ok(version) => self.require_same_kernel(&version),
+            // An engine that does not tell its version gets the benefit of the doubt.
             Err(_) => interrupt.fail_if_interrupted(),
         }
     }
@@ -339,6 +354,8 @@ impl EngineClient {
         ))
     }
 
+    /// Waits until the container `name` exists and runs, for the option `--wait`. Fails if
+    /// `timeout` passes first.
     pub fn wait_until_container_runs(
         &mut self,
         name: &str,
@@ -483,6 +500,7 @@ fn ambiguous_id_error(prefix: &str, candidates: &[String]) -> Error {
     .with_hint("specify a longer prefix, or a name")
 }
 
+/// Completes when a signal such as Ctrl-C arrives, or never if signals cannot be watched.
 async fn wait_for_interrupt(interrupt: &Interrupt) {
     // The cloned socket is non-blocking like the original, as Tokio requires.
     if let Some(socket) = interrupt.wakeup_socket()

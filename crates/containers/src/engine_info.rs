@@ -1,5 +1,10 @@
-//! The information that a container engine reports about itself, in particular the features (CDI,
-//! OCI runtimes) through which containers can request links from netpipe.
+//! The information that a container engine reports about itself, as in `docker info`.
+//!
+//! A container can ask netpipe for a link in two ways that depend on the engine's configuration. It
+//! can name a device that is described in a file of the Container Device Interface (CDI), which
+//! Docker supports from version 25 on. Or it can be started with an OCI runtime that calls netpipe.
+//! netpipe reads this information to see which of the two will work, and for a few other facts,
+//! such as the address pools from which Docker takes subnets.
 
 use std::path::{Path, PathBuf};
 
@@ -43,6 +48,7 @@ impl EngineInfo {
         self.info.docker_root_dir.as_ref().map(PathBuf::from)
     }
 
+    /// Returns whether Docker was installed as a snap, which shows in the location of its data.
     pub fn is_snap(&self) -> bool {
         self.data_root()
             .is_some_and(|root| root.starts_with("/var/snap"))
@@ -104,7 +110,8 @@ impl EngineInfo {
         }
     }
 
-    /// Returns the executable of the named OCI runtime in the engine's configuration.
+    /// Returns the executable of the named OCI runtime, or `None` if the engine has no such
+    /// runtime. The path is empty if the engine reports none.
     pub fn runtime_path(&self, name: &str) -> Option<&Path> {
         let runtime = self.info.runtimes.as_ref()?.get(name)?;
         Some(runtime.path.as_deref().unwrap_or_default().as_ref())

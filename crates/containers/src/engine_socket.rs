@@ -1,4 +1,12 @@
 //! Finds the container engine's socket, in the same way as the engine's own tools. Start at `find`.
+//!
+//! If `docker ps` shows the container `web`, then `netpipe attach web …` should find it too. So
+//! netpipe follows `DOCKER_HOST` and the active Docker context, and otherwise tries the default
+//! sockets of Docker and Podman.
+//!
+//! netpipe also saves the socket's path in its database entries, the *records*, to know later which
+//! engine a container belongs to. One socket can have several paths, such as `/var/run/docker.sock`
+//! and `/run/docker.sock`, or another one inside a container. `is_same_socket` allows for that.
 
 use std::env;
 use std::fs;
@@ -49,6 +57,8 @@ pub fn is_same_socket(a: impl AsRef<Path>, b: impl AsRef<Path>) -> bool {
     if a == b {
         return true;
     }
+    // A socket may be missing because its engine is stopped, or because the path is the host's and
+    // netpipe runs in a container. The two paths are then compared as the host would see them.
     if a.exists() && b.exists() {
         mounts::is_same_file(a, b)
     } else {
@@ -98,6 +108,8 @@ pub fn find(explicit_url: Option<&str>) -> Result<PathBuf> {
 fn first_default_socket() -> Result<PathBuf> {
     let is_socket =
         |path: &str| fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket());
+    // Both sockets exist, but nobody listens on Docker's, as when a stopped or removed Docker has
+    // left the file behind.
     if DEFAULT_SOCKETS.into_iter().all(is_socket)
         && engine_status::is_stale_socket(Path::new(DOCKER_SOCKET))
     {

@@ -1,6 +1,9 @@
-//! Checks whether an engine is running, without connecting to a socket on which only systemd
-//! listens. A connection would start an engine that systemd socket-activates, even if an
-//! administrator has stopped it on purpose.
+//! Checks whether an engine is running, without starting it by accident.
+//!
+//! The obvious check is to connect to `/run/docker.sock`. But on most hosts systemd owns that
+//! socket, and starts Docker as soon as someone connects. After `systemctl stop docker`, netpipe's
+//! daemon would bring Docker straight back. So netpipe first looks in `/proc` to see whether
+//! Docker's own process has the listening socket open, and stays away if just systemd has.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -72,6 +75,8 @@ async fn wait_until_idle_connection_closes(socket: &Path) -> std::io::Result<()>
     Ok(())
 }
 
+/// Returns whether the engine accepts connections. Does not connect if that would make systemd
+/// start Docker.
 pub fn is_engine_running(socket: &Path) -> bool {
     !is_only_systemd_listening(socket) && UnixStream::connect(socket).is_ok()
 }

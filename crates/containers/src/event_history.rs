@@ -1,5 +1,11 @@
 //! Detects whether Docker's lists of containers and other objects may have changed, using the last
 //! 256 events that Docker keeps in memory (moby: `daemon/events`).
+//!
+//! Listing many containers is slow, so a caller may want to reuse an earlier list. Along with the
+//! list it saves a *bookmark*, the time of Docker's latest event. Later it asks for the events from
+//! that time on. If the bookmarked event is still the first, Docker has not restarted and has
+//! forgotten nothing. If the rest are just execs and health checks, the list is still good. In any
+//! case of doubt, the answer is that it may have changed.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -59,6 +65,7 @@ impl EngineClient {
             // The log does not reach back far enough, so it may have lost a change.
             return None;
         };
+        // Any other event since shortly before the listing may or may not be reflected in the list.
         let recent = &events[last_old + 1..];
         if !recent.iter().all(PastEvent::is_exec_or_health_event) {
             return None;

@@ -1,5 +1,13 @@
-//! Watches the events of an engine's containers and networks. Start at `watch_events`, which passes
-//! each `EngineEvent` to a callback. The callback returns whether to keep watching.
+//! Watches the events of an engine's containers and networks, as `docker events` does.
+//!
+//! `netpipe agent` has to react when a container starts, stops or is removed: a restarted container
+//! needs its links again, and a removed one frees its addresses. `watch_events` passes each such
+//! `EngineEvent` to a callback, which returns whether to keep watching. The differences between
+//! Docker's and Podman's events are smoothed over here.
+//!
+//! The watch outlives the engine. When Docker stops, the callback gets `Disconnected`, and the
+//! watch sleeps until something changes in the socket's directory. After the next `Connected`, the
+//! caller has to look at the containers afresh, because events may have been missed.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -144,6 +152,8 @@ fn stream_while_engine_listens(
     on_event: &mut dyn FnMut(EngineEvent) -> bool,
 ) -> Result<ControlFlow<()>> {
     let mut attempts_left = MAX_CONNECT_ATTEMPTS;
+    // Stop trying when the socket is gone, or when just systemd listens on it, because connecting
+    // would then start Docker.
     while attempts_left > 0 && socket.exists() && !engine_status::is_only_systemd_listening(socket)
     {
         match stream_once(socket, on_event)? {
@@ -305,6 +315,8 @@ fn may_concern_container(message: EventMessage, name: &str) -> bool {
 }
 
 impl EngineEvent {
+    /// Converts an engine's message. Returns `None` if the event does not concern netpipe, or lacks
+    /// a needed field.
     fn from_message(message: EventMessage) -> Option<Self> {
         let action = message.action?;
         let actor = message.actor?;
@@ -347,6 +359,7 @@ impl EngineEvent {
             .get(COMPOSE_PROJECT_LABEL)
             .and_then(|name| name.parse().ok());
 
+        // Docker appends a detail to some actions, as in `health_status: healthy`.
         let (action, result) = action.split_once(": ").unwrap_or((action, ""));
         match action {
             "start" | "unpause" => Some(Self::Started {

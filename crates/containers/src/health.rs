@@ -1,6 +1,14 @@
 //! Reads a container's health, and the signals sent to stop it, from its engine. Start at
-//! `EngineClient::query_health_and_signals`. Docker has no state for a container that is stopping,
-//! so callers compare the signals that were *sent* with those that *would stop* it.
+//! `EngineClient::query_health_and_signals`.
+//!
+//! netpipe can balance a service's connections over several containers, and should send no new ones
+//! to a container that is unhealthy or shutting down. After `docker stop web`, the container may
+//! take ten seconds to exit, but Docker has no state for that and still reports it as running. The
+//! only trace is a `kill` event with the signal. So callers compare the signals that were *sent*
+//! with those that *would stop* the container. A `docker kill --signal HUP` that reloads a
+//! configuration then does not count.
+//!
+//! Podman is the other way round. It sends no such event, but has the state `stopping`.
 
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
@@ -202,6 +210,8 @@ async fn query_signals_since_start(
         let actor = message.actor.unwrap_or_default();
         let signal = || actor.attributes.as_ref()?.get("signal")?.parse().ok();
         match (message.action.as_deref(), signal()) {
+            // Signals from before the container's last start no longer matter. Seeing that start
+            // also proves that no later event has been forgotten.
             (Some("start"), _) => signals = SentSignals::empty_since_start(),
             (_, Some(signal)) => signals.add(signal),
             _ => {}
@@ -279,6 +289,7 @@ pub(super) fn healthcheck_status(inspected: &ContainerInspectResponse) -> Option
             .as_deref()
     };
     let result = status().and_then(|status| parse_health_status(status.as_ref()));
+    // A container whose check has no result yet counts as starting.
     result.or_else(|| is_healthcheck_enabled(test()).then_some(BackendHealth::Starting))
 }
 

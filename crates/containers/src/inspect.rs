@@ -1,6 +1,12 @@
-//! A fast path for inspecting a container, with which most commands on a container begin. It uses
-//! plain HTTP without an async runtime, because starting the full client takes longer than the
-//! engine takes to respond.
+//! A fast path for inspecting a container, with which most commands on a container begin.
+//!
+//! `netpipe attach web br0 10.0.0.5/24` first has to ask the engine about `web`. Starting the full
+//! client, with its async runtime, takes longer than the engine takes to respond. So this file
+//! writes one line of HTTP to the socket, `GET /containers/web/json`, and reads the answer by hand.
+//!
+//! It handles just the usual case, a plain response with status 200. For an unknown container, a
+//! chunked response or a refused connection it returns `None`, and the caller asks again with the
+//! full client, which can explain what is wrong.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -31,6 +37,8 @@ pub(super) fn try_inspect_via_raw_http(
     interrupt: &Interrupt,
     side_task: &dyn Fn(),
 ) -> Result<Option<Container>> {
+    // The name goes into the request's path without escaping, so an unusual one is left to the full
+    // client.
     let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     if name.is_empty() || !name.bytes().all(is_name_byte) {
         return Ok(None);
@@ -121,6 +129,8 @@ fn split_http_head_and_body(response: &[u8]) -> Option<(&str, &[u8])> {
     Some((head, response.get(end + 4..)?))
 }
 
+/// Returns whether the body has reached the length that `Content-Length` announces. Without that
+/// header the answer is `false`, and the response ends when the connection closes.
 fn is_response_complete(response: &[u8]) -> bool {
     let is_complete = split_http_head_and_body(response).and_then(|(head, body)| {
         let mut fields = head.split("\r\n").filter_map(|line| line.split_once(':'));

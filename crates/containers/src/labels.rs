@@ -1,9 +1,16 @@
 //! A container's labels and annotations, some of which may be inherited from its image.
 //!
-//! Some of netpipe's labels grant access, so they are *distrusted* if they come from an image. An
-//! *access list* is a label such as `netpipe.out`, which says what traffic the container may have.
-//! A *Compose service* is an entry of a Compose file. A plain *service* is netpipe's load-balanced
-//! name for containers, its *backends*.
+//! Users configure netpipe with labels. `netpipe.publish=8080:80` opens a port,
+//! `netpipe.service=api` makes the container a *backend* of the load-balanced *service* `api`, and
+//! `netpipe.out=none` is an *access list*, which says what traffic the container may have. But an
+//! engine merges the labels of the image into those of the container, and an image from the
+//! internet must not be able to open ports. So the labels that grant access are *distrusted* if
+//! they come from an image. The engine does not say where a label came from, so one counts as
+//! inherited if the image has it with the same value.
+//!
+//! The file also deals with the opposite problem. Compose runs a `pre_start` hook in a container
+//! that lacks the labels of its *Compose service*, the entry in the Compose file, and the hook
+//! would escape that service's access lists. `inherit_hook_service_labels` copies them over.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Deref;
@@ -79,8 +86,10 @@ impl EngineLabels {
         self.annotations.iter().any(|annotation| annotation == name)
     }
 
-    /// Returns the id of the image that must be inspected before these labels can be trusted, if
-    /// any.
+    /// Returns the id of the image that must be inspected before these labels can be trusted.
+    ///
+    /// `None` means that no check is needed or possible: none of the labels is a distrusted one,
+    /// the image's labels have been removed already, or the container has no image.
     pub fn image_needing_label_check(&self) -> Option<&str> {
         let is_distrusted =
             |name: &String| is_distrusted_from_image(name) && !self.is_annotation(name);
@@ -117,6 +126,8 @@ impl EngineLabels {
         if !self.may_be_hook() {
             return Ok(None);
         }
+        // Compose creates a hook's container with `--volumes-from` and the full id of the service's
+        // container, which is the only trace of that container.
         if let [id] = volumes_from
             && is_full_container_id(id)
         {
@@ -135,8 +146,8 @@ impl EngineLabels {
         Ok(None)
     }
 
-    /// A hook's container names a Compose service, but lacks the configuration hash that the
-    /// service's own containers have.
+    /// Returns whether these labels could be those of a `pre_start` hook: they name a Compose
+    /// service, but lack the configuration hash that the service's own containers have.
     fn may_be_hook(&self) -> bool {
         compose_project_and_service(self).is_some() && !self.contains_key(COMPOSE_HASH_LABEL)
     }
@@ -155,6 +166,8 @@ impl EngineLabels {
             return;
         }
 
+        // The container whose volumes are shared must be one that Compose has created for the same
+        // project and service.
         if !service.contains_key(COMPOSE_HASH_LABEL)
             || compose_project_and_service(service) != compose_project_and_service(self)
         {

@@ -1,7 +1,12 @@
 //! Lists an engine's containers and images, and decides which of a container's labels take effect.
 //!
-//! A container inherits its image's labels, but an image is not trusted to configure netpipe. The
-//! exception is access lists, the labels that restrict a container's traffic.
+//! The lists are those of `docker ps -a` and `docker images`, reduced to what netpipe uses.
+//!
+//! Labels need more care, because they configure netpipe. A container inherits its image's labels,
+//! so an image with `netpipe.publish=8080:80` could open a port without the user's knowledge.
+//! `remove_image_labels` therefore asks the engine for the image's own labels, and discards those
+//! that the container merely repeats. The exception is *access lists*, labels such as
+//! `netpipe.out=none`, because an image can only restrict its traffic with them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -71,6 +76,7 @@ fn format_port_mapping(port: PortSummary) -> String {
 }
 
 impl ListedContainer {
+    /// Converts one entry of the engine's list. Returns `None` if the entry has no id or no name.
     pub(super) fn from_list_entry(entry: ContainerListEntry) -> Option<Self> {
         let summary = entry.summary;
         let host_config = summary.host_config.unwrap_or_default();
@@ -115,6 +121,7 @@ impl ListedContainer {
 
 impl ListedImage {
     fn from_summary(mut summary: ImageSummary) -> Self {
+        // An engine may list an untagged image under this placeholder, which is no real name.
         summary.repo_tags.retain(|name| name != "<none>:<none>");
         Self {
             id: summary.id,
