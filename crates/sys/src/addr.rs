@@ -1,4 +1,13 @@
 //! Lists, adds and deletes the IP addresses of interfaces (rtnetlink(7), ip-address(8)).
+//!
+//! When `netpipe attach web br0 10.0.0.5/24` gives a container its address, netpipe does not run
+//! `ip address add`, but sends the same netlink request from here. Each function acts in the
+//! network namespace in which its socket was opened, and identifies a link by its interface index.
+//!
+//! There are three ways to add an address. `add` is for one that stays. `add_with_lifetimes` is for
+//! a DHCP lease, which the kernel then removes by itself when it expires.
+//! `add_expiring_noprefixroute` is for a short-lived copy, such as `10.0.0.5/32`, that keeps an
+//! address usable while netpipe changes it.
 
 use std::net::IpAddr;
 
@@ -42,6 +51,7 @@ impl InterfaceAddress {
     }
 }
 
+/// Lists the IPv4 and IPv6 addresses of all links in the socket's namespace.
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<InterfaceAddress>> {
     let replies = netlink.dump(&RouteNetlinkMessage::GetAddress(AddressMessage::default()))?;
     Ok(replies
@@ -147,6 +157,8 @@ pub fn add_expiring_noprefixroute(
     )
 }
 
+/// Extracts the address from one message of a dump. Returns `None` if the message is of another
+/// type, or has no valid address and prefix length.
 fn parse_address_message(reply: RouteNetlinkMessage) -> Option<InterfaceAddress> {
     let RouteNetlinkMessage::NewAddress(message) = reply else {
         return None;

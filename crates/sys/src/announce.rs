@@ -1,5 +1,11 @@
 //! Announces an address's owner to its neighbours, with gratuitous ARP (RFC 5227 section 3) and
 //! unsolicited neighbour advertisements (RFC 4861 section 7.2.6).
+//!
+//! Suppose `netpipe attach web br0 10.0.0.5/24` gives `web` an address that another container had a
+//! moment ago. The other machines on the bridge still have the old MAC in their neighbour caches,
+//! and would keep sending to it until those entries expire. So netpipe tells them the new MAC
+//! without being asked. It builds the Ethernet frames itself, and sends them through a packet
+//! socket.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::OwnedFd;
@@ -12,6 +18,8 @@ use crate::arp_probe::{build_arp_request, send_raw_ethernet_frame};
 use crate::netlink::KernelResult;
 use netpipe_spec::Mac;
 
+/// How often each address is announced. Nobody acknowledges an announcement, so a lost frame would
+/// go unnoticed.
 const ANNOUNCEMENT_COUNT: usize = 3;
 
 /// The Ethernet address of ff02::1, all nodes (RFC 2464 section 7).

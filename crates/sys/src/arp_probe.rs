@@ -2,10 +2,17 @@
 //! 4861 section 7.2). netpipe builds the frames itself, so the kernel's neighbour table, which
 //! other programs use, is not changed.
 //!
-//! A *query* is any such request. A *DAD probe* (duplicate address detection) is a query without a
-//! source address, which checks whether an address is in use. `probe_neighbours_by_arp_or_ndp`
-//! sends ordinary queries, and the other two `probe_` functions send DAD probes. Start at
-//! `query_with_retransmits`. The socket functions follow it, and then the frame formats.
+//! Before netpipe gives `10.0.0.5` to a container on a LAN, it wants to know whether a printer or
+//! some other machine already uses that address. It asks "who has `10.0.0.5`?" without a source
+//! address, which is called a *DAD probe* (duplicate address detection). Any reply means that the
+//! address is taken. `probe_addresses_in_use` and `probe_macs_using_ip` ask in this way.
+//!
+//! At other times a neighbour is supposed to answer, such as the gateway after
+//! `netpipe bridge port add` has moved the host's address to a bridge.
+//! `probe_neighbours_by_arp_or_ndp` then sends ordinary requests, with a source address. The code
+//! calls both kinds of request a *query*.
+//!
+//! Start at `query_with_retransmits`. The socket functions follow it, and then the frame formats.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -385,6 +392,8 @@ fn neighbour_advert_bpf_filter() -> [libc::sock_filter; 6] {
     ]
 }
 
+/// Sends a query's frame, and treats a link that cannot send at the moment like a neighbour that
+/// does not reply.
 fn send_frame_ignoring_transient_errors(
     socket: &OwnedFd,
     link: u32,
@@ -425,10 +434,13 @@ enum FrameRead {
     Reply { sender: IpAddr, mac: Mac },
 }
 
+/// Reads one frame from the socket, if there is one, and reports who has replied in that frame.
 fn read_reply_nonblocking(socket: &OwnedFd) -> KernelResult<FrameRead> {
     let mut frame = [0; 128];
     let length = match nix::unistd::read(socket, &mut frame) {
         Ok(length) => length,
+        // No frame is waiting, a signal has arrived, or the link is down. None of these ends a
+        // probe, which goes on until its deadline.
         Err(Errno::EAGAIN | Errno::EINTR | Errno::ENETDOWN) => return Ok(FrameRead::QueueEmpty),
         Err(errno) => return Err(errno.into()),
     };
@@ -490,6 +502,8 @@ pub(super) fn build_arp_request(mac: Mac, neighbour: Ipv4Addr, source: Ipv4Addr)
 /// 2.7.1). Includes the source link-layer address option (type 1), unless `source` is unspecified
 /// (RFC 4861 section 4.3).
 fn build_neighbour_solicitation(mac: Mac, neighbour: Ipv6Addr, source: Ipv6Addr) -> Vec<u8> {
+    // The solicited-node group and its MAC both end in the last three bytes of the neighbour's
+    // address.
     let [.., a, b, c] = neighbour.octets();
     let group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c];
 

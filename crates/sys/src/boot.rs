@@ -1,5 +1,10 @@
 //! Identifies the machine, its kernel and its current boot, and reports how far booting has
-//! progressed. A record is an entry in netpipe's database.
+//! progressed.
+//!
+//! netpipe keeps a database with an entry, called a *record*, for each link that it has created.
+//! The database survives a reboot, but the links do not, and several hosts can share it. So a
+//! reader of a record needs to know which host wrote it, and whether that was before the last
+//! reboot. The host name, the machine id and the boot id answer these questions.
 
 use std::path::Path;
 use std::process::Command;
@@ -29,6 +34,8 @@ pub enum BootPhase {
 /// Returns systemd's boot phase, or `None` if the host has no systemd or the phase cannot be
 /// determined. Runs `systemctl`, because the state is available only over D-Bus.
 pub fn query_systemd_phase() -> Option<BootPhase> {
+    // systemd creates the directory `/run/systemd/system` when it is the host's init process
+    // (sd_booted(3)).
     if !Path::new("/run/systemd/system").exists() {
         return None;
     }

@@ -1,7 +1,13 @@
 //! Reads and changes the VLANs of bridges and their ports (bridge(8), net/bridge/br_vlan.c).
 //!
-//! `list` reads them, and `add` and `delete` change them. A port's PVID is the VLAN that receives
-//! its untagged frames.
+//! `netpipe attach web br0 10.0.0.5/24 --vlan 20` puts the container's port of `br0` into VLAN 20.
+//! The container knows nothing about tags, so the port sends that VLAN's frames untagged, and 20
+//! becomes the port's *PVID*: the VLAN to which the bridge assigns the untagged frames that arrive
+//! on the port. All of this takes effect once VLAN filtering is turned on for the bridge.
+//!
+//! `list` does the work of `bridge vlan show`, and `add` and `delete` that of `bridge vlan add` and
+//! `bridge vlan del`. The bridge device itself can be in VLANs too, which is how the host takes
+//! part in them.
 
 use netlink_packet_route::link::{
     BridgeVlanInfoFlags as Flags, LinkAttribute, LinkExtentMask, LinkMessage,
@@ -63,6 +69,8 @@ pub fn set_filtering(netlink: &mut NetlinkSocket, bridge: &IfName, on: bool) -> 
     set_bridge_option_and_verify(netlink, bridge, message, |link| link.vlan_filtering == on)
 }
 
+/// Chooses whether the bridge filters by 802.1Q or by 802.1ad tags. Fails with `EOPNOTSUPP` if the
+/// kernel ignores the request.
 pub fn set_protocol(
     netlink: &mut NetlinkSocket,
     bridge: &IfName,
@@ -219,6 +227,8 @@ fn add_listed_vlans(vlans: &mut PortVlans, af_spec: &[u8]) {
         .filter(|(kind, _)| *kind == IFLA_BRIDGE_VLAN_INFO)
         .filter_map(|(_, value)| VlanInfo::parse(value));
 
+    // The kernel lists the VLANs 10 to 20 as two entries: 10 with the flag `RangeBegin`, and then
+    // 20 with `RangeEnd`. A single VLAN has neither flag.
     let mut range_start = 0;
     for VlanInfo { flags, id } in entries {
         if flags.contains(Flags::RangeBegin) {

@@ -1,7 +1,14 @@
-//! The privileges of this process (capabilities(7)).
+//! Reads the privileges of netpipe itself and of other processes from `/proc` (capabilities(7)).
+//!
+//! There are two questions. The first is what netpipe may do right now, so that it can tell the
+//! user about a missing privilege; the *effective* set answers that. The second is what a container
+//! might do, such as change its own network after `docker run --cap-add NET_ADMIN`. The *bounding*
+//! set of the container's process answers that, because it limits what executing a program can
+//! grant.
 
 use netpipe_base::{Error, Result, ResultExt};
 
+/// A Linux capability that matters to netpipe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Capability {
     NetAdmin,
@@ -69,6 +76,8 @@ fn read_bounding_set(pid: u32) -> Option<u64> {
     parse_capability_mask(&status, "CapBnd:")
 }
 
+/// Parses the hexadecimal mask in the line of a `status` file that starts with `set`, such as
+/// `CapEff:`. Returns `None` if the line is missing or malformed.
 fn parse_capability_mask(status: &str, set: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix(set))?;
     u64::from_str_radix(line.trim(), 16).ok()

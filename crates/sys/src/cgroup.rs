@@ -1,4 +1,12 @@
 //! Reads control groups and their processes from the cgroup file systems (cgroups(7)).
+//!
+//! An engine puts each container into a cgroup of its own, which is a directory such as
+//! `/sys/fs/cgroup/system.slice/docker-<ID>.scope`. By walking these directories, netpipe can find
+//! a container's processes without asking the engine. A process in turn leads to the container's
+//! network namespace, and to the traffic counters that `netpipe stats` shows.
+//!
+//! Containers start and stop during such a walk, so a cgroup or process that cannot be read is
+//! treated as absent, not as an error.
 
 use std::fs::{self, DirEntry};
 use std::io;
@@ -81,6 +89,8 @@ pub fn list_children(group: &Path) -> Vec<PathBuf> {
 /// Returns a cgroup and all its descendants, with parents before their children.
 pub fn list_subtree(group: &Path) -> Vec<PathBuf> {
     let mut groups = vec![group.to_owned()];
+    // `groups` is also the queue of a breadth-first walk: the children of the cgroups before index
+    // `next` have been appended already.
     let mut next = 0;
     while next < MAX_CGROUPS_SCANNED
         && let Some(group) = groups.get(next)
@@ -109,7 +119,8 @@ fn parse_pids(text: &str) -> impl Iterator<Item = u32> {
         .filter(|pid| *pid != 0)
 }
 
-/// Returns the PID of any process in the cgroup or its descendants.
+/// Returns the PID of any process in the cgroup or its descendants, or `None` if they have no
+/// visible process.
 pub fn find_any_pid(files: &OpenFileCache, group: &Path) -> Option<u32> {
     let first_pid = |group: &Path| parse_pids(&files.read(group, CGROUP_PROCS_FILE)).next();
     first_pid(group).or_else(|| {
@@ -141,6 +152,8 @@ fn read_proc_file(pid: u32, name: &str) -> Option<String> {
 
 /// Returns whether the process has PID 1 in its innermost PID namespace.
 fn is_init_of_pid_namespace(pid: u32) -> bool {
+    // The `NSpid:` line has one PID for each nested namespace, with the innermost last, such as
+    // `4711` and `1` for a container's init process.
     let is_pid_one = |line: &str| line.starts_with("NSpid:") && line.ends_with("\t1");
     read_proc_file(pid, "status").is_some_and(|status| status.lines().any(is_pid_one))
 }

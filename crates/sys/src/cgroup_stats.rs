@@ -1,6 +1,13 @@
 //! Reads the resource usage of a control group, from cgroup v1 or v2. See cgroups(7), and
 //! Documentation/admin-guide/cgroup-v1 and cgroup-v2.rst in Linux.
 //!
+//! `netpipe stats` and `netpipe metrics` report the CPU, memory and disk use of containers, and
+//! take the numbers straight from each container's cgroup. The two versions of cgroups keep the
+//! same facts in different files and units. CPU time, for example, is `cpuacct.usage` in
+//! nanoseconds in v1, but the line `usage_usec` of `cpu.stat` in v2. This module hides the
+//! difference. A counter whose file is missing, as when the container has just stopped, reads as
+//! zero.
+//!
 //! Start at `CgroupControllerMounts`: `find` locates the hierarchies, `read_usage` returns the main
 //! counters, and `read_detailed_stats` the rest. The helpers below it come in pairs, `_v1` and
 //! `_v2`, in this order: memory, disk totals, detailed statistics, and I/O by device.
@@ -143,6 +150,8 @@ impl CgroupControllerMounts {
         };
         let cpuacct = v1_mount_point("cpuacct");
         let unified = mounts.iter().find(|mount| mount.kind == "cgroup2");
+        // A host can mount both versions at once. If `cpuacct` is mounted as v1, the counters are
+        // read from v1.
         if let Some(unified) = unified.filter(|_| cpuacct.is_none()) {
             return Ok(Self::V2(unified.point.clone()));
         }
@@ -267,6 +276,8 @@ fn find_stat_value(text: &str, key: &str) -> u64 {
 /// as `i64::MAX`, rounded down to whole pages.
 const NO_MEMORY_LIMIT: u64 = i64::MAX as u64 & !0xffff;
 
+/// Reads a cgroup v1 memory limit in bytes. Returns `None` if the file is missing, or has the huge
+/// number that means "no limit".
 fn read_memory_limit_if_set(
     files: &OpenFileCache,
     group: &Path,
@@ -352,6 +363,7 @@ fn position_in_block_device_stack(device: &str) -> BlockStackPosition {
         let entries = fs::read_dir(format!("/sys/dev/block/{device}/{directory}"));
         entries.is_ok_and(|mut entries| entries.next().is_some())
     };
+    // In sysfs, `slaves` lists the block devices below a device, and `holders` those above it.
     let position = match (has_entries("slaves"), has_entries("holders")) {
         (false, _) => BlockStackPosition::Lowest,
         (true, false) => BlockStackPosition::Top,
@@ -477,6 +489,8 @@ fn read_detailed_stats_v1(
 fn read_detailed_stats_v2(files: &OpenFileCache, group: &Path) -> CgroupDetailedStats {
     let times = files.read(group, "cpu.stat");
     let seconds = |key| find_stat_value(&times, key) as f64 / 1e6;
+    // `cpu.max` has the quota and the period, as in `50000 100000`. Without a limit the quota is
+    // `max`, which does not parse and becomes `None`.
     let cpu_max = files.read_cached_setting(group, "cpu.max");
     let mut cpu_max_fields = cpu_max
         .split_ascii_whitespace()

@@ -1,9 +1,18 @@
 //! Queries and deletes entries in the kernel's connection tracking (conntrack) table.
 //!
-//! A *flow* is one entry. It has two *tuples*, the addresses and ports of its original direction
-//! and of its replies, which differ under NAT. A flow keeps its translation when the NAT rules
-//! change, so the public `delete_` functions remove outdated flows. Each of them dumps the table
-//! with `FlowDump::fetch`, selects flows, and passes their keys to `delete_keys`.
+//! The kernel decides how to translate a connection when it sees the first packet, and remembers
+//! the decision in an entry of this table, called a *flow*. Suppose a client sends UDP to the
+//! published port `192.0.2.10:5353`, which leads to a container at `10.1.0.5:53`. The flow then has
+//! two *tuples* of addresses and ports: the original direction, from the client to
+//! `192.0.2.10:5353`, and the reply direction, from `10.1.0.5:53` to the client.
+//!
+//! If another container takes the port over, netpipe changes the NAT rules, but the flow keeps
+//! leading to `10.1.0.5` for as long as the client keeps sending. The public `delete_` functions
+//! remove such outdated flows, so that the next packet meets the new rules. Each of them dumps the
+//! table with `FlowDump::fetch`, selects flows, and passes their keys to `delete_keys`.
+//!
+//! The other functions just read: how full the table is, how many connections each server has, and
+//! whether a ping of `netpipe trace` was translated.
 //!
 //! Source: linux/netfilter/nfnetlink_conntrack.h, net/netfilter/nf_conntrack_netlink.c.
 
@@ -159,6 +168,8 @@ pub struct ConntrackFlow {
 }
 
 impl ConntrackFlow {
+    /// Parses one entry of a dump. Returns `None` if the entry is neither TCP nor UDP, or is
+    /// incomplete.
     fn parse(body: &[u8]) -> Option<Self> {
         let attributes = entry_attributes(body)?;
         let original = attributes.find_nested(CTA_TUPLE_ORIG)?;
@@ -269,6 +280,8 @@ pub fn delete_matching_udp_flows(
     let stale_flows = dump
         .flows
         .into_iter()
+        // The protocol is checked again, because a kernel before 5.8 ignores the filter in the
+        // request.
         .filter(|flow| flow.transport == L4Protocol::Udp && is_stale(flow));
     delete_keys(&mut dump.socket, stale_flows.map(|flow| flow.key))
 }
@@ -285,10 +298,13 @@ pub fn delete_unreplied_tcp_flows(
     let full_timeout = read_sysctl_u32("net/netfilter/nf_conntrack_tcp_timeout_syn_sent")
         .unwrap_or(DEFAULT_SYN_SENT_TIMEOUT_SECS);
     let mut filter = build_family_filter(family);
+    // Ask for the flows whose status has the bit `IPS_SEEN_REPLY` clear, which are those that the
+    // server has not answered.
     filter.put(CTA_STATUS, &0_u32.to_be_bytes());
     filter.put(CTA_STATUS_MASK, &IPS_SEEN_REPLY.to_be_bytes());
 
-    // Dump the candidates, and note the unresponsive servers. The parser must be an `Fn`.
+    // Dump the candidate connections, and note which servers have left one of them waiting for too
+    // long. The set is in a `RefCell` because the parser must be an `Fn`.
     let unresponsive_servers = RefCell::new(BTreeSet::new());
     let parse_candidate = |body: &[u8]| {
         let flow = parse_unreplied_tcp_flow(body).filter(&is_stale)?;
@@ -429,7 +445,8 @@ fn parse_unreplied_tcp_flow(body: &[u8]) -> Option<ConntrackFlow> {
     (flow.transport == L4Protocol::Tcp && is_unreplied).then_some(flow)
 }
 
-/// Returns how many seconds ago the flow's timer was set to `full_timeout`.
+/// Returns how many seconds ago the flow's timer was set to `full_timeout`. The kernel reports the
+/// time that is left, so the age is the difference.
 fn idle_secs(body: &[u8], full_timeout: u32) -> Option<u32> {
     let secs_until_expiry = entry_attributes(body)?.find_be32(CTA_TIMEOUT)?;
     Some(full_timeout.saturating_sub(secs_until_expiry))
@@ -461,6 +478,8 @@ fn parse_server_if_open(body: &[u8], udp_timeouts: &UdpTimeouts) -> Option<IpAdd
             status & IPS_SEEN_REPLY != 0 && TCP_OPEN_STATES.contains(state)
         }
         L4Protocol::Udp => {
+            // The kernel can give a UDP flow a longer timeout once it has seen sustained traffic in
+            // both directions, and marks such a flow as assured.
             let full_timeout = if status & IPS_ASSURED == 0 {
                 udp_timeouts.unassured
             } else {

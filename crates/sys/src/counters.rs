@@ -1,4 +1,8 @@
-//! The counters of a namespace's network interfaces (proc_pid_net(5)).
+//! Reads the traffic counters of a namespace's network interfaces (proc_pid_net(5)).
+//!
+//! `netpipe stats` shows how much each container has sent and received. The file
+//! `/proc/<PID>/net/dev` describes the network namespace of that process, so one read gives the
+//! counters of all the container's interfaces, without entering the namespace.
 
 use std::io;
 use std::path::Path;
@@ -30,6 +34,8 @@ pub fn read_proc_net_dev(proc_dir: &Path) -> io::Result<Vec<InterfaceCounters>> 
     Ok(interfaces)
 }
 
+/// Returns whether the interface is an idle device such as `gre0`, which the kernel creates in each
+/// namespace once a tunnel module is loaded.
 fn is_unused_fallback_device(interface: &InterfaceCounters) -> bool {
     let no_traffic = OneWayTrafficCounters::default();
     interface.received == no_traffic

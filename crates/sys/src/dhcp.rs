@@ -2,9 +2,20 @@
 //! it. Everything runs in the calling thread's namespace. Server replies are returned without
 //! validation.
 //!
-//! Start at `request_lease`. A request is a series of *attempts*, each with a new mozim client.
-//! mozim ignores most NAKs and unusable replies, so a *sniffer* (`dhcp_sniffer`) watches the link
-//! for them. `dhcp_renewal` keeps a lease alive afterwards.
+//! After `netpipe attach web br0 dhcp`, netpipe asks for the container's address itself, so the
+//! container needs no DHCP client. If the interface had an address before, the first *attempt* asks
+//! for that address again. If a server refuses with a NAK, or nobody confirms the address in time,
+//! the next attempt starts with a new mozim client and accepts any address.
+//!
+//! mozim ignores most NAKs and unusable replies, and would simply keep waiting. So a packet socket,
+//! the *sniffer* of `dhcp_sniffer`, watches the same link. It lets a request start over after a
+//! NAK, and lets the error say what a server offered.
+//!
+//! A caller that still has a valid lease need not fail just because the server is down. Such a
+//! caller sets `stop_on_silence`, gets `None` after a few seconds without any reply, and can go on
+//! with the old lease.
+//!
+//! Start at `request_lease`. `dhcp_renewal` keeps a lease alive afterwards.
 
 use std::future::pending;
 use std::hash::{BuildHasher, RandomState};
@@ -100,6 +111,8 @@ impl From<&MozimLease> for Dhcp4Lease {
         Self {
             address: lease.yiaddr,
             mask: lease.subnet_mask,
+            // If the reply has no server identifier option, the message's `siaddr` field stands in
+            // for the server's address.
             server: if lease.srv_id.is_unspecified() {
                 lease.siaddr
             } else {
@@ -247,7 +260,9 @@ pub(super) async fn request_lease_async(
             AttemptOutcome::Stalled => {}
         }
 
-        // Start again, and ask for any address.
+        // The attempt has failed, so the next one asks for any address. One NAK is normal when the
+        // previous address is no longer valid, but a server that keeps refusing gets a pause
+        // between attempts.
         if nak_count > 1 {
             sleep_until(overall.min(Instant::now() + RETRY_DELAY)).await;
         }
@@ -265,6 +280,8 @@ async fn run_attempt(
 ) -> Result<AttemptOutcome> {
     let mut step_deadline = first_step_deadline;
     loop {
+        // The silence deadline applies until the first reply. Any reply, even an unusable one,
+        // shows that a server is there and is worth waiting for.
         let watches_silence = deadlines.stop_on_silence && sniffer.last_reply_summary.is_none();
         let state = tokio::select! {
             biased;
@@ -292,6 +309,8 @@ async fn run_attempt(
     }
 }
 
+/// Builds the error for a request that has run out of time. The message tells a server that
+/// answered badly from a link on which no server answered.
 fn no_lease_error(
     client_config: &Dhcp4ClientConfig,
     sniffer: &OwnDhcpReplySniffer,

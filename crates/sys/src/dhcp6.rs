@@ -1,7 +1,13 @@
 //! A DHCPv6 client (RFC 8415) based on the mozim crate. It requests one non-temporary address.
 //!
-//! `request_lease` obtains a lease, `Dhcp6RenewalClient` keeps it alive, and `send_release` returns
-//! it. Clients and servers identify themselves by a DUID (DHCP unique identifier).
+//! netpipe runs this client on a container's behalf, inside the container's network namespace.
+//! `request_lease` obtains a lease when the interface is attached, `Dhcp6RenewalClient` keeps it
+//! alive, and `send_release` returns it to the server.
+//!
+//! These can run in different processes, hours apart, so a mozim client cannot simply be kept. The
+//! caller keeps a `Dhcp6Binding` instead, with the address, the server and the remaining times,
+//! from which `build_mozim_lease` rebuilds mozim's state. In DHCPv6, clients and servers identify
+//! themselves by a DUID (DHCP unique identifier), not by a MAC or an address.
 
 use std::net::Ipv6Addr;
 use std::time::Duration;
@@ -108,7 +114,8 @@ pub fn request_lease(
         tokio::select! {
             biased;
             error = wait_for_interrupt(interrupt) => Err(error),
-            // This arm comes first, so it wins if both timeouts are equal.
+            // The silence timeout is listed before the overall timeout, so that the result is
+            // `None` instead of an error when both are equal.
             () = sleep(silence_timeout), if stop_on_silence => Ok(None),
             () = sleep(timeout) => Err(no_lease_error(client_config, timeout)),
             result = request_lease_async(client_config) => result.map(Some),
@@ -171,6 +178,7 @@ fn build_mozim_lease(client_config: &Dhcp6ClientConfig<'_>, binding: &Dhcp6Bindi
     lease
 }
 
+/// Tells the server that the leased address is no longer needed.
 pub fn send_release(client_config: &Dhcp6ClientConfig<'_>, binding: &Dhcp6Binding) -> Result<()> {
     new_current_thread_runtime()?.block_on(async {
         let mut client = init_mozim_client(client_config).await?;
@@ -188,6 +196,8 @@ pub(super) struct Dhcp6RenewalClient {
 }
 
 impl Dhcp6RenewalClient {
+    /// Creates a client that goes on renewing `binding`. With `None`, the client starts by looking
+    /// for a server.
     pub(super) async fn start(
         client_config: &Dhcp6ClientConfig<'_>,
         binding: Option<&Dhcp6Binding>,
@@ -226,7 +236,8 @@ impl Dhcp6RenewalClient {
                 }
             }
 
-            // Report the loss of a lease only once.
+            // The client has no lease now. That is news to the caller if there was one before;
+            // otherwise the search for a server just goes on.
             if self.has_lease {
                 self.has_lease = false;
                 return DhcpClientEvent::Lost6;

@@ -1,7 +1,15 @@
 //! Builds the DHCPv4 messages (RFC 2131 section 2) that renew, decline or release an address, and
-//! parses the server's replies. The mozim crate is used only to obtain new addresses, because
-//! servers ignore its renewal requests: they include the server id and requested address options,
-//! which section 4.3.2 forbids.
+//! parses the server's replies.
+//!
+//! After `netpipe attach web br0 dhcp`, netpipe is the container's DHCP client. It obtains new
+//! addresses with the mozim crate, but cannot use mozim to renew them: servers ignore mozim's
+//! renewal requests, because they include the server id and requested address options, which
+//! section 4.3.2 forbids.
+//!
+//! A message is 240 bytes of fixed fields, followed by options that each have a code, a length and
+//! a value. The fields keep their names from the RFC: `xid` is the transaction id, `ciaddr` the
+//! address that the client already has, `yiaddr` the one that the server gives it, `siaddr` a
+//! server's address, and `chaddr` the client's MAC.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -109,6 +117,8 @@ pub(super) fn build_client_message(
     for (code, address) in options {
         add_option(*code, &address.octets());
     }
+    // A renewal asks for the lease's settings again. A release or decline gets no answer, so it
+    // asks for nothing.
     if kind == DHCPREQUEST {
         if let Some(name) = &client_config.hostname {
             add_option(OPTION_HOSTNAME, name.as_bytes());
@@ -179,6 +189,8 @@ impl DhcpOptions {
         let options_field = body.get(OPTIONS_OFFSET..)?;
         options.append(options_field);
 
+        // A server that runs out of room may put further options into the fixed fields `file` and
+        // `sname`, and says so in the overload option.
         let overload = find_overload_bits(options_field).unwrap_or_default();
         if overload & OVERLOAD_FILE != 0 {
             options.append(&body[FILE_FIELD]);
@@ -228,6 +240,8 @@ impl DhcpOptions {
     }
 }
 
+/// Returns the value of the overload option, or `None` if the message keeps all its options in the
+/// options field.
 fn find_overload_bits(options_field: &[u8]) -> Option<u8> {
     let (_, value) = iter_options(options_field).find(|(code, _)| *code == OPTION_OVERLOAD)?;
     value.first().copied()

@@ -1,10 +1,19 @@
 //! Keeps DHCP leases alive: renews each lease before it expires, and requests a new lease when one
 //! is lost. Start at `DhcpRenewalClient::run_until_event`.
 //!
-//! A *binding* is the part of a lease that renewal needs: the address, the server and the remaining
-//! times. From time T1 a client asks its own server to renew the lease, and from T2 it broadcasts
-//! to any server (*rebinding*). DHCPv4 replies are read by a *sniffer*, a packet socket on the
-//! link.
+//! A container that was attached with `netpipe attach web br0 dhcp` has no DHCP client of its own,
+//! so netpipe's agent or a background process runs this one for it. Take a lease of one hour with
+//! the default times. After 30 minutes (T1), the client asks the server that granted the lease to
+//! renew it. If that server stays silent, then after 52.5 minutes (T2) the client broadcasts the
+//! request to any server, which is called *rebinding*. After the full hour the lease is lost, and
+//! the client looks for a new one.
+//!
+//! The client does not configure the interface. It reports each new, renewed or lost lease as an
+//! event, and the caller changes the addresses. To start, it needs a *binding*: the address, the
+//! server and the remaining times of the current lease.
+//!
+//! DHCPv4 requests go out through a UDP socket, and the replies are read by a *sniffer*, a packet
+//! socket on the link. The DHCPv6 half is in `dhcp6`.
 
 use std::future::pending;
 use std::io::ErrorKind;
@@ -172,7 +181,9 @@ struct Dhcp4RenewalClient {
 }
 
 enum Dhcp4ClientState {
+    /// The client has a lease, and renews it on this schedule.
     Bound(RenewalSchedule),
+    /// The client has no lease, and is asking the servers for a new one.
     Requesting(Pin<Box<dyn Future<Output = Result<Option<Dhcp4Lease>>> + Send>>),
     /// The client has no lease, and requests a new one at this instant.
     Lost(Instant),
@@ -245,6 +256,8 @@ pub fn renew_lease_now(
     interrupt: &Interrupt,
 ) -> Result<Option<Dhcp4Lease>> {
     interrupt.fail_if_interrupted()?;
+    // Pretend that the lease is due now and expires in a few seconds, so that the ordinary schedule
+    // sends one unicast request and then one broadcast.
     let renew_secs = 0;
     let rebind_secs = 2;
     let give_up_secs = 4;
@@ -318,6 +331,8 @@ impl RenewalSchedule {
             rebind_at: after(rebind),
             expires_at: after(expiry),
             pending_request: None,
+            // No time is left until T2, as when nobody has been renewing the lease for a while, so
+            // the requests are repeated at shorter intervals.
             retransmit_policy: if rebind == 0 {
                 RetransmitPolicy::Overdue {
                     next_delay: RETRY_DELAY,
@@ -346,7 +361,8 @@ impl RenewalSchedule {
                 let phase = self.phase_at(now);
                 let xid = random_xid();
                 let result = self.send_renew_request(client_config, phase.destination, xid);
-                // Retry after any other error: a link that is down may come up again.
+                // Someone has removed the address from the link, so the lease counts as lost. Any
+                // other failure to send is retried, because a link that is down may come up again.
                 if result.is_err_and(|error| is_address_removed(&error)) {
                     return Ok(None);
                 }
@@ -361,6 +377,8 @@ impl RenewalSchedule {
         }
     }
 
+    /// Returns whether it is time to send a renewal request: T1 has passed, and no earlier request
+    /// is still within its time to be answered.
     fn is_request_due(&self, now: Duration) -> bool {
         let may_send = self
             .pending_request

@@ -1,9 +1,14 @@
-//! Sniffs a link's DHCPv4 messages. The mozim client ignores a DHCPNAK except in reply to its first
-//! request, and silently drops replies that it cannot use. This module detects both cases, and also
-//! receives the replies to renewals.
+//! Watches the DHCPv4 messages on a link, to see the replies that the DHCP client misses.
 //!
-//! A reply is the client's *own* if its transaction id (`xid`) is that of a request seen on the
-//! link. Start at `OwnDhcpReplySniffer::wait_for_nak`.
+//! `netpipe attach web br0 dhcp` asks for an address with the mozim crate. That client ignores a
+//! DHCPNAK except in reply to its first request, and silently drops replies that it cannot use. If
+//! a server offered `10.9.0.70` without a lease time, the user would just see a timeout. So a
+//! packet socket reads the same traffic, reports a NAK at once, and keeps a description of the last
+//! reply for the error message. The socket also receives the replies to renewals.
+//!
+//! Replies to other machines can be broadcast on the link too. A reply counts as the client's *own*
+//! if its transaction id (`xid`) is that of a request seen on the link. Start at
+//! `OwnDhcpReplySniffer::wait_for_nak`.
 
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
@@ -84,6 +89,8 @@ impl OwnDhcpReplySniffer {
                 self.remember_request(message.xid);
                 continue;
             }
+            // The reply answers no request that was seen on the link, so it is meant for another
+            // client.
             if !self.request_xids.contains(&message.xid) {
                 continue;
             }
@@ -177,6 +184,8 @@ impl SniffedMessage {
         // The defaults of T1 and T2 are from RFC 2131 section 4.4.5.
         let t1 = self.renew.unwrap_or(lease / 2);
         let t2 = self.rebind.unwrap_or(lease / 8 * 7);
+        // A usable lease is renewed (T1) before it is rebound (T2), and rebound before it ends. If
+        // the server's times are in another order, the summary shows them.
         if t1 >= t2 || t2 >= lease {
             return format!(
                 "{summary} for {lease} s, to be renewed after {t1} s and rebound after {t2} s"

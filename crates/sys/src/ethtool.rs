@@ -1,4 +1,9 @@
 //! Reads and sets an interface's offload features (`SIOCETHTOOL`, netdevice(7), ethtool(8)).
+//!
+//! A veth normally leaves the checksums of outgoing packets for the hardware to fill in. When Open
+//! vSwitch switches in user space, it reads the frames as they are, and nothing completes them.
+//! netpipe then does the equivalent of `ethtool -K eth1 tx off` on the container's end, so that the
+//! kernel computes the checksums.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -27,6 +32,8 @@ pub fn get_tx_checksum(name: &IfName) -> io::Result<bool> {
 /// which depends on it.
 pub fn set_tx_checksum(name: &IfName, on: bool) -> io::Result<()> {
     run_ethtool_ioctl(name, ETHTOOL_STXCSUM, u32::from(on))?;
+    // The kernel can accept the request and still leave the feature as it was, so the setting is
+    // read back.
     if get_tx_checksum(name)? == on {
         Ok(())
     } else {
@@ -34,6 +41,8 @@ pub fn set_tx_checksum(name: &IfName, on: bool) -> io::Result<()> {
     }
 }
 
+/// Runs an ethtool command that takes or returns one number, on an interface in the calling
+/// thread's namespace. Returns the number that the kernel has left in the argument.
 fn run_ethtool_ioctl(name: &IfName, command: u32, data: u32) -> io::Result<u32> {
     let socket: OwnedFd = socket(
         AddressFamily::Inet,

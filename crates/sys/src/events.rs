@@ -1,10 +1,19 @@
 //! Subscribes the agent, netpipe's daemon, to the kernel's network notifications.
-//! `RtnetlinkSubscription` receives the multicast groups of rtnetlink(7), and
-//! `FirewallSubscription` learns of firewall changes.
 //!
-//! An *nsid* is the number by which one network namespace refers to another. A notification carries
-//! the netlink *port id* of the socket that caused it, so netpipe makes some changes from fixed
-//! port ids in order to ignore them here.
+//! `netpipe agent` repairs what netpipe has set up. When someone runs `ip link del br0` or
+//! `nft flush ruleset`, the agent should notice at once, and without polling.
+//! `RtnetlinkSubscription` receives the multicast groups of rtnetlink(7), and
+//! `FirewallSubscription` learns of firewall changes. The events say little more than where
+//! something has changed, and the agent then looks for itself.
+//!
+//! One socket on the host can also hear other network namespaces, such as those of containers. The
+//! kernel tags their notifications with an *nsid*, the number by which the host's namespace refers
+//! to the other one.
+//!
+//! Much of the work here is to avoid waking the agent for nothing. Ordinary ARP traffic is dropped
+//! by a filter in the kernel, and the routes of daemons such as BIRD are skipped. netpipe's own
+//! changes cause notifications too. Each notification carries the netlink *port id* of the socket
+//! that caused it, so netpipe makes some changes from fixed port ids, and ignores those here.
 
 use std::collections::BTreeSet;
 use std::io::{self, IoSliceMut};
@@ -53,9 +62,11 @@ const MAX_DATAGRAMS_PER_READ: usize = 256;
 /// linux/rtnetlink.h).
 const ROUTING_DAEMON_PROTOCOLS: [u8; 8] = [11, 12, 42, 186, 187, 188, 189, 192];
 
-/// The netlink port id for the *mesh sync*, which updates the entries for containers on other hosts
-/// in the namespace of a tenant's router. Its notifications are ignored in any namespace but the
-/// host's. The value is above all process ids.
+/// The netlink port id of the *mesh sync*, the part of the agent that tells a tenant's router on
+/// which other hosts its containers run.
+///
+/// The notifications that the mesh sync causes are ignored in any namespace but the host's. The
+/// value is above all process ids, which the kernel uses as default port ids.
 pub const MESH_SYNC_NETLINK_PORT_ID: u32 = 0x6e70_6661;
 
 /// The netlink port ids that netpipe uses for nftables changes that must not trigger the agent's
@@ -108,6 +119,8 @@ pub struct RtnetlinkSubscription {
     host_nsid: Option<i32>,
 }
 
+/// Returns the nsid that the current namespace has for itself, or `None` if nobody has assigned
+/// one.
 fn get_own_nsid() -> io::Result<Option<i32>> {
     let current_netns = Netns::current().map_err(io::Error::other)?;
     NetlinkSocket::open()
@@ -173,6 +186,8 @@ impl RtnetlinkSubscription {
                 Err(errno) => return Err(errno.into()),
             };
 
+            // Some namespace has just been given an nsid. That is no change to report, but the new
+            // number could be the host's own.
             if message_type(&self.datagram) == libc::RTM_NEWNSID {
                 self.look_up_unknown_host_nsid();
                 continue;
@@ -200,6 +215,8 @@ impl RtnetlinkSubscription {
         match received.source_nsid {
             None => parse_host_netns_event(datagram),
             Some(nsid) if self.is_host_nsid(nsid) => parse_host_netns_event(datagram),
+            // The agent's own mesh sync has changed a tenant's router, so there is nothing to
+            // repair.
             Some(_) if sender_port_id(&self.datagram) == MESH_SYNC_NETLINK_PORT_ID => None,
             Some(nsid) => Some(RtnetlinkEvent::OtherNamespace(
                 nsid,
@@ -284,6 +301,8 @@ fn parse_host_netns_event(datagram: &[u8]) -> Option<RtnetlinkEvent> {
 
     let link = || link::parse_link_message(body).map(Box::new);
     match message_type(datagram) {
+        // A link message of the bridge family is about the link's role as a port. Even
+        // `RTM_DELLINK` then just means that the link has left its bridge.
         libc::RTM_NEWLINK | libc::RTM_DELLINK if i32::from(*body.first()?) == libc::AF_BRIDGE => {
             link().map(RtnetlinkEvent::Port)
         }
@@ -310,10 +329,12 @@ fn parse_host_netns_event(datagram: &[u8]) -> Option<RtnetlinkEvent> {
 }
 
 /// Attaches a BPF filter that drops the frequent notifications from ARP, neighbour discovery and
-/// MAC learning. Only two kinds of neighbour deletion pass. One is for a permanent entry, which may
-/// be a tunnel's peer. The other is for the next hop to another netpipe host, in fe80::/96 or
-/// 169.254.128.0/17. That entry is recognised by its address, because the kernel has already
-/// cleared its state (`neigh_delete`).
+/// MAC learning.
+///
+/// Two kinds of neighbour deletion still pass, because the agent may have to put the entry back.
+/// One is for a permanent entry, which may be a tunnel's peer. The other is for the next hop to
+/// another netpipe host, in `fe80::/96` or `169.254.128.0/17`. That entry is recognised by its
+/// address, because the kernel has already cleared its state (`neigh_delete`).
 fn attach_neighbour_event_filter(socket: &Socket) -> io::Result<()> {
     use libc::{
         BPF_ABS, BPF_ALU, BPF_AND, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W,

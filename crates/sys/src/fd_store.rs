@@ -1,6 +1,11 @@
-//! File descriptors that outlive this process: the socket that systemd opened for the service, and
-//! descriptors that the process passes to its successor (sd_listen_fds(3), sd_notify(3)). During a
-//! restart, requests queue in these sockets.
+//! Keeps file descriptors open across a restart of this process (sd_listen_fds(3), sd_notify(3)).
+//!
+//! The agent, netpipe's daemon, answers the DNS queries of containers. If its sockets closed during
+//! `systemctl restart`, those queries would be refused. So the agent gives a copy of each socket to
+//! systemd's *descriptor store*. The socket stays open, requests queue in it, and systemd passes it
+//! to the next process. A socket that systemd itself has opened for the service, the *activation
+//! socket*, arrives in the same way. When netpipe restarts itself to apply new settings,
+//! `reexec_with_stored_fds` plays systemd's part.
 //!
 //! `store_fd_for_next_process` stores a descriptor under a name. The next process inherits it as
 //! *unclaimed*, and *claims* it once with `claim_inherited_fd`. Both return a guard, whose drop
@@ -164,12 +169,16 @@ fn inherited_fd_numbers() -> Vec<RawFd> {
     const SD_LISTEN_FDS_START: RawFd = 3;
 
     let variable = |name| env::var(name).unwrap_or_default();
+    // A child process inherits the `LISTEN_` variables of its parent, but the descriptors are meant
+    // for the process that `LISTEN_PID` names.
     let is_for_this_process = variable("LISTEN_PID").parse() == Ok(std::process::id());
     if !is_for_this_process {
         return Vec::new();
     }
 
     let listed_numbers = variable(FD_NUMBERS_ENV_VAR);
+    // Without netpipe's own list, systemd has started this process, and has numbered the
+    // descriptors consecutively from 3.
     if listed_numbers.is_empty() {
         let count = variable("LISTEN_FDS").parse().unwrap_or(0);
         (SD_LISTEN_FDS_START..).take(count).collect()
@@ -198,6 +207,8 @@ fn adopt_inherited_fds() -> BTreeMap<String, StoredFd> {
     stored_fds
 }
 
+/// Whether the process is about to exit, so that dropped guards must leave their descriptors for
+/// the next process.
 static IS_SHUTTING_DOWN: AtomicBool = AtomicBool::new(false);
 
 /// Keeps a descriptor in the store for the next process. Dropping the guard removes the descriptor,
@@ -207,6 +218,8 @@ pub struct StoredFdGuard(String);
 
 impl Drop for StoredFdGuard {
     fn drop(&mut self) {
+        // In normal operation, a dropped guard means that the socket is no longer wanted. During a
+        // shutdown or panic everything is dropped, and the next process still needs the socket.
         if !IS_SHUTTING_DOWN.load(Ordering::SeqCst) && !std::thread::panicking() {
             send_fdstore_notification(StoreAction::Remove, &self.0, &[]);
             let removed = lock_ignoring_poison(&STORED_FDS).remove(&self.0);

@@ -1,8 +1,14 @@
 //! Connections whose first request survives a restart, so that the next process can answer it.
 //!
-//! A connection has two phases. First it is *peeking*: the request stays queued in the socket, and
-//! the socket stays in systemd's descriptor store (see `fd_store`). When the response begins, the
-//! request is drained, and the connection becomes an ordinary stream.
+//! Suppose Docker asks netpipe's network driver to connect a container, and netpipe's daemon is
+//! restarted before it has answered. Normally the connection would close and the call would fail.
+//! Keeping the socket open is not enough either, because the old process has already read the
+//! request, so the new one would find nothing to answer.
+//!
+//! So a connection has two phases. First it is *peeking*: the request is read with `MSG_PEEK` and
+//! stays queued in the socket, while systemd holds a copy of the socket for the next process (see
+//! `fd_store`). When the response begins, the request is drained, and the connection becomes an
+//! ordinary stream. The server on top just sees `AsyncRead` and `AsyncWrite`.
 
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
@@ -134,6 +140,8 @@ impl AsyncRead for ConnectionKeptAcrossRestart {
         while self.should_peek() {
             ready!(self.socket.poll_read_ready(cx))?;
             let is_closed = self.is_read_closed()?;
+            // A peek that finds nothing new fails and clears the socket's readiness, so the next
+            // round of the loop waits for more of the request.
             if self.peek_new_bytes(buffer, is_closed).is_ok() {
                 return Poll::Ready(Ok(()));
             }

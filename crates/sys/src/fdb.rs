@@ -1,7 +1,12 @@
-//! Forwarding database (FDB) entries (bridge(8)): the port on which a bridge has seen each MAC, and
-//! the remote hosts to which a VXLAN link sends frames. A *flood entry* has the MAC
-//! 00:00:00:00:00:00, and names a host that receives the link's broadcast, multicast and unknown
-//! unicast frames.
+//! Reads and changes forwarding database (FDB) entries (bridge(8)): the port on which a bridge has
+//! seen each MAC, and the remote hosts to which a VXLAN link sends frames.
+//!
+//! A VXLAN link can have many peers, and its FDB decides which of them gets a frame. After
+//! `netpipe tunnel peer add vx10 192.0.2.30`, that host must get the broadcast, multicast and
+//! unknown unicast frames of `vx10`. The kernel expresses this as an entry for the MAC
+//! `00:00:00:00:00:00`, called a *flood entry*, with `192.0.2.30` as one of its destinations. An
+//! entry for a real MAC leads to a single host. Either the link learns it from traffic, or netpipe
+//! sets it because it knows where the container runs.
 //!
 //! `link`, `port` and `bridge` are interface indexes. A `delete_` function that returns a `bool`
 //! returns whether the entry existed.
@@ -67,10 +72,14 @@ impl<'a> RawNeighbourEntry<'a> {
             .ok()?))
     }
 
+    /// Returns the entry's IP address: the remote host in a VXLAN entry, or the neighbour in an ARP
+    /// or NDP entry.
     fn destination(&self) -> Option<IpAddr> {
         parse_nonzero_ip(find_attribute(self.attributes, NDA_DST)?)
     }
 
+    /// Returns the index of the bridge whose table has the entry, or `None` if the entry names no
+    /// bridge.
     fn bridge(&self) -> Option<u32> {
         parse_u32(find_attribute(self.attributes, NDA_MASTER)?)
     }
@@ -184,6 +193,8 @@ pub fn set_vxlan_remote_for_mac(
     mac: Mac,
     remote: IpAddr,
 ) -> KernelResult<()> {
+    // The all-zero MAC has one destination for each peer, so a new one joins the others. A real MAC
+    // is on one host, so a new destination replaces the old one.
     let mode = if mac.0 == FLOOD_MAC {
         NLM_F_APPEND
     } else {

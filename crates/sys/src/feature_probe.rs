@@ -1,6 +1,13 @@
-//! Tests which features the kernel supports, in a private network namespace that is deleted
-//! afterwards. `ScratchNetns` runs the tests, by creating one link for a `KernelLinkFeature` or one
-//! queueing discipline for a `QdiscKind`.
+//! Finds out which kinds of link and queueing discipline the kernel supports, by trying them.
+//!
+//! `netpipe doctor` tells the user what will work on this host, such as whether
+//! `netpipe tunnel add vxlan` can succeed. The kernel's version does not answer that, because each
+//! feature can be left out of a build. So `ScratchNetns` creates a link for each
+//! `KernelLinkFeature`, or a queueing discipline for each `QdiscKind`, and deletes it again. The
+//! tests run in a private network namespace, so that the host's own network sees none of them.
+//!
+//! For a feature that is missing, this file also knows the module and the build option to tell the
+//! user about, such as `vxlan` and `CONFIG_VXLAN`.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::OwnedFd;

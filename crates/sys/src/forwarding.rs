@@ -1,5 +1,11 @@
 //! The sysctls that decide whether the host forwards packets (see
-//! Documentation/networking/ip-sysctl.rst in Linux).
+//! `Documentation/networking/ip-sysctl.rst` in Linux).
+//!
+//! The host must forward when it routes for containers, as after `netpipe network add` with
+//! `--nat`. Linux has a global switch and one for each interface, and the two families combine them
+//! differently. For IPv4, the switch of the interface on which a packet arrives decides. For IPv6,
+//! either switch is enough. `find_disabled_sysctl` applies these rules, so that netpipe can name
+//! the setting that stops a packet.
 
 use crate::firewall::IpFamily;
 use crate::sysctl;

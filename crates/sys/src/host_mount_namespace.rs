@@ -1,5 +1,14 @@
 //! Moves a containerised process into the host's mount namespace, so that it sees the host's files.
-//! The container must share the host's PID namespace.
+//!
+//! netpipe can run as a sidecar: a container of a Compose project that sets up the network of the
+//! other containers. It then needs the host's files, such as netpipe's state directory and the
+//! engine's files. If the container shares the host's PID namespace, PID 1 is the host's init, and
+//! netpipe can enter its mount namespace through `/proc/1/ns/mnt`.
+//!
+//! After that move, the container's own paths stop working. A file that the container sees as
+//! `/config/site.yaml` may be `/srv/shop/site.yaml` on the host, or may exist only in the image. So
+//! such paths are translated beforehand, and the container's root directory is kept open, through
+//! which `path_into_own_container_root` still reaches them.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -65,6 +74,8 @@ pub fn enter_host_mount_namespace(
     let host_working_directory = mounts::path_on_host(&container.working_directory);
 
     setns(File::open("/proc/1/ns/mnt")?, CloneFlags::CLONE_NEWNS)?;
+    // The process now sees the files of PID 1. On the right host, `landmark` is the same directory
+    // as the one that the container had under that path.
     let is_expected_host = is_same_file(landmark, &container.path_via_saved_root(landmark));
     if !is_expected_host {
         return_to_container(container_namespace, &container)?;
@@ -75,6 +86,7 @@ pub fn enter_host_mount_namespace(
         env::set_current_dir(directory)?;
     }
     ORIGINAL_CONTAINER_FS.get_or_init(|| container);
+    // A file that is found on the host under its old path needs no translation.
     host_paths.retain(|file, on_host| !is_same_file(file, on_host));
     Ok(Some(host_paths))
 }

@@ -1,5 +1,10 @@
 //! Finds out which kernel module a link kind needs, and whether that module is loaded. Loads
 //! nothing.
+//!
+//! Creating the first GRE link makes the kernel load `ip_gre`, and that has visible effects, such
+//! as a new device `gre0` in each namespace. `netpipe doctor` and `netpipe tunnel add` therefore
+//! want to know in advance whether a module would be loaded. The answer comes from comparing the
+//! indexes of the installed modules, in `/lib/modules/<RELEASE>`, with `/proc/modules`.
 
 use std::fs;
 
@@ -30,6 +35,7 @@ pub fn list_unloaded_with_deps(module: &str) -> Vec<String> {
         .unwrap_or(module)
         .split_ascii_whitespace()
         .filter_map(module_file_stem)
+        // A module's file name may have dashes where `/proc/modules` shows underscores.
         .map(|name| name.replace('-', "_"))
         .filter(|name| !is_in_proc_modules(&loaded, name))
         .collect()

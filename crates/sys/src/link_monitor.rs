@@ -1,5 +1,10 @@
-//! Waits for changes to the namespace's links, using the rtnetlink(7) multicast group RTNLGRP_LINK,
-//! which needs no privilege.
+//! Waits for changes to the namespace's links, using the rtnetlink(7) multicast group
+//! `RTNLGRP_LINK`, which needs no privilege.
+//!
+//! Some commands must wait for a link, for example until an interface appears in a container, or
+//! until a NIC is back on the host. Instead of polling, the caller subscribes, checks the links,
+//! sleeps in `wait_for_change`, and checks again. Because the caller reads the current state each
+//! time, the notifications are never parsed, and it does no harm if the kernel drops some.
 
 use std::io::{self, ErrorKind};
 use std::os::fd::AsFd;

@@ -1,6 +1,14 @@
 //! Lists the sockets that occupy a port in the calling thread's network namespace, and reserves
-//! ports. A *reservation* is a bound socket that receives nothing, and the lists omit it. The file
-//! has four parts: the lists, reservations, sock_diag, and a fallback to /proc for UDP.
+//! ports.
+//!
+//! When a user publishes a container's port as `8080:80`, netpipe does so with a NAT rule. The
+//! kernel sees no conflict between that rule and a web server that already listens on the host's
+//! port 8080, so the rule would silently take the server's traffic. netpipe therefore looks for
+//! such a socket first, and names its process. To keep a server from starting on that port later,
+//! netpipe also binds a socket of its own, which receives nothing. That socket is called a
+//! *reservation*, and the lists omit it.
+//!
+//! The file has four parts: the lists, reservations, sock_diag, and a fallback to `/proc` for UDP.
 //!
 //! Uses sock_diag(7) (linux/inet_diag.h) rather than /proc/net/tcp, which lists every connection
 //! and does not show whether a socket bound to `::` also accepts IPv4.
@@ -154,6 +162,8 @@ struct BoundSocket {
 }
 
 impl BoundSocket {
+    /// Parses the kernel's description of one socket. Returns `None` if the description is
+    /// truncated, or the socket is one of netpipe's reservations.
     fn parse_inet_diag(body: &[u8]) -> Option<Self> {
         let (header, rest) = body.split_first_chunk::<INET_DIAG_MSG_BYTES>()?;
         let address = parse_inet_diag_address(header, LOCAL_ADDRESS_OFFSET)?;
@@ -197,6 +207,8 @@ impl BoundSocket {
         })
     }
 
+    /// Returns whether this socket could receive packets for `address`, where `0.0.0.0` or `::` on
+    /// either side stands for each address of its family.
     fn conflicts_with_address(&self, address: IpAddr) -> bool {
         let is_wildcard = self.address.is_unspecified() || address.is_unspecified();
         let is_same_family = self.address.is_ipv4() == address.is_ipv4();
@@ -241,6 +253,7 @@ fn open_bound_socket(
         link
     };
     set_link(link_during_bind)?;
+    // Allow binding to an address that the host does not have at the moment.
     socket::setsockopt(&fd, sockopt::IpFreebind, &true)?;
     socket::setsockopt(
         &fd,
@@ -249,6 +262,8 @@ fn open_bound_socket(
     )?;
     socket::bind(fd.as_raw_fd(), &SockaddrStorage::from(address))?;
 
+    // The port is bound, so the socket can get its final link. `SO_REUSEADDR` is turned off again,
+    // or another program that also sets it could bind the same port.
     set_link(link)?;
     socket::setsockopt(&fd, sockopt::ReuseAddr, &false)?;
     Ok(fd)
@@ -272,6 +287,8 @@ fn open_single_family_socket(transport: L4Protocol, address: SocketAddr) -> nix:
     Ok(fd)
 }
 
+/// Returns whether a socket must be bound to its address before it is bound to a link.
+///
 /// Binding a specific IPv6 address fails if the socket's link does not exist, as with a
 /// reservation. So a TCP socket gets its link afterwards. A UDP socket does not, because
 /// `is_udp_port_reserved` could not recognise it as a reservation.

@@ -1,10 +1,16 @@
-//! Locks between the netpipe processes on one host: flock(2) on files in the state directory. A
-//! lock protects one object, such as a bridge or a container. It is identified by the object's
-//! `name` and its `class`, which is the kind of object. There are two kinds of lock:
+//! Locks between the netpipe processes on one host: flock(2) on files in the state directory.
 //!
-//! A `FileLock` (start at `acquire_exclusive`) is held during one change. Names are hashed into 256
-//! files per class, called *buckets*, which bounds the number of lock files. A `PidFileLock` has a
-//! file of its own, and marks the running process that owns an object.
+//! Two `netpipe attach` commands, or a command and netpipe's daemon, may want to change `br0` at
+//! the same time. Each first takes the lock with the *class* `bridge`, which is the kind of object,
+//! and the *name* `br0`. The second one waits, tells the user whom it is waiting for, and gives up
+//! after about 30 seconds. The kernel releases the lock of a process that dies, so a crash leaves
+//! no stale lock.
+//!
+//! Such a `FileLock` (start at `acquire_exclusive`) is held during one change. A file for each
+//! container that ever ran would pile up, so names are hashed into 256 files per class, called
+//! *buckets*. Two objects can therefore share a lock. A `PidFileLock` is different: it has a file
+//! of its own, and marks the running process that looks after an object, such as the one that
+//! renews a DHCP lease.
 //!
 //! To avoid deadlock, take the locks of one class in the order of `hash_name_to_lock_bucket`, and
 //! the main classes in this order: `fabric`, `switch`, `hooks`, `objects`, `docker`, `compose`,
@@ -119,6 +125,8 @@ impl Drop for PidFileLock {
     }
 }
 
+/// Returns the file of the `PidFileLock` for one object. The whole hash of `name` is in the file's
+/// name, so objects do not share it.
 pub fn pid_lock_path(state_dir: &Path, class: &str, name: &str) -> PathBuf {
     let hex = crate::raw_ip_config::to_hex(&Md5::digest(name.as_bytes()));
     state_dir.join("locks").join(format!("{class}-{hex}"))
@@ -159,7 +167,8 @@ pub fn try_acquire_pid_lock(
     }
 }
 
-/// Returns whether a shared lock on `file` is refused.
+/// Returns whether some process holds `file` exclusively, which shows in a shared lock being
+/// refused.
 fn has_exclusive_owner(file: File) -> bool {
     Flock::lock(file, FlockArg::LockSharedNonblock).is_err()
 }
@@ -213,6 +222,8 @@ fn open_or_create_lock_file(path: &Path) -> Result<File> {
     };
 
     let result = match open() {
+        // The directory for locks is created on first use. If a file is in the way, the attempt to
+        // create the directory reports that to the user.
         Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => {
             create_private_dir(directory).or_file_error("create the directory", directory)?;
             open()
@@ -244,6 +255,7 @@ fn acquire_with_timeout(
         lock_retrying_on_signal(file, mode)
     });
 
+    // Most waits are short, so the first moments pass without a word to the user.
     if !interrupt.wait_readable(&thread_done, wait_notice::NOTICE_DELAY)? {
         keep_waiting_or_fail(&thread_done, inode, name, interrupt)?;
     }
@@ -275,6 +287,8 @@ fn keep_waiting_or_fail(
     interrupt: &Interrupt,
 ) -> Result<()> {
     let holder = LockHolder::find(inode);
+    // A holder that has already made this process time out is probably stuck. Waiting for it again
+    // for each further lock would multiply the delay.
     if !holder.has_timed_out_before() && announce_and_wait(thread_done, &holder, name, interrupt)? {
         return Ok(());
     }
@@ -301,6 +315,8 @@ fn announce_and_wait(
         return Ok(true);
     }
 
+    // Another thread of this process may hold the lock, and a notice that netpipe is waiting for
+    // itself would not help the user.
     if !holder.is_this_process() {
         let holder_description = &holder.description;
         wait_notice::print(&format!(

@@ -1,5 +1,10 @@
 //! Finds out why the kernel would refuse to load an installed module (modprobe.d(5),
 //! kernel-parameters.txt). Changes nothing.
+//!
+//! The kernel normally loads a module such as `ip_gre` when the first link of that kind is created.
+//! A hardened host may forbid that, with a sysctl, a boot option, or a line such as
+//! `install gre /bin/true` in `/etc/modprobe.d`. The user would then just see "not supported".
+//! `netpipe doctor` uses this module to name the setting that is responsible.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,11 +23,16 @@ const MODPROBE_CONFIG_DIRS: [&str; 5] = [
 ];
 
 /// Describes the setting that prevents the module, or one of its dependencies, from being loaded on
-/// demand. `blacklist` entries apply only if the kernel requests the module `by_alias`.
+/// demand. Returns `None` if no such setting is found.
+///
+/// `by_alias` says that the kernel asks for the module under another name, such as `rtnl-link-gre`.
+/// modprobe's `blacklist` entries apply only to such requests.
 pub fn find_blocking_sysctl_cmdline_or_conf(name: &str, by_alias: bool) -> Option<String> {
     if sysctl::get("kernel/modules_disabled").as_deref() == Some("1") {
         return Some("the sysctl kernel.modules_disabled".into());
     }
+    // The sysctl `kernel.modprobe` names the program that loads modules for the kernel, so an empty
+    // value turns loading on demand off.
     if sysctl::get("kernel/modprobe").is_some_and(|program| program.is_empty()) {
         return Some("the empty sysctl kernel.modprobe".into());
     }

@@ -1,5 +1,11 @@
 //! Lists the mounts that the calling thread sees (proc_pid_mountinfo(5)), and uses them to
 //! translate a container's paths to the host's.
+//!
+//! Suppose netpipe runs in a container that was started with `--pid host -v /srv/shop:/config`, and
+//! is given the file `/config/site.yaml`. The container's mount table says that `/config` shows the
+//! directory `/srv/shop` of some device, and the table of PID 1 says where the host has mounted
+//! that device. From the two, `path_on_host` arrives at `/srv/shop/site.yaml`, and checks that this
+//! is really the same file.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -80,6 +86,8 @@ fn candidate_host_paths(
 
     let mut candidates = Vec::new();
     for host_mount in host_mounts {
+        // A mount on the host can show the file if it is of the same file system, and the directory
+        // that it shows contains the file.
         if host_mount.device == own_mount.device
             && let Ok(relative) = path_in_filesystem.strip_prefix(&host_mount.root)
         {
@@ -162,7 +170,8 @@ pub fn topmost_mount_points_below<'a>(mounts: &'a [MountInfo], directory: &Path)
         .collect();
 
     points.sort_unstable();
-    // Paths sort by component, so each directory comes directly before its descendants.
+    // Paths sort by component, so each directory comes directly before its descendants. A nested
+    // mount point therefore lies below the last one that was kept.
     let mut topmost: Vec<&Path> = Vec::new();
     for point in points {
         let is_nested = topmost

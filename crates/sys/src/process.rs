@@ -1,6 +1,17 @@
-//! Process helpers, in three groups. `exec_program` and `spawn_self_detached` start programs.
-//! `is_pid_listening_on_unix_socket` finds out who serves a socket. `close_sockets_in_background`
-//! hands the slow closing of sockets to a child process or thread.
+//! Starts programs, inspects processes, and moves the slow closing of sockets out of a command's
+//! way. The three groups of functions are independent.
+//!
+//! `exec_program` and `spawn_self_detached` start programs. A command such as
+//! `netpipe attach web br0 dhcp --hold=background` leaves a copy of netpipe running, which must not
+//! keep the user's terminal or pipes open.
+//!
+//! `is_pid_listening_on_unix_socket` finds out whether a given process serves a socket, by reading
+//! `/proc` instead of connecting.
+//!
+//! `close_sockets_in_background` exists because closing a packet socket blocks for about 15 ms, and
+//! `netpipe attach` uses one to announce the new address. The wait falls on whoever closes the
+//! socket last. So a small child process keeps a copy open a little longer, and the command can
+//! exit at once.
 
 use netpipe_base::lock_ignoring_poison;
 use std::ffi::{OsStr, OsString, c_int, c_void};
@@ -169,6 +180,8 @@ impl ListenerFd {
         Ok(None)
     }
 
+    /// Returns whether this remembered descriptor answers the question about `pid` and `path`: the
+    /// question is the same, and the descriptor still leads to the same socket.
     fn is_still_open_for(&self, pid: u32, path: &str) -> bool {
         self.pid == pid
             && self.path == path
@@ -213,6 +226,8 @@ pub fn close_sockets_in_background(sockets: Vec<OwnedFd>) {
         None => SocketCloserChild::new(),
     };
     child.keep = keep;
+    // If the child cannot be started, this process closes the sockets itself below, and just takes
+    // longer.
     if child.start() {
         children.push(child);
     }

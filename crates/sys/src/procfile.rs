@@ -1,8 +1,11 @@
 //! Reads files that the kernel generates on demand, such as the files in /proc. They report no
 //! size, so the standard library would need many small reads to reach their end.
 //!
-//! `read` reads one file. `OpenFileCache` speeds up reading many files, or the same files
-//! repeatedly.
+//! `read` reads one file, usually with a single read(2). `OpenFileCache` is for the statistics of
+//! containers, where each cgroup has several small files, and opening one costs more than reading
+//! it. A command that reads them once keeps their parent directories open, to shorten the lookup of
+//! each path. A process that reads them again and again keeps the files themselves open, since the
+//! kernel generates fresh contents for each read from offset 0.
 
 use std::collections::HashMap;
 use std::ffi::OsString;

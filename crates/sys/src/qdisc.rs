@@ -1,10 +1,16 @@
 //! Reads and configures queueing disciplines (qdiscs), which delay, rate-limit, drop or corrupt the
 //! packets that a link sends (tc(8), linux/pkt_sched.h, linux/rtnetlink.h).
 //!
-//! netpipe uses two kinds: *netem* for delay and loss, and *tbf* for a rate limit. It recognises
-//! them by their handles, and calls all others *foreign*. `list` and
-//! `classify_root_qdisc_ownership` read them, `set_netem` and `set_tbf` write them, and the
-//! encoding of their options follows.
+//! `netpipe shape netns:blue eth1 --rate 10mbit --delay 100ms` uses two kinds of qdisc. A *netem*
+//! provides the delay, and becomes the link's root qdisc. A *tbf* (token bucket filter) limits the
+//! rate, and becomes the netem's child, or the root if no netem is needed.
+//!
+//! The user may have run `tc` on the same link, and netpipe must not mistake that work for its own.
+//! A qdisc has no name or comment, so netpipe recognises its own by their handles, `6e70:` and
+//! `6e71:`, and calls all others *foreign*.
+//!
+//! `list` and `classify_root_qdisc_ownership` read the qdiscs, `set_netem` and `set_tbf` write
+//! them, and the encoding of their options follows.
 
 use std::fmt;
 
@@ -107,6 +113,9 @@ impl Tbf {
         const SLACK_BYTES: u64 = 2;
         const SLACK_TICKS: u64 = 4;
 
+        // The burst is converted from bytes to ticks and back, and each conversion rounds. The
+        // faster the link, the more bytes one tick stands for, so the tolerance grows with the
+        // rate.
         let bytes_sent_in_slack_ticks =
             self.rate / (1_000_000_000 / (SLACK_TICKS * PSCHED_TICK_NANOS));
         let thousandth_of_burst = u64::from(self.burst) / 1000;
@@ -128,6 +137,8 @@ impl ShapingQdiscs {
         self.netem.is_none() && self.tbf.is_none()
     }
 
+    /// Returns whether the qdiscs that the kernel reports, `actual`, are the ones described here,
+    /// apart from the kernel's rounding of the burst.
     pub fn matches_within_rounding(&self, actual: &Self) -> bool {
         let tbf_matches = match (&self.tbf, &actual.tbf) {
             (Some(expected), Some(actual)) => expected.matches_within_rounding(actual),
@@ -147,6 +158,8 @@ pub enum RootQdiscOwnership {
 }
 
 impl RootQdiscOwnership {
+    /// Returns netpipe's qdiscs on the link. The result is empty if the root qdisc is the kernel's
+    /// default or another program's.
     pub fn netpipe_shaping(&self) -> ShapingQdiscs {
         match self {
             Self::Netpipe(shaping) => *shaping,
@@ -204,6 +217,8 @@ pub fn classify_root_qdisc_ownership(qdiscs: &[Qdisc], link: u32) -> RootQdiscOw
         return RootQdiscOwnership::Foreign(root.kind.clone(), root.handle);
     };
 
+    // The root qdisc is netpipe's netem. Its child should be netpipe's tbf or nothing; any other
+    // child was added by someone else, and counts as a foreign option.
     let child = find_configured_qdisc(qdiscs, link, NETEM_CLASS_ID);
     let tbf = child.and_then(Qdisc::netpipe_tbf);
     let has_foreign_child = child.is_some() && tbf.is_none();
@@ -457,6 +472,8 @@ pub(super) fn encode_tbf_options(tbf: &Tbf) -> Vec<u8> {
     let mut out = AttributeWriter::default();
     out.put(TCA_TBF_PARMS, &parms);
     out.put(TCA_TBF_BURST, &tbf.burst.to_ne_bytes());
+    // The classic rate field has 32 bits, which suffices for about 34 Gbit/s. A higher rate needs
+    // an attribute of its own.
     if u32::try_from(tbf.rate).is_err() {
         out.put(TCA_TBF_RATE64, &tbf.rate.to_ne_bytes());
     }

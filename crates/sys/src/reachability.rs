@@ -1,6 +1,15 @@
-//! Tests whether an address is reachable from the calling thread's namespace. The file has three
-//! independent parts, in this order: pings (start at `answers_ping`), tunnel packets
-//! (`probe_tunnel_for_icmp_error`), and TCP connections (`probe_tcp_port`).
+//! Tests whether an address is reachable from the calling thread's namespace, by sending packets.
+//!
+//! Correct configuration does not prove that packets arrive, because a firewall or a small MTU
+//! anywhere on the way can stop them. So commands such as `netpipe trace netns:web netns:db:5432`
+//! try it out, and so does netpipe when it joins hosts with tunnels. The probes use sockets
+//! directly, so no `ping` program has to be installed.
+//!
+//! The file has three independent parts, in this order. Pings (start at `answers_ping`) show
+//! whether an address answers, how fast, and up to which packet size. `probe_tunnel_for_icmp_error`
+//! sends a packet that looks like a tunnel's, to see whether something rejects it. `probe_tcp_port`
+//! opens a connection. A raw ICMP socket also receives the replies to other programs' pings, so
+//! each reply is matched by its id and sequence number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -128,6 +137,7 @@ pub fn measure_loss_percent(destination: IpAddr, round_trip: Duration) -> Option
     };
     let timeout = REPLY_TIMEOUT + round_trip;
     let mut reply_count = 0;
+    // Count replies until all have arrived, or until a whole timeout passes without another one.
     while reply_count < BURST_PING_COUNT
         && wait_for_matching_packet(&socket, timeout, match_reply).is_ok()
     {
@@ -153,7 +163,8 @@ pub fn find_path_mtu(mut sizes: Range<u32>, passes: impl Fn(u32) -> bool + Sync)
     sizes.start
 }
 
-/// Tries each size on a thread of its own.
+/// Tries each size on a thread of its own, and returns the largest that passes, or `None` if all
+/// fail.
 fn find_largest_passing(
     sizes: impl Iterator<Item = u32>,
     passes: &(impl Fn(u32) -> bool + Sync),
@@ -279,6 +290,8 @@ impl EchoIdAndSeq {
     }
 }
 
+/// Sends one echo request with `size` bytes of payload, and waits for its reply. Fails if no reply
+/// arrives in time.
 fn ping_once(
     source: Option<IpAddr>,
     destination: IpAddr,

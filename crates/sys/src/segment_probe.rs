@@ -1,8 +1,15 @@
 //! Tests a layer 2 segment by sending frames from its bridge ports: `probe_for_broadcast_loop`
 //! checks for loops, and `probe_for_arp_reply` whether any host replies to ARP.
 //!
-//! An *outlet* is a link and VLAN tag on which a probe is sent. A *tap* is a socket that watches a
-//! link's other broadcasts for a *storm*, the flood of circulating frames that a loop causes.
+//! Suppose three hosts each join `br0` to the other two with separate tunnels. A broadcast then
+//! circles between them forever, and the resulting flood of frames, a *storm*, can take the segment
+//! down. No single host can see that in its own configuration. So netpipe sends a broadcast with a
+//! random token from a link, and watches whether the same frame keeps coming back. The link and
+//! VLAN tag on which a probe is sent are called an *outlet*.
+//!
+//! A storm that is already raging can delay or drop the probe itself. For that case a second kind
+//! of socket, a *tap*, watches the link's other broadcasts. If the same frame passes the link in
+//! both directions, that also counts as a loop.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -84,10 +91,12 @@ impl ProbeLinkAndVlanTag<'_> {
     }
 }
 
-/// Checks for a layer 2 loop by sending a broadcast from each of `outlets`. Finds an outlet whose
-/// frame comes back twice, or whose link is in a broadcast storm. One return is not a loop, because
-/// two VLANs may be bridged somewhere. `expects_storm` allows a longer wait on a busy segment.
-/// Returns `None` if no loop is found or the sockets cannot be opened.
+/// Checks for a layer 2 loop by sending a broadcast from each of `outlets`.
+///
+/// Returns the position of an outlet whose frame comes back twice, or whose link is in a broadcast
+/// storm. One return is not a loop, because two VLANs may be bridged somewhere. `expects_storm`
+/// allows a longer wait on a busy segment. Returns `None` if no loop is found or the sockets cannot
+/// be opened.
 pub fn probe_for_broadcast_loop(
     outlets: &[Outlet<'_>],
     expects_storm: bool,
@@ -165,6 +174,7 @@ struct LoopProbe<'a> {
 }
 
 impl LoopProbe<'_> {
+    /// Sends a few rounds of broadcasts, and returns the first outlet whose frame comes back twice.
     fn run_rounds(&self) -> Option<OutletIndex> {
         for (round, timeout) in (0..).zip(PROBE_ROUND_TIMEOUTS) {
             let has_sent_all = self.send_broadcasts(round);
@@ -205,6 +215,8 @@ impl LoopProbe<'_> {
 
     /// Returns the id of `frame` if it is one of this probe's.
     fn parse_frame_id(&self, frame: &[u8]) -> Option<FrameId> {
+        // Search for the token instead of reading it at a fixed offset, because the frame may come
+        // back with or without a VLAN tag.
         let token_offset = frame
             .windows(self.token.len())
             .position(|bytes| bytes == self.token)?;
@@ -223,6 +235,8 @@ impl LoopProbe<'_> {
     fn record_frame(&self, frame: &[u8], link: LinkIndex) -> Option<OutletIndex> {
         let id = self.parse_frame_id(frame)?;
         let outlet_index = OutletIndex::from(id.outlet_index);
+        // The socket receives on all links, so it also sees the broadcast spread to other links.
+        // That is no sign of a loop.
         if self.outlets.get(outlet_index)?.link.index as LinkIndex != link {
             return None;
         }
@@ -237,7 +251,8 @@ impl LoopProbe<'_> {
         taps: &[OwnedFd],
         expects_storm: bool,
     ) -> Option<OutletIndex> {
-        // If frames do come back, only a second return counts as a loop, and a storm does not.
+        // Some probe frame has come back once, so probes do get through. Wait a while longer for a
+        // second return, and do not judge by the other traffic.
         let has_any_frame_returned = !self.returned_frames.borrow().is_empty();
         if has_any_frame_returned {
             return self.wait_for_loop(LATE_PROBE_TIMEOUT);
@@ -388,6 +403,8 @@ fn wait_for_matching_frame<T>(
                 return Some(matched);
             }
             Ok(_) => {}
+            // The socket does not block, so a failed read normally means that no frame is waiting
+            // yet.
             Err(_) => interrupt
                 .wait_any_readable(&[socket.as_fd()], Some(deadline))
                 .ok()?,

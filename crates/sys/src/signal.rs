@@ -1,5 +1,14 @@
 //! Handles termination signals: the handler only records a signal, and commands check for it
 //! between steps.
+//!
+//! If the user presses Ctrl-C in the middle of `netpipe attach`, dying on the spot would leave half
+//! an interface behind. Instead the command's next call of `Interrupt::fail_if_interrupted` returns
+//! an error, and the command undoes its steps as after any other failure.
+//!
+//! A command may also be asleep when the signal arrives, waiting for a lock or a DHCP server. So
+//! the handler writes a byte to a socket, and the waiting methods of `Interrupt` poll that socket
+//! along with whatever they are waiting for. This also catches a signal that arrives just before
+//! the wait begins.
 
 use std::ffi::c_int;
 use std::io::Read;
@@ -38,6 +47,8 @@ pub struct Interrupt {
 }
 
 impl Interrupt {
+    /// Installs the handlers for SIGINT, SIGTERM and SIGHUP, and returns an `Interrupt` that
+    /// reports these signals.
     pub fn install_handlers() -> Result<Self> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let (stream, waker) = socketpair(AddressFamily::Unix, SockType::Stream, None, flags)
@@ -132,13 +143,16 @@ impl Interrupt {
                 return Ok(true);
             }
 
-            // A wakeup byte without a signal is left over from a signal that has been cleared.
+            // The wakeup socket is readable, but no signal is recorded. The byte is left over from
+            // a signal that has been cleared, and would wake every further poll unless it is read.
             if ready_count > 0 && self.received_signal().is_none() {
                 self.drain_wakeup_socket();
             }
         }
     }
 
+    /// Starts a timer for a loop that tries something every `interval`, until `timeout` has passed
+    /// or a signal arrives.
     pub fn retry_timer(&self, timeout: Duration, interval: Duration) -> InterruptibleRetryTimer {
         InterruptibleRetryTimer {
             interrupt: self.clone(),

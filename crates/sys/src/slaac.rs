@@ -2,8 +2,14 @@
 //! 4862), and solicits those advertisements (RFC 4861 section 6.3.7). Start at
 //! `solicit_and_await_addresses`.
 //!
-//! An address is *usable* once it is no longer tentative, that is, after duplicate address
-//! detection. The *target* is the container or namespace that has the link.
+//! With SLAAC, netpipe does not choose a container's address. A router on the link advertises a
+//! prefix, and the kernel derives an address from it. netpipe still has to wait for that address
+//! before it can record and print it. Routers advertise on their own only every few minutes, so
+//! netpipe asks them to do so now.
+//!
+//! A new address is *tentative* while the kernel checks that no other machine has it (duplicate
+//! address detection), and *usable* afterwards. In messages, the *target* is the container or
+//! namespace that has the link.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddrV6};
 use std::os::fd::AsRawFd;
@@ -88,6 +94,8 @@ fn is_link_local(address: &InterfaceAddress) -> bool {
     address.ip.is_ipv6() && address.is_ipv6_link_local()
 }
 
+/// Returns whether the address looks like one from a router advertisement, and is not known to be a
+/// duplicate. SLAAC addresses are recognised by their limited lifetime.
 fn is_from_slaac(address: &InterfaceAddress) -> bool {
     let expires = address.temporary;
     // netpipe adds DHCPv6 addresses, which also expire, with prefix length 128.

@@ -1,7 +1,10 @@
 //! Saves the id of the store, netpipe's database, as the target of the symbolic link `id` in the
-//! state directory. A symbolic link is created atomically and only by the first process
-//! (symlink(2)), is read with one system call, and survives moving or copying the directory
-//! (`cp -a`).
+//! state directory.
+//!
+//! The link, normally `/var/lib/netpipe/id`, points to no file; its target is just the text of the
+//! id. That suits a value that two commands may try to create at the same moment. A symbolic link
+//! is created atomically and only by the first process (symlink(2)), is read with one system call,
+//! and survives moving or copying the directory (`cp -a`).
 
 use std::io::{Error, ErrorKind, Result};
 use std::os::unix::fs::symlink;

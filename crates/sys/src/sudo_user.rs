@@ -1,5 +1,13 @@
 //! Runs a program, such as ssh, as the user who invoked netpipe through sudo, and shields it from
 //! Ctrl-C.
+//!
+//! `sudo netpipe fabric add h2` needs root on this host, but logs in to `h2` over SSH. The keys,
+//! the SSH agent and the `~/.ssh/config` that the user expects to work are their own, not root's.
+//! So the child gets that user's ids back. sudo has removed most of the environment, but the
+//! original is still readable in `/proc/<PID>/environ` of the sudo process.
+//!
+//! Ctrl-C goes to each process in the terminal's foreground group. It is blocked in the child, so
+//! that netpipe decides what happens to the connection.
 
 use std::ffi::{CString, OsStr};
 use std::fs;
@@ -110,6 +118,8 @@ fn find_sudo_invoker() -> Option<SudoInvoker> {
 /// Returns the user's supplementary groups. They are read from the process that called sudo if
 /// possible, because a static program cannot look up groups in a directory service.
 fn supplementary_groups(invoker: &SudoInvoker) -> Vec<Gid> {
+    // The parent of sudo is normally the user's shell. Its groups are used if that process really
+    // runs as the user.
     if let Some(shell) = parent_of(invoker.sudo_pid)
         && read_proc_status_numbers(shell, "Uid:").first() == Some(&invoker.user.as_raw())
     {
@@ -119,6 +129,8 @@ fn supplementary_groups(invoker: &SudoInvoker) -> Vec<Gid> {
             .collect();
     }
 
+    // The process that called sudo has gone or belongs to someone else, so look the groups up by
+    // the user's name.
     let name = std::env::var("SUDO_USER")
         .ok()
         .and_then(|name| CString::new(name).ok());

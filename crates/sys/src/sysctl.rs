@@ -1,4 +1,10 @@
-//! Reads and writes sysctls under /proc/sys, in the calling thread's network namespace.
+//! Reads and writes sysctls under `/proc/sys`, in the calling thread's network namespace.
+//!
+//! A key is the path below that directory, such as `net/ipv4/ip_forward`. The files under `net/`
+//! differ for each namespace, so a caller enters a container's namespace to reach its settings.
+//!
+//! Opening a file in `/proc` is slower than a netlink message, most of all in a new namespace.
+//! `get_global_rp_filter_by_netlink` is a shortcut for two settings that netlink reports as well.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -24,6 +30,8 @@ pub fn set(key: &str, value: &str) -> std::io::Result<()> {
     // An empty string would cause no write at all, so write a newline to set an empty value.
     let text = if value.is_empty() { "\n" } else { value };
     match fs::write(key_to_proc_path(key), text) {
+        // `/proc/sys` is read-only, as it usually is when netpipe itself runs in a container. That
+        // does no harm if someone has already set the wanted value.
         Err(error)
             if error.kind() == ErrorKind::ReadOnlyFilesystem
                 && get(key).as_deref() == Some(value) =>

@@ -1,9 +1,15 @@
 //! Lists and resets the TCP connections that servers in the calling thread's network namespace have
-//! accepted. Start at `list_accepted`. It also estimates whether each client awaits an answer, so
-//! that the caller can tell open requests from idle connections.
+//! accepted. Start at `list_accepted`.
 //!
-//! A socket is in *ping-pong mode* if TCP delays its acknowledgements, to send them with the
-//! response.
+//! Before a container leaves a load-balanced service, its clients should finish their requests. But
+//! clients often keep a connection open between requests, so an open connection says little.
+//! netpipe does not see the traffic, and estimates from the kernel's TCP statistics whether each
+//! client awaits an answer. If the client sent data 3 ms ago and the server 2 s ago, a request is
+//! open. If the server spoke last, the connection is idle.
+//!
+//! The hard case is a request and an answer so close together that their timestamps are equal. The
+//! acknowledgements then give hints. One is *ping-pong mode*, in which TCP delays a socket's
+//! acknowledgements because it expects a quick response to carry them.
 //!
 //! Source: sock_diag(7), linux/inet_diag.h, and `struct tcp_info` in linux/tcp.h.
 
@@ -92,6 +98,8 @@ pub fn list_accepted() -> KernelResult<Vec<AcceptedConnection>> {
         })?);
     }
 
+    // The dump also has the connections that this namespace has opened as a client. Those of a
+    // server are recognised by a local port on which a socket is bound.
     let ports = listeners::list_bound_ports(L4Protocol::Tcp);
     connections.retain(|connection| ports.contains(&connection.port));
     Ok(connections)
@@ -178,9 +186,11 @@ impl TcpActivity {
         })
     }
 
-    /// A request is open if the client has sent the last data. See docs/design/discovery.md.
+    /// Estimates whether the client is waiting for an answer. A request counts as open if the
+    /// client has sent the last data. See `docs/design/discovery.md`.
     fn estimate_request_state(&self, is_in_pingpong_mode: impl Fn() -> bool) -> RequestState {
-        // The answer is still on its way.
+        // The server has sent data that the client has not acknowledged, so the answer is still on
+        // its way.
         if self.unacknowledged_bytes > 0 {
             return RequestState::Open;
         }
@@ -214,7 +224,8 @@ impl TcpActivity {
             return RequestState::Open;
         }
 
-        // Each request seems to have its answer.
+        // The server has sent at most one acknowledgement without data, or as many data segments as
+        // it has received, so each request seems to have its answer.
         let bare_acks_sent = self.segments_out.wrapping_sub(self.data_segments_out);
         if bare_acks_sent <= 1 || self.data_segments_in == self.data_segments_out {
             return RequestState::NoneOpen;

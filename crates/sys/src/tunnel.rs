@@ -1,7 +1,15 @@
 //! Creates and reads tunnel links (gre, gretap, ip6gre, ip6gretap, vxlan and geneve) over
-//! rtnetlink. The constants come from linux/if_tunnel.h and linux/if_link.h. The attributes are
-//! encoded by hand, because the rtnetlink crate's builders lack some attributes and add unwanted
-//! ones.
+//! rtnetlink.
+//!
+//! `netpipe tunnel add vxlan vx7 --vni 7 --remote
+//! 192.0.2.20` ends up in `add`, which sends what `ip link add vx7 type vxlan
+//! …` would. Later, `find` and `list` read the settings back, so that netpipe can notice a tunnel
+//! that someone has changed. All kinds share one description, `TunnelEncapParams`, whose `id` is
+//! the VNI of VXLAN and Geneve, or the key of GRE. The kernel has separate attributes for each
+//! kind, so each has a `put_` function and a matching `parse_` function.
+//!
+//! The constants come from `linux/if_tunnel.h` and `linux/if_link.h`. The attributes are encoded by
+//! hand, because the rtnetlink crate's builders lack some attributes and add unwanted ones.
 
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -74,6 +82,7 @@ const TOS_INHERIT: u8 = 1;
 /// The position of the traffic class in an IPv6 header's first word (RFC 8200 section 3).
 const TRAFFIC_CLASS_SHIFT: u32 = 20;
 
+/// Everything that the kernel needs to create a tunnel link.
 #[derive(Debug)]
 pub struct NewTunnelParams<'a> {
     pub name: &'a IfName,
@@ -93,6 +102,7 @@ pub struct NewTunnelParams<'a> {
     pub netns: Option<BorrowedFd<'a>>,
 }
 
+/// An existing tunnel link, with its settings as the kernel reports them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KernelTunnel {
     pub link: Link,
@@ -176,6 +186,8 @@ pub fn set_remote_ip(
     netlink.send_change(&RouteNetlinkMessage::NewLink(message), 0)
 }
 
+/// Returns the tunnel link called `name`, or `None` if there is no such link or it is of another
+/// kind.
 pub fn find(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<Option<KernelTunnel>> {
     let message = LinkUnspec::new_with_name(name).build();
     netlink.find_object(&RouteNetlinkMessage::GetLink(message), parse_tunnel_message)
@@ -241,6 +253,8 @@ fn put_gre_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams, de
     put_ip_attribute(attrs, ifla_gre::REMOTE, ifla_gre::REMOTE, encap.remote);
     attrs.put(ifla_gre::TTL, &[encap.ttl]);
 
+    // GRE has separate keys for incoming and outgoing packets, and netpipe uses the same key for
+    // both.
     if let Some(key) = encap.id {
         for (flags_attribute, key_attribute) in [
             (ifla_gre::IFLAGS, ifla_gre::IKEY),
@@ -328,6 +342,7 @@ pub(super) fn parse_tunnel_message(body: &[u8]) -> Option<KernelTunnel> {
         _ => return None,
     };
 
+    // The interface index 0 means that the tunnel is not bound to a link.
     let dev = dev.filter(|index| *index != 0);
     let fragments = encap.kind.is_gre() && find_attribute(data, ifla_gre::IGNORE_DF) == Some(&[1]);
     Some(KernelTunnel {
@@ -386,6 +401,8 @@ fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (TunnelEncapParams, Op
             (flow_info >> TRAFFIC_CLASS_SHIFT) as u8
         };
     }
+    // The kernel reports a key attribute even for a tunnel without a key, so the flag decides
+    // whether there is one.
     if !keyed {
         encap.id = None;
     }

@@ -1,4 +1,8 @@
 //! Prints a notice about which process or container engine a command is waiting for.
+//!
+//! A command that waits for a lock, or for a slow Docker daemon, would seem to hang. So after a
+//! second it says what it is waiting for. This crate does not write to the terminal itself: the
+//! program registers a function for that, and without one the notices are dropped.
 
 use std::sync::OnceLock;
 use std::time::Duration;

@@ -1,8 +1,15 @@
 //! Kills a hung process, so that its supervisor restarts it.
 //!
-//! A watched thread wakes up every few seconds as a heartbeat. If the heartbeat stops, the thread
-//! states in /proc distinguish a hung process from a busy one: a busy process has a thread that is
-//! running, or waiting for a CPU or a disk (proc_pid_status(5)).
+//! netpipe's daemons should recover from a deadlock or an endless loop without an administrator. A
+//! plain timeout would be too harsh, though: on an overloaded host, a healthy process can stall for
+//! a long time too.
+//!
+//! So a watched thread wakes up every few seconds as a heartbeat, which the watchdog sees in
+//! `/proc` as a new voluntary context switch. While the heartbeat is missing, a *hang score* grows.
+//! A deadlocked process, whose threads all sleep, reaches the limit after 16 seconds. The score
+//! grows much more slowly if some thread is running, or waiting for a CPU or a disk
+//! (proc_pid_status(5)), because the process is then probably just busy. The watched thread's own
+//! CPU time counts in full, which catches an endless loop.
 
 use std::fs::{File, read_dir};
 use std::sync::Arc;
@@ -118,6 +125,8 @@ fn watch_thread_and_kill_if_hung(pid: Pid, thread: Pid, wait_for_next_check: imp
             // Log to syslog, because the hung thread may hold the lock of the process's own log.
             crate::syslog::send_warning(&format!("process {pid} hangs, and is killed"));
             let _ = kill(pid, Signal::SIGKILL);
+            // Forget the last heartbeat, so that the score starts again from zero and the next
+            // check does not repeat the warning.
             detector.last_switches_line = None;
         }
     }
@@ -174,6 +183,8 @@ impl HangDetector {
         score >= HANG_LIMIT_CENTISECS
     }
 
+    /// Returns what one more check without a heartbeat adds to the hang score: little if the
+    /// process seems busy, and otherwise the whole interval.
     fn missed_check_penalty(&self) -> u64 {
         // Two checks without a heartbeat are normal, so look for busy threads only from the third.
         let has_missed_two_checks = self.penalty_centisecs >= 2 * IDLE_CHECK_PENALTY_CENTISECS;

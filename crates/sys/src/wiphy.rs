@@ -1,6 +1,10 @@
-//! Moves wireless radios (wiphys) between network namespaces. A wireless interface cannot leave its
-//! radio's namespace (NETIF_F_NETNS_LOCAL), so the radio is moved, together with all its interfaces
-//! (NL80211_CMD_SET_WIPHY_NETNS in linux/nl80211.h, over generic netlink).
+//! Moves wireless radios (wiphys) between network namespaces.
+//!
+//! `netpipe attach` can hand a whole NIC over to a container. For an Ethernet card that is one
+//! rtnetlink request, but a wireless interface such as `wlan0` cannot leave its radio's namespace
+//! (`NETIF_F_NETNS_LOCAL`). So the radio is moved, together with all its interfaces, as
+//! `iw phy phy0 set netns` does. The request is `NL80211_CMD_SET_WIPHY_NETNS` in `linux/nl80211.h`,
+//! sent over generic netlink.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
@@ -26,6 +30,8 @@ pub struct WirelessInterface {
 
 pub struct Nl80211Socket {
     netlink: NetlinkSocket,
+    /// The number that the kernel has assigned to the generic netlink family `nl80211`. It is the
+    /// message type of each request.
     family: u16,
 }
 

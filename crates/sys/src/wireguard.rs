@@ -1,4 +1,12 @@
-//! Creates and configures kernel WireGuard links over generic netlink (linux/wireguard.h).
+//! Creates and configures kernel WireGuard links over generic netlink (`linux/wireguard.h`).
+//!
+//! After `netpipe fabric add --transport wireguard h2 h3`, the traffic between netpipe's hosts is
+//! encrypted, and each host has the others as WireGuard peers. `get_device` does the work of
+//! `wg show`, and `configure_device` that of `wg set`, so the `wg` program is not needed.
+//!
+//! Hosts join and leave while traffic flows. `configure_device` therefore touches just the peers
+//! that it is given, and avoids replacing a peer's list of allowed addresses where adding to the
+//! list is enough.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -207,6 +215,8 @@ fn encode_peer_updates(
     let desired_ips = BTreeSet::from_iter(updated_peers.iter().flat_map(|peer| &peer.allowed));
     let mut encoded = Vec::new();
     for peer in updated_peers {
+        // The peer has an allowed subnet that none of the updated peers should have afterwards.
+        // Nothing will take that subnet away from it, so its list must be replaced.
         let loses_an_ip = current_peers.get(&peer.key).is_some_and(|current| {
             current
                 .allowed

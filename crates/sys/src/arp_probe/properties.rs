@@ -1,4 +1,8 @@
 //! Property tests: netpipe parses ARP replies and neighbour advertisements as etherparse does.
+//!
+//! netpipe reads these frames at fixed offsets, and any machine on the link can send them. The test
+//! damages valid frames at random, and gives each to both parsers. Wherever the etherparse crate
+//! reaches a clear verdict, netpipe's parser must reach the same one.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -1,4 +1,10 @@
 //! Property tests for both DHCP message parsers: the sniffer's and the lease parser.
+//!
+//! Any machine on a link can act as a DHCP server, and the protocol allows many encodings of the
+//! same lease. Options can come in any order, be split into parts, and overflow into fixed fields
+//! of the message. The helpers in the second half of the file play such a server, and choose an
+//! encoding at random. The tests check that the lease comes back unchanged, and that a damaged
+//! message yields either no lease or a usable one.
 
 use std::net::Ipv4Addr;
 use std::ops::Range;

@@ -1,8 +1,14 @@
 //! Types that describe netpipe's FORWARD accept rules: their location, the traffic that they match,
 //! and their owner marks. Start at `ForwardAcceptRule`.
 //!
-//! An owner mark is the rule's comment, such as `netpipe:br0`, by which netpipe recognises its own
-//! rules. A record is an entry in netpipe's database.
+//! Docker sets the FORWARD policy to DROP, which would stop netpipe's traffic too. So netpipe adds
+//! rules such as `iptables -A FORWARD -i br0 -o br0 -m comment --comment netpipe:br0 -j
+//! ACCEPT`. The traffic that a rule accepts, here that from `br0` to itself, is its *subject*. The
+//! comment is its *owner mark*, by which netpipe recognises its own rules later.
+//!
+//! Some of these types are saved in *records*, the entries of netpipe's database, and are read back
+//! to build an `iptables` command line. Other programs can write to that database, which is why
+//! tables and chains are enums instead of strings.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -44,6 +50,8 @@ impl ForwardAcceptRule {
         }
     }
 
+    /// Returns whether both rules accept the same packets in the same backend. Their chains may
+    /// differ.
     pub(super) fn accepts_same_traffic(&self, other: &Self) -> bool {
         self.family == other.family
             && self.backend == other.backend
@@ -222,6 +230,7 @@ impl fmt::Display for IpFamily {
 pub enum FirewallBackend {
     /// nf_tables, which `nft` and `iptables-nft` configure.
     Nft,
+    /// The older x_tables interface, which `iptables-legacy` configures.
     Legacy,
 }
 

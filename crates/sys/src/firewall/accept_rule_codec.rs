@@ -1,6 +1,17 @@
-//! Encodes netpipe's accept rules as the nf_tables expressions that `iptables-nft` would write for
-//! `-i br0 -o br0 -j ACCEPT`, `-s SUBNET` or `-d SUBNET`. Also recognises these rules, with
-//! netpipe's mark, among the kernel's rules.
+//! Encodes netpipe's accept rules as nf_tables expressions, and recognises them among the kernel's
+//! rules.
+//!
+//! The rules live in the `filter` table that Docker and the administrator manage with
+//! `iptables-nft`, so they are written as that program would write `-i br0 -o br0 -j ACCEPT`,
+//! `-s <SUBNET>` or `-d <SUBNET>`. In the kernel, a rule is a small program. `-i br0` becomes a
+//! `meta` expression that loads the input link's name into a register, and then a `cmp` that
+//! compares the register with `br0`. The rule's comment, such as `netpipe:br0`, is its *owner
+//! mark*.
+//!
+//! Reading is strict, because netpipe deletes the rules that it takes for its own. A rule with one
+//! further condition, or with a mark that does not fit its conditions, belongs to someone else. But
+//! the parser must also accept the slightly different form that a rule has after `iptables-save`
+//! and `iptables-restore`.
 //!
 //! Source: linux/netfilter/nf_tables.h; iptables/nft-shared.c of iptables 1.8.9.
 
@@ -84,6 +95,8 @@ pub(super) fn parse_own_rule(rule: AttributeReader<'_>) -> Option<(u64, AcceptRu
     (parser.accepts && mark == subject.owner_comment()).then_some((handle, subject))
 }
 
+/// Finds the comment among the entries of a rule's user data. Returns `None` if there is none, or
+/// the data is malformed.
 pub(super) fn parse_userdata_comment(mut data: &[u8]) -> Option<&str> {
     while let [kind, len, rest @ ..] = data {
         let (value, tail) = rest.split_at_checked(usize::from(*len))?;
@@ -139,7 +152,8 @@ impl<'a> AcceptRuleParser<'a> {
             ));
         };
 
-        // A rule for a subnet may also match a link, but only on the subnet's side.
+        // A route's rule matches just a subnet. A NAT subnet's rule also matches a link on the same
+        // side, as in `-s 10.0.0.0/24 -i br0`. No rule of netpipe's has a link on the other side.
         let (link_on_subnet_side, link_on_other_side) = match direction {
             MatchDirection::From => (input, output),
             MatchDirection::To => (output, input),
@@ -158,6 +172,7 @@ impl<'a> AcceptRuleParser<'a> {
     /// never contain.
     fn consume_expression(&mut self, element: AttributeReader<'a>) -> Option<()> {
         let name = element.find_str(NFTA_EXPR_NAME)?;
+        // A counter does not affect which packets the rule accepts.
         if name == "counter" {
             return Some(());
         }
@@ -217,6 +232,8 @@ impl<'a> AcceptRuleParser<'a> {
         Some(())
     }
 
+    /// Parses the comparison of what the previous expression has loaded. Returns `None` unless it
+    /// tests a link's name or an address for equality.
     fn consume_cmp(&mut self, attrs: AttributeReader<'a>) -> Option<()> {
         let value = attrs.find_nested(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)?;
         if attrs.find_be32(NFTA_CMP_OP)? != NFT_CMP_EQ {
@@ -253,6 +270,8 @@ impl<'a> AcceptRuleParser<'a> {
 /// Parses the interface name that a `cmp` expression compares. A prefix gets a trailing `*`.
 fn parse_compared_ifname(value: &[u8]) -> Option<String> {
     let name = parse_c_string(value)?;
+    // A name that really ends in `*` could not be told from a prefix afterwards, and netpipe writes
+    // no such name.
     if value.len() > IFNAMSIZ || name.ends_with('*') {
         return None;
     }
@@ -294,6 +313,8 @@ fn parse_subnet_match(
     prefix_bytes: &[u8],
     bits: u32,
 ) -> Option<(RuleSubnet, MatchDirection)> {
+    // The source and destination addresses of IPv4 and IPv6 are at four different offsets, so the
+    // offset reveals both the family and the direction.
     let (family, direction) = IpFamily::ALL
         .into_iter()
         .flat_map(|family| MatchDirection::BOTH.map(|direction| (family, direction)))

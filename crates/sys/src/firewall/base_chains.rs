@@ -1,5 +1,14 @@
 //! Lists the nf_tables tables and base chains that belong to other programs.
 //!
+//! A *base chain* is one that the kernel calls at a hook, such as `forward`, and it has a policy
+//! for packets that no rule decides. A packet must survive each base chain on its way. So a drop
+//! policy anywhere, whether in Docker's `FORWARD` chain or in the user's own `table inet host`, can
+//! stop netpipe's traffic.
+//!
+//! The first half of the file reads the policy of iptables' `FORWARD` chain, which decides whether
+//! netpipe must add accept rules. The second half lists the base chains of all other programs, so
+//! that netpipe can tell the user which of them is in the way.
+//!
 //! Source: linux/netfilter/nf_tables.h; net/netfilter/nf_tables_api.c.
 
 use super::accept_rule::{FirewallBackend, IpFamily, IptablesChainName, IptablesFilterTable};
@@ -48,6 +57,7 @@ pub(super) fn is_forward_policy_drop(
     Ok(forward == ChainState::OnForwardHook(ChainPolicy::Drop))
 }
 
+/// What a lookup by name has found out about a chain of the `filter` table.
 #[derive(PartialEq)]
 enum ChainState {
     Missing,
@@ -100,6 +110,8 @@ impl BaseChain {
         nfproto_to_nft_family_name(self.family)
     }
 
+    /// Returns whether this is one of the three built-in chains of the `filter` table of iptables
+    /// or ip6tables.
     pub(super) fn is_iptables_filter_chain(&self) -> bool {
         matches!(self.family, NFPROTO_IPV4 | NFPROTO_IPV6)
             && self.table == IptablesFilterTable::Filter.as_str()

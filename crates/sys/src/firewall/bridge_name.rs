@@ -1,4 +1,10 @@
 //! Validates a bridge's name for use in a firewall rule, and derives the rule's owner mark from it.
+//!
+//! To let the traffic of `br0` through the host's firewall, netpipe adds a rule with
+//! `-i br0 -o br0` and the comment `netpipe:br0`. That comment is the *owner mark*, by which
+//! netpipe recognises the rule later. Linux allows some interface names that iptables would
+//! misread: `-j` looks like an option, and `br+` like a wildcard for all bridges. Such names are
+//! refused here, also when they are deserialised from netpipe's database.
 
 use std::fmt;
 
@@ -37,6 +43,7 @@ impl IptablesSafeBridgeName {
     }
 }
 
+/// Returns why `name` cannot be used in a rule, or `None` if it can.
 fn invalid_name_reason(name: &str) -> Option<&'static str> {
     if name.is_empty() || name.len() >= IFNAMSIZ {
         return Some("it must have 1 to 15 bytes");

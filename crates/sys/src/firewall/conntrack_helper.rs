@@ -1,6 +1,12 @@
 //! Conntrack helpers, which track protocols such as FTP that negotiate a second connection inside
 //! the first.
 //!
+//! When a container behind netpipe's NAT uses FTP, the address and port of the data connection
+//! travel as text in the control connection. The kernel's `ftp` helper reads that text, so that the
+//! data connection is recognised and translated too. A helper acts on the connections that a rule
+//! assigns to it. For that, an nftables table needs a `ct helper` object and a rule that refers to
+//! the object, and this file encodes both.
+//!
 //! Source: net/netfilter/nft_ct.c, nft_objref.c.
 
 use std::path::Path;
@@ -17,6 +23,7 @@ const NFTA_CT_HELPER_L4PROTO: u16 = 3;
 const NFTA_OBJREF_IMM_TYPE: u16 = 1;
 const NFTA_OBJREF_IMM_NAME: u16 = 2;
 
+/// A helper, with the protocol and the well-known port of the connections that it should inspect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConntrackHelper {
     name: &'static str,
@@ -60,6 +67,8 @@ impl ConntrackHelper {
         });
     }
 
+    /// Encodes the rule expression that assigns a connection to this helper, like
+    /// `ct helper set "ftp"`.
     pub(super) fn encode_objref(self, attrs: &mut AttributeWriter) {
         emit_named_expr_element(attrs, "objref", |data| {
             data.put_be32(NFTA_OBJREF_IMM_TYPE, NFT_OBJECT_CT_HELPER);

@@ -1,5 +1,9 @@
-//! Reads the counters of drop and reject rules. A counter that grows while test packets are sent
-//! identifies the rule that blocks them.
+//! Reads the counters of drop and reject rules, to find the rule that blocks a connection.
+//!
+//! When `netpipe trace` gets no answer to its test packets, the user wants to know which rule
+//! stopped them. The caller lists the rules with `list_counted_drop_rules`, sends the packets, and
+//! lists the rules again. `rules_with_new_drops` then picks those whose counter has grown by
+//! enough. A rule without a counter cannot be found in this way.
 
 use super::nfnetlink::{ALL_FAMILIES, NfnetlinkSocket, is_nftables_unsupported, no_attributes};
 use super::table::nfproto_to_nft_family_name;
@@ -33,6 +37,8 @@ impl DropRule {
         ]
     }
 
+    /// Returns whether both values describe the same kernel rule, whatever its counter was. A
+    /// handle is unique within a table.
     pub fn is_same_rule(&self, other: &Self) -> bool {
         (self.family, &self.table, self.handle) == (other.family, &other.table, other.handle)
     }
@@ -63,6 +69,7 @@ pub fn rules_with_new_drops(
     min_drops: u64,
 ) -> Vec<DropRule> {
     now.retain(|rule| {
+        // A rule that was added after the first snapshot has started counting at zero.
         let earlier = before.iter().find(|earlier| earlier.is_same_rule(rule));
         rule.packets >= earlier.map_or(0, |earlier| earlier.packets) + min_drops
     });

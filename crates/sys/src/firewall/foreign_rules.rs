@@ -1,6 +1,14 @@
 //! Decides whether other programs' (*foreign*) firewall rules may block the packets that a netpipe
-//! rule accepts, its *subject*. Both backends parse their rules into `ForwardChainEntry`, and
-//! `is_own_rule_after_blockers` decides from those.
+//! rule accepts, its *subject*.
+//!
+//! netpipe appends `-i br0 -o br0 -j ACCEPT` to FORWARD in order to override the chain's DROP
+//! policy, and nothing else. If the administrator later appends `-i br0 -s 10.0.0.5 -j DROP`,
+//! netpipe's rule comes first and defeats that rule. netpipe must notice this, and move its own
+//! rule to the end again.
+//!
+//! The test errs on the side of moving. It looks at just the interfaces and the target of a foreign
+//! rule, and assumes that any other condition may match. The nf_tables and legacy backends both
+//! parse their rules into `ForwardChainEntry`, and `is_own_rule_after_blockers` decides from those.
 //!
 //! An interface wildcard is `+` in a foreign rule's pattern, as in iptables, and `*` in netpipe's
 //! link names, as in nftables.
@@ -107,6 +115,8 @@ pub(super) struct ForeignBlockingRule {
 }
 
 impl ForeignBlockingRule {
+    /// Returns whether this rule's interfaces leave it possible that the rule matches some packet
+    /// of `subject`.
     fn may_match_traffic(&self, subject: &AcceptRuleMatch) -> bool {
         let input = self.input.as_deref();
         let output = self.output.as_deref();
@@ -115,6 +125,8 @@ impl ForeignBlockingRule {
                 matches_ifname_pattern(input, bridge.as_str())
                     && matches_ifname_pattern(output, bridge.as_str())
             }
+            // A route's accept rule names no interface, so its packets may use whichever ones the
+            // foreign rule names.
             AcceptRuleMatch::Route(..) => true,
             AcceptRuleMatch::Nat(flow) => {
                 let pattern = match flow.direction {
@@ -133,6 +145,8 @@ fn patterns_overlap(pattern: Option<&str>, link_pattern: &str) -> bool {
     let Some(prefix) = link_pattern.strip_suffix('*') else {
         return matches_ifname_pattern(pattern, link_pattern);
     };
+    // For netpipe's `npr*`, the foreign pattern may be as wide or wider, like `np+`, or narrower,
+    // like `npr1`.
     matches_ifname_pattern(pattern, prefix) || pattern.is_some_and(|name| name.starts_with(prefix))
 }
 

@@ -1,6 +1,12 @@
 //! Reads how the firewall treats forwarded packets in this network namespace.
-//! [`missing_bridge_accept_rules`](super::missing_bridge_accept_rules) uses part of this state, and
-//! `netpipe doctor` reports all of it.
+//!
+//! Containers on a bridge lose contact when two things come together. The module `br_netfilter`
+//! sends their bridged frames through the FORWARD chain, and that chain's policy is DROP, as Docker
+//! sets it. Both are separate for IPv4 and IPv6. `br_netfilter` can be on for all bridges or for
+//! single ones, and the policy can be set in nf_tables or in legacy iptables.
+//!
+//! `missing_bridge_accept_rules` uses part of this state to decide whether a bridge needs an accept
+//! rule, and `netpipe doctor` reports all of it.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -110,6 +116,8 @@ fn read_policy_and_br_netfilter(
     match iptables_legacy::read_forward_policy_and_rules(family) {
         Ok(Some(legacy)) => filters.push(legacy.filter),
         Ok(None) => {}
+        // The legacy table exists but cannot be listed, as when `iptables-legacy` is not installed.
+        // The rest of the state is still worth reporting.
         Err(error) => {
             unread = Some(UnreadableTableWarning {
                 detail: error.to_string(),

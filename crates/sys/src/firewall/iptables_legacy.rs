@@ -1,6 +1,11 @@
-//! The legacy firewall backend: manages ip_tables and ip6_tables by running `iptables-legacy`. The
-//! file has three parts, in this order: reading and editing rules, parsing listings, and running
-//! the program.
+//! The legacy firewall backend: manages ip_tables and ip6_tables by running `iptables-legacy`.
+//!
+//! On a host that uses legacy iptables, Docker's FORWARD policy of DROP is in these tables, and so
+//! netpipe's exceptions must go there too. One such rule is `-A FORWARD -i br0 -o br0 -m comment
+//! --comment "netpipe:br0" -j ACCEPT`. netpipe lists the table as text, finds its own rules by
+//! their exact wording, and checks that no other program's rule that may drop the same packets
+//! comes later. The file has three parts, in this order: reading and editing rules, parsing
+//! listings, and running the program.
 //!
 //! The kernel's interface to these tables (`IPT_SO_SET_REPLACE` in
 //! linux/netfilter_ipv4/ip_tables.h) replaces a whole table at a time, and has no transactions. A
@@ -61,6 +66,8 @@ pub(super) fn has_filter_table(family: IpFamily) -> Result<bool> {
     }
 }
 
+/// Reads the legacy FORWARD policy and the rules that forwarded packets pass. Returns `None` if the
+/// legacy `filter` table is not in use.
 pub(super) fn read_forward_policy_and_rules(
     family: IpFamily,
 ) -> Result<Option<ForwardRulesSnapshot>> {
@@ -188,6 +195,9 @@ fn run_rule_command(action: &str, rule: &ForwardAcceptRule) -> Result<()> {
         Vec::from(["-w", LOCK_WAIT_SECS, action, rule.chain.as_str()].map(str::to_owned));
     args.extend(rule.iptables_args(&rule.subject.owner_comment()));
 
+    // When netpipe runs in a container, iptables would lock the container's own
+    // `/run/xtables.lock`, and so would not exclude the host's iptables. It is pointed at the
+    // host's lock file, unless the environment already names one.
     let lock = if env::var_os(LOCK_FILE_ENV_VAR).is_none()
         && let Some(host_lock) = host_xtables_lock_path(Path::new("/proc/1/root/run"))
     {
@@ -267,7 +277,8 @@ fn parse_chain_entry(
     }
 }
 
-/// Classifies another program's rule by its `options`, the text after the chain name.
+/// Classifies another program's rule by its `options`, the text after the chain name. Returns
+/// `None` if the rule has no target, or cannot block netpipe's traffic.
 fn parse_foreign_rule(options: &str) -> Option<ForwardChainEntry> {
     let (_, after_jump) = options
         .rsplit_once(" -j ")

@@ -1,6 +1,13 @@
 //! Tests the nf_tables features that tenants and NAT need, and that a kernel may be built without.
-//! A *tenant* is an isolated group of networks with its own router, and a *fabric* is a set of
-//! hosts that tenants span.
+//!
+//! `netpipe network add shop --tenant acme` puts a network behind a router of its own, which
+//! isolates the *tenant* `acme` with nftables rules. If the kernel lacks a module for one of these
+//! rules, it rejects the whole table, and its error does not say which part was missing. So each
+//! feature has a tiny test table with a single rule. Trying them one by one finds the culprit, and
+//! `module_and_kconfig` names what to install.
+//!
+//! Some features are optional, and netpipe works without them at a cost that `OPTIONAL` describes.
+//! In those messages, a *fabric* is a set of hosts that tenants span.
 
 use super::accept_rule::IpFamily;
 use super::nft_expr::{ConnlimitGrouping, NftExpr, PacketSide, SetKeyField};
@@ -136,7 +143,8 @@ impl NftFeature {
         table.write_requiring_all_features()
     }
 
-    /// The numbers in the rules are arbitrary, because no packet ever passes them.
+    /// Returns the simplest rule that needs this feature. The numbers in the rules are arbitrary,
+    /// because no packet ever passes them.
     fn test_rule(self) -> TestRule {
         match self {
             Self::Tables => TestRule::inet_input(NftExpr::Accept),

@@ -1,5 +1,12 @@
-//! Detects changes to the legacy iptables tables. These send no notifications, but iptables opens
-//! and closes the xtables lock file for every change.
+//! Detects changes to the legacy iptables tables, by watching their lock file.
+//!
+//! A firewall reload, such as `ufw reload`, may remove netpipe's rules, and netpipe's daemon should
+//! then put them back. nf_tables reports its changes over netlink, but the legacy tables send no
+//! notifications. However, iptables opens and closes `/run/xtables.lock` for every change, and
+//! inotify reports that.
+//!
+//! A reload runs iptables many times in a row, and a repair in the middle of it would do harm. So a
+//! change is reported once the lock has been quiet for a moment, or after 30 seconds at the latest.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -19,6 +26,7 @@ const MAX_DEBOUNCE_DELAY: Duration = Duration::from_secs(30);
 
 pub struct XtablesLockWatcher {
     inotify: Inotify,
+    /// The uses of the lock since the last reported change, or `None` if there have been none.
     unreported_uses: Option<LockUses>,
 }
 
@@ -43,6 +51,8 @@ impl XtablesLockWatcher {
         Ok(watcher)
     }
 
+    /// Watches the lock file if it exists. Otherwise the watch on `/run` reports its creation, and
+    /// this method is called again.
     fn add_lock_file_watch(&self) {
         let lock = format!("{XTABLES_LOCK_DIR}/{XTABLES_LOCK_FILE}");
         let _ = self

@@ -1,7 +1,13 @@
 //! The host's firewall. This file manages netpipe's *accept rules*, which keep a FORWARD policy of
-//! DROP, as Docker sets it, from blocking netpipe's traffic. The `missing_*` functions plan the
-//! rules, and [`ensure_forward_accept_rules`] installs them. All functions block, and act on the
-//! calling thread's network namespace.
+//! DROP, as Docker sets it, from blocking netpipe's traffic.
+//!
+//! Suppose `netpipe attach` has put two containers on `br0`. If the module `br_netfilter` is
+//! loaded, even the frames between two ports of a bridge pass through iptables' FORWARD chain, and
+//! Docker's policy drops them. So netpipe adds the equivalent of
+//! `iptables -A FORWARD -i br0 -o br0 -j ACCEPT`, with the comment `netpipe:br0`.
+//!
+//! The `missing_*` functions plan such rules, and `ensure_forward_accept_rules` installs them. All
+//! functions block, and act on the calling thread's network namespace.
 //!
 //! # The rules
 //!
@@ -264,6 +270,8 @@ struct DroppingChain {
     entries: Vec<ForwardChainEntry>,
 }
 
+/// Reads the forwarding rules of each backend whose FORWARD policy is DROP. An empty result means
+/// that this family needs no accept rule.
 fn read_dropping_chains(nft: &mut NftBackend, family: IpFamily) -> Result<Vec<DroppingChain>> {
     let mut chains = Vec::new();
     if nft.is_forward_policy_drop(family)? {
@@ -361,6 +369,7 @@ where
     outcome
 }
 
+/// Splits `rules` into those for nf_tables and those for legacy iptables, in that order.
 fn partition_by_backend(
     rules: &BTreeSet<ForwardAcceptRule>,
 ) -> (Vec<&ForwardAcceptRule>, Vec<&ForwardAcceptRule>) {

@@ -1,5 +1,14 @@
 //! The netlink transport for nf_tables: queries, and batches that are applied atomically.
 //!
+//! netpipe reads and writes firewall rules without running `nft`. A query is an ordinary request.
+//! Changes go in a *batch*, between a begin and an end message, and the kernel applies either all
+//! of them or none.
+//!
+//! Docker or another netpipe process may change the rules between a query and the batch that is
+//! based on it. The kernel counts the changes to its ruleset, and calls that number the
+//! *generation*. A caller reads the generation before its query and passes it to `commit_batch`,
+//! which then fails if anything has changed meanwhile.
+//!
 //! Source: linux/netfilter/nfnetlink.h, net/netfilter/nfnetlink.c.
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};

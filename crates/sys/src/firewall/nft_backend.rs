@@ -1,8 +1,14 @@
 //! The nf_tables backend: manages netpipe's rules in the tables `ip filter` and `ip6 filter` over
 //! netlink.
 //!
-//! In this file, `rules` are the rules to add or remove, and `entries` are the rules that the
-//! kernel's chains have now. A foreign rule is one that another program added.
+//! These are the tables that `iptables-nft` uses, so they also have the rules of Docker and the
+//! administrator, which are called *foreign*. When their FORWARD policy is DROP, netpipe appends
+//! rules such as `-i br0 -o br0 -j ACCEPT` for its own traffic. Such a rule must come after each
+//! foreign rule that might block the same packets, so that it overrides just the policy.
+//!
+//! Each change lists the chains, decides what to add and delete, and commits that on condition that
+//! nobody has changed the ruleset since the listing. In this file, `rules` are the rules to add or
+//! remove, and `entries` are the rules that the kernel's chains have now.
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 use nix::errno::Errno;
@@ -23,6 +29,7 @@ use netpipe_base::{Error, Result};
 /// Access to nf_tables in the network namespace of the thread that opened it. On a kernel without
 /// nf_tables, opening succeeds and all queries return empty results.
 pub(super) struct NftBackend {
+    /// The socket, or `None` if the kernel has no netfilter netlink interface.
     nf: Option<NfnetlinkSocket>,
 }
 
@@ -78,6 +85,8 @@ impl NftBackend {
             if is_own_rule_after_blockers(entries, &rule.subject) {
                 return Vec::new();
             }
+            // The rule is missing, or comes before a foreign rule that it must not override. Any
+            // existing copy is deleted in the same transaction that appends the new one.
             let mut edits = build_own_rule_delete_requests(rule, entries, &IptablesChainName::ALL);
             edits.push(build_append_request(rule));
             edits
@@ -110,6 +119,7 @@ impl NftBackend {
             )
         };
         match outcome {
+            // A kernel without nf_tables has no such rules, so there is nothing to remove.
             Err(error) if is_nftables_unsupported(&error) => Ok(()),
             result => result.map_err(|error| error_with_root_hint(&error_context(), error)),
         }

@@ -1,4 +1,13 @@
-//! Accept rules for the subnet of a route to another host's containers.
+//! Describes the accept rules for the subnet of a route to another host's containers.
+//!
+//! Suppose the containers of another host are in `10.2.0.0/24`, and netpipe routes to them
+//! directly. The host then forwards their packets, which a FORWARD policy of DROP, as Docker sets
+//! it, would stop. So netpipe adds two rules, `-s 10.2.0.0/24 -j ACCEPT` and
+//! `-d 10.2.0.0/24 -j ACCEPT`. Both have the comment `netpipe:route:10.2.0.0/24`, by which netpipe
+//! recognises them later.
+//!
+//! A rule for a /0 would accept all forwarded traffic, so `RuleSubnet` refuses one, also when it is
+//! deserialised from netpipe's database.
 
 use std::fmt;
 
@@ -55,6 +64,7 @@ impl fmt::Display for RuleSubnet {
     }
 }
 
+/// Whether a rule matches the packets that come from a subnet or link, or those that go to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MatchDirection {

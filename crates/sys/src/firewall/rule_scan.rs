@@ -1,5 +1,14 @@
-//! Two heuristic scans of other programs' firewall rules: `addresses_in_foreign_rules` finds the
-//! addresses that they mention, and `list_dnat_ports` the ports that they forward.
+//! Two rough scans of the firewall rules that other programs have written.
+//!
+//! `addresses_in_foreign_rules` finds the addresses that these rules mention. If the administrator
+//! has written rules for `169.254.64.0/18`, for example, netpipe takes that into account when it
+//! chooses addresses of its own.
+//!
+//! `list_dnat_ports` finds the ports that the rules forward. After `docker run -p 8080:80`, a DNAT
+//! rule claims port 8080, and a port that netpipe publishes would collide with it.
+//!
+//! Neither scan interprets a rule fully. They pick out compared values by their position and
+//! length, in both nf_tables and legacy iptables, so the results are hints and not proof.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -113,6 +122,8 @@ fn parse_compared_address(cmp: AttributeReader<'_>, family: IpFamily) -> Option<
     Some(octets.into())
 }
 
+/// Returns each word of a listed iptables rule that is an address or subnet. It counts as a source
+/// if it follows `-s`, and otherwise as a destination.
 fn addresses_in_iptables_line(line: &str) -> impl Iterator<Item = (PacketSide, IpAddr)> {
     let words = line.split_whitespace();
     words

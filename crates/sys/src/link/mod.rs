@@ -1,9 +1,15 @@
-//! Reads, creates, changes and deletes network interfaces (rtnetlink(7), ip-link(8)). The `Link` type
-//! comes first, and then the functions, in that order.
+//! Reads, creates, changes and deletes network interfaces (rtnetlink(7), ip-link(8)).
 //!
-//! netpipe recognises its own links by an owner mark, a text in the link's alias. Until the mark is
-//! set, a new link may be in a creation group: an interface group whose number is derived from the
-//! mark.
+//! These functions are netpipe's `ip link`. For `netpipe attach web br0 10.0.0.5/24`, they look up
+//! or create `br0`, and create a veth pair from that bridge into the container. Each acts in the
+//! namespace in which its netlink socket was opened. The `Link` type comes first, and then the
+//! functions, in the order above.
+//!
+//! Before netpipe deletes a link, it must know that the link is its own, and a name proves nothing.
+//! So it writes a text such as `netpipe:bridge` into the link's alias, called the *owner mark*. The
+//! alias is set by a second message, and a crash could come in between. For that moment, a new link
+//! is recognised in one of two ways: by the MAC that netpipe has chosen for it, or by its *creation
+//! group*, an interface group whose number is derived from the future mark.
 
 pub mod new_link;
 mod parse;
@@ -53,7 +59,8 @@ pub struct Link {
     pub peer: Option<u32>,
     /// Whether the parent link or veth peer is in another namespace (IFLA_LINK_NETNSID).
     pub peer_in_other_netns: bool,
-    /// The nsid of the namespace of the parent link or veth peer.
+    /// The number (nsid) by which this namespace refers to the namespace of the parent link or veth
+    /// peer.
     pub peer_netns: Option<i32>,
     /// The interface group (IFLA_GROUP); 0 is the default group.
     pub group: u32,
@@ -134,7 +141,9 @@ impl Link {
             return true;
         }
 
-        // Another netpipe store, that is, another database of records, may derive the same MAC.
+        // The link lacks the expected mark, perhaps after a crash, so its MAC has to decide. But
+        // netpipe can run with several *stores*, or databases, on one host, and another store may
+        // derive the same MAC. A link that is marked by such a store is not this one's.
         let has_mac = mac.is_some() && self.mac == mac;
         has_mac && !self.is_marked_by_other_store(mark)
     }
@@ -396,6 +405,8 @@ pub fn rename_keeping_altname(
         builder().append_extra_attribute(names).build()
     };
 
+    // The link may have had the new name before, and still carry it as an alternative name. That
+    // would make the kernel refuse the rename.
     if link.altnames.iter().any(|name| name == new.as_str()) {
         netlink.send_change(&RouteNetlinkMessage::DelLinkProp(altname_message(new)), 0)?;
     }

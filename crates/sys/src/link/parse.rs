@@ -1,4 +1,10 @@
-//! Parses a link from an rtnetlink message. The constants come from linux/if_link.h.
+//! Parses a link from an rtnetlink message. The constants come from `linux/if_link.h`.
+//!
+//! The kernel describes an interface with a fixed header and a list of attributes, which is what
+//! `ip -d link show` prints. One of these, `IFLA_LINKINFO`, nests two further lists. The first
+//! depends on the link's kind, such as a bridge's options or a VLAN's id. The second depends on the
+//! kind of the link's master, such as the state of a bridge port. Attribute numbers repeat between
+//! kinds, so a list is read only once its kind is known.
 //!
 //! The message is parsed by hand because netpipe needs only a fifth of the attributes, and parsing
 //! all of them takes longer than the kernel takes to write them.

@@ -1,5 +1,11 @@
 //! A netlink socket for all netlink families: rtnetlink, nfnetlink and generic netlink.
 //!
+//! netpipe does not run `ip` or `nft`, but sends the kernel the same requests through this socket.
+//! There are three kinds of exchange. A change, such as adding an address, is answered by an
+//! acknowledgement or an error. A query for one object is answered by that object. A *dump*, such
+//! as the list of all links, is answered by many messages and an end marker. An error keeps the
+//! kernel's explanatory text, which often tells the user more than the errno.
+//!
 //! The socket is synchronous. A change is one send and one receive on a socket that no other task
 //! shares, so an async executor would only add wake-ups.
 //!
@@ -212,6 +218,8 @@ impl NetlinkSocket {
         Ok(self.socket.as_fd().try_clone_to_owned()?)
     }
 
+    /// Returns the number that identifies the socket's network namespace for this boot, or 0 if the
+    /// kernel has no such cookies.
     pub fn netns_cookie(&self) -> u64 {
         netns::socket_netns_cookie(&self.socket)
     }
@@ -448,6 +456,8 @@ impl NetlinkSocket {
         first_sequence: u32,
         mut on_message: impl FnMut(&RawMessage<'_>) -> KernelResult<Replies>,
     ) -> KernelResult<()> {
+        // Sequence numbers wrap around, so a reply's number is compared by its distance from the
+        // first one.
         let sequence_span = self.sequence.wrapping_sub(first_sequence);
         loop {
             self.read_datagram()?;
@@ -492,7 +502,8 @@ impl NetlinkSocket {
     }
 }
 
-/// Clears `NLM_F_ACK` in all requests but the last that has it.
+/// Clears `NLM_F_ACK` in all requests but the last that has it, so that a successful batch is
+/// answered by a single acknowledgement.
 fn keep_only_last_ack(requests: &mut [NetlinkRequest]) {
     let acked_requests = requests
         .iter_mut()
@@ -510,6 +521,7 @@ pub(super) fn false_if_not_found(outcome: KernelResult<()>) -> KernelResult<bool
     }
 }
 
+/// One message of a received datagram: the fields of its header, and its unparsed body.
 struct RawMessage<'a> {
     kind: u16,
     flags: u16,
@@ -518,6 +530,8 @@ struct RawMessage<'a> {
 }
 
 impl RawMessage<'_> {
+    /// Parses the message with the netlink-packet-route crate. That crate rejects interface names
+    /// that are not UTF-8, so a failure is retried with such bytes replaced.
     fn parse_rtnetlink(&self) -> KernelResult<RouteNetlinkMessage> {
         let mut header = NetlinkHeader::default();
         header.message_type = self.kind;

@@ -1,6 +1,11 @@
 //! Property tests: netpipe's netlink parsers agree with the `netlink-packet-*` crates, and with
-//! netpipe's own encoders. Each `gen_and_round_trip_*` function generates a message, asserts that
-//! it parses back to the same values, and returns it as a seed for the fuzzer.
+//! netpipe's own encoders.
+//!
+//! netpipe parses many kernel messages by hand, so a wrong offset or length is an easy mistake. Two
+//! kinds of test look for one. Each `gen_and_round_trip_*` function generates a message, such as a
+//! VLAN link with a random name and MTU, and asserts that it parses back to the same values. It
+//! also returns the message as a seed for the fuzzer, which damages it at random. The parsers must
+//! then not panic, and must split the bytes as the reference crates do.
 
 use netlink_packet_core::{NLM_F_ACK_TLVS, NLM_F_CAPPED, NetlinkBuffer, NlasIterator};
 use netlink_packet_route::RouteNetlinkMessage;

@@ -1,5 +1,14 @@
 //! Opens, compares and enters network namespaces (setns(2), namespaces(7), nsfs). Start at `Netns`.
-//! `PinnedProcDir` opens the namespace of a process safely.
+//!
+//! To give a container an address, `netpipe attach` must work inside the container's network
+//! namespace. The engine names just a process id, and by the time netpipe uses it, the container
+//! may have exited and another process may have that id. So `PinnedProcDir` holds the process's
+//! directory in `/proc` open, and a `Netns` holds the namespace itself open. From then on, nothing
+//! can lead to a different namespace.
+//!
+//! A network namespace is a property of a thread. `Netns::run_inside` moves the calling thread
+//! there for the duration of a closure, and then back. A socket that the closure opens stays in
+//! that namespace, and can be used afterwards.
 
 pub mod named_netns;
 pub mod netns_exec;
@@ -123,6 +132,8 @@ impl Netns {
             return enter().map_err(enter_failed_error);
         }
 
+        // The calling thread would not be allowed back into its own namespace, so a new thread
+        // makes the trip and ends there.
         let thread_result = std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().name("netns".into());
             thread
@@ -275,6 +286,8 @@ fn open_current() -> nix::Result<OwnedFd> {
     )
 }
 
+/// Returns the number that identifies the calling thread's network namespace for this boot, or 0 if
+/// the kernel has no such cookies.
 pub fn current_netns_cookie() -> u64 {
     // Any socket has the cookie, and every kernel with networking supports Unix sockets.
     UnixDatagram::unbound().map_or(0, |socket| socket_netns_cookie(&socket))
@@ -353,6 +366,7 @@ impl PinnedProcDir {
 /// Creates an unnamed network namespace with its loopback down, and returns its descriptor. The
 /// namespace exists as long as something refers to it.
 pub fn create_unnamed() -> Result<OwnedFd> {
+    // A short-lived thread creates the namespace, because `unshare` moves its caller into it.
     let thread = std::thread::Builder::new().name("netns".into()).spawn(|| {
         nix::sched::unshare(CloneFlags::CLONE_NEWNET)?;
         open_current()

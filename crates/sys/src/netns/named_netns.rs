@@ -1,5 +1,9 @@
-//! Manages named network namespaces as iproute2 does: each is bind-mounted on a file in /run/netns
-//! (`netns_add` and `netns_delete` in iproute2's ip/ipnetns.c).
+//! Manages named network namespaces as iproute2 does, for `netpipe netns add`, `del` and `list`.
+//!
+//! A namespace normally ends with its last process. To give it a name and a life of its own,
+//! `netpipe netns add blue` creates the empty file `/run/netns/blue`, and bind-mounts a new
+//! namespace on it. The steps follow `netns_add` and `netns_delete` in iproute2's `ip/ipnetns.c`,
+//! so `ip netns` and netpipe can each use the other's namespaces.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::ErrorKind;
@@ -20,6 +24,8 @@ pub fn add(name: &str) -> Result<()> {
     ensure_shared_netns_dir()?;
     let path = name_to_path(name);
 
+    // Create the file on which the namespace will be mounted. Of two processes that want the same
+    // name, just one succeeds here.
     let created = OpenOptions::new()
         .write(true)
         .create_new(true)

@@ -1,6 +1,11 @@
 //! Moves the calling thread into a network namespace, as `ip netns exec` does (`netns_switch` in
-//! iproute2's lib/namespace.c). The host is not affected, because all mounts are made in a private
-//! mount namespace.
+//! iproute2's `lib/namespace.c`).
+//!
+//! `netpipe exec web -- ip address` runs one of the host's programs in a container's network.
+//! Entering the namespace is not quite enough for that, because `/sys/class/net` shows the devices
+//! of the namespace in which sysfs was mounted. So a new sysfs is mounted. That would lose the
+//! mounts below `/sys`, such as `/sys/fs/cgroup`, so these are cloned first and attached again
+//! afterwards. The host is not affected, because all mounts are made in a private mount namespace.
 
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, OwnedFd};

@@ -1,9 +1,14 @@
-//! Searches the machine's other network namespaces, for example for links that depend on a link in
-//! this namespace. The kernel reports each link's parent but not its upper links, so netpipe must
-//! enter the namespaces.
+//! Searches the machine's other network namespaces, for links or for a particular namespace.
 //!
-//! A cookie identifies a namespace for one boot. An nsid is the number by which one namespace
-//! refers to another.
+//! Suppose netpipe is about to delete the VLAN link `eth0.10`. A container of some other engine may
+//! have a macvlan on top of it, which would vanish too. The kernel reports each link's parent but
+//! not its upper links, so netpipe must enter the other namespaces and look. There is no list of
+//! namespaces either; they are found through their names in `/run/netns`, and through the processes
+//! in `/proc`.
+//!
+//! Two kinds of number identify a namespace here. A *cookie* is unique for one boot, so netpipe can
+//! save it and look for the namespace later. An *nsid* is the number by which one namespace refers
+//! to another, as when a link says where its parent is.
 
 use std::collections::{HashMap, HashSet};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -110,6 +115,8 @@ impl CookieScan {
         Self { started_at, paths }
     }
 
+    /// Returns whether this scan found a path for `cookie`, and that path still leads to the same
+    /// namespace.
     fn still_has_cookie(&self, cookie: u64) -> bool {
         self.paths
             .get(&cookie)
@@ -146,6 +153,8 @@ fn list_links_with_parent(parent_netns: BorrowedFd<'_>, index: u32) -> KernelRes
     let mut netlink = NetlinkSocket::open()?;
     let mut links = link::list(&mut netlink)?;
     links.retain(|link| {
+        // An interface index is unique only within a namespace, so the parent's namespace must
+        // match too.
         link.peer == Some(index) && is_peer_or_parent_in_netns(&mut netlink, link, parent_netns)
     });
     Ok(links)

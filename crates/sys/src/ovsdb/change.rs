@@ -1,9 +1,16 @@
-//! Changes the configuration of Open vSwitch. Each change is one transaction. Except for setting an
-//! owner mark, it is followed by a wait for ovs-vswitchd to apply it: the database accepts a port
-//! whose link does not exist, and only the daemon detects that. `add_bridge` shows the pattern:
-//! commit, wait, and undo on failure.
+//! Changes the configuration of Open vSwitch, as `ovs-vsctl add-br` or `add-port` would.
+//!
+//! `netpipe attach netns:blue ovs0 10.0.0.7/24` ends up here to add the host's end of a veth pair
+//! to `ovs0`. Open vSwitch is configured through a database, and its daemon, ovs-vswitchd, applies
+//! what it finds there. So a committed transaction proves little: the database accepts a port whose
+//! link does not exist, and only the daemon detects that.
+//!
+//! Each change is one transaction. Except for setting an owner mark, it also increments the counter
+//! `next_cfg`, and netpipe waits until the daemon reports that number as applied. `add_bridge`
+//! shows the pattern: commit, wait, check the interface's status, and undo on failure.
 //!
 //! An *owner mark* is a text in a row's `external_ids` by which netpipe recognises its own rows.
+//! The deletions here leave a row without the expected mark alone.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -176,6 +183,8 @@ pub fn delete_port_if_owned(client: &mut OvsdbClient, name: &IfName, mark: &str)
         return Ok(false);
     }
 
+    // Removing the bridge's reference is enough, because the database discards a port that nothing
+    // refers to.
     let reference = value::encode_uuid(&port.uuid);
     let condition = json!([["ports", "includes", reference]]);
     let delete = json!([["ports", "delete", value::encode_set([reference])]]);
@@ -204,6 +213,7 @@ pub fn delete_bridge_if_owned(
     let Some((bridge, ports)) = read::find_bridge_with_port_uuids(client, name.as_str())? else {
         return Ok(false);
     };
+    // Each bridge has an internal port with its own name, which does not count as a use.
     let has_ports_besides_internal = ports.len() > 1;
     let is_kept_for_ports =
         deletion == OvsBridgeDeletion::OnlyIfUnused && has_ports_besides_internal;
@@ -355,6 +365,8 @@ fn wait_applied_and_check_interface(
         .with_hint("check that ovs-vswitchd is running, and see its log"));
     }
 
+    // A working interface has an OpenFlow port number. If the daemon could not open it, the number
+    // is missing or negative, and `error` may say why.
     let reason = match read::find_interface(client, name)? {
         Some(interface) => match (interface.error, interface.ofport) {
             (Some(text), _) => escape_and_truncate(&text),
@@ -375,6 +387,8 @@ fn with_failed_undo_hint<T>(error: Error, undo_result: Result<T>) -> Error {
     }
 }
 
+/// Builds the error for a port that exists already, and looks up its bridge so that the message can
+/// name it.
 fn port_exists_error(client: &mut OvsdbClient, name: &str) -> Error {
     let bridge = match read::find_port_and_bridge(client, name) {
         Ok(Some((bridge, _))) => format!(

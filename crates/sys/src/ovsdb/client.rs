@@ -1,8 +1,16 @@
-//! Sends OVSDB requests and matches their responses (RFC 7047 section 4). Start at
-//! `OvsdbClient::transact`.
+//! Sends requests to the database of Open vSwitch, and matches their responses (RFC 7047 section
+//! 4). Start at `OvsdbClient::transact`.
 //!
-//! A *monitor* is a subscription to a table's changes. Each change that netpipe commits gets a
-//! configuration number, and ovs-vswitchd writes that number to `cur_cfg` when it has applied it.
+//! netpipe adds bridges and ports by talking to that database directly, instead of running
+//! `ovs-vsctl`. The protocol, OVSDB, is JSON-RPC, and the server may send other messages while
+//! netpipe waits for a response. It sends `echo` requests, which must be answered to keep the
+//! connection alive. It also sends notifications for each *monitor*, which is a subscription to a
+//! table's changes.
+//!
+//! One such monitor tells when a change has taken effect. Each change that netpipe commits gets a
+//! configuration number, and the switch's daemon, ovs-vswitchd, writes that number to the column
+//! `cur_cfg` when it has applied the change. `wait_for_config_applied` reads messages until that
+//! happens.
 
 use std::fmt;
 use std::time::{Duration, Instant};

@@ -1,9 +1,15 @@
 //! Reads the state of Open vSwitch from its database.
 //!
-//! A bridge has ports, and a port has interfaces. Each bridge has one *local* port with its own
-//! name, an interface of type `internal` on the host. A *system* port is an existing link of the
-//! host. An *owner mark* is a text in a row's `external_ids` by which netpipe recognises its own
-//! rows.
+//! This is netpipe's `ovs-vsctl show`. Before it attaches a container to `ovs0`, or checks that
+//! attachment later, it needs to know which bridges and ports exist. The database has a table each
+//! for bridges, ports and interfaces, whose rows refer to each other by UUID. A bridge has ports,
+//! and a port has interfaces, usually one with the port's name. The functions here select rows, and
+//! nest them in that way.
+//!
+//! The bridge `ovs0` has one *local* port that is also called `ovs0`, an interface of type
+//! `internal` on the host. A *system* port is an existing link of the host, such as one end of a
+//! veth pair. netpipe recognises its own rows by an *owner mark*, a text under the key
+//! `netpipe-mark` in the row's `external_ids`.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,13 @@
-//! The connection to an OVSDB server: sends and receives JSON messages, always with a deadline.
+//! The connection to the database server of Open vSwitch: sends and receives JSON messages, always
+//! with a deadline.
+//!
+//! The protocol, OVSDB, sends one JSON object after another, with no length or separator.
+//! `JsonMessageSplitter` finds the end of each by counting brackets outside strings, so that a
+//! message is parsed once, when it is complete.
+//!
+//! The user can name any socket with `--ovs-db`, and the program there may hang or speak another
+//! protocol. So each wait ends at the deadline or at Ctrl-C, messages have a size limit, and each
+//! error suggests what to check.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
@@ -166,8 +175,10 @@ const MAX_JSON_DEPTH: u32 = 64;
 pub struct JsonMessageSplitter {
     bytes: Vec<u8>,
     scanned_bytes: usize,
+    /// How many objects and arrays are open at the current position. It is 0 between messages.
     depth: u32,
     in_string: bool,
+    /// Whether the previous byte was a backslash that escapes the next byte of a string.
     escaped: bool,
 }
 

@@ -1,4 +1,10 @@
-//! Converts to and from OVSDB's JSON notation for values (RFC 7047 section 5.1).
+//! Converts to and from the JSON notation for values in Open vSwitch's database (RFC 7047 section
+//! 5.1).
+//!
+//! JSON has no sets or references, so the protocol tags them. A port's VLANs are
+//! `["set", [10, 20]]`, its options `["map", [["remote_ip", "192.0.2.1"]]]`, and a reference to
+//! another row is `["uuid", "…"]`. A set with one element may be written as just that element, and
+//! an optional column is a set with at most one.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +18,8 @@ pub fn parse_set(value: &Value) -> Vec<&Value> {
     }
 }
 
+/// Returns the value of an optional column, or `None` if the column is unset, which the database
+/// writes as an empty set.
 pub fn parse_optional(value: &Value) -> Option<&Value> {
     parse_set(value).into_iter().next()
 }

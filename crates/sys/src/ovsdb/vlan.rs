@@ -1,8 +1,13 @@
-//! Converts between netpipe's VLAN modes and the VLAN columns of the Port table
+//! Converts between netpipe's VLAN modes and the VLAN columns of an Open vSwitch port
 //! (ovs-vswitchd.conf.db(5), "VLAN Configuration").
 //!
-//! An *access* port has one untagged VLAN. A *trunk* has tagged VLANs, and may have an untagged
-//! *native* one. A `vlan` parameter of `None` means a port that carries all VLANs unchanged.
+//! `netpipe attach netns:blue ovs0 10.0.0.7/24 --vlan 10` makes an *access* port, which has one
+//! untagged VLAN. In the database that is `tag=10`. A *trunk* has tagged VLANs, listed in `trunks`,
+//! and may have an untagged *native* one, which is again in `tag`. The column `vlan_mode` tells
+//! these cases apart. If it is unset, Open vSwitch infers the mode from whether there is a tag, so
+//! different rows can mean the same thing, and a comparison has to allow for that.
+//!
+//! A `vlan` parameter of `None` means a port that carries all VLANs unchanged.
 
 use serde_json::{Value, json};
 

@@ -1,5 +1,14 @@
-//! Reads and restores IP addresses with all their attributes (linux/if_addr.h; `inet_rtm_newaddr`
-//! in net/ipv4/devinet.c, `inet6_rtm_newaddr` in net/ipv6/addrconf.c).
+//! Reads and restores IP addresses with all their attributes.
+//!
+//! `netpipe bridge port add br0 eth0 --take-address` moves the host's addresses from `eth0` to
+//! `br0`, and `bridge port del` moves them back. Someone else has configured those addresses,
+//! perhaps with a label, a broadcast address, a route metric or a DHCP lifetime, and none of that
+//! should get lost on the way. So a `RawAddress` keeps everything that is needed to add the address
+//! again, and can be saved as JSON. Attributes that netpipe need not understand are kept as raw
+//! bytes.
+//!
+//! Source: `linux/if_addr.h`; `inet_rtm_newaddr` in `net/ipv4/devinet.c`, `inet6_rtm_newaddr` in
+//! `net/ipv6/addrconf.c`.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -88,6 +97,8 @@ impl RawAddress {
 
     /// Returns whether adding this address makes the kernel add the route to `subnet`.
     pub fn implies_prefix_route(&self, subnet: IpNetwork) -> bool {
+        // For a point-to-point address, the kernel adds the route to the peer's subnet instead of
+        // the local one.
         let peer_or_local = self.peer.unwrap_or(self.ip.ip());
         let own_subnet = IpNetwork::new(peer_or_local, self.ip.prefix());
         let is_same_subnet = own_subnet.is_ok_and(|own_subnet| {
@@ -193,6 +204,8 @@ pub fn list_addresses_of_all_links(
     )
 }
 
+/// Parses one message of an address dump into the link's index and the address. Returns `None` if
+/// the message is malformed.
 pub(super) fn parse_address_message(body: &[u8]) -> Option<LinkAndAddress> {
     // The fields of `struct ifaddrmsg`.
     let [_family, prefix, header_flags, scope] = *body.first_chunk::<4>()?;

@@ -1,5 +1,17 @@
-//! Reads and restores the routes of all tables, with all their attributes (linux/rtnetlink.h;
-//! `fib_table_insert` in net/ipv4/fib_trie.c, `fib6_add_rt2node` in net/ipv6/ip6_fib.c).
+//! Reads and restores the routes of all tables, with all their attributes.
+//!
+//! `netpipe bridge port add br0 eth0 --take-address` moves the host's addresses from `eth0` to
+//! `br0`, and the routes through `eth0` have to follow. They belong to the administrator or to a
+//! DHCP client, and must keep their table, metric, MTU and so on. So a `RawRoute` has everything
+//! that is needed to add the route again on any link, and can be saved as JSON. Attributes that
+//! netpipe need not understand are kept as raw bytes.
+//!
+//! Some routes cannot be moved with one link. A multipath route may also use other links, and a
+//! *next-hop object* (`ip nexthop`) is a gateway that is defined once and may serve many routes.
+//! Such routes are listed too, but marked as `shared`.
+//!
+//! Source: `linux/rtnetlink.h`; `fib_table_insert` in `net/ipv4/fib_trie.c`, `fib6_add_rt2node` in
+//! `net/ipv6/ip6_fib.c`.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -188,6 +200,7 @@ impl RawRoute {
     }
 }
 
+/// Returns the metric that the kernel gives a route of this address family if none is specified.
 pub(crate) fn default_metric(destination: IpNetwork) -> u32 {
     if destination.is_ipv4() { 0 } else { 1024 }
 }
@@ -349,6 +362,7 @@ fn classify_next_hop_object(route: &mut RawRoute, link_count: usize) {
     }
 }
 
+/// One of the next hops of a multipath route.
 struct MultipathNextHop {
     link: u32,
     gateway: Option<IpAddr>,
@@ -406,6 +420,8 @@ pub(super) fn build_route_message(link: u32, route: &RawRoute) -> RouteMessage {
     header.destination_prefix_length = route.destination.prefix();
     header.source_prefix_length = route.source_prefix;
     header.tos = route.tos;
+    // The header has one byte for the table. A larger id is carried by `RTA_TABLE` alone, which is
+    // added below.
     header.table = u8::try_from(route.table).unwrap_or(RT_TABLE_COMPAT);
     header.protocol = route.protocol.into();
     header.scope = route.scope.into();

@@ -1,5 +1,11 @@
-//! Routes for packets that carry an fwmark. Each mark has a routing table of the same number, and
-//! an IP rule that selects that table.
+//! Routes for packets that carry a firewall mark (fwmark).
+//!
+//! When a connection reaches a container by way of another netpipe host, the replies must go back
+//! through that host, whatever the client's address is. So the firewall marks them with a number
+//! that stands for that host, and a route is chosen by the mark. For the mark `<N>`, that takes a
+//! route in table `<N>` and the rule `ip rule add fwmark <N> table <N>`. The functions here treat
+//! the two as one thing: they are added and deleted together, and a route without its rule is not
+//! listed.
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;

@@ -1,4 +1,12 @@
 //! Reads, adds and deletes routes in the main table (rtnetlink(7), ip-route(8)).
+//!
+//! `netpipe attach netns:web br0 10.0.0.5/24 --route 10.7.0.0/24` adds a route in a container, and
+//! a later check compares the container's routes with what was asked for. A `Route` serves both
+//! purposes. It also describes a route of another program that netpipe has to remove and later put
+//! back, so it can be saved as JSON, and keeps attributes that netpipe does not interpret as raw
+//! bytes.
+//!
+//! The submodules handle the other tables, routing rules, and `ip route get`.
 
 pub mod fwmark_route;
 pub mod policy_routing;
@@ -406,6 +414,8 @@ pub(super) fn build_route_message(route: &Route) -> RouteMessage {
         attributes.push(RouteAttribute::Destination(route.destination.ip().into()));
     }
     match route.gateway {
+        // An IPv4 route can have an IPv6 gateway, which needs the attribute `RTA_VIA` because
+        // `RTA_GATEWAY` has no address family.
         Some(IpAddr::V6(v6)) if is_ipv4 => {
             attributes.push(RouteAttribute::Via(RouteVia::Inet6(v6)));
         }

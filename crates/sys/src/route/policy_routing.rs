@@ -1,4 +1,10 @@
 //! Source-based routing: routes outside the main table, and the rules that select their tables.
+//!
+//! A container with two interfaces and two gateways must send each reply through the interface that
+//! has the reply's source address. The user arranges that by attaching with
+//! `--route default,via=10.0.0.1,table=100`. netpipe puts the route into table 100, and adds a rule
+//! such as `from 10.0.0.5 lookup 100` for each address of that interface. This file lists, adds and
+//! deletes both.
 
 use std::net::IpAddr;
 
@@ -28,6 +34,8 @@ pub struct SourceRoutingRule {
     pub table: u32,
 }
 
+/// The routes outside the tables `main` and `local`, and the rules that select a table by source
+/// address.
 #[derive(Debug, Clone, Default)]
 pub struct PolicyRoutingState {
     pub routes: Vec<NonMainTableRoute>,
@@ -70,7 +78,8 @@ fn as_source_rule(mut rule: RoutingRule) -> Option<SourceRoutingRule> {
     let table = rule.table.unwrap_or(0);
     let source_rule = SourceRoutingRule { source, table };
 
-    // Apart from the fields that are no conditions, the rule must equal one built from scratch.
+    // The priority and the protocol do not affect which packets match. With those cleared, the rule
+    // must equal a plain `from` rule, or it has some further condition.
     rule.priority = None;
     rule.protocol = None;
     rule.table = Some(table);

@@ -1,5 +1,11 @@
 //! Saves and restores the preferred source of IPv6 routes, which the kernel clears when that
-//! address is deleted (`fib6_remove_prefsrc` in net/ipv6/route.c).
+//! address is deleted (`fib6_remove_prefsrc` in `net/ipv6/route.c`).
+//!
+//! Suppose there is a route `fd07::/64 via fd00::1 src fd00::5`, and netpipe changes the prefix
+//! length of `fd00::5`. That takes deleting the address and adding it again. The route would
+//! survive, but silently lose its `src`. So the caller first saves such routes with
+//! `list_routes_with_source`. Once the address is back, `restore_preferred_source` sends each saved
+//! route to the kernel again, nearly as it was dumped.
 
 use std::net::IpAddr;
 
@@ -12,6 +18,7 @@ use crate::netlink::{KernelResult, NetlinkSocket};
 /// The number of ticks per second in a route's remaining lifetime (`USER_HZ`).
 const TICKS_PER_SECOND: u32 = 100;
 
+/// A route as it was before its preferred source was deleted, ready to be sent to the kernel again.
 #[derive(Debug)]
 pub struct SavedPrefsrcRoute {
     request: RouteMessage,

@@ -1,4 +1,11 @@
 //! Static routes, including `unreachable` routes, in a namespace that netpipe owns.
+//!
+//! Each tenant, an isolated group of networks, has a router, which is a namespace with routes such
+//! as `10.1.0.5/32 dev <PORT>` for its containers. netpipe computes the routes that it should have,
+//! and compares them with those in the kernel. For that it needs a small type that can be sorted
+//! and compared, and need not preserve the unusual attributes of other programs' routes. The
+//! desired routes name their link, which may not exist yet, while the kernel's have its index;
+//! hence the type parameter of `StaticRoute`.
 
 use std::fmt;
 use std::net::IpAddr;

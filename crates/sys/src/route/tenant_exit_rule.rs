@@ -1,6 +1,12 @@
-//! The host's IP rules for tenants that have an exit (ip-rule(8)). A *tenant* is an isolated group
-//! of networks with its own router. An *exit* gives a tenant its own outbound address, or sends its
-//! outbound traffic through one interface, such as a VPN.
+//! The host's IP rules that send a tenant's outbound traffic through its exit (ip-rule(8)).
+//!
+//! A *tenant* is an isolated group of networks with its own router, and the host sees all its
+//! traffic as coming from one address. `netpipe tenant set private --exit wg0` gives the tenant an
+//! *exit*: its outbound traffic must leave through that VPN, whatever the host's default route is.
+//! The firewall marks these packets, and one rule sends marked packets from the tenant's address to
+//! a routing table of their own. A second rule routes packets to that address by the main table.
+//!
+//! netpipe recognises both rules by their protocol number.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -46,7 +52,7 @@ impl fmt::Display for TenantExitRule {
 }
 
 impl TenantExitRule {
-    /// Returns `None` for another program's rule.
+    /// Converts one of the kernel's rules. Returns `None` if another program has added that rule.
     fn from_routing_rule(rule: &RoutingRule) -> Option<Self> {
         if rule.protocol != Some(NETPIPE_RTPROT) {
             return None;

@@ -1,5 +1,10 @@
-//! Matches and actions on a packet's tracked connection. They apply to the connection's packets in
-//! both directions.
+//! Matches and actions on a packet's tracked connection, which `nft` writes with `ct`.
+//!
+//! Suppose a rule should let `10.1.0.5` connect to port 5432 of `10.1.0.6`. A match on the packet's
+//! own header would see the ends swapped in each reply, and might see a translated address under
+//! NAT. The kernel's connection tracking knows which end is the client and which the server. The
+//! matches here ask it, so one rule covers the connection's packets in both directions. Throughout
+//! the file, `PacketSide::Source` means the client, and `Destination` the server.
 //!
 //! Source: net/netfilter/nft_ct.c; linux/netfilter/nf_conntrack_common.h.
 
@@ -25,6 +30,7 @@ const IP_CT_DIR_ORIGINAL: u8 = 0;
 /// The direction of a tracked connection's packets from server to client.
 const IP_CT_DIR_REPLY: u8 = 1;
 
+/// One match or action of an nftables rule that concerns the packet's connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConntrackExpr {
     /// Matches an ICMP error about another connection, or the first packet of a connection that a
@@ -151,6 +157,8 @@ pub(super) fn emit_original_daddr_load(attrs: &mut AttributeWriter, family: IpFa
     emit_ct_load(attrs, key, Some(IP_CT_DIR_ORIGINAL), FIRST_REGISTER);
 }
 
+/// Loads the real port of the connection's client or server, which is the source port of the
+/// direction in which that end sends.
 pub(super) fn emit_ct_port_load(attrs: &mut AttributeWriter, side: PacketSide, register: u32) {
     emit_ct_load(
         attrs,
@@ -160,6 +168,8 @@ pub(super) fn emit_ct_port_load(attrs: &mut AttributeWriter, side: PacketSide, r
     );
 }
 
+/// Compares the address of the connection's client or server with `subnet`. `operation` is
+/// `NFT_CMP_EQ` for inside, or `NFT_CMP_NEQ` for outside.
 fn emit_ct_subnet_match(
     attrs: &mut AttributeWriter,
     side: PacketSide,

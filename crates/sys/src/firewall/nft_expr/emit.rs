@@ -1,8 +1,16 @@
-//! Writes the netlink attributes for individual nf_tables loads, comparisons and statements. The
-//! `encode` module combines them into rules. The functions come in this order: primitives, loads,
-//! matches, sets and limits, rewrites, and verdicts.
+//! Writes the netlink attributes for individual nf_tables loads, comparisons and statements.
 //!
-//! A rule loads packet fields into 32-bit registers, and then tests or uses them. A `RegisterIndex`
+//! netpipe sends its firewall rules straight to the kernel, so it does the job of `nft`'s compiler.
+//! In the kernel, a rule is a short program for a register machine. `ip saddr 10.0.0.0/24`, for
+//! example, is three expressions: `payload` loads four bytes of the IP header into a register,
+//! `bitwise` masks the register, and `cmp` ends the rule unless the result is `10.0.0.0`. Each
+//! `emit_` function appends one or a few such expressions, and the `encode` module combines them
+//! into rules.
+//!
+//! The functions come in this order: primitives, loads, matches, sets and limits, rewrites, and
+//! verdicts.
+//!
+//! Registers have 32 bits, and a longer value continues in the following ones. A `RegisterIndex`
 //! counts them from `FIRST_REGISTER`, which functions without such a parameter use. The kernel has
 //! two numbers for the first register, `NFT_REG32_00` and the older `NFT_REG_1`. A parameter with
 //! such a number is a `KernelRegister`.
@@ -108,6 +116,8 @@ pub(super) fn emit_bitwise_and(attrs: &mut AttributeWriter, mask: &[u8]) {
 
 /// Sets `bits` in the value in the first register.
 pub(super) fn emit_bitwise_or(attrs: &mut AttributeWriter, bits: u32) {
+    // The kernel's `bitwise` computes `(value & mask) ^ xor`, so the bits are first cleared and
+    // then flipped.
     emit_bitwise(
         attrs,
         NFT_REG_1,
@@ -483,6 +493,8 @@ pub(super) fn emit_over_rate_limit_match(attrs: &mut AttributeWriter, per_minute
     });
 }
 
+/// Writes the attributes of a `limit` expression, inverted so that it matches the packets that
+/// exceed the rate.
 pub(super) fn put_rate_limit_attributes(attrs: &mut AttributeWriter, per_minute: u32, burst: u32) {
     const SECONDS_PER_MINUTE: u64 = 60;
 
@@ -507,6 +519,7 @@ pub(super) fn emit_meta_set_from_register(attrs: &mut AttributeWriter, key: u32)
 
 pub(super) fn emit_ttl_rewrite(attrs: &mut AttributeWriter, family: IpFamily, hops: u8) {
     NftExpr::IsFamily(family).encode(attrs);
+    // The IPv4 header has a checksum that covers the TTL. The IPv6 header has none.
     let checksum = (family == IpFamily::V4).then_some(IPV4_CHECKSUM_OFFSET);
     emit_network_header_rewrite(attrs, ttl_header_offset(family), &[hops], checksum);
 }

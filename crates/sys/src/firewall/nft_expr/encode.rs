@@ -1,5 +1,14 @@
 //! Encodes each `NftExpr` as nf_tables expressions.
 //!
+//! An `NftExpr` is one match or action of a firewall rule, roughly one phrase of `nft`'s syntax.
+//! The kernel knows just small steps, which load a field into a register, or compare it. So
+//! `tcp dport 22` becomes four steps: load the protocol, compare it with TCP, load two bytes of the
+//! transport header, and compare them with 22. The `emit_` functions write these steps, and this
+//! file chooses them.
+//!
+//! A table of the `inet` family sees both IPv4 and IPv6 packets, whose headers differ. That is why
+//! many arms test the packet's family before they read an address.
+//!
 //! Source: linux/netfilter/nf_tables.h.
 
 use std::net::Ipv4Addr;
@@ -38,6 +47,7 @@ const ICMP_TYPE_OFFSET: u32 = 0;
 const DESTINATION_MAC_OFFSET: u32 = 0;
 
 impl NftExpr {
+    /// Appends the kernel expressions for this match or action to a rule's list of expressions.
     #[expect(clippy::too_many_lines, reason = "one arm for each term")]
     pub(in crate::firewall) fn encode(&self, attrs: &mut AttributeWriter) {
         match *self {

@@ -1,6 +1,15 @@
-//! The matches and actions with which a tenant's router sends replies back through the host from
-//! which a connection arrived. Some recognise where a packet came from, by its route or source MAC.
-//! The others use the packet's mark (*fwmark*), the connection's mark, or its conntrack zone.
+//! The matches and actions with which a router sends replies back through the host from which a
+//! connection arrived.
+//!
+//! netpipe can publish a port on all hosts of a cluster, and each *tenant*, an isolated group of
+//! networks, has a router on each host. Suppose a client connects to host `h1`, which translates
+//! the destination and passes the connection to a container on `h2`. Only `h1` can undo that
+//! translation, so the replies must go back through `h1`, not straight to the client.
+//!
+//! The router on `h2` recognises where the first packet came from, by its route and its source MAC,
+//! and notes that in the connection's mark. For a reply, it copies that mark to the packet's mark
+//! (*fwmark*), which selects a routing table that leads to `h1`. Each sending host also gets a
+//! conntrack *zone*, so that connections with the same addresses and ports stay apart.
 //!
 //! Source: net/netfilter/nft_meta.c, nft_ct.c and nft_fib.c.
 

@@ -1,5 +1,15 @@
-//! The matches and actions of the rules in netpipe's own tables. A rule is a list of `NftExpr`, and
-//! `encode` translates each into nf_tables expressions.
+//! The matches and actions of the rules in netpipe's own nftables tables.
+//!
+//! netpipe does NAT, published ports and isolation with nftables, but does not run the `nft`
+//! program. Other crates describe a rule as a list of `NftExpr`, and `encode` translates each item
+//! into the kernel's expressions. The rule that `nft` would write as
+//! `iifname "npr*" tcp dport 22 counter drop`, for example, is a `Link` match, a `Port` match and
+//! `Drop`.
+//!
+//! As in `nft`, the items run from left to right, and a match that fails ends the rule. Many of
+//! them take a `PacketSide`, which chooses between source and destination, or between the input and
+//! the output link. The list is not a general interface to nftables; it has what netpipe's tables
+//! use.
 
 mod conntrack;
 mod emit;
@@ -80,7 +90,9 @@ pub enum NftExpr {
         per_minute: u32,
         burst: u32,
     },
+    /// A match or action on the packet's tracked connection.
     Connection(ConntrackExpr),
+    /// A match or action for routing replies back the way that their connection came.
     Mark(FwmarkExpr),
     /// Applies the verdict that the named map has for these fields, if any.
     VerdictMap(String, Vec<SetKeyField>),
@@ -254,6 +266,7 @@ impl PacketSide {
     }
 }
 
+/// A transport protocol that has ports. The discriminant is its IP protocol number.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]

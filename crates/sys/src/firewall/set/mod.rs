@@ -1,6 +1,14 @@
 //! Named nftables sets and maps: their types, their elements, and the netlink encoding of both.
-//! Start at `NftSet`. A key or value is a *concatenation* of one or more *parts*, such as an
-//! address and a port.
+//! Start at `NftSet`.
+//!
+//! netpipe keeps what changes often in sets and maps, so that the rules can stay as they are. A
+//! published port, for example, is an element of a map that leads from a protocol and port, such as
+//! `tcp . 8080`, to a container's address and port, such as `10.1.0.5 . 80`. Such a key or value is
+//! a *concatenation* of one or more *parts*.
+//!
+//! `NftDataType` is the type of a part, `NftValue` its value, and `SetElement` a whole entry. The
+//! kernel stores just bytes and a numeric type id. netpipe uses the same ids as the `nft` tool, so
+//! that `nft list ruleset` can show the elements.
 //!
 //! Source: linux/netfilter/nf_tables.h, and nft's include/datatype.h for the type ids.
 
@@ -32,7 +40,9 @@ pub struct NftSet {
     /// Whether this is a dynamic set (an nft meter), which a single rule fills and netpipe never
     /// reads.
     pub(super) is_dynamic: bool,
+    /// Whether the set's elements have timeouts.
     pub(super) expires: bool,
+    /// Whether the set holds address ranges instead of single keys.
     pub(super) has_ranges: bool,
     /// The maximum number of elements that rules may add; `None` uses the kernel's default.
     size: Option<u32>,
@@ -172,6 +182,8 @@ impl NftSet {
         ))
     }
 
+    /// Parses one of the kernel's elements of this set. Returns `None` if the element does not fit
+    /// the set's types.
     pub(super) fn parse_element(&self, element: AttributeReader<'_>) -> Option<SetElement> {
         let flags = element.find_be32(NFTA_SET_ELEM_FLAGS).unwrap_or(0);
         let value = match element.find_nested(NFTA_SET_ELEM_DATA) {
@@ -253,6 +265,8 @@ impl NftDataType {
 
 /// Returns nft's type id and the length in bytes for a key or value with these parts.
 fn concat_type_id_and_len(parts: &[NftDataType]) -> (u32, u32) {
+    // A single part keeps its own id and its exact length. In a concatenation, the ids are packed
+    // into one number, and each part is padded to whole registers.
     if let [single] = parts {
         return (single.nft_type_id(), single.byte_count() as u32);
     }

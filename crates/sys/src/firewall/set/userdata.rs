@@ -1,6 +1,12 @@
 //! Encodes a set's user data. The kernel only stores this data, but the `nft` tool needs it to list
 //! the set and to load that listing again.
 //!
+//! An administrator may save the firewall with `nft list ruleset`, which includes netpipe's sets,
+//! and restore it later. For most sets, the type id is enough for that. Two cases need more. `nft`
+//! must be told that a link name or a number is in the host's byte order. And a map whose key
+//! includes a random number has no type that `nft` could name, so it is described by sample
+//! expressions, as in `typeof ip daddr . numgen random mod 1`.
+//!
 //! The data is a sequence of *TLV* entries: a type byte, a length byte and the value. A *list* is a
 //! sequence whose types are the positions 0, 1 and so on. An *expression* is a list of its kind and
 //! its details, and the details are a list again.
@@ -55,8 +61,11 @@ fn encode_byteorder(set: &NftSet, kind: u8, parts: &[NftDataType]) -> Vec<u8> {
     encode_tlv(kind, &BYTEORDER_HOST_ENDIAN.to_ne_bytes())
 }
 
-/// nft has no type name for a random number, so a map with such a key is described with `typeof`
-/// expressions. Encodes nothing for other sets.
+/// Encodes the `typeof` entry that describes `parts`, or nothing unless the set's key has a random
+/// number.
+///
+/// nft has no type name for a random number, so both the key and the value of such a map are
+/// described with expressions.
 fn encode_typeof(set: &NftSet, kind: u8, parts: &[NftDataType]) -> Vec<u8> {
     if !set.key.contains(&NftDataType::Random) {
         return Vec::new();

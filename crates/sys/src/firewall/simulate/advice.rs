@@ -1,7 +1,18 @@
-//! Describes what blocks a *flow*, the simulator's sample packet, and builds the command that
-//! allows it. Start at `FirewallBlockerAdvice::new`, which finds out which `Firewall` manages the
-//! dropping chain. The shared formatting helpers follow, and then one section each for ufw,
-//! iptables, nft and firewalld.
+//! Tells the user which firewall rule blocks netpipe's traffic, and builds the command that allows
+//! it.
+//!
+//! The simulator has walked a sample packet, called a *flow*, through the host's firewall, and has
+//! found where it is dropped. After `netpipe tunnel add`, that might be VXLAN from `192.0.2.20` in
+//! the chain `input` of `table inet host`. The warning then ends with a command to paste: `nft
+//! 'insert rule inet host input ip saddr 192.0.2.20 udp dport 4789 accept'`.
+//!
+//! The command must be in the language of whichever program manages that chain, because ufw or
+//! firewalld would lose a raw rule at their next reload. Where the syntax allows, the new rule goes
+//! after the user's earlier denials, so that those still apply.
+//!
+//! Start at `FirewallBlockerAdvice::new`, which finds out which `Firewall` manages the dropping
+//! chain. The shared formatting helpers follow, and then one section each for ufw, iptables, nft
+//! and firewalld.
 
 use std::{fmt, fs};
 
@@ -94,10 +105,12 @@ impl FirewallBlockerAdvice {
         chain == other_chain && after_rule < other_after_rule
     }
 
-    /// Builds the advice for a firewall rule in `chain` that fails to protect the published `port`
-    /// of a tenant, an isolated group of networks behind its own router. The rule guards Docker's
-    /// published ports, but does not match `flow`. `npr+` matches the host's links to those
-    /// routers.
+    /// Builds the advice for a firewall rule in `chain` that fails to protect a published `port`.
+    ///
+    /// The user has written a rule for a container's own address or port, which works on Docker's
+    /// bridges. This container belongs to a tenant, an isolated group of networks behind its own
+    /// router, so the host sees neither, and the rule does not match `flow`. In the suggested rule,
+    /// `npr+` matches the host's links to those routers.
     pub fn from_bypassed_rule(flow: &SimulatedFlow, chain: &str, port: u16) -> Self {
         let protocol = protocol_name(flow);
         let family = flow.family();
@@ -149,6 +162,8 @@ enum Firewall {
 }
 
 impl Firewall {
+    /// Guesses from the names of tables and chains which program manages the dropping `chain`.
+    /// `base` is the chain at which the packet entered the table.
     fn detect(
         backend: FirewallBackend,
         base: &BaseChain,
@@ -160,6 +175,8 @@ impl Firewall {
         let is_ufw_active = visited_chains
             .iter()
             .any(|visited| is_ufw_user_chain(visited));
+        // The drop is ufw's if it happens in the base chain, whose policy ufw sets, or in one of
+        // ufw's own chains.
         let is_ufws_chain = chain == base.name || chain.starts_with("ufw");
 
         if base.family_name() == "bridge" {
@@ -495,6 +512,9 @@ fn format_nft_allow_command(
         FlowProtocol::Dns => " meta l4proto { tcp, udp } th dport 53".to_owned(),
     };
 
+    // The rule goes into the middle of the chain if earlier denials must stay ahead of it, and a
+    // later rule drops the flow. If it is the policy that drops the flow, the end of the chain will
+    // do.
     let needs_index = after_rule > 0 && cause != DropCause::Policy;
     let rule = if needs_index {
         // nft counts rules from 0, and adds the new rule after the one at `index`.
@@ -523,6 +543,8 @@ const FIREWALL_CMD_PERMANENT: &str = "firewall-cmd --permanent";
 /// Finds the firewalld zone that the packet passed through, from the names of the visited chains.
 fn find_firewalld_zone(visited_chains: &[String]) -> Option<&str> {
     visited_chains.iter().find_map(|chain| {
+        // A zone's chains have names such as `filter_IN_public_allow`. Those of a policy look the
+        // same, but have `policy_` before the name.
         let (_direction, rest) = chain.strip_prefix("filter_")?.split_once('_')?;
         (rest.strip_suffix("_deny").or(rest.strip_suffix("_allow")))
             .filter(|zone| !zone.starts_with("policy_"))
@@ -551,6 +573,7 @@ fn format_firewalld_allow_command(
         FilterHook::Forward if flow.is_bridged => {
             format_zone_forward_commands(&zone_command, &flow.input)
         }
+        // A deny rule or another policy drops the flow, so the accept rule has to run before those.
         FilterHook::Forward if is_denied || chain.contains("_policy_") => {
             EARLY_FORWARD_POLICY.format_commands(&rich_rule)
         }

@@ -1,10 +1,19 @@
-//! Follows a packet through the chains of one table. Start at `ChainWalker::find_drop_location`.
-//! The backends evaluate single rules, and hand the walker a `RuleVerdictWithCertainty` for each
-//! rule that the packet may match.
+//! Follows a sample packet through the chains of one firewall table, to see whether it is dropped.
 //!
-//! If a condition cannot be decided, both outcomes are followed, and the packet counts as dropped
-//! only if no path accepts it. An unknown condition can therefore hide a warning, but does not
-//! cause a false one.
+//! netpipe does this to warn the user, as in `netpipe doctor`, when the host's firewall would stop
+//! its traffic. The code for nf_tables and legacy iptables evaluates single rules, and hands the
+//! walker a `RuleVerdictWithCertainty` for each rule that the packet may match. The walker adds the
+//! control flow of jumps, returns and the chain's policy. Start at
+//! `ChainWalker::find_drop_location`.
+//!
+//! Some conditions cannot be decided. In a chain with `-m limit --limit 3/min -j ACCEPT` and then
+//! `-j DROP`, the packet's fate depends on the traffic before it. Both outcomes are then followed,
+//! and the packet counts as dropped only if no path accepts it. An unknown condition can therefore
+//! hide a warning, but does not cause a false one.
+//!
+//! Along the way, the walker notes each chain's last rule that may drop any packet at all. The
+//! accept rule that netpipe suggests goes after that rule, so that it does not override the user's
+//! earlier denials.
 
 use std::collections::BTreeMap;
 
@@ -40,6 +49,7 @@ const NO_RULE: RuleNumber = 0;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RuleVerdictWithCertainty {
     pub(super) verdict: NftVerdict,
+    /// Whether the packet matches for sure. This is `false` if some condition could not be decided.
     pub(super) is_certain: bool,
     pub(super) has_condition: bool,
     /// Whether any of the rule's conditions depends on connection tracking.
@@ -143,9 +153,11 @@ impl DropLocation {
 /// The possible outcomes for the simulated packet in one chain.
 #[derive(Clone, Default)]
 struct ChainOutcome {
+    /// Whether some path through the chain ends in an accept.
     may_pass: bool,
     /// The first point at which the packet may return to the calling chain.
     first_return: Option<ReturnPoint>,
+    /// A place where the packet may be dropped, or `None` if no path through the chain drops it.
     drop_location: Option<DropLocation>,
 }
 
@@ -196,6 +208,8 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
         if outcome.may_pass {
             return Ok(None);
         }
+        // No path accepts the packet. If none returns from the base chain either, a rule drops it
+        // on each path.
         let Some(ReturnPoint { last_drop_rule }) = outcome.first_return else {
             return Ok(outcome.drop_location);
         };
@@ -316,6 +330,7 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
             outcome.drop_location = Some(drop_location);
         }
 
+        // If no path returns from the target chain, the packet has been accepted or dropped there.
         Ok(match target_outcome.first_return {
             Some(_) => after_return,
             None => Continuation::Nowhere,

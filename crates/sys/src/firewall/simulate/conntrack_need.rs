@@ -1,5 +1,13 @@
-//! Determines whether a table needs connection tracking to filter a packet correctly: that is,
-//! whether it may drop the packet in a stateful rule, or after one.
+//! Determines whether a firewall table needs connection tracking to filter a packet correctly.
+//!
+//! netpipe exempts the frames of bridged VLANs from connection tracking, so that the host's NAT
+//! does not catch them. That is unsafe if the user's firewall relies on tracking. Take
+//! `ct state established accept`, followed by a drop policy: an untracked reply would miss the
+//! first rule, and be dropped.
+//!
+//! A rule is *stateful* if one of its conditions asks connection tracking. The table needs tracking
+//! if it may drop the packet in such a rule, or anywhere after one. Each chain is reduced to a
+//! small summary, which is folded into the summaries of the chains that jump to it.
 
 use std::collections::BTreeMap;
 
@@ -28,8 +36,9 @@ impl StatefulDropSummary {
 
         // For later rules, the stateful rules of a called chain count too.
         self.has_stateful_rule |= effect.has_stateful_rule;
-        // So does a rule that lets a port through. A datagram's later fragments have no port, so
-        // they match it only if connection tracking has reassembled the datagram.
+        // A rule that lets a port through counts as stateful too. A datagram's later fragments have
+        // no port, so they match that rule only if connection tracking has reassembled the
+        // datagram.
         self.has_stateful_rule |= rule.reads_transport_header && !effect.may_drop;
     }
 }
@@ -50,6 +59,8 @@ pub(super) fn drops_depend_on_conntrack(
     let mut summaries = BTreeMap::from([(NO_VERDICT_JUMP_TARGET.to_owned(), empty_chain)]);
     let summary = summarize_chain(&mut read_rules, base, &mut summaries)?;
 
+    // The packet may fall off the end of the base chain into a drop policy, after passing a
+    // stateful rule that might have accepted it.
     let policy_drops_by_state = policy_drops && summary.may_return && summary.has_stateful_rule;
     Ok(summary.may_drop_by_state || policy_drops_by_state)
 }

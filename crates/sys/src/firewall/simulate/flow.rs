@@ -1,6 +1,14 @@
-//! Describes the traffic that netpipe's links need. A *flow* (`SimulatedFlow`) is a sample packet
-//! for the firewall simulator. Its *scope* is the link and address conditions of a rule that would
-//! allow it.
+//! Describes traffic that netpipe needs, as a sample packet for the firewall simulator.
+//!
+//! To find out whether the host's firewall would stop the DNS queries of the containers on `br0`,
+//! netpipe makes up one such query: UDP from `10.0.0.5` to port 53 of `10.0.0.1`, arriving on
+//! `br0`. That is a *flow* (`SimulatedFlow`). If the simulator finds that the flow is dropped,
+//! netpipe suggests a rule, which should help all the containers and not just the sample. So a flow
+//! also has a *scope*, the link and address conditions for that rule: here anything from `br0` to
+//! `10.0.0.1`.
+//!
+//! The methods at the end fill in the details that a rule may ask about, such as the source port or
+//! the conntrack state.
 
 use std::net::IpAddr;
 
@@ -215,7 +223,8 @@ impl SimulatedFlow {
         }
     }
 
-    /// Returns the sample packet's source port.
+    /// Returns the sample packet's source port: the DHCP client's port for a packet to a DHCP
+    /// server, and otherwise an arbitrary dynamic port.
     pub(super) fn source_port(&self) -> u16 {
         if self.service == FlowProtocol::Udp(DHCP_SERVER_PORT) {
             DHCP_CLIENT_PORT

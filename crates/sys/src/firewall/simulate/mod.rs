@@ -1,6 +1,15 @@
-//! Simulates the firewall to find the chains that would block a *flow*, which is a sample packet
-//! with its links. It only reads rules and sends no packets, so it works before a link exists and
-//! without a second host. Start at `FirewallSimulator::find_blockers`.
+//! Simulates the host's firewall, to find the chains that would block netpipe's traffic. Start at
+//! `FirewallSimulator::find_blockers`.
+//!
+//! Suppose the host has an input chain with `policy drop`, and the user runs `netpipe tunnel add
+//! vxlan vx7 --vni 7 --remote 192.0.2.20`. The tunnel would be created, and would silently carry
+//! nothing. So netpipe describes a sample packet with its links, called a *flow*: UDP from
+//! `192.0.2.20` to port 4789. It walks that flow through the rules of nf_tables and legacy iptables
+//! in user space, and warns if the flow would be dropped. No packet is sent, so this works before a
+//! link exists and without a second host.
+//!
+//! Some conditions cannot be decided for a sample packet. A rule with such a condition *may* match,
+//! while the others match *certainly* or not at all.
 //!
 //! The kernel runs all base chains of a hook in turn, and each must accept a packet (nft(8),
 //! "Verdict statement"). A netpipe rule therefore cannot override a drop in another table, so
@@ -57,7 +66,8 @@ struct NftChainKey {
 /// The netlink attributes of one rule.
 type RawNftRule = Vec<u8>;
 
-/// A place where a flow enters a table.
+/// A place where a flow enters a table: a base chain, which is a chain that the kernel calls at a
+/// hook.
 enum EntryPoint {
     Nft(BaseChain),
     /// The built-in chain of the legacy `filter` table for the flow's hook. Reading that table runs
@@ -183,6 +193,8 @@ impl FirewallSimulator {
         bridge_flags: BridgeNfCallFlags,
     ) -> Result<Vec<EntryPoint>> {
         let family = flow.family();
+        // A frame that a bridge switches meets the IP firewall only if `br_netfilter` passes it
+        // there. Otherwise just the tables of the `bridge` family see it.
         let reaches_ip_filters =
             !flow.is_bridged || super::is_bridge_netfilter_on(family, bridge_flags)?;
 
@@ -219,6 +231,8 @@ impl FirewallSimulator {
         entry_points
     }
 
+    /// Returns the base chain at which `flow` enters. For the legacy table, this reads the listing
+    /// to learn the chain's policy.
     fn open_entry_point(&mut self, entry_point: EntryPoint, flow: &SimulatedFlow) -> EntryChain {
         match entry_point {
             EntryPoint::Nft(base) => EntryChain {
@@ -358,6 +372,8 @@ fn parse_legacy_base_chain(listing: &str, flow: &SimulatedFlow) -> BaseChain {
 /// Returns whether the chain's policy would still drop the flow after netpipe has added its own
 /// accept rule.
 fn is_dropped_by_policy(base: &BaseChain, flow: &SimulatedFlow) -> bool {
+    // For some flows, netpipe itself appends an accept rule to iptables' `filter` table. A DROP
+    // policy there is then nothing to warn about.
     let is_overridden_by_netpipe = flow.gets_rule && base.is_iptables_filter_chain();
     base.drops && !is_overridden_by_netpipe
 }

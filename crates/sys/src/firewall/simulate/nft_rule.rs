@@ -1,8 +1,17 @@
-//! Evaluates the expressions of an nf_tables rule against a flow's sample packet. Start at
+//! Evaluates the expressions of an nf_tables rule against a sample packet. Start at
 //! `evaluate_rule`.
 //!
-//! The sample packet is only partly known. In the `simulate_*` and register functions, `None`
-//! therefore means an unknown value, and an `Option<bool>` is a condition that may be undecidable.
+//! netpipe walks a made-up packet, called a *flow*, through the host's firewall, in order to warn
+//! about rules that would drop its traffic. The kernel reports each rule as a small program.
+//! `udp dport 53 accept`, for example, loads the protocol into a register and compares it, does the
+//! same for two bytes of the UDP header, and then gives a verdict. This file is an interpreter for
+//! such programs.
+//!
+//! The sample packet is only partly known: it has addresses and ports, but no TTL or firewall mark.
+//! So each byte of a register is an `Option`. In the `simulate_*` and register functions, `None`
+//! means an unknown value, and an `Option<bool>` is a condition that may be undecidable. A rule
+//! with such a condition is reported as one that may match. In `RuleEvaluation`, by contrast,
+//! `None` means that the rule is abandoned.
 //!
 //! Source: linux/netfilter/nf_tables.h, where each expression has an enum of its attributes;
 //! net/netfilter/nft_*.c.
@@ -173,6 +182,8 @@ impl RuleEvaluation<'_> {
             .set_register(data.find_be32(destination), value);
     }
 
+    /// Runs a lookup in a set or map. The lookup is a condition on the key, and in a verdict map it
+    /// may also end the rule with a verdict.
     fn run_lookup(
         &mut self,
         data: AttributeReader<'_>,
@@ -201,6 +212,8 @@ impl RuleEvaluation<'_> {
         })
     }
 
+    /// Runs an expression that either gives a verdict, or is not modelled here and so makes the
+    /// match uncertain.
     fn run_verdict_or_unknown(&mut self, name: &str, data: AttributeReader<'_>) -> Option<Step> {
         let target = data.find_str(NFTA_TARGET_NAME);
         Some(match name {
@@ -407,6 +420,8 @@ fn flow_ether_type(flow: &SimulatedFlow) -> [u8; 2] {
     (ether_type as u16).to_be_bytes()
 }
 
+/// Returns what a `meta` expression would load for the sample packet, or `None` if the flow does
+/// not determine that value.
 fn simulate_meta_load(
     attrs: AttributeReader<'_>,
     flow: &SimulatedFlow,
@@ -438,7 +453,8 @@ fn ifname_bytes(name: &str) -> PartlyKnownBytes {
     bytes
 }
 
-/// A bridge that does not exist yet gets index 0, because no rule can refer to its index.
+/// Returns the interface index of the link `name`, as a rule compares it. A bridge that does not
+/// exist yet gets index 0, because no rule can refer to its index.
 fn ifindex_bytes(name: &str) -> PartlyKnownBytes {
     let index = nix::net::if_::if_nametoindex(name).unwrap_or(0);
     known(&index.to_ne_bytes())
@@ -494,7 +510,8 @@ impl SampleHeader {
         Self::unknown().with(ETHER_TYPE_OFFSET, &flow_ether_type(flow))
     }
 
-    /// The offsets are from RFC 791 section 3.1 and RFC 8200 section 3.
+    /// Builds the sample packet's IP header. The offsets are from RFC 791 section 3.1 and RFC 8200
+    /// section 3.
     fn ip(flow: &SimulatedFlow) -> Self {
         let protocol_offset = if flow.source.is_ipv4() { 9 } else { 6 };
         let source_offset = if flow.source.is_ipv4() { 12 } else { 8 };
@@ -504,13 +521,15 @@ impl SampleHeader {
         let header = Self::unknown()
             .with(protocol_offset, &[protocol_number])
             .with(source_offset + destination.len(), &destination);
+        // The flow stands for all clients, so the source address stays unknown.
         if flow.has_any_source {
             return header;
         }
         header.with(source_offset, &ip_to_bytes(flow.source))
     }
 
-    /// Returns `None` for a protocol that has neither ports nor an ICMP header.
+    /// Builds the sample packet's transport header. Returns `None` for a protocol that has neither
+    /// ports nor an ICMP header.
     fn transport(flow: &SimulatedFlow) -> Option<Self> {
         if let Some(port) = flow.destination_port() {
             let ports = [flow.source_port().to_be_bytes(), port.to_be_bytes()].concat();
@@ -523,6 +542,8 @@ impl SampleHeader {
     }
 }
 
+/// Returns what a `ct` expression would load from the sample packet's connection, or `None` if that
+/// is unknown.
 fn simulate_ct_load(attrs: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<PartlyKnownBytes> {
     let (state_bit, _) = flow.conntrack_state();
     let is_first_packet = flow.service != FlowProtocol::Pong;
@@ -536,6 +557,8 @@ fn simulate_ct_load(attrs: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<
     Some(known(&value.to_ne_bytes()))
 }
 
+/// Returns the result of `fib daddr type`, such as local or unicast. Any other routing lookup has
+/// an unknown result.
 fn simulate_fib_addrtype_load(
     attrs: AttributeReader<'_>,
     flow: &SimulatedFlow,

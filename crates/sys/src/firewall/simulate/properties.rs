@@ -1,5 +1,13 @@
 //! Property tests for firewall rules, in both their nf_tables encoding and their iptables listing.
-//! A rule is *own* if netpipe wrote it, and *foreign* otherwise.
+//!
+//! netpipe has two sets of parsers for the host's firewall, one for the kernel's nf_tables
+//! attributes and one for the text of legacy iptables. The generators here produce the same random
+//! rule in both forms, such as `! -i ab -p tcp -j DROP`, and the tests check that both sets reach
+//! the same conclusions about a sample packet, the *flow*.
+//!
+//! A rule is *own* if netpipe wrote it, and *foreign* otherwise. netpipe recognises its own rules
+//! by their comment, the *owner mark*, and may delete them. So further tests damage rules at
+//! random, and check that none passes as netpipe's without that mark.
 
 use std::net::IpAddr;
 

@@ -1,5 +1,14 @@
 //! Evaluates the xtables matches that iptables-nft embeds unchanged in nf_tables rules.
 //!
+//! netpipe walks a made-up packet, called a *flow*, through the host's firewall, in order to warn
+//! about rules that would drop its traffic. A rule that was added with
+//! `iptables -m conntrack --ctstate ESTABLISHED` does not consist of native nf_tables expressions.
+//! It has a `match` expression with the module's name, a revision, and a C structure as raw bytes.
+//! This file reads the structures of the most common modules at their known offsets.
+//!
+//! Each `evaluate_` function returns whether the flow matches, or `None` if that cannot be decided,
+//! as for a module or an option that is not modelled here.
+//!
 //! Source: the structures in linux/netfilter/xt_{addrtype,conntrack,multiport,tcpudp}.h.
 
 use super::flow::SimulatedFlow;
@@ -42,6 +51,8 @@ pub(super) fn evaluate_match(attrs: AttributeReader<'_>, flow: &SimulatedFlow) -
 
     match (name, revision) {
         ("conntrack", 2 | 3) => evaluate_conntrack(info, flow),
+        // The flow stands for all packets between two links, so it has a connection state but no
+        // particular address, protocol or port.
         _ if flow.is_any_packet => None,
         ("addrtype", 1) => evaluate_addrtype(info, flow),
         ("udp", 0) => evaluate_udp(info, flow),
@@ -129,6 +140,7 @@ fn evaluate_port_ranges(
 
     let has_source = info.range_contains(SOURCE_PORTS_OFFSET, flow.source_port())?;
     let inverts_source = invert_flags & INVERT_SOURCE != 0;
+    // The source port is outside the range, or inside a range that is negated with `!`.
     if has_source == inverts_source {
         return Some(false);
     }
@@ -159,6 +171,8 @@ fn evaluate_multiport(info: MatchInfo<'_>, flow: &SimulatedFlow) -> Option<bool>
     Some(has_port != is_inverted)
 }
 
+/// Returns whether `port` is among the ports and ranges of a multiport match. A range takes two
+/// entries, of which the first is flagged.
 fn multiport_lists_port(info: MatchInfo<'_>, port: u16) -> Option<bool> {
     const COUNT_OFFSET: usize = 1;
     const PORTS_OFFSET: usize = 2;

@@ -1,5 +1,10 @@
 //! Builds the netlink messages that change an nftables table.
 //!
+//! A `TableBatch` is like a script for `nft -f`. Each method queues one command, such as adding a
+//! chain or deleting set elements, and nothing reaches the kernel until `commit`. The kernel then
+//! applies all commands in order as one transaction. So a batch can delete a table and build it
+//! again, and no packet meets the firewall in between.
+//!
 //! Source: linux/netfilter/nf_tables.h; net/netfilter/nf_tables_api.c.
 
 use std::time::Duration;
@@ -120,6 +125,8 @@ impl<'a> TableBatch<'a> {
         };
         let with_value = change == ElementChange::Add;
 
+        // One message names one set and has a limited size. So the elements are split wherever the
+        // set changes, and long runs are split again.
         let runs_of_one_set = elements.chunk_by(|a, b| a.set == b.set);
         for chunk in runs_of_one_set.flat_map(|run| run.chunks(MAX_ELEMENTS_PER_MESSAGE)) {
             self.push_request(kind, flags, |body| {

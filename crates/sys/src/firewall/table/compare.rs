@@ -1,7 +1,16 @@
-//! Compares a snapshot of an nftables table with its desired state. A small table is replaced as a
-//! whole, so `diff_against_desired` only says what differs. A large table is *patched*:
-//! `NftTablePatch::from_diff` lists the chains and elements to write. Its *layout* is its sets and
-//! base chains, which a patch leaves alone unless it recreates the table.
+//! Compares one of netpipe's nftables tables, as read from the kernel, with what it should contain.
+//!
+//! This runs when netpipe changes its firewall, and when `netpipe check` looks for damage. Rules
+//! are compared by their comments, each of which ends with a digest of the rule's expressions.
+//!
+//! A small table is replaced as a whole if any rule differs, so `diff_against_desired` only says
+//! whether that is needed, or whether editing set elements is enough.
+//!
+//! A large table, such as the one with a chain for each container's access list, is *patched*
+//! instead: `NftTablePatch::from_diff` lists just the chains and elements to write. The snapshot
+//! and the desired state may then cover a mere part of the table, such as one container's chains.
+//! The table's sets and base chains are called its *layout*, which a patch leaves alone unless it
+//! recreates the table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -34,6 +43,8 @@ impl NftTableSnapshot {
             // The sets and their elements were not read, so nothing more can differ.
             return None;
         };
+        // Sets that the rules fill at run time are not in the snapshot, so they are left out of the
+        // comparison.
         let desired_sets: BTreeSet<_> = desired
             .sets
             .iter()
@@ -146,7 +157,8 @@ impl NftTablePatch {
         let mut element_changes = snapshot.diff_elements(&desired.elements);
         let refilled = find_changed_interval_sets(&layout, &element_changes);
         if !refilled.is_empty() {
-            // These sets are emptied, so they need no removals, but all of their desired elements.
+            // An interval set with any change is emptied and filled again. Such a set needs no
+            // single removals, but all of its desired elements, even those that it had before.
             let is_refilled = |element: &SetElement| refilled.contains(&element.set);
             element_changes
                 .removed
@@ -199,6 +211,8 @@ struct ChainChanges {
     flushed: BTreeSet<String>,
 }
 
+/// Decides what happens to each chain. A chain that is no longer desired is emptied and deleted,
+/// one with other rules is emptied and written, and a new one is just written.
 fn diff_chains(
     layout: &NftTable,
     snapshot: &NftTableSnapshot,

@@ -1,11 +1,18 @@
-//! Uses connection marks to let an allowed connection skip the filter rules of a *patched* table,
-//! one that is too large to replace on each change, until a patch might forbid the connection.
+//! Uses connection marks to let an allowed connection skip the filter rules, until a change might
+//! forbid the connection.
 //!
-//! The base chain marks each allowed connection with the table's current *generation*, a number.
-//! Every patch that might forbid a connection rewrites that chain with a new generation in the same
-//! batch, so callers need not do that themselves. The generation is stored in the rules rather than
-//! in a set, because a packet sees one consistent version of the rules, but may see newer set
-//! elements.
+//! Take an access list that lets `api` reach port 5432 of `db`. Checking each packet against the
+//! lists is slow. The usual shortcut, accepting all established connections, would let that
+//! connection live on after the user has removed the entry. This module gets both right, for tables
+//! that are *patched*: changed chain by chain, because they are too large to replace.
+//!
+//! The base chain marks each allowed connection with the table's current *generation*, a number,
+//! and accepts packets with that mark at once. Every patch that might forbid a connection rewrites
+//! that chain with a new generation in the same batch, so callers need not do that themselves. The
+//! old marks then no longer match, and each connection is checked once more.
+//!
+//! The generation is stored in the rules rather than in a set, because a packet sees one consistent
+//! version of the rules, but may see newer set elements.
 
 use super::{
     DesiredChainsAndElements, NftChain, NftRule, NftTable, NftTablePatch, NftTableSnapshot,

@@ -1,6 +1,15 @@
 //! Removes and restores the NAT rules that redirect port 53 to Docker's embedded DNS server, in the
-//! calling thread's network namespace. These rules turn on connection tracking for all of a
-//! container's packets.
+//! calling thread's network namespace.
+//!
+//! Docker's server listens on random ports of `127.0.0.11` inside a container, and four NAT rules
+//! make it appear on port 53. These rules turn on connection tracking for all of the container's
+//! packets, which slows each of them. When netpipe answers the container's DNS queries itself, the
+//! rules are not needed, so it deletes Docker's `nat` table.
+//!
+//! That is safe only if nobody else has rules in the container, since those might rely on Docker's.
+//! An empty table, `netpipe-docker-dns`, notes the deletion. When netpipe's DNS server stops, or
+//! the container gets rules of its own, `restore_nat_rules` writes Docker's rules again, in a form
+//! that `iptables` can list.
 //!
 //! Source: `setupIPTable` in Docker's libnetwork/resolver_unix.go; linux/netfilter/nf_nat.h.
 
@@ -55,6 +64,8 @@ pub enum DockerDnsNatRemovalState {
     Unknown,
 }
 
+/// Finds out whether Docker's DNS rules are in this namespace, and whether it is safe for them to
+/// be absent.
 pub fn read_nat_removal_state() -> KernelResult<DockerDnsNatRemovalState> {
     let mut nf = NfnetlinkSocket::open()?;
     let state = read_nat_removal_state_on_socket(&mut nf);
@@ -99,8 +110,10 @@ fn has_only_docker_dns_rules(nf: &mut NfnetlinkSocket) -> KernelResult<bool> {
         && chain_of_each_rule.len() == dns_rule_count + jump_count)
 }
 
-/// Deletes Docker's DNS NAT rules, if they are the only foreign rules in the namespace. Also
-/// deletes netpipe's table named `guard`, if the namespace is left without Docker's rules or any
+/// Deletes Docker's DNS NAT rules, if no other program has rules in the namespace.
+///
+/// `guard` names a table of netpipe's that keeps queries from reaching Docker's server through
+/// those rules. That table is deleted too, if the namespace is left without Docker's rules or any
 /// other program's table.
 pub fn remove_nat_rules(guard: &str) -> KernelResult<()> {
     let mut nf = NfnetlinkSocket::open()?;
@@ -136,6 +149,7 @@ pub fn remove_nat_rules(guard: &str) -> KernelResult<()> {
 /// which the DNS `server` listens.
 pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> {
     let mut nf = NfnetlinkSocket::open()?;
+    // Without the marker table, netpipe has not removed the rules, so there is nothing to restore.
     if !has_inet_table_named(&mut nf, RULES_REMOVED_MARKER_TABLE)? {
         return Ok(());
     }

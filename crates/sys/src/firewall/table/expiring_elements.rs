@@ -1,5 +1,10 @@
-//! Reads and renews the elements of sets with timeouts. An element is added either by netpipe, or
-//! by a rule, which may also count its packets.
+//! Reads and renews the elements of nftables sets with timeouts.
+//!
+//! Such an element is added either by netpipe or by a rule. When a container's access list allows
+//! `api.example.com`, netpipe adds each address that DNS returns for that name, and renews the
+//! element at later answers. When a list denies a connection, a rule notes the two ends in a set
+//! and counts the packets, which `netpipe denied` shows. In both cases, the kernel removes the
+//! element once its time is up, possibly in the middle of an operation here.
 
 use std::slice::from_ref;
 use std::time::Duration;
@@ -41,6 +46,8 @@ fn delete_even_if_expired(
 }
 
 impl OpenNftTable {
+    /// Lists the elements of a set with timeouts, sorted by key, each with its packet count and its
+    /// remaining time.
     pub fn read_element_counters(&mut self, set: &NftSet) -> KernelResult<Vec<ExpiringSetElement>> {
         let mut elements = self.reader().list_set_elements(&set.name, &|element| {
             Some(ExpiringSetElement {
@@ -98,6 +105,8 @@ impl OpenNftTable {
             // An element that is in both lists is renewed.
             let should_renew = to_renew.contains(element);
             if let Some(remaining) = self.time_until_expiry(element)? {
+                // The element already lasts long enough, probably from a recent renewal, so it is
+                // left alone.
                 if should_renew && remaining >= lifetime {
                     continue;
                 }

@@ -1,5 +1,11 @@
 //! Reads, compares and writes netpipe's own nftables tables, in the calling thread's network
-//! namespace. `NftTable` describes a table. There are four ways to maintain one:
+//! namespace.
+//!
+//! netpipe implements NAT, published ports and access lists in tables such as `inet netpipe-nat`.
+//! Other crates work out what a table should contain, and describe that as an `NftTable`. This
+//! module compares the description with the kernel and writes what is needed, so the same code
+//! creates a table, and repairs it after `nft flush ruleset`. There are four ways to maintain a
+//! table:
 //!
 //! - An *unpatched* table is small, and is replaced whenever its rules change. Read it with
 //!   [`NftTableSnapshot::read`], compare it with [`NftTableSnapshot::diff_against_desired`], and
@@ -12,9 +18,10 @@
 //! - A port's ingress table is compared with [`PortIngressTable::has_exact_rules`], and written
 //!   with [`PortIngressTable::create_or_replace`].
 //!
-//! Other programs can flush a table, or save and restore it, after which nft may have written
-//! different expressions for the same rule. A rule is therefore identified by its comment, which
-//! ends with a digest of the expressions that netpipe wrote.
+//! Comparing the expressions of a rule would not work. Other programs can save and restore a table,
+//! after which nft may have written different expressions for the same rule. A rule is therefore
+//! identified by its comment, such as `all others #1f3a9c07`, which ends with a digest of the
+//! expressions that netpipe wrote.
 
 mod batch;
 mod compare;

@@ -1,5 +1,11 @@
-//! The `netdev` table that filters the frames that one *port* receives. A port is a link that
-//! belongs to a bridge or to Open vSwitch, and the table sees its frames before they do.
+//! The nftables table that filters the frames that one *port* receives. A port is a link that
+//! belongs to a bridge or to Open vSwitch.
+//!
+//! With port security, a container may send only from its own MAC and addresses. The rules for that
+//! sit on the host's end of its veth pair, in a table of the `netdev` family named
+//! `netpipe-port-<PORT>`. The ingress hook of that family sees a frame before the bridge or Open
+//! vSwitch does, so the same table works for both. The rules come from the caller; this file
+//! compares, writes and deletes the table.
 //!
 //! Each port has its own table, so ports need no shared lock. The table outlives its port, and
 //! recent kernels apply it to the next link that has the same name.
@@ -70,6 +76,8 @@ impl PortIngressTable<'_> {
         format!("{PORT_TABLE_PREFIX}{}", String::from_iter(escaped))
     }
 
+    /// Returns the kernel's handle of the table, or `None` if the table does not exist or the
+    /// kernel lacks nf_tables.
     fn get_table_handle(&self) -> KernelResult<Option<u64>> {
         let parse_handle = |table: AttributeReader<'_>| table.find_be64(NFTA_TABLE_HANDLE);
         query_or_default_if_no_nftables(|mut nf| {
@@ -146,6 +154,7 @@ impl PortIngressTable<'_> {
             body.put(NFTA_TABLE_HANDLE, &handle);
         });
         match batch.commit(&mut NfnetlinkSocket::open_with(AgentRecheck::Skip)?) {
+            // Another process has deleted or replaced the table since its handle was read.
             Err(error) if error.errno == libc::ENOENT => Ok(()),
             result => result,
         }

@@ -1,8 +1,16 @@
-//! Reads one of netpipe's nftables tables from the kernel.
+//! Reads one of netpipe's nftables tables from the kernel, to compare it with what it should
+//! contain.
 //!
-//! A small table, which is replaced as a whole, is read at once by `NftTableSnapshot::read`. A
-//! large table is *patched* chain by chain, and is read in parts through `OpenNftTable`. Its
-//! *layout* is its sets and base chains.
+//! Another program may have flushed or edited a table such as `netpipe-nat`, which `netpipe check`
+//! should notice. Rules are not decoded for that. Each has a comment that ends with a digest of its
+//! expressions, so a snapshot holds just the comments of each chain, along with the sets and their
+//! elements.
+//!
+//! A small table, which is replaced as a whole when it differs, is read at once by
+//! `NftTableSnapshot::read`. A large table is *patched* chain by chain, and is read in parts
+//! through `OpenNftTable`, so that starting one container need not read the chains of all others.
+//! Its sets and base chains are called its *layout*. If they are damaged, a patch cannot help, and
+//! `read_snapshot` returns `None`.
 //!
 //! `AgentRecheck` says whether changes made through a socket make netpipe's daemon check the
 //! firewall. It matters only if the open table is later written.
@@ -29,8 +37,9 @@ pub enum NftReadScope {
 /// The parts of an nftables table that were read from the kernel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NftTableSnapshot {
-    /// The owner mark, which is stored as the table's comment.
+    /// The table's comment, which says whose table it is, or `None` if it has no comment.
     pub owner: Option<String>,
+    /// Whether someone has switched the table off with `flags dormant`, so that it sees no packets.
     pub is_dormant: bool,
     /// The comments of each chain's rules, by chain name.
     pub chains: BTreeMap<String, Vec<String>>,
@@ -185,6 +194,8 @@ impl OpenNftTable {
     /// Reads the comments of a chain's rules. Returns `None` if the chain does not exist.
     pub fn read_rule_comments(&mut self, chain: &str) -> KernelResult<Option<Vec<String>>> {
         let comments = self.list_rule_comments(chain)?;
+        // The kernel lists no rules both for an empty chain and for a missing one, so a second
+        // query tells them apart.
         let exists = !comments.is_empty() || self.has_chain(chain)?;
         Ok(exists.then_some(comments))
     }
@@ -203,6 +214,8 @@ impl OpenNftTable {
         self.reader().list_set_elements(&set.name, &decode)
     }
 
+    /// Looks up one key in `set`, without reading the other elements. Returns `None` if the set
+    /// lacks the key.
     pub fn get_element(
         &mut self,
         set: &NftSet,

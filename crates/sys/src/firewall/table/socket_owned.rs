@@ -1,5 +1,9 @@
 //! An nftables table that exists only as long as the socket that created it.
 //!
+//! netpipe's DNS server uses such a table to redirect port 53 to itself. If that table outlived the
+//! server, queries would go to a port on which nobody listens. And if a firewall reload removed the
+//! table, the server would get no queries.
+//!
 //! With `NFT_TABLE_F_OWNER` (Linux 5.12), no other process can change the table, `flush ruleset`
 //! skips it, and the kernel deletes it when the socket's last descriptor closes. So the table never
 //! needs comparing, and its rules have no comments.

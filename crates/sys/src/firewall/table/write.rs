@@ -1,8 +1,16 @@
-//! Writes the nftables tables that outlive the process. Each change is one atomic batch, so no
-//! packet sees a missing or half-written table. Start at `NftTablePatch::apply`, which writes both
-//! whole tables and single chains of large, *patched* ones.
+//! Writes netpipe's nftables tables, other than those that belong to a socket. Start at
+//! `NftTablePatch::apply`.
 //!
-//! The *agent*, netpipe's daemon, checks the firewall again when it is notified of a change.
+//! A *patch* lists the chains and set elements to write or delete. For a small table it recreates
+//! everything, while a large table, which the code calls *patched*, gets just its differences.
+//! Either way the change is one atomic batch, so no packet sees a missing or half-written table.
+//!
+//! A kernel may lack a module that some rule needs, such as `nft_connlimit`, and then rejects the
+//! whole batch. A container should still get its network, just without that limit. So `apply` tries
+//! again with such rules replaced by harmless counters.
+//!
+//! The *agent*, netpipe's daemon, checks the firewall again when it is notified of a change. Small,
+//! frequent patches are sent in a way that it ignores.
 
 use std::collections::BTreeSet;
 
@@ -83,7 +91,8 @@ impl NftTablePatch {
             return Ok(());
         };
 
-        // Only a patched table is searched for rewrites; any other is assumed to have some.
+        // `EPERM` suggests a missing feature only if some rule rewrites a header. The rules of a
+        // large, patched table are searched for one, and any other table is assumed to have one.
         let may_have_rewrites =
             !self.table.is_patched || self.uses_feature(OptionalFeature::HeaderRewrite);
         if !errno_may_mean_missing_feature(error.errno, may_have_rewrites) {
@@ -212,6 +221,7 @@ impl NftTablePatch {
         omitted_features: &[OptionalFeature],
     ) {
         for (name, _) in &self.written {
+            // A chain that is being flushed exists already.
             if !self.flushed.contains(name) {
                 batch.add_chain(name, self.table.find_chain(name), None);
             }
@@ -251,6 +261,7 @@ impl NftTable {
         Self::delete_in_family(NftFamily::Inet, name)
     }
 
+    /// Deletes a table of any family. Returns whether the table existed.
     pub fn delete_in_family(family: NftFamily, name: &'static str) -> KernelResult<bool> {
         let Some(mut table) = OpenNftTable::open_in_family(family, name, AgentRecheck::Trigger)?
         else {
