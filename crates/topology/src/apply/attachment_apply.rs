@@ -1,7 +1,17 @@
-//! Applies a file's attachments. A task is the change of one attachment, and a plan holds the tasks
-//! of one target (a container or namespace). Targets that need only plain new attachments are
-//! batched, and all other targets are handled one by one. Either way, a target gets all of its
-//! changes or none.
+//! The part of `netpipe apply -f site.yaml` that carries out the planned changes to attachments.
+//!
+//! An *attachment* is an interface that netpipe gives to a *target*, which is a container or a
+//! namespace. netpipe keeps a *record* of each in its database. The planner has compared the file
+//! with those records. It has produced a *task* for each attachment that needs a change, and a
+//! *plan* with the tasks of each target.
+//!
+//! A target gets all of its changes or none. Suppose the file gives `web` two new interfaces, and
+//! the address of the second is taken. The first is then removed again, and the apply goes on with
+//! the next target. For that, each step notes an `AttachmentUndo` as it runs.
+//!
+//! A file may list hundreds of containers, and a database transaction for each would be slow. So
+//! targets that need only plain new attachments are attached in batches. All others are handled one
+//! by one.
 //!
 //! `apply_plans` is the entry point. Batching comes first in the file, then `apply_target_plan` for
 //! a single target, then the steps that undo its tasks (`AttachmentUndo`). Before any of that, the
@@ -99,7 +109,7 @@ fn count_plan_txn_ops(plan: &TargetChangePlan) -> usize {
 }
 
 /// Removes and returns the next plans that fit into one transaction, and whose targets do not share
-/// a lock file.
+/// a lock file. Returns `None` if the queue is empty.
 fn take_next_batch(plans: &mut VecDeque<TargetChangePlan>) -> Option<Vec<TargetChangePlan>> {
     let mut batch = Vec::new();
     let mut lock_buckets = BTreeSet::new();
@@ -107,6 +117,8 @@ fn take_next_batch(plans: &mut VecDeque<TargetChangePlan>) -> Option<Vec<TargetC
 
     while let Some(plan) = plans.front() {
         let op_count = count_plan_txn_ops(plan);
+        // A batch holds the locks of all its targets at once. Names are hashed into a limited
+        // number of lock files, and a process that took the same file twice would wait for itself.
         let has_distinct_lock = match &plan.resolved_target {
             Ok(resolved_target) => {
                 let bucket = lock::hash_name_to_lock_bucket(&resolved_target.target.to_string());
@@ -115,6 +127,7 @@ fn take_next_batch(plans: &mut VecDeque<TargetChangePlan>) -> Option<Vec<TargetC
             Err(_) => true,
         };
         let fits_into_batch = op_count <= remaining_ops && has_distinct_lock;
+        // The first plan is taken even if it does not fit, so that the queue keeps shrinking.
         if !fits_into_batch && !batch.is_empty() {
             break;
         }
@@ -155,6 +168,8 @@ fn attach_batch(
     let resolved_targets: Vec<ResolvedTarget> =
         jobs.into_iter().map(|job| job.resolved_target).collect();
 
+    // Without outcomes, the batch could not be attached as a whole, and its plans are put together
+    // again.
     if let Some(outcomes) = outcomes {
         return add_batch_results_to_report(plans, outcomes, report);
     }
@@ -248,7 +263,8 @@ fn add_target_failure_to_report(
     }
 }
 
-/// Moves a rejected task to the front, so that the target fails before anything is changed.
+/// Moves a task that the planner has already refused to the front, so that the target fails before
+/// anything is changed.
 fn move_rejected_task_first(tasks: Vec<AttachmentTask>) -> VecDeque<AttachmentTask> {
     let mut tasks = VecDeque::from(tasks);
     let rejected_index = tasks
@@ -323,8 +339,10 @@ fn add_skipped_tasks_to_report(tasks: VecDeque<AttachmentTask>, report: &mut App
     }
 }
 
-/// Rolls back a target's changes, even if a signal is pending. Returns the error with a hint for
-/// each failed rollback, and the signal.
+/// Undoes a target's changes in reverse order, even if a signal is pending.
+///
+/// Returns the error, with a hint for each step that could not be undone, and the signal that has
+/// interrupted the command, if any.
 fn roll_back_target(
     ctx: &Context,
     undos: Vec<AttachmentUndo>,
@@ -335,6 +353,8 @@ fn roll_back_target(
         return (error, signal);
     }
 
+    // After Ctrl-C, each undo step would fail at once on the pending signal. The signal is cleared
+    // here, and returned to the caller instead.
     ctx.interrupt.clear_received_signal();
     for undo in undos.into_iter().rev() {
         let description = format!("{undo:?}");
@@ -354,7 +374,8 @@ fn apply_one_attachment_change(
     options: &ApplyOptions,
     undos: &mut Vec<AttachmentUndo>,
 ) -> Result<AttachOutcome> {
-    // The attach creates any missing services, so a rollback must remove them.
+    // The file may name load-balanced services that do not exist yet. The attach creates them, so a
+    // rollback must remove them.
     let new_services = services::allocate::find_missing_services(
         ctx,
         task.request.network.as_ref(),
@@ -413,6 +434,8 @@ fn run_task_action(
         _ if task.services.is_some() => rerun_attach_and_update_services(ctx, task, options, undos),
         AttachmentAction::Replace => replace_attachment(ctx, task, options),
         AttachmentAction::Repair => repair_attachment(ctx, &require_record()?),
+        // In the last three cases the link itself needs no work. The caller sets access lists
+        // before this function, and traffic shaping after it.
         AttachmentAction::Reshape => Ok(AttachOutcome::new(
             AttachChangeKind::Reshaped,
             require_record()?,
@@ -442,10 +465,11 @@ fn replace_attachment(
     attach::attach_dropping_omitted_settings(ctx, &request, options.wait)
 }
 
-/// Attaches an existing attachment again, with its new services if they change. The attach first
-/// recovers any interrupted replacement, and then compares the record with the request. Changing
-/// services needs an attach, because a new backend needs its container's health state, and routes
-/// for its replies.
+/// Attaches an existing attachment again, with its new services if they change.
+///
+/// The attach first recovers any interrupted replacement, and then compares the record with the
+/// request. Changing services needs an attach, because a container that starts to serve one needs
+/// its health state, and routes for its replies.
 fn rerun_attach_and_update_services(
     ctx: &Context,
     task: &AttachmentTask,
@@ -455,7 +479,8 @@ fn rerun_attach_and_update_services(
     let record = task.record.as_ref();
     let record_topology = record.and_then(|record| record.topology.as_ref());
     let mut request = task.request.clone();
-    // An attachment that belongs to this topology may be recreated even without `--replace`.
+    // The record says which named file, or *topology*, created the attachment. A file may recreate
+    // its own attachments even without `--replace`.
     let is_owned = record_topology.is_some() && record_topology == ctx.origin.topology_name();
     if options.replace || is_owned {
         request.replace = true;
@@ -481,8 +506,9 @@ fn repair_attachment(ctx: &Context, recorded: &AttachmentRecord) -> Result<Attac
         AttachChangeKind::Unchanged
     };
 
-    // Read the record again. The link has a new name if the restarted target already used the
-    // recorded name, so fall back to the MAC.
+    // Read the record again, because the repair may have changed it. If the container has restarted
+    // and something else has taken the recorded interface name, the link now has a new name, and is
+    // found by its MAC.
     let records = ctx
         .registry()?
         .attachment_list_of_target(&recorded.owner.target)?
@@ -505,6 +531,8 @@ fn apply_traffic_shaping(
     mut outcome: AttachOutcome,
     undos: &mut Vec<AttachmentUndo>,
 ) -> Result<AttachOutcome> {
+    // A link that was just created has got its shaping from the request. A replacement that changed
+    // the old link in place has not.
     let has_new_link = matches!(
         outcome.change,
         AttachChangeKind::Attached | AttachChangeKind::Replaced
@@ -532,6 +560,8 @@ fn apply_traffic_shaping(
         outcome.record.shape = desired_shape;
     }
 
+    // The attachment may be a veth pair between two targets, whose other end has shaping of its
+    // own.
     let peers = (outcome.record.peer.clone(), task.request.peer.as_ref());
     if let (Some(actual_peer), Some(requested_peer)) = peers
         && needs_change(actual_peer.shape, requested_peer.shape)
@@ -645,6 +675,8 @@ impl AttachmentUndo {
     }
 }
 
+/// Finds and locks the target of `record` for an undo step, along with the other end of a veth
+/// pair. Fails if the target no longer runs.
 fn resolve_and_lock_target(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -665,6 +697,8 @@ fn roll_back_added_addresses(
 ) -> Result<()> {
     let (resolved_target, _locks) = resolve_and_lock_target(ctx, after)?;
 
+    // Rewrite the record as if the addition had been interrupted halfway, with the new addresses
+    // and leases marked as being added. Recovery then takes them away.
     let mut pending = after.clone();
     pending.state = RecordState::Pending;
     pending.adding = after
@@ -702,10 +736,15 @@ fn restore_replaced_attachment(ctx: &Context, before: &AttachmentRecord) -> Resu
     attach::restore_torn_down_attachment(ctx, &resolved_target, before)
 }
 
-/// Unpublishes the ports that the file moves from a replaced attachment to another attachment,
-/// before any attachment is changed. Ports can therefore move between attachments in any order. A
-/// rollback of the target does not publish these ports again.
+/// Closes the published ports that the file moves from one attachment to another, before any
+/// attachment is changed.
+///
+/// Suppose `old` publishes port 8080, and the file now gives that port to `new`. If `new` were
+/// applied first, the port would still be taken. Freeing such ports in advance lets them move in
+/// any order. A rollback of the target does not publish these ports again.
 pub(super) fn unpublish_reassigned_ports(ctx: &Context, plans: &mut [TargetChangePlan]) {
+    // A target that was not found, or that has a refused task, will not be changed. It neither
+    // gives ports up nor takes them.
     let can_run = |plan: &TargetChangePlan| {
         let is_rejected =
             |action: &AttachmentAction| matches!(action, AttachmentAction::Rejected(_));

@@ -1,11 +1,22 @@
-//! Decides what each attachment of a file needs, by comparing it with its record and having the
-//! reconciler compare the record with the kernel. `plan_attachments` is the entry point. For each
-//! target, it pairs the file's requests with the existing records (`match_requests_to_records`),
-//! and then chooses an action for each pair (`decide_attachment_action`).
+//! The part of `netpipe apply -f site.yaml` and `netpipe plan` that decides what each attachment
+//! needs.
 //!
-//! To prune settings is to remove from an attachment the settings that the file omits.
-//! `PruneMode::Settings` is the option `--exact`. Drift is a difference between a record and the
-//! kernel.
+//! An *attachment* is an interface that netpipe gives to a *target*, which is a container or a
+//! namespace. The file, called a *topology*, lists them as requests, and netpipe keeps a *record*
+//! of each one that exists. So three things are compared: the file, the record and the kernel.
+//! `plan_attachments` is the entry point.
+//!
+//! First each request is paired with a record (`match_requests_to_records`). That is easy if the
+//! file names the interface, and otherwise takes some guessing. Then `decide_attachment_action`
+//! chooses an action for each pair. Suppose `eth1` of `web` is recorded with `10.0.0.5/24`. If the
+//! file agrees, but someone has deleted the address by hand, that is *drift*, and the action is a
+//! repair. If the file adds `10.0.0.6/24`, the attach command runs again. If the file contradicts
+//! the record, as with another bridge, the attachment is replaced. That is allowed if this topology
+//! created it, or with `--replace`.
+//!
+//! A setting that the record has and the file omits normally stays. With `--prune` it is removed,
+//! which the code calls pruning settings. `PruneMode::Settings` is the same for the option
+//! `--exact` of a single command.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -132,6 +143,8 @@ pub(super) fn group_by_target(topology: &Topology) -> Vec<(Target, Vec<&Attachme
         let target = canonical_targets
             .entry(requested_target)
             .or_insert_with(|| canonicalize_netns_path(requested_target));
+        // A target that has not been seen yet gets the next index, for which no group exists so
+        // far.
         let index = *group_indexes.entry(target.clone()).or_insert(groups.len());
         match groups.get_mut(index) {
             Some((_, items)) => items.push(item),
@@ -189,6 +202,7 @@ fn plan_attachments_of_target(
     }
 }
 
+/// Turns one entry of the file into the request that `netpipe attach` would get.
 fn build_request(
     host_records: &HostRecordsSnapshot<'_>,
     item: &AttachmentItem,
@@ -261,6 +275,8 @@ fn plan_one_attachment(
             decide_attachment_action(host_records, checker, target, &request, record)
                 .unwrap_or_else(reject)
         }
+        // The request has no record, or its target was not found. In the second case, the plan
+        // carries the lookup's error and fails as a whole.
         _ => Decision::without_reasons(AttachmentAction::New),
     };
     build_attachment_task(host_records, request, record, decision)
@@ -277,7 +293,8 @@ fn longest_container_wait(items: &[&AttachmentItem], options: &ApplyOptions) -> 
         .max()
 }
 
-/// Adds the access lists from the container's labels to the request, so that they are not pruned.
+/// Adds the access lists from the container's labels, such as `netpipe.in`, to the request. The
+/// file does not repeat them, so pruning would otherwise remove them.
 fn with_label_access_lists(
     ctx: &Context,
     resolved_target: Option<&ResolvedTarget>,
@@ -291,12 +308,16 @@ fn with_label_access_lists(
     Ok(request)
 }
 
-/// Sets the network explicitly in a request whose link's current default network is about to be
-/// pruned.
+/// Keeps a request out of a network that this apply is about to remove.
+///
+/// A request that names just a bridge joins the network that is registered for that bridge. If that
+/// network is being pruned, the request gets the one that applies without it, by name.
 fn move_request_off_pruned_network(
     host_records: &HostRecordsSnapshot<'_>,
     request: &mut AttachRequest,
 ) -> Result<()> {
+    // Nothing needs choosing if no network is pruned, or the request has opted out of registration,
+    // or it names its network itself.
     if host_records.pruned_networks.is_empty() || request.no_register || request.network.is_some() {
         return Ok(());
     }
@@ -331,6 +352,8 @@ fn build_attachment_task(
     let mut services = None;
     match (&action, record) {
         (AttachmentAction::Replace, Some(record)) => {
+            // Without `--prune`, a replacement keeps the traffic shaping and port security that the
+            // file does not mention.
             if host_records.options.prune == PruneMode::No {
                 request = compare::with_previous_shape_and_security(&request, record);
             }
@@ -387,6 +410,8 @@ pub(super) fn desired_services(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Vec<ServiceName> {
+    // `at_start` is set if the container itself requested the link when it started. Its services
+    // then come from its labels, which the file cannot know about.
     if host_records.should_prune_settings_of(record.topology.as_ref()) && record.at_start.is_none()
     {
         request.services.clone()
@@ -465,7 +490,11 @@ impl MatchingPass {
     }
 }
 
-/// Pairs requests with records one to one, and returns each request's record index.
+/// Decides which existing attachment of a target each request is about. Returns each request's
+/// index in `records`, or `None` if it has no partner.
+///
+/// Each record is used at most once. All requests go through the strictest pass before the next is
+/// tried, so that a loose match cannot take a record that another request fits better.
 pub(super) fn match_requests_to_records(
     host_records: &HostRecordsSnapshot<'_>,
     requests: &[Result<AttachRequest>],
@@ -493,8 +522,11 @@ pub(super) fn match_requests_to_records(
 }
 
 /// Returns whether an attachment that would be pruned can instead be changed in place to match the
-/// request. It cannot if another attachment needs its addresses, or if its network changes. The
-/// attachment must then be removed first, and only pruning runs early enough for that.
+/// request.
+///
+/// This spares the container a new interface when the file just changes an address. It is
+/// impossible if another attachment needs the old addresses, or if the attachment's network
+/// changes. The attachment must then be removed first, and only pruning runs early enough for that.
 fn can_reuse_pruned_attachment(
     host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
@@ -539,6 +571,8 @@ fn needs_freed_address(
     request: &AttachRequest,
     freed_addresses: &[IpNetwork],
 ) -> bool {
+    // A sibling is another request for the same target. Its addresses must differ, because `other`
+    // may be this very request.
     let is_sibling = other.target == request.target && other.addresses != request.addresses;
     for ip in other.static_ips_of_both_ends() {
         for freed in freed_addresses {
@@ -563,9 +597,11 @@ fn is_network_left_unchanged(
     let declared = networks.iter().find(|network| network.name == *name);
     match (host_records.find_network(name), declared) {
         (Some(registered), Some(declared)) => registered.spec == declared.request.spec,
+        // The file does not list the network, so it stays as it is unless it is pruned.
         (Some(registered), None) => {
             !host_records.should_prune_settings_of(registered.topology.as_ref())
         }
+        // The network has no record yet, so a declaration in the file would create it.
         (None, declared) => declared.is_none(),
     }
 }
@@ -586,6 +622,8 @@ fn not_owned_error(record: &AttachmentRecord, conflicts: &[String]) -> Error {
     error.with_hint("pass --replace to change it, or another ifname")
 }
 
+/// Describes the addresses and leases that the file asks for and the record lacks. An empty result
+/// means that none is missing.
 fn describe_addresses_to_add(diff: &AttachRequestDiff) -> Vec<String> {
     let mut missing: Vec<String> = diff
         .addresses
@@ -698,12 +736,15 @@ fn decide_attachment_action(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Result<Decision> {
+    // The container has been recreated under the same name, so the record describes an interface of
+    // its predecessor.
     if resolved_target.container != record.container {
         return Ok(Decision {
             action: AttachmentAction::Reattach,
             reasons: vec!["it belongs to an earlier container".into()],
         });
     }
+    // An earlier command was killed while it was changing this attachment.
     if record.is_unfinished() {
         return Ok(decide_for_unfinished_record(host_records, request, record));
     }
@@ -719,6 +760,9 @@ fn decide_attachment_action(
             reasons: differences.into_reasons(),
         });
     }
+    // Access lists and services can change without a new link, but one topology must not change
+    // those of another topology's attachment. An attachment that a plain command created is not
+    // protected in this way.
     if !differences.lists_and_services.is_empty() && record.topology.is_some() && !is_replaceable {
         return Err(not_owned_error(record, &differences.lists_and_services));
     }
@@ -827,9 +871,10 @@ fn decide_without_replacement(
     )?;
     let mut reasons = describe_addresses_to_add(&differences.settings);
 
-    // Attach again instead of repairing if the file newly fixes the interface name or turns address
-    // probing off, because a repair does not know the file's settings. Also, only an attach waits
-    // for the veth peer's target.
+    // A repair only restores what the record says, and does not know the file. So the attach runs
+    // again if the file adds addresses or turns address probing off, or if it newly fixes the
+    // interface name of a restarted container. Also, only an attach waits for the target at the
+    // other end of a veth pair.
     let pins_ifname = drift.restarted && request.ifname.is_some() && record.named != Some(true);
     let turns_probing_off = request.no_probe && !record.leasing.no_probe;
     let adds_addresses = !reasons.is_empty();
@@ -907,6 +952,8 @@ fn assign_ifnames_to_new_links(
         matches!(task.action, AttachmentAction::New) && task.request.ifname.is_none()
     };
     let nameless_count = tasks.iter().filter(|task| is_nameless(task)).count();
+    // A single new attachment on a target without any others cannot be mistaken for anything, so
+    // the attach may choose its name.
     if nameless_count == 0 || (nameless_count == 1 && records.is_empty()) {
         return;
     }

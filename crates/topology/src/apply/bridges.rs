@@ -1,8 +1,20 @@
-//! Compares and applies a file's bridges, each with its ports. `plan_creation_or_change` builds a
-//! `BridgeTask`, and `apply_planned_bridge_change` carries it out.
+//! The part of `netpipe apply -f site.yaml` that handles bridges and their ports.
 //!
-//! A plain port is listed by name only, in the bridge's record; its `take_address` is `None`. A NIC
-//! port has options and a record of its own. To prune is to remove what the file omits.
+//! The file, called a *topology*, describes what the host's network should look like. netpipe also
+//! keeps a *record* of each bridge that it has set up. So three things are compared: the file, the
+//! record and the kernel. `plan_creation_or_change` turns the differences into a `BridgeTask`,
+//! which a dry run prints and `apply_planned_bridge_change` carries out.
+//!
+//! Suppose `br0` is recorded with `10.0.0.1/24`, and the file now gives it only `10.0.1.1/24`.
+//! Normally the new address is just added. With `--prune`, what the file omits is removed too, here
+//! the old address; the code calls that an *exact* change. If the kernel no longer matches the
+//! record, say because someone took the bridge down by hand, the bridge is *repaired*. And if a
+//! container on the bridge still has the new address, but gives it up in the same file, the address
+//! is *deferred* until the containers have been changed.
+//!
+//! A port can be listed in two ways. A *plain port* is only a name in the bridge's record, and its
+//! `take_address` is `None`. A *NIC port* has options, such as whether the bridge takes over the
+//! addresses of `eth0`, and has a record of its own.
 
 use std::net::IpAddr;
 
@@ -69,6 +81,8 @@ pub(super) fn plan_creation_or_change(
 
     let task = build_bridge_task(host_records, item);
     if let Ok(task) = &task {
+        // There is nothing to run, to record or to repair, as when the same file is applied a
+        // second time.
         if task.commands.is_empty() && task.exact_change.is_none() && task.repairs.is_empty() {
             return None;
         }
@@ -88,6 +102,8 @@ pub(super) fn plan_creation_or_change(
     Some((change, task))
 }
 
+/// Works out everything that one bridge of the file needs. The task starts with all of the file's
+/// settings, as for a new bridge, and is reduced if the bridge has a record.
 fn build_bridge_task(
     host_records: &HostRecordsSnapshot<'_>,
     item: &BridgeItem,
@@ -179,6 +195,8 @@ fn plan_exact_change(
     let Some(exact) = change::reclaim_ips_and_plan_change(host_records.ctx, &config)? else {
         return Ok(None);
     };
+    // The kernel needs no command, so the change would just rewrite the record. That is skipped if
+    // the file merely spells out what the bridge has anyway.
     if exact.commands.is_empty() && only_restates_current_settings(host_records, &config, record)? {
         return Ok(None);
     }
@@ -198,12 +216,15 @@ fn plan_additions_to_record(
     let Some(recorded) = &record.config else {
         return Ok(());
     };
+    // The file asks for a Linux bridge where the record has one of Open vSwitch, or the reverse, so
+    // the recorded settings do not count.
     if recorded.ovs != item.ovs {
         return Ok(());
     }
 
-    // If the file changes a bridge that is missing or was created automatically, the bridge is
-    // created from the file's settings and its record is replaced.
+    // The record is not always a base to add to. The bridge may have been deleted, or may have been
+    // created automatically by an attach. If the file changes such a bridge, it is created from the
+    // file's settings and its record is replaced.
     let additions = options_missing_from_record(recorded, DesiredBridgeConfig::from(item));
     let exists = !host_records.is_bridge_to_be_created(&item.name);
     let is_created_anew = if let Some(additions) = &additions {
@@ -290,11 +311,15 @@ fn will_lose_ip(
         return false;
     }
 
+    // No request for this target keeps the address. The attachment loses it if the file's request
+    // replaces the attachment, or if pruning removes what the file omits.
     let is_owned = host_records.is_owned_by_topology(record.topology.as_ref());
     let may_be_replaced = !target_requests.is_empty() && (is_owned || host_records.options.replace);
     may_be_replaced || host_records.should_prune_settings(is_owned)
 }
 
+/// Returns whether a request could end up with `ip`: it names that address, or lets netpipe choose
+/// one, which may be the same.
 fn may_keep_ip(request: &AttachRequest, ip: IpAddr) -> bool {
     request.wants_auto_address()
         || request
@@ -355,12 +380,16 @@ fn plan_nic_port_adds_and_repairs(
     for port in &item.ports {
         if let Some(record) = records.iter().find(|record| record.nic == port.name) {
             task.repairs.add_if_drifted(ctx, ObjectKind::Port, record)?;
+            // The port is already recorded as the file wants it, and has been set up since the last
+            // boot, so at most a repair is needed.
             let is_same = port.take_address == Some(record.moved.is_some());
             if is_same && lifecycle::is_record_active_in_this_boot(ctx, record)? {
                 continue;
             }
         }
 
+        // A plain port is added along with the bridge's other settings, so just a port with options
+        // needs a request of its own.
         if let Some(take_address) = port.take_address {
             task.ports.push(port::NicPortAddRequest {
                 bridge: item.name.clone(),
@@ -477,6 +506,7 @@ fn deferred_address_commands(deferred: &DesiredBridgeConfig) -> Vec<String> {
     steps_to_shell_commands(&steps, no_target)
 }
 
+/// Carries out a bridge's task. If that fails, the ports that it has pruned are added again.
 pub(super) fn apply_planned_bridge_change(ctx: &Context, task: &BridgeTask) -> Result<()> {
     // Remove pruned ports first: the bridge may have adopted their MAC and MTU, and a new port may
     // lead into the same LAN.
@@ -488,12 +518,16 @@ pub(super) fn apply_planned_bridge_change(ctx: &Context, task: &BridgeTask) -> R
         .map_err(|error| restore_pruned_ports_on_error(ctx, &task.pruned_ports, error))
 }
 
+/// Adds the pruned ports back after a failed change. Returns `error`, with a hint for each port
+/// that could not be restored.
 fn restore_pruned_ports_on_error(
     ctx: &Context,
     ports: &[port::NicPortAddRequest],
     mut error: Error,
 ) -> Error {
     for request in ports {
+        // The change may have failed because of Ctrl-C, and a pending signal would stop the
+        // restoration too.
         ctx.interrupt.clear_received_signal();
         if let Err(restore_error) = port::add(ctx, request) {
             error = error.with_hint(format!(

@@ -1,5 +1,15 @@
-//! Implements `--exact`: applies a single object as a one-object topology, and prunes only that
-//! object's settings.
+//! Implements the option `--exact`, which gives one object the stated settings and no others.
+//!
+//! Commands normally just add. If `web` has `10.0.0.5/24`, then
+//! `netpipe attach netns:web br0 10.0.0.7/24 --exact` should leave it with the new address alone.
+//! `netpipe apply` can already do that: it compares a file, called a *topology*, with what exists,
+//! and can *prune* whatever the file omits. So this module wraps the command's network, bridge,
+//! tunnel or attachment in a topology with that one object, and applies it. Only the settings of
+//! that object are pruned, and all other objects stay.
+//!
+//! An *attachment* is an interface that netpipe has given to a container or namespace, its
+//! *target*. A target can have several, so `select_attachment_to_change` first decides which one
+//! the user means, from their *records* in netpipe's database.
 
 use std::time::Duration;
 
@@ -88,6 +98,8 @@ impl ExactObjectRequest {
         let record = select_attachment_to_change(&request, &records)?;
 
         if let Some(record) = record {
+            // A link that an engine manages through netpipe's network driver is not for this
+            // command to change.
             ctx.origin
                 .reject_engine_managed_link(record)
                 .map_err(|error| {
@@ -124,6 +136,8 @@ impl ExactObjectRequest {
     pub fn apply(self, ctx: &Context) -> Result<ExactApplyOutcome> {
         let ignore_progress = |_finished: usize, _total: usize| {};
         let mut report = apply(ctx, &self.topology, &EXACT_APPLY_OPTIONS, &ignore_progress)?;
+        // The topology has one object, so the report has at most one change, and none if the object
+        // is already as requested.
         let Some((change, result)) = report.changes.pop() else {
             // An empty report may also mean that a signal interrupted the comparison.
             ctx.interrupt.fail_if_interrupted()?;
@@ -221,6 +235,8 @@ fn select_attachment_to_change<'r>(
     Err(Error::usage(message).with_hint("pass -i with the name of the interface to change or add"))
 }
 
+/// Returns whether the attachment leads where the request does: to the same other target for a veth
+/// pair, and otherwise to the same link, and to the same network if the request names one.
 fn is_on_requested_link(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     match (&request.peer, &record.peer) {
         (Some(requested_peer), Some(recorded_peer)) => {

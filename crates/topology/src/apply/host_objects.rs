@@ -1,9 +1,19 @@
-//! Compares and applies a file's networks, bridges, port VLANs and tunnels. Start reading at
-//! `apply_network_and_link_sections`.
+//! The part of `netpipe apply -f site.yaml` that handles the host's own objects: networks, bridges,
+//! the VLANs of ports, and tunnels. Start reading at `apply_network_and_link_sections`.
 //!
-//! A network is managed if netpipe provides its gateway, for a tenant or with NAT. Managed networks
-//! come after the bridges. A bridge's address is deferred if an attachment still has it: the bridge
-//! gets it only after the attachments have been applied.
+//! Each kind is a section of the file, and has a module that compares it with the host. This file
+//! puts the sections in order, and runs their tasks. The order matters because the objects build on
+//! each other; a tunnel, for example, may join a bridge from the same file. So an apply plans a
+//! section only after the previous one has been carried out. A failed change is noted in the
+//! report, and the others still run.
+//!
+//! Networks are handled in two rounds. A network is *managed* if netpipe provides its gateway, for
+//! a tenant or with NAT. Managed networks come after the bridges, and the others first.
+//!
+//! One step has to wait even longer. Suppose the file moves `10.0.0.1` from a container to `br0`.
+//! The containers' interfaces, or *attachments*, are applied after all of this, so the address is
+//! still taken when the bridge's turn comes. Such an address is *deferred*, and the caller adds it
+//! at the end with `DeferredBridgeAddresses::add_to_bridges`.
 
 use super::snapshot::HostRecordsSnapshot;
 use super::{
@@ -15,6 +25,7 @@ use netpipe_host::bridge::{self, DesiredBridgeConfig};
 use netpipe_host::vlan;
 use netpipe_spec::topology::PortVlanItem;
 
+/// The planned change to one object of the host.
 #[derive(Debug)]
 pub(super) enum HostObjectTask {
     Network(Box<networks::NetworkTask>),
@@ -84,6 +95,8 @@ pub(super) fn apply_network_and_link_sections(
         let (tasks, unchanged_count) = plan_section(host_records);
         report.unchanged += unchanged_count;
         for (change, task) in tasks {
+            // The user has interrupted the command. The remaining changes are still listed, so that
+            // the report shows what was left undone.
             if report.signal.is_some() {
                 report.changes.push((change, ChangeResult::NotStarted));
                 continue;
