@@ -111,6 +111,7 @@ impl StoredHostRegistration {
     /// That is so if the claimant's machine owns the name (or has no machine ID), and no agent from
     /// another boot is registered under the name. After `false`, `claim_host_name` has work to do.
     /// Fails if another machine owns the name.
+    /// Unlike `claim_host_name`, this method does not contact the store.
     pub fn is_claimed_by(&self, claimant: &HostNameClaimant<'_>) -> Result<bool> {
         let needs_claim = self.check_name_ownership(claimant)? == NameOwnership::Unclaimed;
         Ok(!needs_claim && decode_other_boot_agent(self.agent.as_ref(), claimant).is_none())
@@ -148,6 +149,8 @@ impl StoredHostRegistration {
             return Err(cloned_machine_error(claimant.host));
         }
 
+        // Two cases leave nothing to register: this machine owns the name already, or has no ID to
+        // register the name with.
         if ownership != NameOwnership::Unclaimed {
             return Ok(());
         }
@@ -155,6 +158,7 @@ impl StoredHostRegistration {
             return Ok(());
         };
 
+        // Register the name, provided that it is still free at the moment of the write.
         let key = keys::host_machine_id_key(claimant.host);
         let version = RECORD_VERSION;
         let value = encode(&HostMachineIdRecord { version, machine })?;
@@ -209,7 +213,8 @@ fn cloned_machine_error(host: &str) -> Error {
         .with_hint("if the clone replaces that machine, shut that one down first")
 }
 
-/// Decodes an agent's record, and returns it if the agent runs in another boot than the claimant.
+/// Decodes an agent's record, and returns it with its `pair` if the agent is from a different boot
+/// than the claimant. A missing or undecodable record gives `None`.
 fn decode_other_boot_agent<'p>(
     pair: Option<&'p KeyValue>,
     claimant: &HostNameClaimant<'_>,
@@ -232,27 +237,36 @@ enum AgentStatus {
 /// Deletes the key of another boot's agent, unless that agent is still running.
 ///
 /// The lease alone is no proof: a lease outlasts a power cut, and a restarted store renews all
-/// leases. So this function marks the agent's key, and waits for the agent to rewrite it.
+/// leases. So this function *probes* the agent: it sets the flag `is_probed` in the agent's record,
+/// which a running agent clears by rewriting the record. The outcomes are:
+///
+/// - The lease is overdue, as when the machine has been off for a while. The key is deleted without
+///   a probe: `Gone`.
+/// - The lease is fresh but nobody answers, as after a quick reboot. The key is deleted at the
+///   deadline: `Gone`.
+/// - The agent answers, as when this machine is a clone of a running one. The key stays: `Alive`.
+/// - The key disappears during the wait, or is rewritten from the claimant's boot. Nothing is left
+///   to delete: `Gone`.
 fn evict_agent_unless_alive(
     kv: &dyn Kv,
-    pair: &KeyValue,
+    agent_pair: &KeyValue,
     agent: AgentRecord,
     claimant: &HostNameClaimant<'_>,
 ) -> Result<AgentStatus> {
-    let probe = if is_lease_fresh(kv, pair)? {
+    let probe = if is_lease_fresh(kv, agent_pair)? {
         let deadline = Instant::now() + AGENT_PROBE_TIMEOUT;
         Probe {
-            revision: mark_agent_as_probed(kv, pair, agent)?,
+            revision: mark_agent_as_probed(kv, agent_pair, agent)?,
             deadline,
         }
     } else {
         // An agent that has stopped renewing its lease gets no time to answer.
         Probe {
-            revision: pair.mod_revision,
+            revision: agent_pair.mod_revision,
             deadline: Instant::now(),
         }
     };
-    await_answer_or_evict(kv, &pair.key, &probe, claimant)
+    await_answer_or_evict(kv, &agent_pair.key, &probe, claimant)
 }
 
 /// The wait for an agent's sign of life.
@@ -263,27 +277,35 @@ struct Probe {
 }
 
 /// Returns whether the lease of the agent's key has been renewed recently.
-fn is_lease_fresh(kv: &dyn Kv, pair: &KeyValue) -> Result<bool> {
+fn is_lease_fresh(kv: &dyn Kv, agent_pair: &KeyValue) -> Result<bool> {
     let with_keys = false;
-    let lease = kv.lease_time_to_live(pair.lease, with_keys)?;
+    let lease = kv.lease_time_to_live(agent_pair.lease, with_keys)?;
+    // `ttl` is the number of seconds left, or -1 if the lease does not exist. A renewal resets
+    // `ttl` to `granted_ttl`, so the difference is the time since the last renewal.
     Ok(lease.ttl > 0 && lease.granted_ttl - lease.ttl < AGENT_LEASE_OVERDUE_SECS)
 }
 
-/// Sets `is_probed` in the agent's record, unless it is set or the record has changed meanwhile.
-/// Returns the revision of that write, or else of `pair`.
-fn mark_agent_as_probed(kv: &dyn Kv, pair: &KeyValue, agent: AgentRecord) -> Result<Revision> {
+/// Returns the revision of that write, or else of `agent_pair`.
+fn mark_agent_as_probed(
+    kv: &dyn Kv,
+    agent_pair: &KeyValue,
+    agent: AgentRecord,
+) -> Result<Revision> {
+    // Another process is probing the agent already, and the answer will serve both.
     if agent.is_probed {
-        return Ok(pair.mod_revision);
+        return Ok(agent_pair.mod_revision);
     }
 
+    // The flagged record keeps the agent's lease, so that the key still expires if the agent is
+    // dead.
     let value = encode(&agent.with_liveness_probe())?;
-    let put = Op::put_leased(pair.key.clone(), value, pair.lease);
-    let unchanged = Compare::mod_revision_equals(pair.key.clone(), pair.mod_revision);
+    let put = Op::put_leased(agent_pair.key.clone(), value, agent_pair.lease);
+    let unchanged = Compare::mod_revision_equals(agent_pair.key.clone(), agent_pair.mod_revision);
     let response = kv.txn(&Txn::when([unchanged]).then([put]))?;
     Ok(if response.succeeded {
         response.revision
     } else {
-        pair.mod_revision
+        agent_pair.mod_revision
     })
 }
 
@@ -296,6 +318,7 @@ fn await_answer_or_evict(
 ) -> Result<AgentStatus> {
     loop {
         let stored = kv.get(key)?;
+        // The wait is over if the key no longer holds the record of an agent from another boot.
         let Some((current, agent)) = decode_other_boot_agent(stored.as_ref(), claimant) else {
             return Ok(AgentStatus::Gone);
         };
@@ -305,6 +328,8 @@ fn await_answer_or_evict(
             return Ok(AgentStatus::Alive);
         }
 
+        // The agent has not answered in time. Delete its key, unless the key has changed since the
+        // read above: that may be a late answer, which the next round examines.
         if Instant::now() >= probe.deadline {
             let unchanged = Compare::mod_revision_equals(key, current.mod_revision);
             let eviction = Txn::when([unchanged]).then([Op::delete(key)]);

@@ -9,10 +9,18 @@
 //! but the range of a network's addresses mixes those of all hosts. So addresses are read key by
 //! key, going by the records that use them.
 //!
-//! Also, asking for the keys written since some revision does not reveal deletions. The caller
-//! names the keys that it may have deleted itself. Deletions by others show up as a difference in
-//! the number of keys in a range (`find_key_count_mismatches`), after which `find_unsynced_keys`
-//! finds them.
+//! Also, asking for the keys written since some revision does not reveal deletions. So each kind of
+//! change reaches the copy in its own way:
+//!
+//! - A key in the ranges was written, as when another host adds a network. The query by revision
+//!   finds it.
+//! - An address changed with the record that uses it, as when a container is attached. The record's
+//!   old and new values tell which address keys to read.
+//! - The caller may have deleted a key itself, as when a container is detached. It passes that key
+//!   in as *touched*, and the key is read individually.
+//! - Someone else deleted a key, as when another host removes a network. The range's key count then
+//!   differs from the copy's (`find_key_count_mismatches`), after which `find_unsynced_keys` finds
+//!   the key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,12 +59,18 @@ pub fn read_records_for_local_copy(
 
     // Read addresses by key: an address space holds the addresses of all hosts, which may be very
     // many.
-    let owned_keys = collect_address_keys(&pairs);
-    let reserved = read_address_records_held_on_host(kv, host, &(candidate_keys - &owned_keys))?;
-    pairs.extend(get_given_keys_in_batches(kv, &Vec::from_iter(owned_keys))?);
+    let used_address_keys = collect_address_keys(&pairs);
+    // A candidate that none of the host's records uses may still be reserved by a container engine
+    // here. The address's own record tells.
+    let reserved_addresses =
+        read_address_records_held_on_host(kv, host, &(candidate_keys - &used_address_keys))?;
+    pairs.extend(get_given_keys_in_batches(
+        kv,
+        &Vec::from_iter(used_address_keys),
+    )?);
 
     let pairs = pairs.into_iter().map(|pair| (pair.key, pair.value));
-    Ok((revision, pairs.chain(reserved).collect()))
+    Ok((revision, pairs.chain(reserved_addresses).collect()))
 }
 
 /// Returns the address records among `candidate_keys` that have an owner on `host`.
@@ -117,6 +131,7 @@ pub(super) fn read_ranges_atomically(
         .into_iter()
         .map(|response| match response {
             OpResponse::Range(range) => range,
+            // Every operation was a range read, so no other kind of response is expected.
             _ => RangeResponse::default(),
         });
     Ok((txn_response.revision, ranges.collect()))
@@ -134,6 +149,8 @@ pub fn get_given_keys_in_batches(kv: &dyn Kv, keys: &[Vec<u8>]) -> Result<Vec<Ke
     Ok(pairs)
 }
 
+/// Returns whether `range` covers `key`. The range may be a request for a single key, in which case
+/// its `range_end` is empty.
 fn range_contains_key(range: &RangeRequest, key: &[u8]) -> bool {
     key == range.key || (&*range.key..&*range.range_end).contains(&key)
 }
@@ -171,6 +188,8 @@ pub struct LocalCopyDelta {
     pub revision: Revision,
     /// The new value of each changed key. `None` if the key is to be deleted.
     pub pairs: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    /// The shared store's key count for each of `host_key_ranges`, which
+    /// `find_key_count_mismatches` compares with the copy's.
     range_counts: Vec<RangeKeyCount>,
 }
 
@@ -194,24 +213,29 @@ impl LocalCopyDelta {
         since: Revision,
         touched: &BTreeSet<Vec<u8>>,
     ) -> Result<Option<Self>> {
+        // Split the touched keys by whether the copy has them. Those that it has may have been
+        // deleted from the store, and addresses that it lacks may be new.
         let new_address_keys = find_address_keys_missing_from(copy, touched);
         let touched_in_copy = read_from_copy(copy, touched);
-        let Some(changes) = SharedChanges::read(shared, host, since, &touched_in_copy)? else {
+        let Some(shared_changes) = SharedChanges::read(shared, host, since, &touched_in_copy)?
+        else {
             return Ok(None);
         };
 
-        let mut old_pairs = read_from_copy(copy, changes.pairs.iter().map(|pair| &pair.key));
+        // Collect the copy's version of every record that was written or touched, which is its
+        // state before the change.
+        let mut old_pairs = read_from_copy(copy, shared_changes.pairs.iter().map(|pair| &pair.key));
         old_pairs.extend(touched_in_copy);
 
         // An address may have changed if a changed record owns it, before or after the change.
         let mut address_keys = new_address_keys;
         address_keys.extend(collect_address_keys(&old_pairs));
-        address_keys.extend(collect_address_keys(&changes.pairs));
+        address_keys.extend(collect_address_keys(&shared_changes.pairs));
         let address_keys = Vec::from_iter(address_keys);
-        let new_pairs = add_own_addresses(shared, host, changes.pairs, &address_keys)?;
+        let current_pairs = add_own_addresses(shared, host, shared_changes.pairs, &address_keys)?;
 
         // A store that is older than the local copy was restored from a backup.
-        if changes.revision < since {
+        if shared_changes.revision < since {
             return Ok(None);
         }
 
@@ -222,14 +246,14 @@ impl LocalCopyDelta {
             .chain(address_keys);
         let mut pairs: BTreeMap<_, _> = affected_keys.map(|key| (key, None)).collect();
         pairs.extend(
-            new_pairs
+            current_pairs
                 .into_iter()
                 .map(|pair| (pair.key, Some(pair.value))),
         );
         Ok(Some(Self {
-            revision: changes.revision,
+            revision: shared_changes.revision,
             pairs,
-            range_counts: changes.range_counts,
+            range_counts: shared_changes.range_counts,
         }))
     }
 
@@ -244,7 +268,11 @@ impl LocalCopyDelta {
         growth: &[(&[u8], i64)],
     ) -> Result<Vec<RangeRequest>> {
         let mut ranges = Vec::new();
-        for RangeKeyCount { range, count } in &self.range_counts {
+        for RangeKeyCount {
+            range,
+            count: shared_count,
+        } in &self.range_counts
+        {
             let request = RangeRequest {
                 count_only: true,
                 ..range.clone()
@@ -254,7 +282,9 @@ impl LocalCopyDelta {
                 .filter(|(key, _)| range_contains_key(range, key))
                 .map(|(_, delta)| delta)
                 .sum();
-            if copy.range(&request)?.count + range_growth != *count {
+            // Compare the number of keys that the copy will have after the update with the number
+            // in the shared store.
+            if copy.range(&request)?.count + range_growth != *shared_count {
                 ranges.push(range.clone());
             }
         }
@@ -331,8 +361,8 @@ fn find_address_keys_missing_from(copy: &dyn Kv, touched: &BTreeSet<Vec<u8>>) ->
         .collect()
 }
 
-/// Returns the changed `pairs` together with the records at `address_keys`, without the addresses
-/// that do not belong in the copy.
+/// Returns the changed `pairs` plus the store's current records at `address_keys`. Addresses that
+/// do not belong in the copy are left out.
 fn add_own_addresses(
     shared: &dyn Kv,
     host: &str,
@@ -394,12 +424,16 @@ fn collect_address_keys(pairs: &[KeyValue]) -> BTreeSet<Vec<u8>> {
 /// key maps to itself.
 pub fn owning_attachment_or_link_key(key: &[u8], value: &[u8]) -> Vec<u8> {
     let address_record = decode::<AddressRecord>(key, value).ok();
+    // Case 1: an address of one of the host's own bridges, ports or tunnels belongs to the record
+    // of that link.
     if let Some(address_record) = &address_record
         && let Some(link) = &address_record.host_link
     {
         return link.record_key();
     }
 
+    // Case 2: an attachment's record and its index entry name the attachment in their key, and its
+    // addresses name it in their value.
     let owner_in_key = keys::parse_attachment_id(key).or_else(|| keys::parse_link_user(key));
     let owner_in_value = address_record.and_then(|record| record.owner);
     match owner_in_key.or(owner_in_value) {

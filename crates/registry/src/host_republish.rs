@@ -40,12 +40,14 @@ pub struct LocalRecordSnapshot<'a> {
     pub restored: Option<BackupFreshness>,
 }
 
+/// How a restored backup compares in age with what the host knows.
 #[derive(Clone, Copy)]
 pub struct BackupFreshness {
     /// Whether the backup is older than the host's last read of the store.
     pub is_outdated: bool,
 }
 
+/// What the shared store holds at the moment, by key, with the revision of each value.
 type StoredKeyValues = BTreeMap<Vec<u8>, KeyValue>;
 
 /// Each write comes with a comparison, so a batch takes only half of a transaction's limit.
@@ -61,6 +63,8 @@ struct PlannedWrite {
 /// the number of changed keys.
 pub fn republish_host_records(kv: &dyn Kv, snapshot: &LocalRecordSnapshot<'_>) -> Result<usize> {
     let mut changed_count = 0;
+    // Each round reads the store, plans the writes that are still needed, and commits each batch by
+    // compare-and-swap (CAS).
     for _ in 0..MAX_CAS_ATTEMPTS {
         let stored = read_addresses_and_host_records(kv, snapshot.host)?;
 
@@ -125,7 +129,7 @@ impl LocalRecordSnapshot<'_> {
     /// Plans the writes that bring the store in line with the snapshot. Addresses come first,
     /// because other hosts may allocate them meanwhile.
     fn plan_store_changes(&self, stored: &StoredKeyValues) -> Result<Vec<PlannedWrite>> {
-        let own_prefixes = keys::host_record_prefixes(self.host);
+        let host_prefixes = keys::host_record_prefixes(self.host);
         let all_keys: BTreeSet<_> = self.pairs.keys().chain(stored.keys()).collect();
         let mut address_changes = Vec::new();
         let mut record_changes = Vec::new();
@@ -133,10 +137,13 @@ impl LocalRecordSnapshot<'_> {
         for key in all_keys {
             let local_value = self.pairs.get(key);
             let stored_pair = stored.get(key);
+            // The snapshot and the store agree on this key.
             if local_value == stored_pair.map(|pair| &pair.value) {
                 continue;
             }
 
+            // An address can have owners on several hosts, so its record is merged. A record of
+            // this host is overwritten. Any other key, such as a network's, is left alone.
             if keys::parse_network_and_ip(key).is_some() {
                 if let Some(op) = self.plan_address_change(key, stored_pair)? {
                     address_changes.push(PlannedWrite {
@@ -144,7 +151,7 @@ impl LocalRecordSnapshot<'_> {
                         op,
                     });
                 }
-            } else if own_prefixes.iter().any(|prefix| key.starts_with(prefix)) {
+            } else if host_prefixes.iter().any(|prefix| key.starts_with(prefix)) {
                 // A record that just the store has is one that this host has deleted since. But
                 // that conclusion needs a snapshot that is known to be complete.
                 let op = match local_value {
@@ -169,34 +176,48 @@ impl LocalRecordSnapshot<'_> {
         key: &[u8],
         stored_pair: Option<&KeyValue>,
     ) -> Result<Option<Op>> {
-        let stored = decode_address_owners(key, stored_pair.map(|pair| &pair.value));
+        let stored_owners = decode_address_owners(key, stored_pair.map(|pair| &pair.value));
         // Leave an unreadable record unchanged, so that the address stays in use.
-        let (Ok(local_owners), Ok(stored)) =
-            (decode_address_owners(key, self.pairs.get(key)), stored)
-        else {
+        let (Ok(local_owners), Ok(stored_owners)) = (
+            decode_address_owners(key, self.pairs.get(key)),
+            stored_owners,
+        ) else {
             return Ok(None);
         };
 
         let predates_data_loss = stored_pair.is_some_and(|pair| pair.mod_revision <= self.position);
-        let merged = self.merged_address_owners(local_owners, stored.clone(), predates_data_loss);
-        if merged == stored {
+        let merged =
+            self.merged_address_owners(local_owners, stored_owners.clone(), predates_data_loss);
+        if merged == stored_owners {
             return Ok(None);
         }
         address_conflict::build_set_owners_op(key, merged).map(Some)
     }
 
     /// Merges the owners of an address: this host's owners come from `local`, and other hosts'
-    /// owners from `stored`. `predates_data_loss` says that the stored entry is no newer than the
-    /// snapshot's `position`.
+    /// owners from `stored`.
+    ///
+    /// `predates_data_loss` says that the stored entry is no newer than the snapshot's `position`.
+    /// If the snapshot gives the address to `web` on this host, each stored owner is treated as
+    /// follows:
+    ///
+    /// - An owner on this host, such as an earlier container, is replaced by `web`.
+    /// - An owner on another host stays beside `web`, unless the store was restored from a backup.
+    ///   Then `settle_claims_after_restore` decides.
+    /// - A reservation that belongs to no host is dropped if it predates the loss or `web` has
+    ///   borrowed it, and stays otherwise.
     fn merged_address_owners(
         &self,
         mut local: Vec<AddressRecord>,
         mut stored: Vec<AddressRecord>,
         predates_data_loss: bool,
     ) -> Vec<AddressRecord> {
+        // According to the snapshot, nothing on this host uses the address, so this host has no
+        // claim to put back.
         if !local.iter().any(|owner| self.is_own(owner)) {
             return self.owners_of_address_unused_here(local, stored);
         }
+        // The snapshot may also list owners on other hosts. For those, the store's version counts.
         local.retain(|owner| self.is_own(owner));
 
         if let Some(backup) = self.restored {
@@ -217,7 +238,7 @@ impl LocalRecordSnapshot<'_> {
     }
 
     /// Decides between this host's claims to an address (`local`) and those of other hosts (in
-    /// `stored`), and removes the claims that lose.
+    /// `stored`), and removes the claims that lose. A *claim* is one owner's entry.
     fn settle_claims_after_restore(
         &self,
         local: &mut Vec<AddressRecord>,
@@ -243,25 +264,29 @@ impl LocalRecordSnapshot<'_> {
         }
     }
 
-    /// Replaces this host's owners in `stored` by `local`, keeping their rank among the owners.
+    /// Replaces this host's owners in `stored` by `local`. The new owners go where the first old
+    /// one was in the list, or to the end if there was none.
     fn replace_own_owners(
         &self,
         mut stored: Vec<AddressRecord>,
         local: Vec<AddressRecord>,
     ) -> Vec<AddressRecord> {
-        let rank = stored
+        let insert_at = stored
             .iter()
             .position(|owner| self.is_own(owner))
             .unwrap_or(stored.len());
         stored.retain(|owner| !self.is_own(owner));
-        stored.splice(rank..rank, local);
+        stored.splice(insert_at..insert_at, local);
         stored
     }
 
+    /// Returns whether `owner` is on the snapshot's host.
     fn is_own(&self, owner: &AddressRecord) -> bool {
         owner.owner_host() == Some(self.host)
     }
 
+    /// Returns whether `owner` is on another host. This is not the opposite of `is_own`: a
+    /// reservation from `netpipe ip reserve` is on no host, so both return `false`.
     fn is_on_other_host(&self, owner: &AddressRecord) -> bool {
         owner.owner_host().is_some_and(|host| host != self.host)
     }
@@ -272,6 +297,7 @@ impl LocalRecordSnapshot<'_> {
         mut local: Vec<AddressRecord>,
         stored: Vec<AddressRecord>,
     ) -> Vec<AddressRecord> {
+        // The store has no record of the address at all.
         if stored.is_empty() {
             // Restore the reservations that belong to no host. Skip service addresses: they are
             // republished only together with the service's record.
@@ -285,7 +311,8 @@ impl LocalRecordSnapshot<'_> {
             return stored;
         }
         // This host has released the address since the store's entry was written, so its owners are
-        // removed.
+        // removed. An owner that had borrowed a reservation of no host leaves that reservation
+        // behind.
         stored
             .into_iter()
             .filter_map(|owner| owner.without_owner_on_host(self.host))
@@ -293,6 +320,7 @@ impl LocalRecordSnapshot<'_> {
     }
 }
 
+/// Decodes an address record into one entry per owner. A missing `value` gives no owners.
 fn decode_address_owners(key: &[u8], value: Option<&Vec<u8>>) -> Result<Vec<AddressRecord>> {
     match value {
         Some(value) => Ok(decode::<AddressRecord>(key, value)?.into_owners()),
@@ -307,6 +335,8 @@ pub fn insert_host_link_ips_into_map(pairs: &mut KeyValueMap) -> Result<()> {
     let addresses: Vec<_> = pairs
         .iter()
         .flat_map(|(key, value)| {
+            // `ips_in_bridge_port_or_tunnel_record` takes a store's `KeyValue`, but the map has no
+            // revisions or leases, so those fields get their defaults.
             host_address::ips_in_bridge_port_or_tunnel_record(&KeyValue {
                 key: key.clone(),
                 value: value.clone(),
@@ -321,16 +351,19 @@ pub fn insert_host_link_ips_into_map(pairs: &mut KeyValueMap) -> Result<()> {
     Ok(())
 }
 
-/// Reads the host's part of a store, for republishing. The result also has the address records with
-/// the keys in `addresses`, or all address records if `addresses` is `None`, so that it includes
-/// the host's reservations.
+/// Reads the host's part of a store, for republishing.
+///
+/// The result also has the address records at `address_keys`, or all address records if that is
+/// `None`, so that it includes the host's reservations.
 pub fn read_records_to_republish(
     kv: &dyn Kv,
     host: &str,
-    addresses: Option<Vec<Vec<u8>>>,
+    address_keys: Option<Vec<Vec<u8>>>,
 ) -> Result<KeyValueMap> {
+    // The empty set names no candidate keys for reserved addresses, because the address records are
+    // read separately below.
     let (_, mut pairs) = host_records::read_records_for_local_copy(kv, host, &BTreeSet::new())?;
-    let address_pairs = match addresses {
+    let address_pairs = match address_keys {
         Some(keys) => host_records::get_given_keys_in_batches(kv, &keys)?,
         None => kv.get_prefix(&keys::all_addresses_prefix())?,
     };

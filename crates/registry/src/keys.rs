@@ -9,7 +9,14 @@
 //! that share a store may write only under the prefixes that they were granted when they joined,
 //! perhaps by an earlier release.
 //!
-//! All keys start with `/netpipe/v1/`, and the file has one section per group:
+//! The end of a function's name tells what it does:
+//!
+//! - `*_key` builds the key of one record.
+//! - `*_prefix` builds the start that a group of keys shares, so that one read finds them all.
+//!
+//! A `parse_*` function goes the other way, and takes a key apart.
+//!
+//! All keys start with `/netpipe/v1/`. These are the main groups:
 //!
 //! | Keys | Contents |
 //! |---|---|
@@ -67,6 +74,8 @@ fn split_key<const N: usize>(key: &[u8], kind: &str) -> Option<[String; N]> {
     parts.try_into().ok()
 }
 
+/// Builds the ID of a container's interface from the last parts of a key, such as `h1`, `web` and
+/// `eth1`. Returns `None` if the target or the interface name is invalid.
 fn parts_to_attachment_id([host, target, ifname]: [String; 3]) -> Option<AttachmentId> {
     Some(AttachmentId {
         host,
@@ -104,6 +113,8 @@ pub fn outgoing_host_query_key(host: &str) -> Vec<u8> {
 }
 
 pub fn is_outgoing_host_query_key(key: &[u8]) -> bool {
+    // Match `marks/<HOST>/question`. The count of parts rules out `marks/question`, which belongs
+    // to a host that is named `question`.
     key.ends_with(b"/question") && split_key::<2>(key, "marks").is_some()
 }
 
@@ -154,8 +165,10 @@ pub fn parse_record_kind_and_name(key: &[u8]) -> Option<(String, String)> {
     Some((kind, unescape_key_part(&name)))
 }
 
-/// Returns the prefix of each kind of record that belongs to a single host. The key part after each
-/// prefix is the host's name.
+/// Returns the prefix of each kind of record that belongs to a single host.
+///
+/// Each prefix covers all hosts, as `bridges/` does, and the next key part is the host's name. For
+/// the prefixes of one host, such as `bridges/h1/`, see `host_record_prefixes`.
 pub fn per_host_kind_prefixes() -> [Vec<u8>; 7] {
     let kinds = [
         "attachments",
@@ -194,6 +207,8 @@ pub fn host_moved_to_other_store_key(host: &str) -> Vec<u8> {
 
 /// Returns the prefixes of the keys that a host's agent caches in memory.
 pub fn agent_memory_cache_prefixes(host: &str) -> impl Iterator<Item = Vec<u8>> {
+    // The agent, netpipe's daemon, caches the shared keys and the records of all hosts, but just
+    // its own host's index entries.
     let shared = [
         all_addresses_prefix(),
         running_agents_prefix(),
@@ -275,6 +290,7 @@ pub fn fabric_settings_key() -> Vec<u8> {
     build_key(["fabric", "settings"])
 }
 
+/// Returns the key that records when the store was last restored, and from which backup.
 pub fn last_restore_key() -> Vec<u8> {
     build_key(["fabric", "restored"])
 }
@@ -288,6 +304,7 @@ pub fn node_enrolments_prefix() -> Vec<u8> {
     build_key(["fabric", NODES_KEY_PART, ""])
 }
 
+/// Returns the key of the record that makes `host` a member of the fabric, its *node record*.
 pub fn node_enrolment_key(host: &str) -> Vec<u8> {
     build_key(["fabric", NODES_KEY_PART, host])
 }
@@ -327,6 +344,8 @@ pub fn join_tokens_prefix() -> Vec<u8> {
     build_key(["tokens", ""])
 }
 
+/// Returns the key of a token with which hosts join the fabric. `digest` is the SHA-256 of the
+/// token's secret.
 pub fn join_token_key(digest: HexBytes32) -> Vec<u8> {
     build_key(["tokens", &digest.to_string()])
 }
@@ -387,17 +406,22 @@ pub fn subnet_addresses_prefix(network: &NetworkName, subnet: IpNetwork) -> Vec<
     const MAX_IPV4_OCTETS: usize = 3;
     const MAX_IPV6_GROUPS: usize = 7;
 
-    let bits = usize::from(subnet.prefix());
+    // Keep the octets (8 bits each) or groups (16 bits each) that lie entirely within the subnet's
+    // prefix length.
+    let prefix_len = usize::from(subnet.prefix());
     let parts: Vec<String> = match subnet.network() {
         IpAddr::V4(ip) => {
-            let octets = ip.octets().into_iter().take(MAX_IPV4_OCTETS.min(bits / 8));
+            let octets = ip
+                .octets()
+                .into_iter()
+                .take(MAX_IPV4_OCTETS.min(prefix_len / 8));
             octets.map(|octet| format!("{octet}.")).collect()
         }
         // Stop at the first zero group, because an address's text may abbreviate it as `::`.
         IpAddr::V6(ip) => ip
             .segments()
             .into_iter()
-            .take(MAX_IPV6_GROUPS.min(bits / 16))
+            .take(MAX_IPV6_GROUPS.min(prefix_len / 16))
             .take_while(|group| *group != 0)
             .map(|group| format!("{group:x}:"))
             .collect(),
@@ -410,8 +434,10 @@ pub fn address_key(network: &NetworkName, ip: IpAddr) -> Vec<u8> {
     build_key(["addresses", network.as_str(), &ip.to_string()])
 }
 
-/// Returns the key of an address that a host has on its link `name`. Earlier releases ignore such
-/// keys.
+/// Returns the key of an address that a host has on its link `name`.
+///
+/// The key lies below the `address_key` of the same address, as in `addresses/br0/10.0.0.1/h1/br0`.
+/// Earlier releases ignore such keys.
 pub fn host_own_interface_ip_key(
     space: &NetworkName,
     ip: IpAddr,
@@ -437,6 +463,8 @@ pub fn is_host_own_interface_ip_key(key: &[u8]) -> bool {
 /// Extracts the address space and the IP address from an [`address_key`] or a
 /// [`host_own_interface_ip_key`].
 pub fn parse_network_and_ip(key: &[u8]) -> Option<(NetworkName, IpAddr)> {
+    // After `addresses`, a key has either two parts, `<SPACE>/<IP>`, or four,
+    // `<SPACE>/<IP>/<HOST>/<LINK>`. The pattern on the left of each split selects the count.
     let split_host_address_key =
         || split_key(key, "addresses").map(|[space, ip, _, _]| [space, ip]);
     let [network, ip] = split_key(key, "addresses").or_else(split_host_address_key)?;
@@ -449,6 +477,8 @@ pub fn freed_addresses_prefix() -> Vec<u8> {
     build_key(["addresses", "~freed", ""])
 }
 
+/// Returns the key that remembers the previous owners of a tenant's freed address, until all hosts
+/// have forgotten them.
 pub fn freed_address_key(tenant: &TenantName, ip: IpAddr) -> Vec<u8> {
     build_key(["addresses", "~freed", tenant.as_str(), &ip.to_string()])
 }
@@ -467,6 +497,8 @@ pub fn services_ports_and_drains_prefix() -> Vec<u8> {
 /// Builds a key under `addresses/:<KIND>`, such as `addresses/:services/acme/api`. Network names
 /// cannot contain a colon, so these keys cannot collide with a network's addresses.
 fn build_service_port_or_drain_key(kind: &str, rest: [&str; 2]) -> Vec<u8> {
+    // Let `build_key` escape the last two parts, and cut off the root that it puts in front. What
+    // remains looks like `/acme/api`.
     let rooted_rest = build_key(rest);
     let escaped_rest = &rooted_rest[ROOT_PREFIX.len()..];
     [
@@ -552,6 +584,8 @@ pub fn link_users_prefix(host: &str, link: &IfName) -> Vec<u8> {
     build_key(["users", host, link.as_str(), ""])
 }
 
+/// Returns the key of the index entry that says that the attachment `id` uses the host's `link`,
+/// such as a bridge.
 pub fn link_user_key(id: &AttachmentId, link: &IfName) -> Vec<u8> {
     let target = id.target.to_stored_text();
     build_key([
@@ -567,6 +601,7 @@ pub fn is_user_key_of_link(key: &[u8], link: &IfName) -> bool {
     split_key::<4>(key, "users").is_some_and(|[_, key_link, ..]| key_link == link.as_str())
 }
 
+/// Extracts the attachment from a `link_user_key`, leaving out the link.
 pub fn parse_link_user(key: &[u8]) -> Option<AttachmentId> {
     let [host, _, target, ifname] = split_key(key, "users")?;
     parts_to_attachment_id([host, target, ifname])
@@ -655,8 +690,8 @@ pub fn compose_hooks_key(host: &str, project: &ComposeName) -> Vec<u8> {
 
 /// Extracts the project from a [`compose_hooks_key`] that belongs to `host`.
 pub fn parse_compose_hooks(host: &str, key: &[u8]) -> Option<ComposeName> {
-    let [owner, project, service] = split_key(key, "compose")?;
-    if owner != host || service != COMPOSE_HOOKS_KEY_PART {
+    let [key_host, project, service] = split_key(key, "compose")?;
+    if key_host != host || service != COMPOSE_HOOKS_KEY_PART {
         return None;
     }
     project.parse().ok()
@@ -685,6 +720,8 @@ pub fn target_veth_peers_prefix(host: &str, target: &Target) -> Vec<u8> {
     build_key(["peers", host, &target.to_stored_text(), ""])
 }
 
+/// Returns the key of the index entry for the attachment whose veth pair ends at `ifname` in
+/// `target`.
 pub fn veth_peer_key(host: &str, target: &Target, ifname: &IfName) -> Vec<u8> {
     build_key(["peers", host, &target.to_stored_text(), ifname.as_str()])
 }

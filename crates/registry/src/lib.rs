@@ -13,8 +13,11 @@
 //! *segment* can have several, such as the networks `lan` and `lab` on `br0`, so the transaction
 //! also requires the address to be free in the others.
 //!
-//! A *reservation*, as from `netpipe ip reserve`, keeps an address for later. An attachment may
-//! borrow it, and gives it back when it is detached.
+//! The word *reserve* has two uses here:
+//!
+//! - To *reserve an attachment* is to write its pending record and claim its addresses, as above.
+//! - A *reservation* of an address, as from `netpipe ip reserve`, keeps that address for later. An
+//!   attachment may borrow it, and gives it back when it is detached.
 //!
 //! Start reading at `Registry::reserve_attachment`. The main groups of modules are:
 //!
@@ -149,18 +152,23 @@ impl<'a> Registry<'a> {
         previous: Option<&AttachmentRecord>,
         new_ips: &[IpAddr],
     ) -> Result<ReservationOutcome<()>> {
-        let mut reservation = ReservationTxn::default();
-        reservation.add_record_writes(record, previous)?;
-        self.add_address_claims(record, new_ips, &mut reservation)?;
-        if reservation.txn.success.len() > MAX_TXN_OPS {
+        let mut reserve_txn = ReservationTxn::default();
+        reserve_txn.add_record_writes(record, previous)?;
+        self.add_address_claims(record, new_ips, &mut reserve_txn)?;
+        // `success` lists the writes that a transaction performs if its conditions hold, and the
+        // store limits their number.
+        if reserve_txn.txn.success.len() > MAX_TXN_OPS {
             return Err(too_many_addresses_error(new_ips.len()));
         }
-        self.add_segment_uniqueness(record, new_ips, &mut reservation)?;
+        self.add_segment_uniqueness(record, new_ips, &mut reserve_txn)?;
 
         let sync_mode = disk_sync_mode_for_attachments(&[record]);
-        if self.commit_if_unchanged(&reservation.guards, reservation.txn, sync_mode)? {
+        if self.commit_if_unchanged(&reserve_txn.guards, reserve_txn.txn, sync_mode)? {
             return Ok(ReservationOutcome::Reserved(()));
         }
+
+        // A condition failed, and nothing was written. Either an address is taken, or another
+        // process has changed the records.
         self.explain_failed_reservation(record, new_ips)
     }
 
@@ -170,18 +178,19 @@ impl<'a> Registry<'a> {
         &self,
         record: &AttachmentRecord,
         new_ips: &[IpAddr],
-        reservation: &mut ReservationTxn,
+        reserve_txn: &mut ReservationTxn,
     ) -> Result<()> {
-        let spare_compares = remaining_txn_compares(reservation);
-        // `None` reports a clash between two records, and there is only one record here.
+        let spare_compares = remaining_txn_compares(reserve_txn);
+        // `build_uniqueness_guards` returns `None` if two records want the same address, which
+        // cannot happen with the single record here.
         let uniqueness = self
             .build_uniqueness_guards(&[(record, new_ips)], spare_compares)?
             .unwrap_or_default();
 
-        reservation.txn.compares.extend(uniqueness.compares);
-        let writes_fit = reservation.txn.success.len() + uniqueness.ops.len() < MAX_TXN_OPS;
+        reserve_txn.txn.compares.extend(uniqueness.compares);
+        let writes_fit = reserve_txn.txn.success.len() + uniqueness.ops.len() < MAX_TXN_OPS;
         if writes_fit {
-            reservation.txn.success.extend(uniqueness.ops);
+            reserve_txn.txn.success.extend(uniqueness.ops);
         }
         Ok(())
     }
@@ -192,8 +201,9 @@ impl<'a> Registry<'a> {
         &self,
         record: &AttachmentRecord,
         new_ips: &[IpAddr],
-        reservation: &mut ReservationTxn,
+        reserve_txn: &mut ReservationTxn,
     ) -> Result<()> {
+        // An attachment made with `--no-register` has no network, and claims no addresses.
         let Some(network) = &record.network else {
             return Ok(());
         };
@@ -201,15 +211,17 @@ impl<'a> Registry<'a> {
         let owned_value = encode(&AddressRecord::new_owned_by(&record.owner))?;
         for ip in new_ips {
             let key = keys::address_key(network, *ip);
+            // A reserved address is borrowed, provided that its record stays unchanged. Any other
+            // address must have no record yet.
             let (condition, value) = match self.find_usable_reservation(record, *ip, &key)? {
-                Some(existing) => (
-                    existing.unchanged_guard(),
-                    encode(&existing.record.with_borrower(&record.owner))?,
+                Some(reservation) => (
+                    reservation.unchanged_guard(),
+                    encode(&reservation.record.with_borrower(&record.owner))?,
                 ),
                 None => (Compare::key_missing(key.clone()), owned_value.clone()),
             };
-            reservation.txn.compares.push(condition);
-            reservation.txn.success.push(Op::put(key, value));
+            reserve_txn.txn.compares.push(condition);
+            reserve_txn.txn.success.push(Op::put(key, value));
         }
         Ok(())
     }
@@ -252,6 +264,7 @@ impl<'a> Registry<'a> {
         let mut responses = Vec::new();
         for batch in requests.chunks(batch_size) {
             match batch {
+                // A lone request is a plain read, without a transaction.
                 [request] => responses.push(self.kv.range(request)?),
                 batched_requests => {
                     let (_, ranges) =
@@ -271,8 +284,9 @@ impl<'a> Registry<'a> {
         network: &NetworkName,
         ip: IpAddr,
     ) -> AddressConflict {
-        // Report the network that the owning attachment is in now. The attachment may have moved
-        // since the address record was written.
+        // `actual_network` is set in an extra entry that blocks the address in another address
+        // space of the segment. Report the network that the owning attachment is in now, because
+        // the attachment may have moved since that entry was written.
         if existing.actual_network.is_some()
             && let Some(owner) = &existing.owner
             && let Ok(Some(record)) = self.attachment(owner)
@@ -301,8 +315,9 @@ impl<'a> Registry<'a> {
             .collect()
     }
 
-    pub fn attachment(&self, owner: &AttachmentId) -> Result<Option<AttachmentRecord>> {
-        self.get_decoded(&keys::attachment_key(owner))
+    /// Returns the record of one attachment, or `None` if the store has none.
+    pub fn attachment(&self, id: &AttachmentId) -> Result<Option<AttachmentRecord>> {
+        self.get_decoded(&keys::attachment_key(id))
     }
 
     /// Returns whether any attachment on this host has `link` as its parent link.
@@ -312,6 +327,8 @@ impl<'a> Registry<'a> {
         Ok(!self.kv.range(&request)?.kvs.is_empty())
     }
 
+    /// Returns the IDs of the attachments on this host that use `link`. Unlike
+    /// `attachments_on_link`, this reads just the index, and not the records.
     pub fn attachment_ids_on_link(&self, link: &IfName) -> Result<Vec<AttachmentId>> {
         let pairs = self
             .kv
@@ -351,6 +368,8 @@ impl<'a> Registry<'a> {
         record: &AttachmentRecord,
         new_ips: &[IpAddr],
     ) -> Result<ReservationOutcome<()>> {
+        // Without a network no address was claimed, so it is the attachment's own record that has
+        // changed.
         let Some(network) = &record.network else {
             return Err(concurrent_change_error());
         };
@@ -386,27 +405,31 @@ impl<'a> Registry<'a> {
             .zip(ips_by_record.iter().map(Vec::as_slice))
             .collect();
 
-        let mut reservation = ReservationTxn::default();
+        let mut reserve_txn = ReservationTxn::default();
         for (record, new_ips) in &records_with_ips {
             let previous = None;
-            reservation.add_record_writes(record, previous)?;
-            self.add_address_claims(record, new_ips, &mut reservation)?;
+            reserve_txn.add_record_writes(record, previous)?;
+            self.add_address_claims(record, new_ips, &mut reserve_txn)?;
         }
 
+        // Require the addresses to be free in the segment's other address spaces too. `None` means
+        // that two of the records want the same address.
         let Some(uniqueness) =
-            self.build_uniqueness_guards(&records_with_ips, remaining_txn_compares(&reservation))?
+            self.build_uniqueness_guards(&records_with_ips, remaining_txn_compares(&reserve_txn))?
         else {
             return Ok(false);
         };
-        reservation.txn.compares.extend(uniqueness.compares);
-        reservation.txn.success.extend(uniqueness.ops);
-        if reservation.txn.success.len() > MAX_TXN_OPS {
+        reserve_txn.txn.compares.extend(uniqueness.compares);
+        // Unlike in `reserve_attachment`, the extra writes to those address spaces are not dropped
+        // to make the transaction fit.
+        reserve_txn.txn.success.extend(uniqueness.ops);
+        if reserve_txn.txn.success.len() > MAX_TXN_OPS {
             return Ok(false);
         }
 
         self.commit_if_unchanged(
-            &reservation.guards,
-            reservation.txn,
+            &reserve_txn.guards,
+            reserve_txn.txn,
             disk_sync_mode_for_attachments(records),
         )
     }
@@ -428,6 +451,8 @@ impl<'a> Registry<'a> {
             active_records.push(active);
         }
 
+        // The transaction has no conditions of its own, but `guards` requires each pending record
+        // to be unchanged.
         if !self.commit_if_unchanged(&guards, Txn::unconditional(ops), DiskSyncMode::Later)? {
             return Err(concurrent_change_error());
         }
@@ -456,6 +481,8 @@ impl<'a> Registry<'a> {
     pub fn activate_attachment(&self, record: &AttachmentRecord) -> Result<AttachmentRecord> {
         let active = record.to_active();
         let (guard, mut txn) = build_attachment_update_txn(record, &active)?;
+        // If this attachment replaces an earlier one, the same transaction frees the old addresses
+        // that are no longer needed.
         let superseded = self.build_free_replaced_txn(record)?;
         txn.compares.extend(superseded.compares);
         txn.success.extend(superseded.success);
@@ -493,6 +520,8 @@ impl ReservationTxn {
         let writes = &mut self.txn.success;
         writes.push(Op::put(key, encode(record)?));
         writes.push(build_link_user_put_op(record));
+        // The attachment is moving to another link, as from `br0` to `br1`, so it leaves the index
+        // of the old link's users.
         if let Some(previous) = previous
             && previous.parent_link() != record.parent_link()
         {
@@ -556,6 +585,8 @@ fn build_attachment_update_txn(
     let guard = RecordGuard::new(key.clone(), before)?;
     let mut ops = vec![Op::put(key, encode(after)?)];
 
+    // Each index is updated if the field that it is keyed by has changed: the parent link, or the
+    // other end of a veth pair between two targets (`peer`).
     if before.parent_link() != after.parent_link() {
         ops.push(Op::delete(keys::link_user_key(
             &before.owner,
@@ -608,6 +639,8 @@ impl From<AddressConflict> for Error {
 
         let error = Self::conflict(format!("address {ip} of network `{network}` {ownership}"));
         let error = error.with_hint(hint);
+        // The owner may be on a host that is gone for good, so also say how to remove that host's
+        // records.
         match existing.owner_host() {
             Some(owner_host) if owner_host != host => {
                 error.with_hint(host_removal::host_del_hint(owner_host))
@@ -633,6 +666,7 @@ fn explain_ownership(
     host: &str,
 ) -> Explanation {
     let belongs_to = format!("belongs to {}", existing.describe_owner());
+    // The address is on one of a host's own links, such as a bridge.
     if let Some(link) = &existing.host_link {
         return Explanation {
             ownership: belongs_to,
@@ -640,6 +674,9 @@ fn explain_ownership(
         };
     }
 
+    // Otherwise two fields tell who has the address: `owner` is the attachment that uses it, and
+    // `note` says for whom it is reserved. A Docker container's note comes first, so the hint is to
+    // remove the container even if an attachment uses the address.
     let note = ReservationNote::from(existing.note.as_deref().unwrap_or_default());
     match (&existing.owner, note) {
         (_, ReservationNote::Docker(owner_host, DockerContainerReservation { name, .. })) => {
@@ -672,6 +709,7 @@ fn explain_ownership(
                 hint: hint.to_owned(),
             }
         }
+        // A container engine's reservation without a Docker note, such as that of a CNI container.
         (None, ReservationNote::Other) if existing.is_engine_reservation() => Explanation {
             ownership: belongs_to,
             hint: "specify another address, or remove the container".to_owned(),

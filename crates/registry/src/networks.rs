@@ -4,7 +4,12 @@
 //! that address from being given to a container, and the note says whom it is for. netpipe reserves
 //! addresses in the same way for Docker containers and Compose services, with notes of its own. A
 //! container's interface (an *attachment*) may borrow a reservation, which is called *unused* until
-//! then.
+//! then. Four methods change an existing reservation:
+//!
+//! - `replace_reservation_note` swaps one known note for another, if the reservation is unused.
+//! - `edit_reservation_note` computes the new note from the old one, used or not.
+//! - `free_reservation_with_note` frees an unused reservation that has a known note.
+//! - `free_reservation` ends a reservation, used or not, unless it is a service's address.
 //!
 //! Addresses are recorded under a network's name, which makes an *address space*. One layer 2
 //! segment, such as a bridge, can have several spaces, and a new reservation has to be free in all
@@ -40,6 +45,8 @@ use netpipe_store::{Compare, KeyValue, Op, RangeRequest, Revision, Txn};
 pub(super) struct NetworkDecodeCache(RefCell<HashMap<Vec<u8>, (Revision, NetworkRecord)>>);
 
 impl NetworkDecodeCache {
+    /// Returns the cached record if `pair` is at the revision that was decoded last. Otherwise
+    /// calls `decode_record`, and caches a successful result.
     fn get_or_decode(
         &self,
         pair: &KeyValue,
@@ -71,9 +78,11 @@ fn disk_sync_for_reservation_note(note: Option<&str>) -> DiskSyncMode {
 /// in use.
 pub(super) fn build_network_delete_txn(names: &[&NetworkName]) -> Txn {
     let has_no_addresses = |name: &&NetworkName| {
-        let addresses = keys::network_addresses_prefix(name);
-        Compare::key_missing(addresses.clone())
-            .with_range_end(netpipe_store::prefix_range_end(&addresses))
+        let address_prefix = keys::network_addresses_prefix(name);
+        // A comparison with a range end applies to every key in the range, so this one holds if no
+        // key has the prefix.
+        Compare::key_missing(address_prefix.clone())
+            .with_range_end(netpipe_store::prefix_range_end(&address_prefix))
     };
     let deletes = names.iter().map(|name| Op::delete(keys::network_key(name)));
     Txn::when(names.iter().map(has_no_addresses)).then(deletes)
@@ -100,6 +109,8 @@ impl Registry<'_> {
             network.map_or_else(keys::all_addresses_prefix, keys::network_addresses_prefix);
         let mut addresses = Vec::new();
         for pair in self.kv.get_prefix(&prefix)? {
+            // Skip the keys that are not addresses. Services, for example, are stored under the
+            // same prefix.
             if let Some((space, ip)) = keys::parse_network_and_ip(&pair.key) {
                 let record = decode(&pair.key, &pair.value);
                 addresses.push(record.map(|record| (space, ip, record)));
@@ -128,7 +139,11 @@ impl Registry<'_> {
         let record = AddressRecord::new_reservation(note.map(Into::into));
         let key = keys::address_key(network, ip);
 
+        // The address must be free in this network's own address space, and in the other spaces of
+        // its segment (the *siblings*).
         let mut spaces = self.sibling_address_spaces(network)?;
+        // A reservation from `netpipe ip reserve` may overlap with an address of a host's link, so
+        // the spaces of those addresses are not checked.
         if record.is_manual_reservation() {
             spaces.retain(|space| !space.is_for_host_addresses());
         }
@@ -139,24 +154,26 @@ impl Registry<'_> {
         self.commit_txn(&txn, disk_sync_for_reservation_note(note))
     }
 
-    /// Replaces the note of an unused reservation with `after`, if the note is `before`. Returns
-    /// whether the note was replaced.
+    /// Replaces the note of an unused reservation with `new_note`, if the note is `old_note`.
+    /// Returns whether the note was replaced.
     pub fn replace_reservation_note(
         &self,
         network: &NetworkName,
         ip: IpAddr,
-        before: &str,
-        after: &str,
+        old_note: &str,
+        new_note: &str,
     ) -> Result<bool> {
-        let has_old_note = |record: &AddressRecord| is_unused_reservation_with_note(record, before);
+        let has_old_note =
+            |record: &AddressRecord| is_unused_reservation_with_note(record, old_note);
         let key = keys::address_key(network, ip);
-        let set_note = |stored: VersionedAddressRecord| stored.into_set_note_op(Some(after.into()));
+        let set_note =
+            |stored: VersionedAddressRecord| stored.into_set_note_op(Some(new_note.into()));
 
         let changed = self.update_address_if(
             &key,
             has_old_note,
             set_note,
-            disk_sync_for_reservation_note(Some(before)),
+            disk_sync_for_reservation_note(Some(old_note)),
         )?;
         Ok(changed.is_some())
     }
@@ -169,14 +186,14 @@ impl Registry<'_> {
         ip: IpAddr,
         change: impl Fn(&str) -> Option<String>,
     ) -> Result<()> {
-        let has_new_note = |record: &AddressRecord| changed_note(record, &change).is_some();
+        let would_change_note = |record: &AddressRecord| changed_note(record, &change).is_some();
         let set_note = |stored: VersionedAddressRecord| {
             let note = changed_note(&stored.record, &change);
             stored.into_set_note_op(note)
         };
 
         let key = keys::address_key(network, ip);
-        self.update_address_if(&key, has_new_note, set_note, DiskSyncMode::Now)?;
+        self.update_address_if(&key, would_change_note, set_note, DiskSyncMode::Now)?;
         Ok(())
     }
 
@@ -227,6 +244,9 @@ impl Registry<'_> {
         if freed.is_some() {
             return Ok(Ok(true));
         }
+
+        // Nothing was freed. Read the record to tell a free address from one that has another kind
+        // of owner.
         Ok(match self.address_record(network, ip)? {
             None => Ok(false),
             Some(record) => Err(self.build_address_conflict(record, network, ip)),
@@ -251,6 +271,7 @@ impl Registry<'_> {
     }
 }
 
+/// Returns whether `record` has exactly this `note`, and no attachment is using the address.
 fn is_unused_reservation_with_note(record: &AddressRecord, note: &str) -> bool {
     record.owner.is_none() && record.note.as_deref() == Some(note)
 }
@@ -261,7 +282,7 @@ fn changed_note(
     change: &impl Fn(&str) -> Option<String>,
 ) -> Option<String> {
     let note = record.note.as_deref()?;
-    change(note).filter(|after| after != note)
+    change(note).filter(|new_note| new_note != note)
 }
 
 // Network records.
@@ -289,6 +310,8 @@ impl Registry<'_> {
         Ok(self.decode_networks(&self.kv.get_prefix(&keys::networks_prefix())?))
     }
 
+    /// Decodes the networks among `pairs`, with a separate result for each. Keys that name no
+    /// network, such as that of the tenant numbers, are skipped.
     fn decode_networks(&self, pairs: &[KeyValue]) -> Vec<(NetworkName, Result<NetworkRecord>)> {
         let decode_with_name = |pair: &KeyValue| {
             Some((
@@ -311,6 +334,8 @@ impl Registry<'_> {
         }
     }
 
+    /// Returns a network's settings, or `None` if there is no such network. `network_record`
+    /// returns the whole record.
     pub fn network(&self, name: &NetworkName) -> Result<Option<NetworkSpec>> {
         Ok(self.network_record(name)?.map(|record| record.spec))
     }
@@ -434,10 +459,13 @@ impl Registry<'_> {
         if self.kv.txn(&build_network_delete_txn(names))?.succeeded {
             return Ok(());
         }
+        // The transaction was refused. Report the network that has addresses. If none has any by
+        // now, another process has just freed them.
         self.require_no_used_addresses(names)?;
         Err(concurrent_change_error())
     }
 
+    /// Fails with a conflict that names the first of the networks that still has an address in use.
     pub(super) fn require_no_used_addresses(&self, names: &[&NetworkName]) -> Result<()> {
         for name in names {
             let used_count = self.used_addresses(Some(name))?.len();

@@ -72,7 +72,10 @@ pub struct AddressPool<'a> {
 /// The used addresses that have been read so far.
 #[derive(Default)]
 struct KnownUsedAddresses<'a> {
+    /// The addresses that are known to be taken. An address that is missing here may still be taken
+    /// in one of `unread_spaces`.
     ips: HashSet<IpAddr>,
+    /// The address spaces whose addresses have been counted but not read.
     unread_spaces: Vec<UnreadSpace<'a>>,
 }
 
@@ -132,6 +135,8 @@ impl<'a> AddressPool<'a> {
             );
         }
 
+        // Collect what is known to be taken: the addresses that the caller has named, the gateways,
+        // and the contents of each address space that is small enough to read.
         let mut known_used = KnownUsedAddresses::default();
         known_used
             .ips
@@ -145,6 +150,7 @@ impl<'a> AddressPool<'a> {
             )?;
         }
 
+        // Choose one address in each subnet, such as one for IPv4 and one for IPv6.
         let mut chosen = Vec::new();
         for subnet in &network.subnets {
             let free = self.find_free_in_subnet(registry, *subnet, &known_used, lost_races)?;
@@ -165,32 +171,33 @@ impl<'a> AddressPool<'a> {
         &self,
         registry: &Registry<'_>,
         subnet: IpNetwork,
-        known_in_network: &KnownUsedAddresses<'a>,
+        used_in_network: &KnownUsedAddresses<'a>,
         lost_races: u32,
     ) -> Result<Option<IpNetwork>> {
-        let mut known_used =
-            self.read_large_spaces_in_subnet(registry, subnet, known_in_network)?;
+        let mut used_in_subnet =
+            self.read_large_spaces_in_subnet(registry, subnet, used_in_network)?;
 
         // Sampling searches from the bottom of the subnet, so it is of no use if the highest free
         // address is wanted.
-        let should_sample = !known_used.unread_spaces.is_empty() && !self.from_top;
+        let should_sample = !used_in_subnet.unread_spaces.is_empty() && !self.from_top;
         if should_sample
             && let Some(free) =
-                self.find_free_by_sampling(registry, subnet, &known_used, lost_races)?
+                self.find_free_by_sampling(registry, subnet, &used_in_subnet, lost_races)?
         {
             return Ok(Some(free));
         }
 
-        // Sampling was skipped, or failed because the subnet is nearly full.
-        for space in &known_used.unread_spaces {
+        // Sampling was skipped or found nothing. Read the subnet's addresses in the spaces that are
+        // still unread, however many there are, so that every used address is known.
+        for space in &used_in_subnet.unread_spaces {
             let request =
                 self.build_range_request(&keys::subnet_addresses_prefix(space.name, subnet));
             let response = registry.kv.range(&request)?;
-            known_used
+            used_in_subnet
                 .ips
                 .extend(self.addresses_used_by_others(&response.kvs));
         }
-        Ok(self.pick_among_first_free(subnet, &known_used, lost_races))
+        Ok(self.pick_among_first_free(subnet, &used_in_subnet, lost_races))
     }
 
     /// Tries again to read each address space that was too large, this time only within `subnet`,
@@ -199,17 +206,17 @@ impl<'a> AddressPool<'a> {
         &self,
         registry: &Registry<'_>,
         subnet: IpNetwork,
-        known_in_network: &KnownUsedAddresses<'a>,
+        used_in_network: &KnownUsedAddresses<'a>,
     ) -> Result<KnownUsedAddresses<'a>> {
-        let mut known_used = KnownUsedAddresses {
-            ips: known_in_network.ips.clone(),
+        let mut used_in_subnet = KnownUsedAddresses {
+            ips: used_in_network.ips.clone(),
             unread_spaces: Vec::new(),
         };
-        for space in &known_in_network.unread_spaces {
+        for space in &used_in_network.unread_spaces {
             let prefix = keys::subnet_addresses_prefix(space.name, subnet);
-            self.read_used_addresses(registry, space.name, &prefix, &mut known_used)?;
+            self.read_used_addresses(registry, space.name, &prefix, &mut used_in_subnet)?;
         }
-        Ok(known_used)
+        Ok(used_in_subnet)
     }
 
     /// Picks the first free address, or after lost races a random one among the first few.
@@ -219,12 +226,14 @@ impl<'a> AddressPool<'a> {
         known_used: &KnownUsedAddresses<'_>,
         lost_races: u32,
     ) -> Option<IpNetwork> {
-        let spread = 1 << lost_races.min(MAX_RANDOM_SPREAD_BITS);
+        // Choose among 1, 2, 4, … addresses after 0, 1, 2, … lost races, so that hosts that compete
+        // for the same address drift apart.
+        let choice_count = 1 << lost_races.min(MAX_RANDOM_SPREAD_BITS);
         let candidates = self.free_candidates(subnet, known_used);
         let free: Vec<_> = if self.from_top {
-            candidates.rev().take(spread).collect()
+            candidates.rev().take(choice_count).collect()
         } else {
-            candidates.take(spread).collect()
+            candidates.take(choice_count).collect()
         };
         pick_at_random(&free)
     }
@@ -243,6 +252,7 @@ impl<'a> AddressPool<'a> {
             .kv
             .range(&request.clone().with_limit(FIRST_READ_LIMIT))?;
 
+        // `count` is the number of all keys under the prefix, regardless of the limit.
         if response.count > MAX_FULL_READ_ADDRESSES {
             known_used.unread_spaces.push(UnreadSpace {
                 name: space,
@@ -250,6 +260,7 @@ impl<'a> AddressPool<'a> {
             });
             return Ok(());
         }
+        // The space is small, but the limit has cut the response short. Read it again in full.
         if response.more {
             response = registry.kv.range(&request)?;
         }
@@ -302,16 +313,21 @@ impl<'a> AddressPool<'a> {
         known_used: &KnownUsedAddresses<'_>,
         lost_races: u32,
     ) -> Result<Option<IpNetwork>> {
-        let used_count = known_used.unread_count();
+        // The unread spaces hold N addresses, so at most N of the first 2N candidates are taken.
+        // Unless the subnet has fewer candidates than that, a random one is free at least half of
+        // the time.
+        let unread_count = known_used.unread_count();
         let candidates: Vec<_> = self
             .free_candidates(subnet, known_used)
-            .take(2 * used_count)
+            .take(2 * unread_count)
             .collect();
 
+        // First try the good guesses. After a lost race, candidate N + 1 is left out, because
+        // competing hosts would make the same guess.
         let mut likely_free = self.addresses_of_reusing_owner(registry)?;
         likely_free.retain(|address| candidates.contains(address));
         if lost_races == 0
-            && let Some(likely_lowest) = candidates.get(used_count)
+            && let Some(likely_lowest) = candidates.get(unread_count)
         {
             likely_free.push(*likely_lowest);
         }
@@ -319,6 +335,7 @@ impl<'a> AddressPool<'a> {
             return Ok(Some(free));
         }
 
+        // Then try random candidates, a few in each round.
         for _ in 0..MAX_LOOKUP_ROUNDS {
             let sample: Vec<_> = (0..LOOKUPS_PER_ROUND)
                 .filter_map(|_| pick_at_random(&candidates))
@@ -330,6 +347,8 @@ impl<'a> AddressPool<'a> {
         Ok(None)
     }
 
+    /// Returns the addresses that `reusing_owner` has now. The list is empty if there is no such
+    /// attachment.
     fn addresses_of_reusing_owner(&self, registry: &Registry<'_>) -> Result<Vec<IpNetwork>> {
         let Some(owner) = self.reusing_owner else {
             return Ok(Vec::new());
@@ -370,6 +389,8 @@ impl<'a> AddressPool<'a> {
                 !known_used.ips.contains(ip)
                     && !exclude.iter().any(|excluded| excluded.contains(*ip))
             })
+            // Give each address the subnet's prefix length, and drop those that an interface cannot
+            // have, such as the subnet's broadcast address.
             .filter_map(move |ip| IpNetwork::new(ip, subnet.prefix()).ok())
             .filter(|address| check_assignable_address(*address).is_ok())
     }
@@ -377,7 +398,10 @@ impl<'a> AddressPool<'a> {
 
 /// Returns a random element of `addresses`, or `None` if there is none.
 fn pick_at_random(addresses: &[IpNetwork]) -> Option<IpNetwork> {
+    // Each `RandomState` has different random keys, so hashing `()` with a new one gives a random
+    // number.
     let random = RandomState::new().hash_one(()) as usize;
+    // `checked_rem` returns `None` for an empty list, where `%` would panic.
     let index = random.checked_rem(addresses.len())?;
     Some(addresses[index])
 }
@@ -388,6 +412,8 @@ fn allocatable_addresses(
     subnet: IpNetwork,
     ranges: &[AddressRange],
 ) -> impl DoubleEndedIterator<Item = IpAddr> {
+    // `ranges` has the ranges of all of the network's subnets. Keep those that start in this
+    // subnet.
     let subnet_ranges: Vec<_> = ranges
         .iter()
         .filter(|range| subnet.contains(range.first))
@@ -405,16 +431,18 @@ fn allocatable_addresses(
     ranges.into_iter().flat_map(iter_ips_in_range)
 }
 
+/// Returns the addresses of `range` in ascending order. An IPv6 range is cut off by
+/// `MAX_IPV6_CANDIDATES`, and a range that mixes IPv4 and IPv6 is empty.
 fn iter_ips_in_range(range: AddressRange) -> Box<dyn DoubleEndedIterator<Item = IpAddr>> {
     match (range.first, range.last) {
         (IpAddr::V4(first), IpAddr::V4(last)) => Box::new(
             (first.to_bits()..=last.to_bits()).map(|bits| Ipv4Addr::from_bits(bits).into()),
         ),
         (IpAddr::V6(first), IpAddr::V6(last)) => {
-            let last = last
+            let last_bits = last
                 .to_bits()
                 .min(first.to_bits().saturating_add(MAX_IPV6_CANDIDATES));
-            Box::new((first.to_bits()..=last).map(|bits| Ipv6Addr::from_bits(bits).into()))
+            Box::new((first.to_bits()..=last_bits).map(|bits| Ipv6Addr::from_bits(bits).into()))
         }
         _ => Box::new(std::iter::empty()),
     }

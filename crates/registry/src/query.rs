@@ -36,8 +36,10 @@ pub enum AttachmentFilter<'a> {
     FabricPorts,
     /// The attachment has its own inbound access list.
     InboundList,
+    /// The attachment belongs to some tenant, which is an isolated group of networks.
     AnyTenant,
     Tenant(&'a TenantName),
+    /// The attachment is an endpoint of a Docker network.
     DockerNetwork,
     /// The container has this [`AttachmentRecord::short_container_id`].
     ShortId(&'a str),
@@ -62,12 +64,18 @@ pub enum AttachmentFilter<'a> {
 }
 
 impl AttachmentFilter<'_> {
+    /// Returns whether the decoded `record` has this property. Unlike the search for
+    /// `json_search_text`, this test is exact.
     pub fn matches(self, record: &AttachmentRecord) -> bool {
-        let container = record.container.as_deref();
+        // A record can know its container by two IDs: the one that netpipe looked up in the engine,
+        // and the one that the engine's network uses.
+        let container_id = record.container.as_deref();
         let engine_id = record
             .engine_network
             .as_ref()
             .map(|network| &*network.container);
+        // The end of the veth pair outside the container is either on the host or in a tenant's
+        // router.
         let mut host_ends = record.host_ifname.iter().chain(&record.router_port);
 
         match self {
@@ -84,7 +92,7 @@ impl AttachmentFilter<'_> {
             Self::Tenant(name) => record.tenant.as_ref() == Some(name),
             Self::DockerNetwork => record.is_docker_endpoint(),
             Self::ShortId(id) => record.short_container_id() == Some(id),
-            Self::ContainerId(prefix) => container.is_some_and(|id| id.starts_with(prefix)),
+            Self::ContainerId(prefix) => container_id.is_some_and(|id| id.starts_with(prefix)),
             Self::EngineId(id) => engine_id == Some(id),
             Self::AnyId(prefix) => container_ids_and_names(record).any(|id| id.starts_with(prefix)),
             Self::Sandbox(sandbox) => record.sandbox.as_ref() == Some(sandbox),
@@ -103,7 +111,10 @@ impl AttachmentFilter<'_> {
             Self::Listing => "\"listing\":{".into(),
             Self::Network(name) => format!("\"network\":\"{}\"", escape_json(name.as_str())).into(),
             Self::PublishedPorts => "\"publish\":".into(),
+            // A fabric-wide port is stored as text that starts with `fabric:`, so the search text
+            // has no closing quote.
             Self::FabricPorts => "\"fabric:".into(),
+            // The field `inbound` is stored under the name `in`.
             Self::InboundList => "\"in\":".into(),
             Self::AnyTenant => "\"tenant\":".into(),
             Self::Tenant(name) => format!("\"{name}\"").into(),
@@ -262,6 +273,8 @@ impl Registry<'_> {
         &self,
         network: &NetworkName,
     ) -> Result<Vec<AttachmentRecord>> {
+        // Learn from the network's address records which attachments to read. One address can have
+        // several owners.
         let mut owners = BTreeSet::new();
         for (_, _, address_record) in self.used_addresses(Some(network))? {
             owners.extend(
@@ -280,6 +293,8 @@ impl Registry<'_> {
         for pair in self.read_ranges(requests)? {
             members.push(decode_attachment(&pair.key, &pair.value)?);
         }
+        // An address record may be an extra entry that blocks the address for an attachment of
+        // another network. Such an attachment is no member.
         members.retain(|member| AttachmentFilter::Network(network).matches(member));
         Ok(members)
     }
@@ -331,6 +346,7 @@ impl Registry<'_> {
         };
         self.search_attachments(&AttachmentSearch {
             may_match: &is_wanted_user,
+            // `is_wanted_user` is exact, so the decoded records need no second test.
             accepts: &|_| true,
             limit: NO_LIMIT,
         })
@@ -352,29 +368,32 @@ impl Registry<'_> {
         search: &AttachmentSearch<'_>,
         request: &RangeRequest,
     ) -> Result<Option<Vec<AttachmentRecord>>> {
-        let Some((copy_revision, copied)) = self.local_copy.and_then(|copy| copy.attachments())
+        let Some((copy_revision, copied_pairs)) =
+            self.local_copy.and_then(|copy| copy.attachments())
         else {
             return Ok(None);
         };
-        let newer = self.kv.range(&host_records::with_modified_after_filter(
+        let newer_in_store = self.kv.range(&host_records::with_modified_after_filter(
             request.clone(),
             copy_revision,
         ))?;
         // A store that is older than the local copy was restored from a backup.
-        if newer.revision < copy_revision {
+        if newer_in_store.revision < copy_revision {
             return Ok(None);
         }
 
         // Use the records that are newer than the local copy directly. Fetch the copy's remaining
         // matches from the store, because they may have been deleted there.
-        let mut records = search.decode_matches(&newer.kvs);
-        let newer_keys: BTreeSet<_> = newer.kvs.iter().map(|pair| &pair.key).collect();
-        let candidate_keys: Vec<_> = copied
+        let mut records = search.decode_matches(&newer_in_store.kvs);
+        let newer_keys: BTreeSet<_> = newer_in_store.kvs.iter().map(|pair| &pair.key).collect();
+        let candidate_keys: Vec<_> = copied_pairs
             .into_iter()
             .filter(search.may_match)
             .map(|pair| pair.key)
             .filter(|key| !newer_keys.contains(key))
             .collect();
+        // A batch is no larger than the limit, so a search for a single match fetches one candidate
+        // at a time and stops at the first hit.
         for batch in candidate_keys.chunks(search.limit.min(MAX_TXN_OPS)) {
             if records.len() >= search.limit {
                 break;
@@ -383,6 +402,7 @@ impl Registry<'_> {
             records.extend(search.decode_matches(&pairs));
         }
 
+        // Return the records in key order, as a plain read of the range would.
         records.sort_by_cached_key(|record| keys::attachment_key(&record.owner));
         Ok(Some(records))
     }
@@ -401,6 +421,8 @@ impl Registry<'_> {
             None => self.read_addresses_mentioning(network, name)?,
         };
 
+        // An address that is kept for a Docker container has a note that names the host and the
+        // container, and says whether the container is using the address now (`in_use`).
         Ok(pairs.into_iter().filter_map(move |pair| {
             let (_, ip) = keys::parse_network_and_ip(&pair.key)?;
             let note = decode::<AddressRecord>(&pair.key, &pair.value).ok()?.note?;
@@ -409,6 +431,8 @@ impl Registry<'_> {
                 return None;
             };
             let is_stopped_elsewhere = host != self.host && !container.in_use;
+            // With `requested_ip`, the container's name does not matter. Otherwise the name has to
+            // be compared, because the search above merely found the text somewhere in the JSON.
             let is_requested = requested_ip.is_some() || container.name == name;
             (is_stopped_elsewhere && is_requested).then_some((ip, note))
         }))

@@ -34,6 +34,7 @@ use netpipe_spec::{
     escape_and_truncate,
 };
 
+/// The version of every record, except for the networks that need one of the two versions below.
 pub const RECORD_VERSION: u32 = 1;
 
 /// The record version of a network with access lists or `--exit`. Release 0.2.0 ignores unknown
@@ -43,6 +44,7 @@ const VERSION_WITH_ACCESS_LISTS: u32 = 2;
 /// The record version of a network with port security, which release 0.4.0 would otherwise ignore.
 const VERSION_WITH_PORT_SECURITY: u32 = 3;
 
+/// How the JSON of a version 1 record starts if `version` is its first field.
 const VERSION_1_JSON_PREFIX: &[u8] = br#"{"version":1,"#;
 
 pub fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>> {
@@ -60,6 +62,7 @@ pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<
     serde_json::from_slice(value).map_err(|cause| unreadable_record_error(key, cause))
 }
 
+/// Returns a record's `version` without decoding its other fields. `key` is for the error message.
 fn read_version(key: &[u8], value: &[u8]) -> Result<u32> {
     #[derive(Deserialize)]
     struct VersionField {
@@ -76,6 +79,7 @@ fn read_version(key: &[u8], value: &[u8]) -> Result<u32> {
     Ok(field.version)
 }
 
+/// Fails if `version` is higher than this release supports for the kind of record at `key`.
 fn check_version_is_supported(key: &[u8], version: u32) -> Result<()> {
     if version <= RECORD_VERSION {
         return Ok(());
@@ -137,6 +141,14 @@ impl std::fmt::Display for AttachmentId {
 }
 
 /// The record of one address in use: who owns it, or for whom it is reserved.
+///
+/// Which fields are set tells the case:
+///
+/// - `owner` alone: an attachment has the address, as after `netpipe attach`.
+/// - Neither `owner` nor `host_link`: an unused reservation, as after `netpipe ip reserve`. `note`
+///   may say whom it is for.
+/// - `owner` and `reserved`: an attachment has borrowed such a reservation.
+/// - `host_link`: the address is on one of a host's own links, such as a bridge.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressRecord {
     pub version: u32,
@@ -227,6 +239,8 @@ fn serialize_network_with_version<S: Serializer>(
         spec: &'s NetworkSpec,
     }
 
+    // Write the lowest version that covers the network's protections, so that older releases can
+    // still read the networks that use none.
     let version = if spec.port_security {
         VERSION_WITH_PORT_SECURITY
     } else if spec.has_access_lists_or_exit() {
@@ -286,8 +300,8 @@ pub const PERMANENT_BRIDGE_OWNER_MARK: &str = "netpipe:bridge";
 
 /// Returns the owner mark of a bridge that was created for an attachment, and is deleted with its
 /// last port. Bridges created before stores had IDs have a mark without an ID.
-pub fn auto_bridge_owner_mark(store: Option<StoreId>) -> String {
-    match store {
+pub fn auto_bridge_owner_mark(store_id: Option<StoreId>) -> String {
+    match store_id {
         Some(id) => format!("{OWNER_MARK_PREFIX}bridge:auto:{id}"),
         None => format!("{OWNER_MARK_PREFIX}bridge:auto"),
     }
@@ -297,15 +311,17 @@ pub fn auto_bridge_owner_mark(store: Option<StoreId>) -> String {
 pub fn is_auto_bridge_mark(alias: &str) -> bool {
     alias
         .strip_prefix(auto_bridge_owner_mark(None).as_str())
+        // The mark either ends here or goes on with `:<STORE_ID>`. An alias such as
+        // `netpipe:bridge:automatic` does not count.
         .is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
 }
 
 /// Builds the owner mark of an attachment's link from the store's ID and the attachment's ID as
 /// text.
-pub fn format_owner_mark(store: Option<StoreId>, owner: &str) -> String {
-    let alias = match store {
-        Some(id) => format!("{OWNER_MARK_PREFIX}{id}/{owner}"),
-        None => format!("{OWNER_MARK_PREFIX}{owner}"),
+pub fn format_owner_mark(store_id: Option<StoreId>, attachment_id: &str) -> String {
+    let alias = match store_id {
+        Some(id) => format!("{OWNER_MARK_PREFIX}{id}/{attachment_id}"),
+        None => format!("{OWNER_MARK_PREFIX}{attachment_id}"),
     };
     truncate_with_digest(alias, MAX_OWNER_MARK_BYTES)
 }
@@ -320,6 +336,7 @@ pub(super) fn truncate_with_digest(text: String, max_bytes: usize) -> String {
     }
 
     let digest = u128::from_be_bytes(Md5::digest(&text).into()) >> DROPPED_DIGEST_BITS;
+    // Leave room for the suffix, and do not cut through a multi-byte character.
     let kept_len = text.floor_char_boundary(max_bytes - DIGEST_SUFFIX_BYTES);
     format!("{}~{digest:016x}", &text[..kept_len])
 }

@@ -2,8 +2,14 @@
 //!
 //! The interface is called an *attachment*. Its record is first marked as detaching, so that the
 //! removal is finished even after a crash. Once the link is gone, `Registry::delete_attachment`
-//! deletes the record, and is the place to start reading. The file also frees the addresses that an
-//! attachment gives up when it is changed or replaced.
+//! deletes the record, and is the place to start reading. Addresses are freed on four occasions:
+//!
+//! - The attachment is removed: `delete_attachment` frees all of its addresses.
+//! - A new version of the attachment replaces the old one: `build_free_replaced_txn` frees the old
+//!   addresses that the new version does not need.
+//! - The attachment stops using particular addresses: `free_addresses` frees those.
+//! - Somebody wants an address whose owner has no record any more: `free_abandoned_address` frees
+//!   it.
 //!
 //! The danger is to free an address that has meanwhile gone to somebody else. So each address
 //! record is read first, and is changed only if it still names this attachment and is unchanged
@@ -31,7 +37,7 @@ const MAX_ADDRESSES_PER_TXN: usize = 62;
 /// Returns the keys of an attachment's addresses, including the addresses of any record that it
 /// replaces.
 pub(super) fn attachment_address_keys(record: &AttachmentRecord) -> BTreeSet<Vec<u8>> {
-    let own_keys = attachment_address_spaces(record)
+    let current_keys = attachment_address_spaces(record)
         .into_iter()
         .flat_map(|space| {
             let ips = record.all_addresses().map(ipnetwork::IpNetwork::ip);
@@ -42,7 +48,7 @@ pub(super) fn attachment_address_keys(record: &AttachmentRecord) -> BTreeSet<Vec
         .iter()
         .flat_map(|replaced| attachment_address_keys(replaced));
 
-    own_keys.chain(replaced_keys).collect()
+    current_keys.chain(replaced_keys).collect()
 }
 
 impl Registry<'_> {
@@ -50,24 +56,33 @@ impl Registry<'_> {
     ///
     /// Each batch is marked atomically, and attachments without a record are skipped. The write
     /// does not wait for the disk, because a power cut destroys the links anyway.
-    pub fn mark_detaching(&self, owners: &[&AttachmentId]) -> Result<Vec<AttachmentRecord>> {
-        let mut marked = Vec::with_capacity(owners.len());
-        for batch in owners.chunks(MAX_ADDRESSES_PER_TXN) {
+    pub fn mark_detaching(
+        &self,
+        attachment_ids: &[&AttachmentId],
+    ) -> Result<Vec<AttachmentRecord>> {
+        let mut marked = Vec::with_capacity(attachment_ids.len());
+        for batch in attachment_ids.chunks(MAX_ADDRESSES_PER_TXN) {
             marked.extend(self.mark_chunk_detaching(batch)?);
         }
         Ok(marked)
     }
 
-    fn mark_chunk_detaching(&self, owners: &[&AttachmentId]) -> Result<Vec<AttachmentRecord>> {
+    /// Marks one batch of attachments as detaching in a single transaction, and starts over if
+    /// another process changes one of their records meanwhile.
+    fn mark_chunk_detaching(
+        &self,
+        attachment_ids: &[&AttachmentId],
+    ) -> Result<Vec<AttachmentRecord>> {
         for _ in 0..MAX_CAS_ATTEMPTS {
-            let mut marked = Vec::with_capacity(owners.len());
+            let mut marked = Vec::with_capacity(attachment_ids.len());
             let mut compares = Vec::new();
             let mut ops = Vec::new();
-            for owner in owners {
-                let Some(pair) = self.kv.get(&keys::attachment_key(owner))? else {
+            for id in attachment_ids {
+                let Some(pair) = self.kv.get(&keys::attachment_key(id))? else {
                     continue;
                 };
                 let mut record: AttachmentRecord = decode(&pair.key, &pair.value)?;
+                // A record that is already marked needs no write, but is returned with the others.
                 if !record.detaching {
                     record.detaching = true;
                     // Drop the container's description for the discovery API. A whole batch of
@@ -108,6 +123,8 @@ impl Registry<'_> {
             owned.truncate(MAX_ADDRESSES_PER_TXN);
 
             let mut txn = self.build_free_owned_txn(record, &record.owner, owned)?;
+            // The record is deleted together with the last of its addresses, so that after a crash
+            // it still lists those that remain to be freed.
             if is_last_batch {
                 txn.success.extend(self.build_delete_record_ops(record)?);
             }
@@ -129,6 +146,8 @@ impl Registry<'_> {
         owned: Vec<VersionedAddressRecord>,
     ) -> Result<Txn> {
         let mut txn = Txn::when(owned.iter().map(VersionedAddressRecord::unchanged_guard));
+        // For a tenant's addresses, the transaction may also note who had them last, because other
+        // hosts may still associate them with that owner.
         txn.success =
             self.freed_address_put_ops(last_user, owned.iter().map(|entry| &entry.key))?;
         for entry in owned {
@@ -159,6 +178,7 @@ impl Registry<'_> {
             return Ok(address_keys);
         }
 
+        // Keep the keys under the network's name, and drop the extra ones under the link.
         address_keys.retain(|key| {
             let key_network = keys::parse_network_and_ip(key).map(|(network, _)| network);
             key_network == record.network
@@ -166,8 +186,8 @@ impl Registry<'_> {
         Ok(address_keys)
     }
 
-    /// Returns the address entries among `address_keys` that list `owner`, as the first owner or as a
-    /// rival.
+    /// Returns the address entries among `address_keys` that list `owner`, either as the first
+    /// owner or as a *rival*, which is a further owner of an address that was allocated twice.
     pub(super) fn read_owned_addresses(
         &self,
         address_keys: &BTreeSet<Vec<u8>>,
@@ -193,10 +213,10 @@ impl Registry<'_> {
 
         // The old addresses that the new attachment uses as well must stay. `replaces` is cleared
         // in this copy, since the old addresses would otherwise all count as needed.
-        let mut new_record = record.clone();
-        new_record.replaces = None;
+        let mut record_without_replaced = record.clone();
+        record_without_replaced.replaces = None;
         let mut unneeded_keys = attachment_address_keys(replaced);
-        for key in &self.needed_address_keys(&new_record)? {
+        for key in &self.needed_address_keys(&record_without_replaced)? {
             unneeded_keys.remove(key);
         }
 
@@ -219,6 +239,8 @@ impl Registry<'_> {
     ) -> Result<()> {
         let has_same_peer = crate::veth_index::peer_index_key(replaced)
             == crate::veth_index::peer_index_key(record);
+        // No index entry becomes stale if the old attachment had no veth peer, or if the new one
+        // has the same peer.
         if replaced.peer.is_none() || has_same_peer {
             return Ok(());
         }
@@ -234,6 +256,8 @@ impl Registry<'_> {
     /// Returns the attachment's recorded addresses that it does not own in the store, because they
     /// are free or have another owner.
     pub fn find_lost_addresses(&self, record: &AttachmentRecord) -> Result<Vec<IpAddr>> {
+        // An attachment made with `--no-register` has no network, and so has no address records to
+        // lose.
         let Some(network) = &record.network else {
             return Ok(Vec::new());
         };
@@ -244,6 +268,8 @@ impl Registry<'_> {
         // owner keeps its existing link, but gets no new link.
         owned.retain(|entry| entry.record.owner.as_ref() == Some(&record.owner));
 
+        // An address is lost if none of the entries that the attachment owns has that address's
+        // key.
         let ips = record.all_addresses().map(ipnetwork::IpNetwork::ip);
         Ok(ips
             .filter(|ip| {
@@ -260,6 +286,8 @@ impl Registry<'_> {
         record: &AttachmentRecord,
         addresses: &[ipnetwork::IpNetwork],
     ) -> Result<()> {
+        // `record` may be out of date, so the stored record decides which addresses are still
+        // needed.
         let kept_keys = match self.attachment(&record.owner)? {
             Some(current) => self.needed_address_keys(&current)?,
             None => BTreeSet::new(),
@@ -280,6 +308,8 @@ impl Registry<'_> {
     /// checked that the owner no longer has an attachment record.
     pub fn free_abandoned_address(&self, conflict: &crate::AddressConflict) -> Result<()> {
         let key = keys::address_key(&conflict.network, conflict.ip);
+        // An unused reservation, or an address of a host's link, has no attachment as its owner,
+        // and stays.
         let Some(owner) = &conflict.existing.owner else {
             return Ok(());
         };

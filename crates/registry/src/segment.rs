@@ -1,11 +1,17 @@
 //! Keeps two containers on the same layer 2 network from getting the same address.
 //!
 //! An address is claimed by creating a key such as `addresses/lan/10.0.0.5`, and the keys under one
-//! network's name form an *address space*. That alone is not enough. The networks `lan` and `lab`
-//! may both be on the bridge `br0`, a container may be attached to plain `br0`, and the bridge may
-//! have addresses of its own, which are filed under `br0@`. All of these share one *segment*, which
-//! is a link or one VLAN of a link. So the transaction that claims `10.0.0.5` in `lan` also
-//! requires it to be absent from `lab`, `br0`, `br0@` and the segment's other spaces.
+//! network's name form an *address space*. That alone is not enough, because several spaces can
+//! share one *segment*, which is a link or one VLAN of a link. The spaces of the bridge `br0`
+//! include:
+//!
+//! - `lan` and `lab`, if these networks are both on `br0`.
+//! - `br0`, the *default space*, for containers that are attached without naming a network.
+//! - `br0@`, for the addresses of the bridge itself.
+//! - `br0@h1`, the *per-host space* of the host `h1`, which is explained below.
+//!
+//! So the transaction that claims `10.0.0.5` in `lan` also requires it to be absent from the
+//! segment's other spaces.
 //!
 //! A container's interface (an *attachment*) may also name a network that belongs to another
 //! segment. Its neighbours on the link would not look for addresses there. Its addresses therefore
@@ -110,6 +116,8 @@ impl AddressUniquenessCheck<'_> {
         keys::address_key(&self.space, self.ip)
     }
 
+    /// Builds the condition that the address has no owner in `space`. Besides the address's own
+    /// key, the range covers the keys below it, where hosts record the addresses of their links.
     fn absence_guard(&self) -> Compare {
         let (first, end) = keys::owners_of_one_ip_range(&self.space, self.ip);
         Compare::key_missing(first).with_range_end(end)
@@ -130,6 +138,9 @@ impl AddressUniquenessCheck<'_> {
     /// already has a record. Only then does that record have to be read.
     fn may_accept_existing_record(&self) -> bool {
         self.record.is_some_and(|record| {
+            // An existing record may be the attachment's own if the attachment replaces an earlier
+            // version of itself, or is being recreated by a repair (`restoring`). It may also be a
+            // reservation that was requested with `--reserved`.
             record.replaces.is_some() || record.restoring || record.reserved.contains(&self.ip)
         })
     }
@@ -167,6 +178,9 @@ impl<'a> Registry<'a> {
     }
 
     /// Returns the normalised form of a segment, in which segments can be compared.
+    ///
+    /// An alternative name of the link becomes its primary name, and the bridge's default VLAN
+    /// becomes no VLAN.
     pub fn canonical_segment(&self, segment: &Segment) -> Segment {
         match self.altname_cache {
             Some(names) => names.canonical_segment(segment),
@@ -191,6 +205,8 @@ impl<'a> Registry<'a> {
         networks: &NamedNetworkSpecs,
     ) -> Vec<NetworkName> {
         let segment = self.canonical_segment(segment);
+        // Start with the spaces that are named after the link, such as `br0` and `br0@h1`. Then add
+        // the registered networks on the segment.
         let mut spaces = match self.altname_cache {
             Some(names) => names.link_address_spaces(&segment, self.host),
             None => LinkAltnameCache::default().link_address_spaces(&segment, self.host),
@@ -243,9 +259,12 @@ impl<'a> Registry<'a> {
 
         let mut spaces = match Segment::from_network(network, registered.map(|(_, spec)| spec)) {
             Some(segment) => self.segment_address_spaces(&segment, &networks),
+            // The network has no segment of its own, but its name may be the default space of other
+            // networks' segment.
             None => self.networks_on_segment(network, &networks),
         };
 
+        // A routed network, for example, is not among the spaces found so far.
         if !spaces.contains(network) {
             spaces.push(network.clone());
         }
@@ -259,6 +278,8 @@ impl<'a> Registry<'a> {
         lookups: impl Iterator<Item = (&'n NetworkName, IpAddr)>,
     ) -> Result<Vec<KeyValue>> {
         let lookups: BTreeSet<_> = lookups.collect();
+        // Look the addresses up one by one if there are few, or if whole spaces would have to come
+        // over the network. `local_copy` is set for a shared store that has no cache in memory.
         if self.local_copy.is_some() || lookups.len() <= MAX_SINGLE_LOOKUPS {
             let ranges = lookups
                 .iter()
@@ -355,6 +376,7 @@ impl<'a> Registry<'a> {
     /// Returns whether an attachment's network does not belong to the segment of the attachment's
     /// link.
     pub(super) fn is_network_on_other_segment(&self, record: &AttachmentRecord) -> Result<bool> {
+        // Without a network or without a segment, there is nothing that could disagree.
         let (Some(network), Some(default_space)) =
             (&record.network, default_space_of_attachment(record))
         else {
@@ -374,6 +396,8 @@ impl<'a> Registry<'a> {
         &self,
         new_addresses: &RecordsWithNewAddresses<'r>,
     ) -> Result<UniquenessPlan<'r>> {
+        // Links without a segment, such as routed ones, need no checks, so the networks need not
+        // even be read.
         let has_any_segment = new_addresses
             .iter()
             .any(|(record, _)| Segment::from_attachment(record).is_some());
@@ -385,6 +409,7 @@ impl<'a> Registry<'a> {
         let mut seen_addresses = HashSet::new();
         let mut checks = Vec::new();
         for &(record, ips) in new_addresses {
+            // Skip an attachment that is on no segment, or whose addresses are not registered.
             let (Some(record_segment), Some(network)) =
                 (Segment::from_attachment(record), &record.network)
             else {
@@ -395,9 +420,13 @@ impl<'a> Registry<'a> {
             let extra_space = find_space_for_extra_entries(record, network, &spaces);
 
             for &ip in ips {
+                // The store cannot reveal a clash between two attachments of the same transaction,
+                // so look for one here. The default space's name stands for the segment.
                 if !seen_addresses.insert((segment.default_address_space(), ip)) {
                     return Ok(UniquenessPlan::AddressRequestedTwice);
                 }
+                // The attachment's own network is left out, because the claim of the address
+                // already checks it.
                 for space in spaces.iter().filter(|space| *space != network) {
                     checks.push(AddressUniquenessCheck {
                         space: space.clone(),
@@ -434,7 +463,9 @@ impl<'a> Registry<'a> {
         let mut guards = AddressUniquenessGuards::default();
         for check in &checks {
             let key = check.key();
-            let existing = if check.may_accept_existing_record() {
+            // Find an existing entry that the attachment may live with. Any other entry is treated
+            // as absent here, so that the absence guard below makes the transaction fail.
+            let compatible_entry = if check.may_accept_existing_record() {
                 self.read_versioned_address(&key)?
                     .filter(|existing| check.is_compatible_with(&existing.record))
             } else {
@@ -444,7 +475,7 @@ impl<'a> Registry<'a> {
             // Write the entry only if no compatible entry exists. Such an entry is this
             // attachment's own, or a reservation that it may use.
             if check.needs_extra_entry
-                && existing.is_none()
+                && compatible_entry.is_none()
                 && let Some(record) = check.record
             {
                 let entry = AddressRecord {
@@ -454,7 +485,7 @@ impl<'a> Registry<'a> {
                 guards.ops.push(Op::put(key, encode(&entry)?));
             }
 
-            guards.compares.push(match &existing {
+            guards.compares.push(match &compatible_entry {
                 Some(existing) => existing.unchanged_guard(),
                 None => check.absence_guard(),
             });
@@ -503,6 +534,8 @@ impl<'a> Registry<'a> {
             if check.space != *space || !used_ips.contains(&check.ip) {
                 continue;
             }
+            // The address has an entry in this space. That is acceptable if the entry is the
+            // attachment's own, or a reservation that it may use.
             let existing = self.read_versioned_address(&check.key())?;
             let is_compatible =
                 existing.is_some_and(|existing| check.is_compatible_with(&existing.record));
@@ -552,6 +585,8 @@ fn find_space_for_extra_entries<'s>(
         .find(|space| record_spaces.contains(*space))
 }
 
+/// Returns the default address space of the attachment's segment, such as `br0`. Returns `None` if
+/// the attachment is on no segment.
 fn default_space_of_attachment(record: &AttachmentRecord) -> Option<NetworkName> {
     Segment::from_attachment(record).map(|segment| segment.default_address_space())
 }
@@ -568,6 +603,8 @@ pub(super) fn attachment_address_spaces(record: &AttachmentRecord) -> BTreeSet<N
     };
 
     let mut spaces = BTreeSet::from([network.clone()]);
+    // An attachment whose network is its segment's default space never gets extra entries. With any
+    // other network, it may have them.
     if let Some(default_space) =
         default_space_of_attachment(record).filter(|default_space| default_space != network)
     {

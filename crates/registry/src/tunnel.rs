@@ -45,6 +45,12 @@ const CREATION_GROUP_BASE: u32 = 0x6e74_0000;
 const PEER_LINK_PREFIX_BYTES: usize = 8;
 
 /// The stored state of one tunnel on one host: everything needed to recreate or remove it.
+///
+/// Three fields hold an MTU:
+///
+/// - `mtu` is the tunnel's current MTU.
+/// - `asked_mtu` is the tunnel's earlier MTU, if `mtu` had to be lowered.
+/// - `bridge_mtu` is the bridge's earlier MTU, if the tunnel has lowered that.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelRecord {
     pub version: u32,
@@ -136,17 +142,21 @@ impl TunnelRecord {
 
     /// Splits the tunnel into one record per link or port. The first record has the tunnel's name.
     pub fn per_link_records(&self) -> Vec<Self> {
-        let mut first = self.clone();
+        let mut first_link = self.clone();
         if !self.is_mesh() {
-            return vec![first];
+            return vec![first_link];
         }
 
-        first.peers.clear();
+        // The first link goes to `encap.remote`. Each further host in `peers` gets a copy of that
+        // link's record.
+        first_link.peers.clear();
         let peer_links = self
             .peers
             .iter()
-            .filter_map(|peer| first.copy_for_peer(*peer));
-        std::iter::once(first.clone()).chain(peer_links).collect()
+            .filter_map(|peer| first_link.copy_for_peer(*peer));
+        std::iter::once(first_link.clone())
+            .chain(peer_links)
+            .collect()
     }
 
     /// Builds the record of the link to `peer`, for a tunnel that has one link per remote host. The
@@ -155,6 +165,9 @@ impl TunnelRecord {
         let mut link = self.clone();
         link.name = peer_link_name(self.name.as_str(), peer).parse().ok()?;
         link.encap.remote = Some(peer);
+        // Derive a MAC for this link from the tunnel's MAC and the peer's address. If the tunnel's
+        // MAC has the high prefix `fe:ff`, which keeps a bridge from adopting a port's MAC, the new
+        // one has it too.
         link.mac = self.mac.map(|mac| {
             let seed = format!("{mac} {peer}");
             if mac.has_bridge_port_prefix() {
@@ -171,6 +184,8 @@ impl TunnelRecord {
         std::iter::once(self).chain(self.replaces.as_deref())
     }
 
+    /// Returns whether `name` is one of the tunnel's links. A mesh has several, with different
+    /// names.
     pub fn has_link(&self, name: &str) -> bool {
         self.per_link_records()
             .iter()
@@ -180,6 +195,8 @@ impl TunnelRecord {
     /// Returns the recorded VLANs of the tunnel's ports, assuming that the bridge's default VLAN is
     /// 1. Returns `None` if no VLANs are recorded.
     pub fn port_vlans(&self) -> Option<PortVlans> {
+        // An access port has just its one VLAN. For any other port, the recorded changes are
+        // applied to a port in the default VLAN.
         if let Some(vlan) = self.vlan {
             return Some(PortVlans::for_access_port(vlan));
         }
@@ -194,6 +211,7 @@ impl TunnelRecord {
         )
     }
 
+    /// Returns the part of the owner mark that follows the store's ID, such as `h1/tunnel:wan`.
     pub fn owner_id(&self) -> String {
         format!("{}/{OWNER_MARK_INFIX}{}", self.host, self.name)
     }
@@ -210,6 +228,8 @@ impl TunnelRecord {
     /// them.
     pub fn creation_group(&self) -> u32 {
         let digest = Md5::digest(self.owner_mark().as_bytes());
+        // The lower 16 bits come from the owner mark, so the group can be computed again from the
+        // record.
         CREATION_GROUP_BASE | u32::from(u16::from_ne_bytes([digest[0], digest[1]]))
     }
 
@@ -224,10 +244,12 @@ impl TunnelRecord {
         }
     }
 
+    /// Returns the tunnel's state as shown to users: `active`, `pending` or `removing`.
     pub fn state_label(&self) -> &'static str {
         self.as_lifecycle().phase().label("removing")
     }
 
+    /// Returns whether the tunnel's record is still pending, or its removal has begun.
     pub fn is_unfinished(&self) -> bool {
         !self.as_lifecycle().is_active()
     }
@@ -247,6 +269,8 @@ impl KeyedRecord for TunnelRecord {
 /// Returns the name of the link to `peer`, for a tunnel that has one link per remote host.
 pub fn peer_link_name(tunnel: &str, peer: IpAddr) -> String {
     let digest = format!("{:x}", Md5::digest(format!("{tunnel} {peer}")));
+    // The name is the start of the tunnel's name, a dash, and the first six hex digits of the
+    // digest.
     format!(
         "{}-{digest:.6}",
         &tunnel[..tunnel.floor_char_boundary(PEER_LINK_PREFIX_BYTES)]
@@ -254,9 +278,11 @@ pub fn peer_link_name(tunnel: &str, peer: IpAddr) -> String {
 }
 
 /// Extracts the tunnel's name from the part of an owner mark that follows the host.
-pub fn parse_name_from_mark(owner: &str) -> Option<&str> {
-    owner
+pub fn parse_name_from_mark(mark_after_host: &str) -> Option<&str> {
+    mark_after_host
         .strip_prefix(OWNER_MARK_INFIX)
+        // A slash would mean an attachment's `<TARGET>/<IFNAME>`, whose target merely starts with
+        // `tunnel:`.
         .filter(|name| !name.contains('/'))
 }
 
@@ -315,18 +341,23 @@ impl Registry<'_> {
     pub fn delete_tunnel(&self, record: &TunnelRecord) -> Result<()> {
         let mut txn = Txn::unconditional([Op::delete(record.key())]);
         let mut guards = Vec::new();
+        // The *heir* is the tunnel that takes over the saved MTU. Its record changes in the same
+        // transaction.
         if let Some(heir) = self.find_bridge_mtu_heir(record)? {
             guards.push(RecordGuard::new(heir.key(), &heir)?);
-            let after = TunnelRecord {
+            let updated_heir = TunnelRecord {
                 bridge_mtu: record.bridge_mtu,
                 ..heir
             };
-            txn.success.push(Op::put(after.key(), encode(&after)?));
+            txn.success
+                .push(Op::put(updated_heir.key(), encode(&updated_heir)?));
         }
 
         self.commit_with_address_ops(
             &guards,
             txn,
+            // Going from `record` to no record (`None`) deletes the entries of the tunnel's
+            // addresses.
             host_address_diff_ops(Some(record), None)?,
             DiskSyncMode::Now,
         )

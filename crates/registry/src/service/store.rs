@@ -59,8 +59,8 @@ impl StoredService {
         }
 
         let (tenant, _) = id;
-        let (own_tenant, _) = &self.id;
-        tenant == own_tenant
+        let (stored_tenant, _) = &self.id;
+        tenant == stored_tenant
             && addresses
                 .iter()
                 .any(|ip| self.record.addresses.contains(ip))
@@ -87,6 +87,8 @@ impl ServiceRecord {
         tenant: &TenantName,
         addresses: &[IpAddr],
     ) -> Option<Self> {
+        // Find a network of this tenant whose subnets contain every address. A network whose
+        // traffic bypasses the tenant's router does not qualify.
         let (network, _) = networks.iter().find(|(_, spec)| {
             let contains_ip = |ip: &IpAddr| spec.subnets.iter().any(|subnet| subnet.contains(*ip));
             spec.tenant.as_ref() == Some(tenant)
@@ -134,6 +136,8 @@ impl Registry<'_> {
         Ok(services.into_iter().collect())
     }
 
+    /// Returns the readable services like `services`, but each with its revision, so that a later
+    /// deletion can require the record to be unchanged.
     fn stored_services(&self) -> Result<Vec<StoredService>> {
         let pairs = self
             .kv
@@ -204,6 +208,8 @@ impl Registry<'_> {
         let mut txn = Txn::when([Compare::key_missing(key.clone()), network_exists]);
         txn.success.push(Op::put(key, encode(record)?));
 
+        // Reserve each address under the service's name. An address that has any other owner makes
+        // the whole attempt fail.
         for ip in &record.addresses {
             let key = keys::address_key(&record.network, *ip);
             match self.read_versioned_address(&key)? {
@@ -236,12 +242,16 @@ impl Registry<'_> {
     ) -> Result<Vec<(ServiceId, ServiceRecord)>> {
         let mut removed = Vec::new();
         for _ in 0..MAX_CAS_ATTEMPTS {
+            // Find the candidates first. If there are none, the attachments of all hosts need not
+            // be read.
             let mut services = self.stored_services()?;
             services.retain(|service| predicate(&service.id, &service.record));
             if services.is_empty() {
                 return Ok(removed);
             }
 
+            // Keep the services whose backends are all among `removed_backends`. That includes a
+            // service with no backend at all.
             let backends = self.backends_by_service()?;
             services.retain(|service| {
                 backends
@@ -250,6 +260,8 @@ impl Registry<'_> {
                     .all(|backend| removed_backends.contains(backend))
             });
 
+            // The batches before a failed one stay deleted, so they count as removed. The next
+            // round decides on the rest.
             let deleted_count = self.delete_services_in_batches(&services, backends.revision)?;
             let is_complete = deleted_count == services.len();
             services.truncate(deleted_count);
@@ -294,6 +306,8 @@ impl Registry<'_> {
                 .push(Compare::mod_revision_equals(key.clone(), service.revision));
             txn.success.push(Op::delete(key));
 
+            // Free the service's addresses, but skip any that is no longer reserved for a service
+            // of this name.
             for ip in &service.record.addresses {
                 let entry =
                     self.read_versioned_address(&keys::address_key(&service.record.network, *ip))?;
@@ -318,6 +332,8 @@ impl Registry<'_> {
         let claims = ServiceAddressClaims::from_pairs(&response.kvs);
 
         let mut freed = Vec::new();
+        // Go through the addresses of all networks (`None`). `flatten` skips the unreadable
+        // records.
         for (network, ip, reservation) in self.used_address_results(None)?.into_iter().flatten() {
             let Some(name) = reservation.service_name() else {
                 continue;
@@ -402,6 +418,8 @@ struct SnapshotServices {
 }
 
 impl SnapshotServices {
+    /// Gathers the services from the snapshot's two sources: the service records themselves, and
+    /// the attachments of backends, which repeat the names and addresses of their services.
     fn collect(snapshot: &LocalRecordSnapshot<'_>) -> Self {
         let mut services = Self::default();
         for (key, value) in snapshot.pairs {
@@ -459,6 +477,8 @@ impl Registry<'_> {
             let predates_data_loss = stored.revision <= snapshot.position;
             has_lost_changes(snapshot) && predates_data_loss && services.conflict_with(stored)
         };
+        // Remove first, so that the names and addresses are free for the services that are added
+        // below.
         let mut change_count = self.remove_displaced_services(is_superseded)?;
         if has_lost_changes(snapshot) {
             change_count += self.republish_drains(snapshot)?;
@@ -478,11 +498,15 @@ impl Registry<'_> {
         }
 
         let networks = self.readable_networks()?;
-        let stored = self.services()?;
+        let stored_services = self.services()?;
         let mut added_count = 0;
+        // The services of this host's backends go first, so they win if the snapshot's service
+        // records disagree with them.
         for (id, addresses) in of_backends.into_iter().chain(recorded) {
             let (tenant, _) = &id;
-            if !stored.contains_key(&id)
+            // Add the service if the store lacks it, one of the tenant's networks still fits its
+            // addresses, and those addresses are free.
+            if !stored_services.contains_key(&id)
                 && let Some(record) = ServiceRecord::from_addresses(&networks, tenant, &addresses)
                 && self.add_service(&id, &record)?
             {
@@ -495,22 +519,24 @@ impl Registry<'_> {
     /// Republishes this host's drain, or the end of that drain. Also republishes the drains of
     /// enrolled hosts whose agents are not running yet, and so cannot do it themselves.
     fn republish_drains(&self, snapshot: &LocalRecordSnapshot<'_>) -> Result<usize> {
-        let own_key = keys::drained_host_key(snapshot.host);
+        let this_host_key = keys::drained_host_key(snapshot.host);
         let mut ops = Vec::new();
+        // Put back the snapshot's drains that the store lacks. A host whose agent is running is
+        // left to republish its own drain.
         for (key, value) in snapshot.pairs {
             let Some(host) = keys::parse_drained_host(key) else {
                 continue;
             };
-            let may_republish = *key == own_key || self.is_enrolled_without_agent(&host)?;
+            let may_republish = *key == this_host_key || self.is_enrolled_without_agent(&host)?;
             if may_republish && self.kv.get(key)?.is_none() {
                 ops.push(Op::put(key.clone(), value.clone()));
             }
         }
 
         // Delete this host's stored drain if the snapshot shows that the drain has ended.
-        if let Some(pair) = self.kv.get(&own_key)?
+        if let Some(pair) = self.kv.get(&this_host_key)?
             && snapshot.is_newer_than_stored(&pair)
-            && !snapshot.pairs.contains_key(&own_key)
+            && !snapshot.pairs.contains_key(&this_host_key)
         {
             ops.push(Op::delete(pair.key));
         }
@@ -521,6 +547,8 @@ impl Registry<'_> {
         Ok(ops.len())
     }
 
+    /// Returns whether `host` is a member of the fabric whose agent, netpipe's daemon, is not
+    /// registered as running.
     fn is_enrolled_without_agent(&self, host: &str) -> Result<bool> {
         Ok(self.kv.get(&keys::running_agent_key(host))?.is_none()
             && self.kv.get(&keys::node_enrolment_key(host))?.is_some())
@@ -549,10 +577,12 @@ impl Registry<'_> {
             .map(|(network, ip, record)| ((network, ip), record))
             .collect();
 
-        let mut count = 0;
+        let mut removed_count = 0;
         for service in services {
             let (tenant, name) = &service.id;
             let record = &service.record;
+            // A `rival` is a second owner of the address, so the reservation counts only without
+            // one.
             let is_reserved_for_service = |ip: &IpAddr| {
                 let reservation = used_addresses.get(&(record.network.clone(), *ip));
                 reservation.is_some_and(|reservation| {
@@ -560,15 +590,19 @@ impl Registry<'_> {
                 })
             };
 
+            // The network still fits if building the record afresh from today's networks gives the
+            // same record.
             let expected_record =
                 ServiceRecord::from_addresses(&networks, tenant, &record.addresses);
             let is_intact = expected_record.as_ref() == Some(record)
                 && record.addresses.iter().all(is_reserved_for_service);
             if !is_intact || is_superseded(&service) {
-                count += usize::from(self.delete_services(&[service], Txn::default())?);
+                // The empty transaction adds no condition on the attachments, so the service is
+                // deleted even if it has backends.
+                removed_count += usize::from(self.delete_services(&[service], Txn::default())?);
             }
         }
-        Ok(count)
+        Ok(removed_count)
     }
 }
 
