@@ -6,9 +6,16 @@
 //! cannot work, because the gateway is outside `10.0.0.0/24`. `AttachRequest::validated` finds such
 //! contradictions without looking at the host, and is the place to start reading.
 //!
-//! Some addresses are not known at this point. With `auto`, netpipe later picks a free address of
-//! the network. With `dhcp`, `dhcp6` or `slaac`, a server or router supplies one, which this file
-//! calls a *lease*. Checks that depend on the subnet give such requests the benefit of the doubt.
+//! An ADDRESS argument is one of these:
+//!
+//! - A *static* address, such as `10.0.0.5/24`, which can be checked right away.
+//! - `auto`, for which netpipe later picks a free address of the network.
+//! - `dhcp`, `dhcp6` or `slaac`, for which a server or router later supplies an address. This file
+//!   calls that a *lease*.
+//! - `none`, for an interface without an address.
+//!
+//! With `auto` or a lease the subnet is not known yet, so checks that depend on the subnet give the
+//! request the benefit of the doubt.
 //!
 //! A link such as `veth:db` connects two targets directly with a veth pair. The second target is
 //! called the *peer*, and its end has addresses and a MAC of its own to check.
@@ -203,6 +210,7 @@ impl AttachRequest {
         self.addresses.contains(&AddressSpec::Auto)
     }
 
+    /// Returns how often a keyword such as `auto` or `dhcp` occurs among the ADDRESS arguments.
     fn count_addresses_of_kind(&self, kind: AddressSpec) -> usize {
         self.addresses
             .iter()
@@ -232,6 +240,8 @@ impl AttachRequest {
         self.check_nic_options()?;
         self.check_port_security(self.link.kind)?;
         self.check_veth_peer()?;
+
+        // Check the lists of published ports and of services, each within itself.
         PortMapping::validate_list(&self.config.publish)?;
         ServiceName::check_count_and_duplicates(&self.config.services)?;
 
@@ -280,6 +290,8 @@ impl AttachRequest {
                     .with_hint("use only one of them"),
             );
         }
+        // With `--reserved`, every static address counts as requested, so an empty list means that
+        // the request has none.
         if self.requested_reserved_ips().is_empty() {
             return Err(Error::usage("--reserved requires a fixed address")
                 .with_hint("specify the reserved address, such as 10.0.0.5/24"));
@@ -293,6 +305,7 @@ impl AttachRequest {
             return Ok(());
         };
 
+        // Reject what a direct veth pair cannot have: both ends in one target, or VLANs.
         if peer.target == self.target {
             return Err(Error::usage(format!(
                 "both ends of the veth pair would be in `{}`",
@@ -305,6 +318,8 @@ impl AttachRequest {
                 .with_hint("omit --vlan and --trunk, or plug both targets into a bridge"));
         }
 
+        // Check the peer's end. The MTU is checked again, because the peer may have an IPv6 address
+        // where the target has none.
         self.check_peer_addresses()?;
         let peer_has_ipv6 = self
             .config
@@ -350,6 +365,7 @@ impl AttachRequest {
             peer_ips.push(ip);
         }
 
+        // The addresses of both ends count towards one limit, and `auto` counts as one address.
         let count = target_ips.len() + peer_ips.len() + usize::from(self.wants_auto_address());
         let max_count = MAX_ADDRESSES - 1;
         if count > max_count {
@@ -373,6 +389,7 @@ impl AttachRequest {
     /// Checks that the DHCP options and sysctls are consistent with the addresses `dhcp`, `dhcp6`
     /// and `slaac`.
     fn check_dhcp(&self) -> Result<()> {
+        // A `--dhcp-*` option was given, but no address would use it.
         if !self.dhcp_options().is_default() && !self.wants_lease() {
             return Err(Error::usage(
                 "the --dhcp options need the address `dhcp`, `dhcp6` or `slaac`",
@@ -468,6 +485,8 @@ impl AttachRequest {
     /// already covers the gateway.
     fn add_onlink_gateway_routes(&mut self) {
         for gateway in self.all_gateways() {
+            // A route is added if some address needs one to reach the gateway, no address has the
+            // gateway in its subnet, and the user has not given such a route.
             let static_ips = || self.static_addresses().map(|address| address.ip);
             let is_in_subnet = static_ips().any(|ip| ip.contains(gateway));
             let needs_onlink_route = static_ips().any(|ip| needs_onlink_gateway_route(ip, gateway));
@@ -477,6 +496,8 @@ impl AttachRequest {
             {
                 self.config
                     .routes
+                    // `None` gives the route no next hop, so the gateway is reached directly on the
+                    // link.
                     .push(RouteSpec::new(IpNetwork::from(gateway), None));
             }
         }
@@ -493,6 +514,7 @@ impl AttachRequest {
             self.check_gateway_reachable(*gateway)?;
         }
 
+        // A default route can come from a gateway, from `--default-route`, or with a lease.
         let may_get_default_route =
             !gateways.is_empty() || self.config.default_route || self.wants_lease();
         if self.config.metric.is_some() && !may_get_default_route {
@@ -505,6 +527,8 @@ impl AttachRequest {
     /// Checks that `gateway` is reachable from a static address or through an on-link route. Any
     /// gateway passes if the link's subnet is not known yet.
     fn check_gateway_reachable(&self, gateway: IpAddr) -> Result<()> {
+        // The gateway passes as soon as one static address of its family can reach it. The other
+        // addresses' objections are kept for the error below.
         let is_ipv4 = gateway.is_ipv4();
         let family_addresses = self
             .static_addresses()
@@ -554,6 +578,7 @@ impl AttachRequest {
     /// Rejects duplicate routes, a default route without `table=`, and a `table=` route without a
     /// source address.
     fn check_routes(&self) -> Result<()> {
+        // Two routes to one destination may coexist if they differ in metric or table.
         let route_key = |route: &RouteSpec| (route.destination, route.metric, route.table);
 
         for (index, route) in self.config.routes.iter().enumerate() {
@@ -567,6 +592,8 @@ impl AttachRequest {
                 )));
             }
 
+            // A route in a custom table may be a default route. In the main table, the default
+            // route has options of its own.
             if route.table.is_some() {
                 self.check_route_table_has_source(destination)?;
             } else if route.is_default() {
@@ -596,6 +623,7 @@ fn check_at_most_one_gateway(gateways: &[IpAddr], is_in_family: fn(&IpAddr) -> b
 pub fn has_onlink_route_to(routes: &[RouteSpec], gateway: IpAddr) -> bool {
     routes
         .iter()
+        // `via` is a route's next hop, so a route without one leads directly onto the link.
         .filter(|route| route.table.is_none() && route.via.is_none())
         .any(|route| route.destination.contains(gateway))
 }

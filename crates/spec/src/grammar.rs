@@ -81,6 +81,8 @@ pub fn find_similar_name<'n>(
         MAX_EDITS_FOR_SHORT_INPUT
     };
 
+    // Pairs are compared by distance first, so `min` finds the closest name, and the alphabet
+    // settles a tie.
     let (distance, closest_name) = names
         .into_iter()
         .filter(|name| name.len() <= MAX_SUGGESTED_NAME_BYTES)
@@ -96,6 +98,7 @@ fn distance_to_name(lowercase_input: &str, name: &str) -> usize {
     const DISTANCE_OF_WORD_MATCH: usize = 1;
 
     let name = name.to_lowercase();
+    // An exact match is excluded here, so that it keeps its distance of 0.
     let is_word_of_name = name != lowercase_input
         && name
             .split(WORD_SEPARATORS)
@@ -110,7 +113,8 @@ fn distance_to_name(lowercase_input: &str, name: &str) -> usize {
 /// Returns whether `text` has 1 to `max_length` characters, all of them ASCII letters, digits or in
 /// `symbols`. The first character must be a letter, a digit or in `first_symbols`.
 pub fn is_valid_name(text: &str, max_length: usize, first_symbols: &str, symbols: &str) -> bool {
-    let is_allowed = |c: char, symbols: &str| c.is_ascii_alphanumeric() || symbols.contains(c);
+    let is_allowed =
+        |c: char, allowed_symbols: &str| c.is_ascii_alphanumeric() || allowed_symbols.contains(c);
     text.len() <= max_length
         && text.starts_with(|c| is_allowed(c, first_symbols))
         && text.chars().all(|c| is_allowed(c, symbols))
@@ -154,11 +158,13 @@ macro_rules! serde_as_text {
 ///
 /// Example: `bounded_number_type! { Percent(u8), 0..=100, "a percentage", "specify 0 to 100" }`
 macro_rules! bounded_number_type {
+    // Without a parser argument, call the second form with the parser for plain digits.
     ($(#[$doc:meta])* $name:ident($inner:ty), $bounds:expr, $expected:expr, $hint:expr) => {
         bounded_number_type! {
             $(#[$doc])* $name($inner), $bounds, $expected, $hint, $crate::grammar::parse_digits_only_number
         }
     };
+    // The full form defines the type, with parsing, printing and serde.
     (
         $(#[$doc:meta])*
         $name:ident($inner:ty), $bounds:expr, $expected:expr, $hint:expr, $parse:path
@@ -194,6 +200,7 @@ macro_rules! bounded_number_type {
 ///
 /// Example: `validated_string_type! { Word, str::is_ascii, "a word", "use only ASCII" }`
 macro_rules! validated_string_type {
+    // The short form defines the type, with printing and serde but no parser.
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -213,6 +220,8 @@ macro_rules! validated_string_type {
 
         $crate::grammar::serde_as_text!($name);
     };
+    // The long form calls the short one, and adds a parser that accepts the text if `$is_valid`
+    // does.
     ($(#[$doc:meta])* $name:ident, $is_valid:expr, $expected:expr, $hint:expr) => {
         validated_string_type! { $(#[$doc])* $name }
 
@@ -220,6 +229,8 @@ macro_rules! validated_string_type {
             type Err = netpipe_base::Error;
 
             fn from_str(text: &str) -> netpipe_base::Result<Self> {
+                // The type annotation lets `$is_valid` be a closure whose parameter has no written
+                // type.
                 let is_valid: fn(&str) -> bool = $is_valid;
                 match is_valid(text) {
                     true => Ok(Self(text.to_owned())),
@@ -236,6 +247,7 @@ macro_rules! validated_string_type {
 ///
 /// Example: `keyword_enum! { State, "a state", "use up or down", { Up = "up", Down = "down", } }`
 macro_rules! keyword_enum {
+    // The short form defines the enum, with printing and serde but no parser.
     ($(#[$doc:meta])* $name:ident { $($(#[$attr:meta])* $variant:ident = $word:literal,)+ }) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -263,6 +275,8 @@ macro_rules! keyword_enum {
 
         $crate::grammar::serde_as_text!($name);
     };
+    // The long form calls the short one, and adds a parser that accepts each keyword in upper or
+    // lower case.
     ($(#[$doc:meta])* $name:ident, $expected:expr, $hint:expr, $variants:tt) => {
         keyword_enum! { $(#[$doc])* $name $variants }
 

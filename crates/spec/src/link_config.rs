@@ -216,6 +216,8 @@ impl AttachLinkOptions {
     /// Puts the attachment into the VLAN of the network that it joins, if that network has one.
     /// Fails if `--vlan` or `--trunk` asks for something else.
     pub fn inherit_network_vlan(&mut self, network_vlan: Option<VlanId>) -> Result<()> {
+        // If both the user and the network name VLANs, the user must have asked for an access port
+        // in the network's VLAN. A trunk is refused.
         if let (Some(requested), Some(vlan_id)) = (self.port_vlan(), network_vlan)
             && requested.access_vlan() != network_vlan
         {
@@ -289,6 +291,8 @@ impl AttachLinkOptions {
 
         // Mode 0 derives the address from the MAC, and mode 1 generates no address.
         let is_predictable_mode = matches!(sysctl.value.trim(), "0" | "1");
+        // Setting `stable_secret` switches to stable-privacy addresses whatever its value, so the
+        // key alone counts.
         has_key("stable_secret") || (has_key("addr_gen_mode") && !is_predictable_mode)
     }
 
@@ -330,6 +334,15 @@ pub struct AttachmentDiff {
 impl AttachmentDiff {
     /// Compares a request with the `actual` options of an existing attachment, and adds the
     /// conflicts and extras.
+    ///
+    /// There are three kinds of difference:
+    ///
+    /// - A requested value differs, as with `--mtu 9000` for an attachment that has 1500. That is a
+    ///   conflict.
+    /// - A requested flag or list item is missing, as with `--alias www` for an attachment without
+    ///   that alias. That is a conflict too.
+    /// - The attachment has a flag or list item that the request does not mention, such as a route.
+    ///   That is an extra.
     pub fn add_option_differences(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
         self.add_differing_values(request, actual);
         self.add_missing_settings(request, actual);
@@ -338,6 +351,8 @@ impl AttachmentDiff {
 
     /// Adds a conflict for each single-valued option whose actual value is not the requested value.
     fn add_differing_values(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
+        // In each call, the last argument is what the message shows if the attachment has no value,
+        // as in `its network is none, not lan`.
         self.add_conflict_if_different("MAC", &request.mac, &actual.mac, "none");
         self.add_conflict_if_different("MTU", &request.mtu, &actual.mtu, "none");
         self.add_differing_ipoib_values(&request.ipoib_options(), &actual.ipoib_options());
@@ -421,6 +436,7 @@ impl AttachmentDiff {
     /// Adds a conflict for each requested flag or list item that the attachment lacks.
     #[rustfmt::skip] // One line for each comparison.
     fn add_missing_settings(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
+        // Unlike most flags, `--no-register` has to agree in both directions.
         self.add_conflict_if(request.no_register && !actual.no_register, "its addresses are registered");
         self.add_conflict_if(actual.no_register && !request.no_register, "its addresses are not registered");
         if both_are_veth(request, actual) {
@@ -453,10 +469,14 @@ impl AttachmentDiff {
 
                 self.add_unrequested_default_routes(request, actual);
 
+        // A VLAN is an extra if the request names none, hence the empty list. A request for a
+        // different VLAN has been reported as a conflict already.
         if request.port_vlan().is_none() {
             self.add_unrequested_as_extras(&[], actual.port_vlan().as_slice(), "it is in VLAN {}");
         }
         self.add_extra_if(actual.host_shim && !request.host_shim, "it has a host shim");
+        // Port security, or the exemption from it, is an extra if the request has neither of the
+        // two flags.
         if request.wants_port_security().is_none() {
             self.add_extra_if(actual.port_security, "it has port security");
             self.add_extra_if(actual.no_port_security, "it is exempt from port security");
@@ -493,21 +513,23 @@ impl AttachmentDiff {
         self.add_extra_if(has_unrequested_metric, "its default route has a metric");
     }
 
-    /// Adds a conflict if a value is requested and differs from the actual value. `unset` is the
-    /// text to show if the attachment has no value.
+    /// Adds a conflict if a value is requested and differs from the actual value. `text_if_unset`
+    /// is shown if the attachment has no value.
     pub fn add_conflict_if_different<T>(
         &mut self,
         name: &str,
         requested: &Option<T>,
         actual: &Option<T>,
-        unset: &str,
+        text_if_unset: &str,
     ) where
         T: PartialEq + Display,
     {
         if requested != actual
             && let Some(requested) = requested
         {
-            let actual = actual.as_ref().map_or_else(|| unset.into(), T::to_string);
+            let actual = actual
+                .as_ref()
+                .map_or_else(|| text_if_unset.into(), T::to_string);
             let conflict = format!("its {name} is {actual}, not {requested}");
             self.conflicts.push(conflict);
         }
@@ -554,6 +576,8 @@ impl AttachmentDiff {
 /// compare the pairs' other ends only in that case. Otherwise the links already differ, and no
 /// further conflict is worth reporting.
 fn both_are_veth(request: &AttachRequest, actual: &AttachLinkOptions) -> bool {
+    // The existing attachment is known by its options alone, so a `peer_ifname` is the sign that it
+    // has a second end.
     request.peer.is_some() && actual.peer_ifname.is_some()
 }
 

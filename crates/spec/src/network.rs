@@ -6,9 +6,14 @@
 //! `auto` asks for. `NetworkSpec` holds the options of the first command, and is the place to start
 //! reading.
 //!
-//! The gateway above is an existing router. A network is *managed* if netpipe provides the gateway
-//! instead, either on the host (`--nat`) or in the router of a *tenant*, which is an isolated group
-//! of networks. Tenants can span a group of hosts, called a *fabric*.
+//! Who provides the gateway depends on the options:
+//!
+//! - With just `--gateway`, as above, the gateway is an existing router.
+//! - With `--nat`, the host is the gateway.
+//! - With `--tenant`, the gateway is the router of a *tenant*, which is an isolated group of
+//!   networks. Tenants can span a group of hosts, called a *fabric*.
+//!
+//! In the last two cases netpipe provides the gateway, and the network is called *managed*.
 //!
 //! A network's name also identifies an *address space*, within which each address has one owner.
 //! `NetworkName` therefore derives names for links that are used without a declared network, such
@@ -104,6 +109,8 @@ impl NetworkSpec {
         }
 
         self.check_subnets()?;
+        // Each gateway is compared with those before it, which finds a second gateway in the same
+        // subnet.
         for (index, gateway) in self.gateways.iter().enumerate() {
             self.check_gateway(*gateway, &self.gateways[..index])?;
         }
@@ -122,6 +129,8 @@ impl NetworkSpec {
             );
         }
 
+        // Check the options of managed networks, and then that the network can enforce its default
+        // access lists, if it has any.
         self.check_managed_options()?;
         self.default_access_lists()
             .check_enforceable(&"the network", &self)?;
@@ -170,6 +179,7 @@ impl NetworkSpec {
         }
 
         let subnet = self.require_containing_subnet(gateway, "gateway")?;
+        // An ordinary gateway must be the first in its subnet, and an address that a host can have.
         if earlier_gateways.iter().any(|other| subnet.contains(*other)) {
             Err(two_gateways_in_subnet_error(subnet))
         } else {
@@ -231,25 +241,28 @@ impl NetworkSpec {
         self
     }
 
-    /// Returns the gateway for a container with the address `ip`: the one in its subnet, or else an
+    /// Returns the gateway for a container with this `address`: the one in its subnet, or else an
     /// IPv6 link-local one.
     ///
-    /// `None` means that the network has no such gateway, or that `ip` is itself that gateway.
-    pub fn gateway_for(&self, ip: IpNetwork) -> Option<IpAddr> {
-        // `check_gateway_in_subnet` also accepts an IPv6 link-local gateway, and rejects `ip` itself.
+    /// `None` means that the network has no such gateway, or that `address` is itself that gateway.
+    pub fn gateway_for(&self, address: IpNetwork) -> Option<IpAddr> {
+        // `check_gateway_in_subnet` also accepts an IPv6 link-local gateway, and rejects `address`
+        // itself.
         let usable_gateways: Vec<IpAddr> = self
             .gateways
             .iter()
             .copied()
-            .filter(|gateway| check_gateway_in_subnet(ip, *gateway).is_ok())
+            .filter(|gateway| check_gateway_in_subnet(address, *gateway).is_ok())
             .collect();
 
+        // A usable gateway outside the container's subnet is a link-local one, and serves as the
+        // fallback.
         let in_subnet = usable_gateways
             .iter()
-            .find(|gateway| ip.contains(**gateway));
+            .find(|gateway| address.contains(**gateway));
         let link_local = usable_gateways
             .iter()
-            .find(|gateway| !ip.contains(**gateway));
+            .find(|gateway| !address.contains(**gateway));
         in_subnet.or(link_local).copied()
     }
 }
@@ -282,6 +295,7 @@ impl NetworkName {
             return text.parse();
         };
 
+        // The suffix is the first four bytes of the whole name's MD5 digest, as eight hex digits.
         let [a, b, c, d, ..]: [u8; 16] = Md5::digest(text).into();
         format!("{prefix}-{:08x}", u32::from_be_bytes([a, b, c, d])).parse()
     }
@@ -348,6 +362,7 @@ impl FromStr for AddressRange {
             invalid_value_error(text, format_args!("an address range: {reason}"), hint)
         };
 
+        // Text without a dash is a single address, which is both the first and the last.
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         let first: IpAddr = first
             .parse()
@@ -398,6 +413,7 @@ fn check_subnet_is_valid_for_hosts(subnet: IpNetwork) -> Result<()> {
 
 /// Returns whether two subnets have any address in common.
 pub fn subnets_overlap(a: IpNetwork, b: IpNetwork) -> bool {
+    // Two subnets are either disjoint or nested, so it is enough to test each one's first address.
     a.contains(b.network()) || b.contains(a.network())
 }
 

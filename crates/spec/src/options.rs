@@ -52,6 +52,7 @@ pub fn clap_parser_from<T: 'static>(
 /// Formats a clap error as a single line, without the usage text.
 pub fn format_clap_error(error: &clap::Error) -> String {
     let text = error.to_string();
+    // clap's message is the first paragraph. The usage text follows after a blank line.
     let lines: Vec<&str> = text
         .lines()
         .map(str::trim)
@@ -121,6 +122,7 @@ macro_rules! define_options {
             $(..$flattened_field:ident: $flattened_type:ty,)?
         }
     ) => {
+        // First emit the struct, with public fields, for clap to derive its parser from.
         #[derive(Debug, Clone, clap::Args)]
         $(#[$meta])*
         pub struct $name {
@@ -132,6 +134,8 @@ macro_rules! define_options {
             $(#[command(flatten)] pub $flattened_field: $flattened_type,)?
         }
 
+        // Then emit `set_option`, with one `if` for each field. clap uses a field's name as the
+        // argument's ID.
         impl $crate::options::SettableOptions for $name {
             fn set_option<S: $crate::options::OptionValueReader>(
                 &mut self,
@@ -141,6 +145,8 @@ macro_rules! define_options {
                 $(if arg.get_id() == stringify!($field) {
                     self.$field = define_options!(@read source, $type $(<$inner>)? $(, $parser)?);
                 })*
+                // The argument may belong to the flattened struct, so that struct gets its turn
+                // too.
                 $(self.$flattened_field.set_option(arg, source)?;)?
                 Ok(())
             }
@@ -219,6 +225,8 @@ impl OptionValueReader for JsonOptionValue<'_> {
     }
 
     fn read_list<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<Vec<T>> {
+        // A list may arrive as a JSON array, as one string such as `"a,b"`, or as a mixture.
+        // Strings are split just where the command line would split them.
         let texts = json_to_strings(self.key, self.value)?;
         let mut items: Vec<&str> = Vec::new();
         for text in &texts {
@@ -236,6 +244,7 @@ impl OptionValueReader for JsonOptionValue<'_> {
     }
 
     fn read_single<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<T> {
+        // Read the value as a list, and insist on exactly one item.
         let mut values = self.read_list(parse)?.into_iter();
         match (values.next(), values.next()) {
             (Some(value), None) => Ok(value),
@@ -269,10 +278,12 @@ impl DriverOptions {
     pub fn from_args(args: &[String]) -> Self {
         let mut values = BTreeMap::new();
         for arg in args.iter().map(|arg| arg.trim_start_matches('-')) {
+            // An argument without `=` is a flag.
             let Some((key, text)) = arg.split_once('=') else {
                 values.insert(arg.to_owned(), true.into());
                 continue;
             };
+            // A key may be repeated, so its values are collected in a list.
             let entry = values.entry(key.into()).or_insert(Value::Array(Vec::new()));
             if let Value::Array(list) = entry {
                 list.push(text.into());
@@ -296,6 +307,8 @@ impl DriverOptions {
                 continue;
             };
 
+            // An option with values becomes one argument per value. A flag becomes an argument if
+            // it is true, and is left out if it is false.
             if arg.get_action().takes_values() {
                 for text in json_to_strings(key, value)? {
                     args.push(format!("--{key}={text}"));
@@ -326,10 +339,13 @@ impl DriverOptions {
     /// Removes the options that belong to `T`, and parses them. An absent option gets the value of
     /// its environment variable, or its default.
     pub fn take_options<T: SettableOptions>(&mut self) -> Result<T> {
+        // Build clap's description of `T`. clap is not given the engine's values, so conflicts
+        // between them have to be checked here.
         let command =
             T::augment_args(Command::new("netpipe")).mut_args(|arg| self.ignore_env_if_given(arg));
         self.check_conflicts(&command)?;
 
+        // Start from the defaults, and overwrite each field for which the engine has a value.
         let mut options: T = read_defaults_and_env(&command)?;
         for arg in command.get_arguments() {
             self.take_value_into(&mut options, arg)?;
@@ -361,6 +377,8 @@ impl DriverOptions {
         options.set_option(arg, &mut JsonOptionValue { arg, key, value })
     }
 
+    /// Returns whether the engine has given the option that `arg` describes. `has` takes the
+    /// option's name instead.
     fn has_arg(&self, arg: &Arg) -> bool {
         arg.get_long().is_some_and(|key| self.has(key))
     }
@@ -382,6 +400,7 @@ impl DriverOptions {
         Ok(())
     }
 
+    /// Removes the option `key`, and returns its value as text, or `None` if it is absent.
     pub fn take_text(&mut self, key: &str) -> Result<Option<String>> {
         self.remove(key)
             .map(|value| json_to_string(key, &value))

@@ -5,6 +5,13 @@
 //! print. An accepted value must be within its bounds, and must parse back from its printed form.
 //! That matters because netpipe stores values as text in its records, which a later run has to
 //! read.
+//!
+//! Three helpers do the checking, and each includes the one before:
+//!
+//! - `parse_or_assert_usage_error` checks the error for a refused input.
+//! - `assert_text_round_trip` adds the bounds, given as a closure, and the printed form. The
+//!   closure `|_| true` checks no bounds.
+//! - `assert_json_round_trip` adds the way through JSON.
 
 use std::fmt::{Debug, Display};
 use std::str::FromStr;
@@ -79,6 +86,8 @@ fn parse_or_assert_usage_error<T>(text: &str, parse: fn(&str) -> Result<T>) -> O
     parse(text).inspect_err(assert_usage_error).ok()
 }
 
+/// Asserts that `value` prints as one line of printable text, in which tabs are allowed, and that
+/// this text parses back to an equal value.
 fn assert_display_parses_back<T: FromStr<Err = Error> + Display + Debug + PartialEq>(value: &T) {
     let printed = value.to_string();
     assert_printable(&printed.replace('\t', " "));
@@ -112,6 +121,7 @@ where
     }
 }
 
+/// Calls `property` with each input that the fuzzer derives from `SAMPLES`.
 fn fuzz_with_samples(property: &dyn Fn(&str)) {
     let samples: Vec<_> = SAMPLES.split_whitespace().collect();
     netpipe_fuzz::fuzz_text(CASES_PER_ARGUMENT_TEST, &samples, property);
@@ -205,6 +215,7 @@ fn check_link_arg_and_announced_port(text: &str) {
 fn check_derived_names(text: &str) {
     DhcpHostname::from_text_lossy(text).inspect(assert_display_parses_back);
     if let Ok(link) = text.parse::<IfName>() {
+        // Try a long derived name: the highest VLAN ID, and a host name that is far too long.
         let network = NetworkName::default_for_link(&link, VlanId::new(4094));
         assert_display_parses_back(&network.with_host_suffix(&text.repeat(64)));
         assert_display_parses_back(&NetworkName::default_for_link(&link, None));
@@ -224,6 +235,8 @@ fn addresses_are_valid_and_round_trip() {
 
 fn check_addresses_and_routes(text: &str) {
     assert_json_round_trip::<StaticAddress>(text, |StaticAddress { ip, gateway }| {
+        // A gateway must be another address of the same family. The address itself needs a non-zero
+        // prefix length, and must be neither multicast nor loopback.
         let is_valid_gateway =
             |gateway: GatewayIp| gateway != ip.ip() && gateway.is_ipv4() == ip.is_ipv4();
         let is_special = ip.ip().is_multicast() || ip.ip().is_loopback();
@@ -238,6 +251,7 @@ fn check_addresses_and_routes(text: &str) {
         let has_one_family = route
             .via
             .is_none_or(|via| via.is_ipv4() == destination.is_ipv4());
+        // Linux reserves the table 0 (unspecified), and 253 to 255 (`default`, `main` and `local`).
         let has_reserved_table = matches!(route.table, Some(0 | 253..=255));
         !has_host_bits && has_one_family && !has_reserved_table
     });
@@ -246,6 +260,7 @@ fn check_addresses_and_routes(text: &str) {
 /// Checks that both port ranges are valid, and that a mapping given twice conflicts with itself.
 fn check_port_mapping(text: &str) {
     assert_json_round_trip::<PortMapping>(text, |ports| {
+        // A range of `count` ports must not start at port 0, nor run past port 65535.
         let fits = |first: u16| first > 0 && first.checked_add(ports.count - 1).is_some();
         fits(ports.host_port)
             && fits(ports.container_port)
@@ -255,6 +270,7 @@ fn check_port_mapping(text: &str) {
 
 fn check_macs(text: &str) {
     assert_json_round_trip::<Mac>(text, |Mac(bytes)| {
+        // The lowest bit of the first byte marks a multicast MAC.
         let is_multicast = bytes[0] & 1 == 1;
         !is_multicast && *bytes != [0; 6]
     });
@@ -315,6 +331,7 @@ fn check_link_and_tunnel_numbers(text: &str) {
 
 fn check_vlans(text: &str) {
     assert_json_round_trip::<VlanId>(text, |id| (1..=4094).contains(&id.get()));
+    // Apart from the word `auto`, `VlanIdOrAuto` must accept exactly what `VlanId` accepts.
     match parse_or_assert_usage_error(text, VlanIdOrAuto::from_str) {
         Some(VlanIdOrAuto::Auto) => assert_eq!(text, "auto"),
         choice => assert_eq!(choice.and_then(VlanIdOrAuto::id), text.parse().ok()),
@@ -322,6 +339,7 @@ fn check_vlans(text: &str) {
     assert_json_round_trip::<VlanSet>(text, |set| !set.is_empty());
     assert_json_round_trip::<Trunk>(text, |trunk| {
         let is_tagged = |id| trunk.tagged().contains(id);
+        // A trunk needs a tagged VLAN, and its native VLAN must not be tagged as well.
         !trunk.tagged().is_empty() && !trunk.native().is_some_and(is_tagged)
     });
     assert_json_round_trip::<PortVlanMode>(text, |port| !PortVlans::from(port).is_empty());
@@ -398,6 +416,7 @@ fn pipework_lines_give_valid_requests() {
         };
 
         // Translate the command once for each kind of link that the host could have.
+        // A link that is given as `mac:…` has no valid interface name, so `eth0` stands in for it.
         let name = attach_command
             .link
             .to_string()

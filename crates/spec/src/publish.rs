@@ -62,6 +62,8 @@ impl PortMapping {
     /// Returns the host port that is forwarded to the container's `port`, if this mapping covers
     /// that port.
     pub fn host_port_for(&self, port: u16) -> Option<u16> {
+        // Find the port's position within the container's range. The host port has the same
+        // position within the host's range.
         let offset = port
             .checked_sub(self.container_port)
             .filter(|offset| *offset < self.count)?;
@@ -74,6 +76,8 @@ impl PortMapping {
         mappings.sort_by_key(|mapping| (mapping.protocol, mapping.address, mapping.host_port));
         mappings.dedup();
 
+        // After sorting, a mapping can extend just the range before it. Otherwise it starts a new
+        // range.
         let mut ranges: Vec<Self> = Vec::new();
         for mapping in mappings {
             match ranges.last_mut() {
@@ -119,6 +123,7 @@ impl PortMapping {
             .copied()
             .filter(|mapping| mapping.address == any_ipv6_address)
             .collect();
+        // Without such an overlap, the mappings are returned as they came, unsorted and unmerged.
         if !mappings
             .iter()
             .any(|mapping| mapping.is_dual_stack_overlapping(&ipv6_wildcards))
@@ -203,6 +208,8 @@ impl PortMapping {
     /// Checks that both port ranges lie within 1 to 65535, that the kernel can forward from the
     /// address, and that a fabric-wide port has no address.
     fn validate(&self) -> Result<()> {
+        // A range is valid if it is not empty, does not start at port 0, and its last port still
+        // fits into 16 bits.
         let is_valid_range =
             |first: u16| first > 0 && self.count > 0 && first.checked_add(self.count - 1).is_some();
         if !is_valid_range(self.host_port) || !is_valid_range(self.container_port) {
@@ -217,9 +224,11 @@ impl PortMapping {
                 .with_hint("write fabric:HOST-PORT:PORT, such as fabric:443:8000"));
         }
 
-        let is_mapped = matches!(address, IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some());
+        // Refuse `::1`, an IPv4-mapped address such as `::ffff:10.0.0.1`, a link-local address and
+        // a multicast address. `127.0.0.1` is allowed.
+        let is_ipv4_mapped = matches!(address, IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some());
         if address == Ipv6Addr::LOCALHOST
-            || is_mapped
+            || is_ipv4_mapped
             || is_ipv6_link_local(address)
             || address.is_multicast()
         {
@@ -236,6 +245,8 @@ impl FromStr for PortMapping {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
+        // Peel off the protocol at the end and `fabric:` at the start. What remains has the
+        // optional address and the two port ranges.
         let (before_protocol, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         let lowercase = before_protocol.to_ascii_lowercase();
         let fabric = lowercase.starts_with(FABRIC_PREFIX);

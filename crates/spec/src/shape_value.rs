@@ -104,6 +104,8 @@ const MAX_FRACTION_DIGITS: usize = 9;
 /// Parses a decimal number with a unit, and returns the value in the base unit (factor 1), rounded
 /// down.
 fn parse_decimal_with_unit(text: &str, units: &[Unit]) -> Option<u64> {
+    // Split at the first character that cannot be part of a number, so that `1.5ms` gives `1.5` and
+    // `ms`.
     let unit_start = text.find(|c: char| !c.is_ascii_digit() && c != '.');
     let (number, unit_text) = text.split_at(unit_start.unwrap_or(text.len()));
     let unit = units.iter().find(|unit| unit.is_spelled(unit_text))?;
@@ -124,6 +126,7 @@ fn multiply_decimal(number: &str, factor: u64) -> Option<u64> {
 
     // Convert the two parts separately, so that no floating-point rounding occurs.
     let whole_value = whole.parse::<u64>().ok()?.checked_mul(factor)?;
+    // The fraction's digits count in powers of ten: the `25` of `1.25` stands for 25/100.
     let numerator = u128::from(fraction.parse::<u64>().ok()?);
     let denominator = 10u128.pow(u32::try_from(fraction.len()).ok()?);
     let fraction_value = numerator * u128::from(factor) / denominator;
@@ -165,6 +168,8 @@ struct AmbiguousRate {
 /// Returns both readings of `text`, or `None` if it is not a rate with an ambiguous unit.
 fn parse_ambiguous_rate(text: &str) -> Option<AmbiguousRate> {
     let text = text.to_ascii_lowercase();
+    // The ambiguous units end in a `b` that could stand for bits or bytes, as in `10Mbps`, `10MB/s`
+    // and `10mb`.
     let mut suffixes = ["bps", "b/s", "b"].into_iter();
     let number = suffixes.find_map(|suffix| text.strip_suffix(suffix))?;
 
@@ -185,6 +190,7 @@ impl FromStr for BytesPerSecond {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
+        // Refuse an ambiguous unit with a hint that spells out both readings.
         if let Some(AmbiguousRate {
             rate_if_bits,
             rate_if_bytes,
@@ -230,6 +236,7 @@ impl FromStr for ByteSize {
 
     fn from_str(text: &str) -> Result<Self> {
         let hint = "write bytes, as 1600, or 32kb or 1mb; less than 4gb";
+        // The range needs no upper bound, because the conversion to `u32` refuses 4gb and more.
         parse_bounded_quantity(text, &SIZE_UNITS, 1.., "a size", hint).map(Self)
     }
 }
@@ -298,6 +305,8 @@ impl fmt::Display for Percent {
         if fraction == 0 {
             return write!(f, "{whole}%");
         }
+        // Pad the millionths to six digits and drop the trailing zeros, so that 100,000 millionths
+        // print as `.1`.
         let digits = format!("{fraction:06}");
         write!(f, "{whole}.{}%", digits.trim_end_matches('0'))
     }

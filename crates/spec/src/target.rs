@@ -69,6 +69,8 @@ impl FromStr for Target {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
+        // A path is recognised first, because it may contain a colon that would otherwise be taken
+        // for a prefix.
         if text.starts_with('/') {
             return parse_path_target(text);
         }
@@ -134,6 +136,7 @@ fn is_named_host(text: &str) -> bool {
     let Some(host_name) = text.strip_prefix("host@") else {
         return false;
     };
+    // The same symbols are allowed as the first character and in the rest of the name.
     let symbols = "._-";
     is_valid_name(host_name, MAX_HOST_NAME_BYTES, symbols, symbols)
 }
@@ -152,6 +155,8 @@ impl Target {
     /// Parses the text that [`Target::to_stored_text`] produces.
     pub fn from_stored_text(text: &str) -> Result<Self> {
         Ok(match text.parse()? {
+            // `from_str` reads `HOST_NETNS_PATH` as an ordinary path, so the host is recognised
+            // here.
             Self::Path(path) if path == Path::new(HOST_NETNS_PATH) => Self::Host,
             other => other,
         })
@@ -231,6 +236,7 @@ fn parse_named_netns_target(text: &str) -> Result<Target> {
 
 fn parse_cgroup_target(text: &str) -> Result<Target> {
     let hint = "write it as in `cgroup:web`, or with groups above it: `cgroup:lxc/web`";
+    // Each part of the path must be a plain file name, which rules out `..` and a leading slash.
     if text.len() <= MAX_CGROUP_PATH_BYTES && text.split('/').all(is_valid_file_name) {
         Ok(Target::Cgroup(text.to_owned()))
     } else {
@@ -242,13 +248,16 @@ fn parse_cgroup_target(text: &str) -> Result<Target> {
     }
 }
 
+/// Parses an absolute path. A file directly in `/run/netns` gives `Target::Netns`, and any other
+/// path gives `Target::Path`.
 fn parse_path_target(text: &str) -> Result<Target> {
     if text.contains(char::is_control) || text.len() > MAX_PATH_BYTES {
         let hint = "specify the path of a namespace file, such as /proc/4242/ns/net";
         return Err(invalid_value_error(text, "a usable path", hint));
     }
 
-    // Treat /run/netns/NAME as `netns:NAME`, so that both spellings are the same target.
+    // Both spellings of a named namespace, `/run/netns/<NAME>` and `netns:<NAME>`, must be the same
+    // target.
     let under_netns_dir = Path::new(text).strip_prefix(NETNS_DIR).ok();
     match under_netns_dir.and_then(Path::to_str) {
         Some(name) if !name.is_empty() && !name.contains('/') => parse_named_netns_target(name),

@@ -63,7 +63,8 @@ impl FromStr for VlanId {
             return Ok(id);
         }
 
-        // The IDs 0 and 4095 are reserved by IEEE 802.1Q-2018, table 9-2.
+        // The text is invalid, and the rest of the function works out why. The IDs 0 and 4095 are
+        // reserved by IEEE 802.1Q-2018, table 9-2.
         let reason = match parse_digits_only_number::<u64>(text) {
             _ if text.is_empty() => "it is empty",
             Some(0) => "0 means no VLAN",
@@ -179,6 +180,7 @@ impl VlanSet {
         let mut ranges: Vec<(VlanId, VlanId)> = Vec::new();
         for id in self.ids() {
             match ranges.last_mut() {
+                // An ID that directly follows the latest run extends that run.
                 Some((_, last)) if last.get() + 1 == id.get() => *last = id,
                 _ => ranges.push((id, id)),
             }
@@ -331,6 +333,7 @@ impl FromStr for Trunk {
         };
 
         let (list, native) = split_off_native_vlan(text)?;
+        // A final `native=` has been split off, so one that remains is misplaced or repeated.
         if list.contains(NATIVE_PREFIX) {
             let reason = "`native=` comes once, after the list";
             return Err(invalid(reason, "write it as in 10,20-29,native=5"));
@@ -464,6 +467,8 @@ impl PortVlans {
     pub fn as_trunk(&self) -> Option<Trunk> {
         let tagged = self.tagged.clone();
         let native = self.pvid;
+        // A trunk's untagged VLANs are exactly its native VLAN, which is also the PVID. Without a
+        // PVID, the set built from `native` is empty, and nothing may be untagged.
         let only_native_is_untagged = self.untagged == VlanSet::from_iter(native);
         let is_trunk = !tagged.is_empty() && only_native_is_untagged;
         is_trunk.then_some(Trunk { tagged, native })

@@ -38,6 +38,9 @@ impl VlanEdits {
     }
 
     /// Returns the `--trunk` value that has the same effect as these edits, if any.
+    ///
+    /// A trunk starts by leaving the default VLAN, so edits without `no_default` have no such
+    /// value.
     pub fn as_trunk(&self) -> Option<Trunk> {
         if self.no_default {
             self.added.as_trunk()
@@ -52,6 +55,7 @@ impl VlanEdits {
 
     /// Returns the membership of `port` after these edits.
     pub fn applied_to(&self, mut port: PortVlans, default_pvid: Option<VlanId>) -> PortVlans {
+        // Leave the default VLAN first, because the added VLANs may include it again.
         if self.no_default {
             port.remove(&VlanSet::from_iter(default_pvid));
         }
@@ -72,6 +76,7 @@ impl VlanEdits {
             self.no_default || default_pvid.is_some_and(|id| self.added.contains(id));
         if changed_default_vlan {
             port.add_untagged(&VlanSet::from_iter(default_pvid));
+            // A PVID that is still set was not among the removed VLANs, and stays.
             port.pvid = port.pvid.or(default_pvid);
         }
         port
@@ -81,6 +86,8 @@ impl VlanEdits {
     #[must_use]
     pub fn merged_with(&self, later: &Self) -> Self {
         Self {
+            // Treat the earlier additions as a port, and apply the later edits to it. With `None`
+            // as the default VLAN, `later.no_default` removes nothing from them.
             added: later.applied_to(self.added.clone(), None),
             no_default: self.no_default || later.no_default,
         }
@@ -99,6 +106,8 @@ impl VlanEdits {
         current: &PortVlans,
         default_pvid: Option<VlanId>,
     ) -> Self {
+        // Decide first whether the result has to remove the default VLAN. On a bridge without a
+        // default VLAN, there is none to remove.
         let no_default = default_pvid.is_some_and(|id| self.has_left_default_vlan(current, id));
 
         // The result covers the VLANs that earlier commands or this one have named. Their tagging

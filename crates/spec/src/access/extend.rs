@@ -89,6 +89,14 @@ struct ObservedTraffic<Name> {
 }
 
 /// The names that an entry could use for a peer, one for each `NameWidth`.
+///
+/// Several widths may have the same name. From narrowest to widest, typical names are:
+///
+/// - A client container: `api`, `api`, `net:shop`, `any`.
+/// - A public client: `203.0.113.9`, `internet`, `internet`, `any`.
+/// - A public destination with a domain: `api.example.com`, `api.example.com`, `*.example.com`,
+///   `internet`.
+/// - A public destination without one: `203.0.113.1`, `internet`, `internet`, `internet`.
 struct PeerNames<Name> {
     narrowest: Name,
     wider: Name,
@@ -137,6 +145,8 @@ impl InboundList {
             }
         }
 
+        // Work out the possible names of each connection's client. Which of them is used depends on
+        // what fits into the list.
         let mut named_traffic = Vec::new();
         for &(client, traffic) in observed {
             let peer_names = client_names(client, public_clients.get(&traffic));
@@ -148,6 +158,7 @@ impl InboundList {
         let (mut list, precision) = build_narrowest_extended_list(
             self,
             &named_traffic,
+            // Any inbound entry allows ping, so a ping needs no port.
             TrafficProtocolPort::Ping,
             build_inbound_entries,
         );
@@ -175,6 +186,7 @@ fn build_narrowest_extended_list<Name: Ord + Clone, E: AccessEntryGrammar>(
             width,
             merging,
         ));
+        // `from_entries` builds a list without `watch`.
         let candidate = AccessList::from_entries([list.entries.clone(), new_entries].concat());
 
         // Parsing the list's text checks the size limits.
@@ -203,6 +215,8 @@ fn collect_required_ports<Name: Ord + Clone>(
     let mut traffic_by_peer: BTreeMap<&Name, BTreeSet<TrafficProtocolPort>> = BTreeMap::new();
     for connection in observed {
         let peer_name = connection.peer_names.of_width(width);
+        // Every peer gets an item in the map, even if all of its traffic is `always_allowed`,
+        // because the peer still needs an entry in the list.
         let peer_traffic = traffic_by_peer.entry(peer_name).or_default();
         if connection.traffic != always_allowed {
             peer_traffic.insert(connection.traffic);
@@ -225,8 +239,10 @@ fn ports_required_by(
     }
 
     let mut single_ports = Vec::new();
-    for item in traffic {
-        let Some(port) = item.ports() else {
+    for protocol_port in traffic {
+        // Traffic without a port, such as GRE, needs an entry that opens all ports, and that entry
+        // covers the rest too.
+        let Some(port) = protocol_port.ports() else {
             return RequiredPorts::AllPorts;
         };
         single_ports.push(port);
@@ -236,16 +252,18 @@ fn ports_required_by(
 
 /// Merges sorted single ports into ranges.
 fn merge_ports(single_ports: Vec<PortRange>, merging: PortMerging) -> Vec<PortRange> {
-    let can_merge = |range: &PortRange, next: &PortRange| {
-        next.protocol == range.protocol
-            && (merging == PortMerging::PerProtocol || next.first - 1 == range.last)
+    // A port joins the previous range if it has the same protocol and directly follows the range.
+    // With `PerProtocol`, a gap between them does not matter.
+    let can_merge = |range: &PortRange, port: &PortRange| {
+        port.protocol == range.protocol
+            && (merging == PortMerging::PerProtocol || port.first - 1 == range.last)
     };
 
     let mut ranges: Vec<PortRange> = Vec::new();
-    for next in single_ports {
+    for port in single_ports {
         match ranges.last_mut() {
-            Some(range) if can_merge(range, &next) => range.last = next.last,
-            _ => ranges.push(next),
+            Some(range) if can_merge(range, &port) => range.last = port.last,
+            _ => ranges.push(port),
         }
     }
     ranges
@@ -256,13 +274,14 @@ fn is_public(client: &InboundClient) -> bool {
     client.matching_sources.contains(&InboundSource::Internet)
 }
 
-/// Returns the names for `client`, from the narrowest to the widest. `public_clients` are the
-/// public clients that connected to the same port.
+/// Returns the names for `client`, from the narrowest to the widest. `public_clients_of_port` are
+/// the public clients that connected to the same port.
 fn client_names(
     client: &InboundClient,
-    public_clients: Option<&BTreeSet<InboundSource>>,
+    public_clients_of_port: Option<&BTreeSet<InboundSource>>,
 ) -> PeerNames<InboundSource> {
     let preferred = client.preferred_source();
+    // `matching_sources` lists the names that match the client, with the widest last.
     let widest = client.matching_sources.last().unwrap_or(&preferred).clone();
     let wider = if is_public(client) {
         widest.clone()
@@ -272,9 +291,10 @@ fn client_names(
 
     // If another client of this port is going to be listed under the wider name anyway, that entry
     // covers this client too, and a narrower one would be redundant.
-    let is_wider_name_listed = public_clients.is_some_and(|clients| clients.contains(&wider));
+    let is_wider_name_listed =
+        public_clients_of_port.is_some_and(|clients| clients.contains(&wider));
     let has_many_clients =
-        public_clients.is_some_and(|clients| clients.len() > MAX_LISTED_PUBLIC_CLIENTS);
+        public_clients_of_port.is_some_and(|clients| clients.len() > MAX_LISTED_PUBLIC_CLIENTS);
     let narrowest = if has_many_clients || is_wider_name_listed {
         wider.clone()
     } else {
@@ -318,6 +338,8 @@ impl OutboundList {
     ) -> (Self, ListExtensionPrecision) {
         let mut named_traffic = Vec::new();
         for &(peer, traffic) in observed {
+            // A destination with several DNS names counts once for each of them. One without a name
+            // goes by its address.
             for preferred in peer.preferred_destinations() {
                 let peer_names = destination_names(peer, preferred);
                 named_traffic.push(ObservedTraffic {
@@ -330,6 +352,7 @@ impl OutboundList {
         build_narrowest_extended_list(
             self,
             &named_traffic,
+            // Any outbound entry allows the DNS lookup of its name, so a lookup needs no port.
             TrafficProtocolPort::Lookup,
             build_outbound_entries,
         )
@@ -342,6 +365,8 @@ fn destination_names(
     preferred: OutboundDestination,
 ) -> PeerNames<OutboundDestination> {
     let catch_all = peer.lan_or_internet();
+    // A destination that is known just by its address has nothing between that address and `lan` or
+    // `internet`.
     let OutboundDestination::Domain(domain) = &preferred else {
         return PeerNames {
             narrowest: preferred,
@@ -368,6 +393,8 @@ fn destination_names(
 fn build_outbound_entries(ports_by_peer: PortsByPeer<OutboundDestination>) -> Vec<OutboundEntry> {
     let mut entries = Vec::new();
     for (to, required_ports) in ports_by_peer {
+        // A name that was merely looked up (`NoPort`) gets the same entry as one that needs
+        // `AllPorts`: an entry without ports.
         let RequiredPorts::Ranges(ranges) = required_ports else {
             entries.push(OutboundEntry { to, ports: None });
             continue;

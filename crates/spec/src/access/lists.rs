@@ -39,8 +39,14 @@ impl AccessLists {
         self.inbound.is_none() && self.outbound.is_none()
     }
 
-    /// Returns these lists, using the list from `defaults` for each direction that has no list. A
-    /// list that may only narrow is intersected with its default.
+    /// Returns the lists that result from these lists and a network's `defaults`.
+    ///
+    /// Each direction is decided by itself:
+    ///
+    /// - The container has no list: the default applies.
+    /// - The container has a list, as from `--in`: that list replaces the default.
+    /// - The container's list may have come from its image (`only_narrows`): it is intersected with
+    ///   the default.
     #[must_use]
     #[expect(clippy::needless_pass_by_value, reason = "as `Option::or`")]
     pub fn with_defaults(self, defaults: Self) -> Self {
@@ -204,6 +210,8 @@ impl AccessLists {
     ) -> Result<()> {
         match network {
             Some((name, spec)) => self.check_enforceable(&format_args!("network `{name}`"), spec),
+            // A link without a network is checked against empty settings. Those have no tenant, so
+            // any list that is checked is refused.
             None => self.check_enforceable(&"this link", &NetworkSpec::default()),
         }
     }
@@ -212,23 +220,27 @@ impl AccessLists {
     /// `subject` names the network or link in the error. Lists that may come from an image are
     /// ignored.
     pub fn check_enforceable(&self, subject: &dyn Display, spec: &NetworkSpec) -> Result<()> {
+        // Name the lists that are set, for the error message. Without a list there is nothing to
+        // enforce.
         let Self { inbound, outbound } = self.without_image_lists();
-        let lists = match (inbound, outbound) {
+        let list_names = match (inbound, outbound) {
             (None, None) => return Ok(()),
             (Some(_), None) => "the list `in`",
             (None, Some(_)) => "the list `out`",
             (Some(_), Some(_)) => "the lists `in` and `out`",
         };
 
+        // If every packet passes the router, the lists can be enforced.
         let Some(reason) = spec.router_bypass_reason() else {
             return Ok(());
         };
-        Err(
-            Error::usage(format!("{lists} cannot be enforced: {subject} {reason}")).with_hint(
-                "access lists need a tenant's network without --bridge and --layer2: \
+        Err(Error::usage(format!(
+            "{list_names} cannot be enforced: {subject} {reason}"
+        ))
+        .with_hint(
+            "access lists need a tenant's network without --bridge and --layer2: \
                  netpipe network add NAME --tenant TENANT",
-            ),
-        )
+        ))
     }
 }
 
@@ -251,7 +263,8 @@ impl Direction {
     }
 }
 
-/// Returns the intersection of the inbound lists that the candidates have.
+/// Returns the intersection of the inbound lists that the candidates have. Candidates without an
+/// inbound list are skipped, and the result is `None` if none has one.
 fn provisional_inbound_list(candidates: &[AccessLists]) -> Option<InboundList> {
     let mut intersection: Option<InboundList> = None;
     for mut list in candidates.iter().filter_map(|lists| lists.inbound.clone()) {
@@ -275,6 +288,8 @@ fn provisional_outbound_list(candidates: &[AccessLists]) -> Option<OutboundList>
 
     let mut entries = Vec::new();
     for candidate in candidates {
+        // A candidate without a list, or with one in `watch` mode, blocks nothing of its own, so
+        // the union cannot block anything either.
         let list = candidate.outbound.as_ref()?;
         if list.watch {
             return None;

@@ -63,6 +63,8 @@ impl TrafficProtocolPort {
         }
     }
 
+    /// Returns whether this is TCP or UDP traffic to one of `ports`. Traffic without a port matches
+    /// no range.
     fn matches_ports(self, ports: PortRange) -> bool {
         matches!(self, Self::Port(protocol, port) if ports.contains(protocol, port))
     }
@@ -114,6 +116,7 @@ impl InboundList {
                 .ports
                 .iter()
                 .any(|ports| traffic.matches_ports(*ports));
+            // An entry without ports, such as a plain `api`, allows all traffic from its clients.
             has_port || entry.ports.is_empty() || traffic == TrafficProtocolPort::Ping
         })
     }
@@ -143,16 +146,22 @@ impl OutboundList {
                 .iter()
                 .find(|entry| peer.may_be_looked_up_under(&entry.to));
         }
+        // For a real connection, the entry has to match the destination, and either have no ports
+        // or include the connection's port.
         self.entries_for_destination(peer)
             .find(|entry| entry.ports.is_none_or(|ports| traffic.matches_ports(ports)))
     }
 }
 
 impl InboundClient {
+    /// Returns whether one word of an inbound list, such as `api` or `10.9.0.0/16`, covers this
+    /// client.
     fn matches_source(&self, source: &InboundSource) -> bool {
         match source {
             InboundSource::Any => true,
             InboundSource::Subnet(subnet) => subnet.contains(self.address),
+            // Names and the other keywords cannot be told from the address, so they are looked up
+            // in the list that the caller has supplied.
             _ => self.matching_sources.contains(source),
         }
     }
@@ -169,6 +178,8 @@ impl InboundClient {
     /// Returns the entry that would allow `traffic` from this client.
     pub fn suggest_allow_entry(&self, traffic: TrafficProtocolPort) -> InboundEntry {
         InboundEntry {
+            // Traffic without a port, such as a ping, gives an entry without ports, which opens all
+            // ports to the client.
             ports: traffic.ports().into_iter().collect(),
             from: vec![self.preferred_source()],
         }
@@ -188,6 +199,8 @@ pub struct OutboundPeer {
 }
 
 impl OutboundPeer {
+    /// Returns whether the `destination` of an outbound entry covers connections to this peer. DNS
+    /// lookups are judged by `may_be_looked_up_under` instead.
     fn matches_destination(&self, destination: &OutboundDestination) -> bool {
         match destination {
             OutboundDestination::Any => true,
@@ -230,6 +243,7 @@ impl OutboundPeer {
         }
     }
 
+    /// Returns the one of the keywords `lan` and `internet` that covers this peer.
     pub fn lan_or_internet(&self) -> OutboundDestination {
         if self.is_lan {
             OutboundDestination::Lan
@@ -258,6 +272,8 @@ impl InboundSource {
             .ok()
             .filter(|list| list.lint_warnings().is_empty())?;
         let source = list.entries.first()?.from.first()?.clone();
+        // The name is usable if the list's first client is a container name, and is the whole of
+        // `name`.
         let is_same_name =
             matches!(&source, Self::Name(parsed) if parsed.as_str().eq_ignore_ascii_case(name));
         is_same_name.then_some(source)

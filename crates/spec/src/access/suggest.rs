@@ -26,6 +26,8 @@ pub(super) fn corrected_inbound_list(entries: &[&str]) -> Option<String> {
         guess.read_part(part).ok()?;
     }
 
+    // Ports are left over at the end, as in `80, 443`. Guessing their client could open them to
+    // more than was meant.
     let has_ports_without_client = !guess.current.ports.is_empty();
     if has_ports_without_client {
         return None;
@@ -49,6 +51,7 @@ impl InboundGuess {
             .map(correct_keyword_subnet_or_port)
             .collect();
 
+        // `watch` is no part of an entry. Skip it here, and add it as an entry of its own below.
         for word in words.iter().filter(|word| *word != "watch") {
             self.read_word(word, &words)?;
         }
@@ -61,6 +64,13 @@ impl InboundGuess {
     }
 
     /// Reads `word`, which is one of `part_words`.
+    ///
+    /// The first of these roles that fits is taken:
+    ///
+    /// - `from`, or a typo such as `form` right after the ports, ends the entry's ports.
+    /// - A word with a port after a colon, such as `api:80` or `8080:80`, is split in two.
+    /// - A port, such as `80`, is added to the entry or starts the next one.
+    /// - Any other word, such as `api` or `lan`, is a client.
     fn read_word(&mut self, word: &str, part_words: &[String]) -> Result<(), Uncertain> {
         if self.current.is_from_keyword(word) {
             return self.read_from_keyword();
@@ -113,6 +123,7 @@ impl InboundGuess {
             // A comma is missing, as in `22 from lan 443 from any`.
             self.entries
                 .push(std::mem::take(&mut self.current).to_text());
+        // A port among the clients, as in `api db 5432`, might be meant for one of them or for all.
         } else if !self.current.accepts_port(part_words) {
             return Err(Uncertain);
         }
@@ -134,6 +145,7 @@ impl InboundGuess {
             return Err(Uncertain);
         }
 
+        // `none` is a whole list and not a client, so it gets no `from`.
         if entry.ports.is_empty() && entry.clients == ["none"] {
             self.entries.push("none".to_owned());
         } else {
@@ -166,6 +178,7 @@ impl PartialInboundEntry {
     /// Returns whether a port may come next: before the clients, or after a single client, as in
     /// `api 5432`.
     fn accepts_port(&self, part_words: &[String]) -> bool {
+        // A port after a client is unambiguous if the two are the part's only words.
         let is_word_pair = matches!(part_words, [_, _]);
         let follows_only_client = is_word_pair && !self.has_from && self.ports.is_empty();
         self.is_before_clients() || follows_only_client
@@ -177,6 +190,8 @@ impl PartialInboundEntry {
         word == "from" || (follows_ports && is_one_typo_from(word, "from"))
     }
 
+    /// Formats the entry as `<PORTS> from <CLIENTS>`. Without ports, the text starts with a space
+    /// and `from`.
     fn to_text(&self) -> String {
         let ports = self.ports.join(" ");
         let clients = self.clients.join(" ");
@@ -196,6 +211,8 @@ pub(super) fn corrected_outbound_list(entries: &[&str]) -> Option<String> {
     let mut words = Vec::from_iter(entries.iter().flat_map(|entry| entry.split(';')));
     move_ports_after_their_destinations(&mut words);
 
+    // Read the words in order. A port that stands alone, as in `api.example.com 443`, goes to the
+    // destination before it.
     let mut guesses = Vec::new();
     let mut has_bare_port = false;
     for word in words {
@@ -222,6 +239,8 @@ pub(super) fn corrected_outbound_list(entries: &[&str]) -> Option<String> {
 
 /// Reorders `443 to api.example.com` into `api.example.com to 443`.
 fn move_ports_after_their_destinations(words: &mut [&str]) {
+    // Look at each run of three words, and swap the outer two if the run reads
+    // `<PORT> to <DESTINATION>`.
     for destination_index in 2..words.len() {
         let port_index = destination_index - 2;
         if PortRange::looks_like_ports(words[port_index]) && words[port_index + 1] == "to" {
@@ -259,6 +278,7 @@ impl OutboundWord {
             _ => host.to_owned(),
         };
 
+        // The word is just a port, as in `443` or `:443`.
         if PortRange::looks_like_ports(&host_or_ports) {
             return Self::BarePort(host_or_ports);
         }
@@ -280,6 +300,7 @@ impl OutboundGuess {
     fn into_text(self) -> String {
         let Self { destination, ports } = self;
         match ports {
+            // An IPv6 address needs brackets before a port, as in `[2001:db8::1]:25`.
             Some(ports) if destination.contains(':') => format!("[{destination}]:{ports}"),
             Some(ports) => format!("{destination}:{ports}"),
             None => destination,
@@ -293,11 +314,11 @@ fn add_port_to_last_destination(
     guesses: &mut Vec<OutboundGuess>,
     port: String,
 ) -> Result<(), Uncertain> {
-    let last = guesses.last_mut().ok_or(Uncertain)?;
-    if last.ports.is_none() {
-        last.ports = Some(port);
+    let last_guess = guesses.last_mut().ok_or(Uncertain)?;
+    if last_guess.ports.is_none() {
+        last_guess.ports = Some(port);
     } else {
-        let destination = last.destination.clone();
+        let destination = last_guess.destination.clone();
         guesses.push(OutboundGuess {
             destination,
             ports: Some(port),
@@ -324,6 +345,7 @@ fn correct_keyword_subnet_or_port(written: &str) -> String {
     if let Some(keyword) = keyword_for_synonym_or_typo(&lower) {
         return keyword.to_owned();
     }
+    // A subnet with host bits, such as `10.0.0.5/24`, becomes `10.0.0.0/24`.
     if let Some(subnet) = parse_subnet_lenient(&lower) {
         let without_host_bits = ipnetwork::IpNetwork::new(subnet.network(), subnet.prefix());
         return format_subnet(without_host_bits.unwrap_or(subnet));

@@ -76,8 +76,8 @@ impl ServicesAndPorts {
 /// ignoring the label would leave the container open.
 fn parse_access_lists(labels: &BTreeMap<String, String>) -> Result<AccessLists> {
     for (name, value) in labels {
-        // A name such as `image:netpipe.in` is no typo: `strip_image_labels` has given it that
-        // prefix.
+        // Fail on a name that resembles an access list label but is not that label. A name such as
+        // `image:netpipe.in` is no typo: `strip_image_labels` has given it that prefix.
         if !is_marked_as_image_label(name)
             && let Some(label) = guess_access_label_from_typo(name)
             && label != name
@@ -111,6 +111,7 @@ fn parse_access_list<E: AccessEntryGrammar>(
     let list =
         AccessList::parse_lenient(text).map_err(|error| prefix_error_with_label(label, error))?;
     Ok(Some(AccessList {
+        // If the label itself is missing, the text came from the image's label.
         only_narrows: !labels.contains_key(label),
         ..list
     }))
@@ -129,10 +130,13 @@ fn parse_services_and_ports(labels: &BTreeMap<String, String>) -> Result<Service
         return Ok(ServicesAndPorts::default());
     }
 
+    // A missing label is parsed as empty text, which gives no ports.
     let ports = parse_publish_label(labels.get(PUBLISH_LABEL).map_or("", String::as_str))?;
     Ok(ServicesAndPorts { services, ports })
 }
 
+/// Parses port mappings that are separated by commas or whitespace, such as `8080:80, 53:53/udp`,
+/// and checks them against each other.
 fn parse_publish_label(text: &str) -> Result<Vec<PortMapping>> {
     text.split(',')
         .flat_map(str::split_whitespace)
@@ -171,14 +175,18 @@ pub fn guess_access_label_from_typo(name: &str) -> Option<&'static str> {
     // and `netpipe.access.in`.
     const WORDS_TO_SEARCH: usize = 2;
 
-    let start: String = name.chars().take(MAX_EXAMINED_CHARS).collect();
+    let name_start: String = name.chars().take(MAX_EXAMINED_CHARS).collect();
     // The added dots separate the words of a name such as `netpipein`.
-    let separated = start.to_lowercase().replace(LABEL_NAMESPACE, ".netpipe.");
+    let separated = name_start
+        .to_lowercase()
+        .replace(LABEL_NAMESPACE, ".netpipe.");
     let words: Vec<&str> = separated
         .split(|c: char| !c.is_alphabetic())
         .filter(|word| !word.is_empty())
         .collect();
 
+    // Find `netpipe`, with at most one typo, near the start. Then look for a direction in the words
+    // that follow it.
     let namespace_index = words
         .iter()
         .take(WORDS_TO_SEARCH)
@@ -217,7 +225,7 @@ fn unknown_label_error(name: &str) -> Option<Error> {
         .map(|definition| definition.name)
         .filter(|name| is_netpipe_label(name));
     let hint = match find_similar_name(name, known_names.clone()) {
-        Some(near) => format!("did you mean `{near}`?"),
+        Some(similar_name) => format!("did you mean `{similar_name}`?"),
         None => format!("the labels are {}", join_with_commas(known_names)),
     };
 
@@ -235,6 +243,8 @@ pub fn is_netpipe_label(name: &str) -> bool {
 
 /// Returns whether a label is ignored or restricted when the container's image has the same label.
 pub fn is_distrusted_from_image(name: &str) -> bool {
+    // A known label has a policy for images. An unknown one is distrusted if it looks like one of
+    // netpipe's.
     LabelDefinition::find(name).map_or_else(
         || is_netpipe_label(name),
         |definition| definition.image_policy != ImageLabelPolicy::Applies,
@@ -300,6 +310,15 @@ enum LabelFate {
     RemoveWithWarning(String),
 }
 
+/// Decides whether one label is kept. The first case that fits applies:
+///
+/// - An access list, even a mistyped one such as `netpipe.inn`, is kept.
+/// - The service label is kept for a backend, and removed otherwise.
+/// - The publish label of a one-off container is removed.
+/// - An unknown `netpipe.` label, an invalid boolean, or invalid ports of a container that is no
+///   backend, are removed with a warning.
+/// - A label that netpipe does not read, such as `traefik.enable`, is removed silently.
+/// - Any other label is kept, unless it has no effect at this entry point, which gives a warning.
 fn decide_label_fate(name: &str, value: &str, context: &LabelContext) -> LabelFate {
     // An access list stays even if its name or value is wrong. Parsing it later fails the start,
     // whereas dropping it would leave the container open.
@@ -377,14 +396,16 @@ pub fn strip_image_labels(
     labels: &mut BTreeMap<String, String>,
     is_from_image: impl Fn(&str, &str) -> bool,
 ) {
+    // Take all distrusted labels out of the map (`..` is the whole key range). The loop below puts
+    // the valid access lists back under their new names.
     let image_labels = labels.extract_if(.., |name, value| {
         is_from_image(name, value) && is_distrusted_from_image(name)
     });
 
     for (name, value) in Vec::from_iter(image_labels) {
-        let narrows = LabelDefinition::find(&name)
+        let may_narrow = LabelDefinition::find(&name)
             .is_some_and(|definition| definition.image_policy == ImageLabelPolicy::Narrows);
-        if !narrows {
+        if !may_narrow {
             continue;
         }
 
@@ -412,6 +433,7 @@ pub fn is_access_list_label(name: &str) -> bool {
 /// validation reports the conflict.
 pub fn merge_published_ports(published: &mut Vec<PortMapping>, label_ports: &[PortMapping]) {
     for port in label_ports {
+        // A port is free if it shares no host port with those published so far.
         let is_free = published
             .iter()
             .all(|other| other.conflicting_host_port(port).is_none());
@@ -430,6 +452,8 @@ pub fn prefix_error_with_label(label: &str, error: Error) -> Error {
 /// Builds the error for the label `name`, which is a misspelling of `label`. If `value` is a valid
 /// list, a hint shows the whole corrected label.
 fn mistyped_access_label_error(name: &str, value: &str, label: &str) -> Error {
+    // Parse the value under the correct name. If that works, one of the two lists is set, and its
+    // text goes into the hint.
     let AccessLists { inbound, outbound } = parse_single_access_label(label, value)
         .and_then(AccessLists::reject_misleading)
         .unwrap_or_default();

@@ -129,23 +129,26 @@ impl PipeworkAttachArgs {
         format!("{nic}.{vlan}").parse().ok()
     }
 
-    /// Builds the attach request. `name` is the host link's name, and `lookup_link` reports which
-    /// kind of link the host has under a name.
+    /// Builds the attach request. `link_name` is the host link's name, and `lookup_link` reports
+    /// which kind of link the host has under a name.
     ///
     /// # Errors
     /// A usage error if the arguments do not fit the kind of link. A not-found error if the link
     /// does not exist and its name does not imply a kind to create.
     pub fn into_attach_request(
         self,
-        name: &IfName,
+        link_name: &IfName,
         mut lookup_link: impl FnMut(&IfName) -> Result<ExistingLinkKind>,
     ) -> Result<TranslatedAttachRequest> {
-        let existing_kind = lookup_link(name)?;
-        let kind = self.infer_link_kind(name, existing_kind)?;
-        self.reject_mac_on_infiniband(name, kind)?;
-        let existing_vlan_link = self.find_vlan_link_to_move(name, kind, lookup_link)?;
+        // Two kinds are in play: `existing_kind` is what the host has under the name, and `kind` is
+        // how the container gets connected. An existing NIC, for example, gives a macvlan.
+        let existing_kind = lookup_link(link_name)?;
+        let kind = self.infer_link_kind(link_name, existing_kind)?;
+        self.reject_mac_on_infiniband(link_name, kind)?;
+        let existing_vlan_link = self.find_vlan_link_to_move(link_name, kind, lookup_link)?;
 
-        let mut request = self.build_request_with_names(name, kind)?;
+        // Start with a bare request, and fill in the MAC, the VLAN and the address.
+        let mut request = self.build_request_with_names(link_name, kind)?;
         request.mac.clone_from(&self.mac);
         self.apply_vlan_arg(&mut request, kind, existing_vlan_link)?;
         // pipework has no `--vlan-filtering`, so requesting a VLAN on an existing Linux bridge
@@ -157,7 +160,7 @@ impl PipeworkAttachArgs {
         Ok(TranslatedAttachRequest {
             request: request.validated()?,
             keeps_renewing: matches!(&self.address, PipeworkAddress::Dhcp(dhcp) if dhcp.keeps_renewing),
-            warnings: self.ignored_arg_warnings(name, kind),
+            warnings: self.ignored_arg_warnings(link_name, kind),
         })
     }
 
@@ -168,6 +171,7 @@ impl PipeworkAttachArgs {
         kind: LinkKind,
         mut lookup_link: impl FnMut(&IfName) -> Result<ExistingLinkKind>,
     ) -> Result<Option<IfName>> {
+        // `Phys` is the kind that moves the NIC itself into the container.
         if kind != LinkKind::Phys {
             return Ok(None);
         }
@@ -182,9 +186,12 @@ impl PipeworkAttachArgs {
     /// Builds a request that has only the target, the link and the names of the new interfaces.
     fn build_request_with_names(&self, name: &IfName, kind: LinkKind) -> Result<AttachRequest> {
         let link = build_link_spec(kind, name);
+        // The addresses are left empty for `apply_address_arg` to set.
         let mut request = AttachRequest::new(self.guest.clone(), link, Vec::new());
         request.ifname = Some(self.guest_ifname(kind)?);
         request.is_from_pipework = true;
+        // On a bridge, the container gets a veth pair, whose other end stays on the host and needs
+        // a name too.
         if kind.has_host_end() {
             // Without `-l`, pipework names the host's end after the guest's PID, as in `veth1pl4242`.
             request.pid_names = self.options.host_ifname.is_none();
@@ -215,6 +222,8 @@ impl PipeworkAttachArgs {
         warnings
     }
 
+    /// Returns the name of the interface in the container: the one given with `-i`, or else the
+    /// default for this kind of link.
     fn guest_ifname(&self, kind: LinkKind) -> Result<IfName> {
         match (&self.options.ifname, kind) {
             (Some(name), _) => Ok(name.clone()),
@@ -262,27 +271,32 @@ impl PipeworkAttachArgs {
 
     /// Applies the `@<VLAN>` argument: sets the request's VLAN, or on InfiniBand its partition key.
     ///
-    /// With `--direct-phys eth1` and `@10`, the container is to get `eth1.10` rather than `eth1`
-    /// itself, so the request's link is replaced too. It becomes `existing_vlan_link` if the host
-    /// has that link, and otherwise a macvlan.
+    /// What `@10` does depends on the kind of link:
+    ///
+    /// - On a bridge or with a macvlan, it selects VLAN 10.
+    /// - On InfiniBand, it is the partition key `0x10`.
+    /// - On a dummy link, it is ignored.
+    /// - With `--direct-phys eth1`, the container is to get `eth1.10` rather than `eth1` itself, so
+    ///   the request's link is replaced. It becomes `existing_vlan_link` if the host has that link,
+    ///   and otherwise a macvlan.
     fn apply_vlan_arg(
         &self,
         request: &mut AttachRequest,
         kind: LinkKind,
         existing_vlan_link: Option<IfName>,
     ) -> Result<()> {
-        let Some(text) = &self.vlan else {
+        let Some(vlan_text) = &self.vlan else {
             return Ok(());
         };
 
         match (kind, existing_vlan_link) {
             (LinkKind::Dummy, _) => {}
             (LinkKind::Ipoib, _) => {
-                let key = format!("0x{text}").parse();
+                let key = format!("0x{vlan_text}").parse();
                 request.pkey = Some(key.map_err(|_| {
                     Error::usage(format!(
                         "`@{}` is not a partition",
-                        escape_and_truncate(text)
+                        escape_and_truncate(vlan_text)
                     ))
                     .with_hint("on an InfiniBand interface it is a key in hex, as in @8001")
                 })?);
@@ -295,9 +309,9 @@ impl PipeworkAttachArgs {
                 // link is deleted with the macvlan.
                 request.link = build_link_spec(LinkKind::Macvlan, &request.link.name);
                 request.mode = Some(LinkMode::Nic(NicSubinterfaceMode::Passthru));
-                request.vlan = Some(text.parse()?);
+                request.vlan = Some(vlan_text.parse()?);
             }
-            _ => request.vlan = Some(text.parse()?),
+            _ => request.vlan = Some(vlan_text.parse()?),
         }
         Ok(())
     }
@@ -312,6 +326,8 @@ impl PipeworkAttachArgs {
                 }];
                 if let Some(gateway) = *gateway {
                     request.gateways.push(gateway);
+                    // A gateway outside the address's subnet needs a route that puts it directly on
+                    // the link.
                     request.routes = Vec::from_iter(onlink_route_for_gateway(*ip, gateway));
                 }
             }

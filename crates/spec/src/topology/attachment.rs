@@ -46,6 +46,7 @@ static SHAPE_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TrafficShape>> =
 
 /// The keys allowed in an attachment.
 pub(super) static ATTACHMENT_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
+    // In these lists of names, `address/addresses` is one key with two spellings.
     let extra_keys = allowed_keys_from_names("wait shape peer-shape target");
     [
         allowed_keys_from_names("link address/addresses"),
@@ -85,6 +86,7 @@ pub(super) fn parse_attachments(
     match &section.value {
         YamlValue::Empty => Vec::new(),
         YamlValue::List(_) => {
+            // In the list form, no key above an item names its target.
             let parent_target = None;
             parse_one_or_many(section, SECTION_KEY, |item, path| {
                 parse_attachment(item, path, parent_target, problems)
@@ -110,6 +112,8 @@ fn parse_attachments_of_target(
     problems: &mut FileProblems,
 ) -> Vec<AttachmentItem> {
     let path = join_key_path(SECTION_KEY, &entry.key);
+    // The key must be a valid target. If it is not, `ok_or_add` records the problem and returns
+    // `None`.
     let Some(target) =
         problems.ok_or_add(entry.position, SECTION_KEY, entry.key.parse::<TargetArg>())
     else {
@@ -131,19 +135,19 @@ fn parse_attachments_of_target(
     })
 }
 
-/// Parses and validates one attachment. `target` is the mapping key above the attachment, or `None`
-/// in the list form. Returns `None` after adding a problem if the attachment is invalid.
+/// Parses and validates one attachment. `parent_target` is the mapping key above the attachment, or
+/// `None` in the list form. Returns `None` after adding a problem if the attachment is invalid.
 fn parse_attachment(
     node: &YamlNode,
     path: &str,
-    target: Option<&TargetArg>,
+    parent_target: Option<&TargetArg>,
     problems: &mut FileProblems,
 ) -> Option<AttachmentItem> {
     let fields = parse_mapping_with_known_keys(node, path, &ATTACHMENT_KEYS, problems)?;
     let initial_problem_count = problems.count();
 
     // Parse every key before giving up, so that all problems are reported at once.
-    let target = parse_target(&fields, target, problems);
+    let target = parse_target(&fields, parent_target, problems);
     let link: Option<LinkArg> = fields.parse_one("link", problems);
     fields.require_key("link", "specify the link: link: br0", problems);
 
@@ -154,6 +158,7 @@ fn parse_attachment(
     let peer_shape = parse_traffic_shape(&fields, "peer-shape", problems);
     let wait = fields
         .parse_one_with("wait", problems, parse_wait_as_bool_or_seconds)
+        // A missing or invalid `wait` and `wait: false` all end up as `None`.
         .flatten();
 
     // Build the attach request, unless the target or the link failed to parse.
@@ -171,6 +176,8 @@ fn parse_attachment(
         None => reject_peer_keys(&fields, problems),
     }
 
+    // A key that failed to parse has left a default in its place. Validating such a request could
+    // report mistakes that the file does not have.
     let has_new_problems = problems.count() > initial_problem_count;
     if has_new_problems {
         return None;
@@ -271,6 +278,8 @@ fn build_attach_request(
     let mut request = AttachRequest::new(target, placeholder_link, addresses);
     request.config = config;
 
+    // A plain name such as `br0` is the link itself. The other forms keep the placeholder's name,
+    // and record what they do reveal: the network, the peer, or the kind of link.
     match link {
         LinkArg::Link(link) => request.link = link.clone(),
         LinkArg::Network(name) => {
@@ -285,6 +294,8 @@ fn build_attach_request(
     request
 }
 
+/// Parses the keys that correspond to options of `netpipe attach`, such as `mtu` and `vlan`.
+/// Invalid values are added to `problems`.
 fn parse_attach_link_options(
     fields: &MappingFields<'_>,
     problems: &mut FileProblems,
@@ -313,12 +324,14 @@ fn parse_sysctls(fields: &MappingFields<'_>, problems: &mut FileProblems) -> Vec
         return fields.parse_list("sysctl", problems);
     };
 
+    // In the mapping form, each entry is turned into the text `<KEY>=<VALUE>`, and parsed like an
+    // item of the list form.
     let path = fields.key_path("sysctl");
     entries
         .iter()
         .filter_map(|entry| {
-            let path = join_key_path(&path, &entry.key);
-            parse_scalar(&entry.node, &path, problems, |text| {
+            let entry_path = join_key_path(&path, &entry.key);
+            parse_scalar(&entry.node, &entry_path, problems, |text| {
                 format!("{}={text}", entry.key).parse()
             })
         })
@@ -335,6 +348,8 @@ fn parse_wait_as_bool_or_seconds(text: &str) -> Result<Option<u32>> {
     }
 }
 
+/// Parses the mapping under `key`, which is `shape` or `peer-shape`. Returns `None` if the key is
+/// absent, or after adding a problem.
 fn parse_traffic_shape(
     fields: &MappingFields<'_>,
     key: &str,
@@ -343,9 +358,10 @@ fn parse_traffic_shape(
     let node = fields.value_node(key)?;
     let path = fields.key_path(key);
     let initial_problem_count = problems.count();
-    let fields = parse_mapping_with_known_keys(node, &path, &SHAPE_OPTIONS.list_keys(), problems)?;
+    let shape_fields =
+        parse_mapping_with_known_keys(node, &path, &SHAPE_OPTIONS.list_keys(), problems)?;
     let skipped_keys = [];
-    let shape = SHAPE_OPTIONS.read_options(&fields, &skipped_keys, problems)?;
+    let shape = SHAPE_OPTIONS.read_options(&shape_fields, &skipped_keys, problems)?;
 
     if problems.count() > initial_problem_count {
         return None;

@@ -36,6 +36,8 @@ pub(super) fn check_topology(topology: &Topology, problems: &mut FileProblems) {
 /// Checks that no interface name is used twice within a target, and no `host-ifname` twice on the
 /// host.
 fn check_unique_ifnames(topology: &Topology, problems: &mut FileProblems) {
+    // Each map leads from a name to the key path of the attachment that uses it, such as
+    // `attachments.web[0]`. So `insert` returns a path exactly when the name was taken before.
     let mut target_ifnames: HashMap<TargetIfName<'_>, &str> = HashMap::new();
     let mut host_ifnames: HashMap<&IfName, &str> = HashMap::new();
 
@@ -105,12 +107,14 @@ fn check_veths_defined_once(topology: &Topology, problems: &mut FileProblems) {
             item.request.ifname.is_some() && item.request.peer_ifname.is_some()
         };
 
-        if let Some(other) = veths.get(&(&peer.target, &item.request.target))
-            && !(names_both_ends(item) && names_both_ends(other))
+        // Look for an earlier attachment with the two ends swapped. That is a mistake, unless both
+        // attachments name both of their interfaces.
+        if let Some(reverse_item) = veths.get(&(&peer.target, &item.request.target))
+            && !(names_both_ends(item) && names_both_ends(reverse_item))
         {
             let error = Error::usage(format!(
                 "this is the veth pair of {} again, from its other end",
-                other.path
+                reverse_item.path
             ))
             .with_hint(
                 "list a veth pair at one of its ends; for two pairs, specify all four interfaces",
@@ -159,9 +163,12 @@ impl<'t> NetworkIndex<'t> {
         if item.request.no_register {
             return None;
         }
+        // A network that is named with `network:` or `net:<NAME>` needs no guessing.
         if let Some(name) = &item.request.network {
             return Some(name.to_string());
         }
+        // Of the remaining kinds of link, just a plain name such as `br0` can be matched with the
+        // file's networks.
         let LinkArg::Link(link) = &item.link else {
             return None;
         };
@@ -274,6 +281,7 @@ struct DeclaredLink<'t> {
     section: &'static str,
 }
 
+/// Returns the file's bridges, followed by its tunnels.
 fn declared_host_links(topology: &Topology) -> impl Iterator<Item = DeclaredLink<'_>> {
     let bridges = topology.bridges.iter().map(|bridge| DeclaredLink {
         name: &bridge.name,
@@ -312,6 +320,7 @@ fn check_unique_host_link_names(topology: &Topology, problems: &mut FileProblems
 /// Checks that no link is a port of two bridges.
 fn check_ports_have_one_bridge(topology: &Topology, problems: &mut FileProblems) {
     let mut bridge_by_port: HashMap<&IfName, &IfName> = HashMap::new();
+    // First compare the bridges' lists of ports with each other.
     for bridge in &topology.bridges {
         for port in &bridge.ports {
             let path = format!("bridges.{}.port", bridge.name);
@@ -323,6 +332,8 @@ fn check_ports_have_one_bridge(topology: &Topology, problems: &mut FileProblems)
         }
     }
 
+    // A tunnel can also name its bridge itself. A bridge that lists the tunnel as a port must then
+    // be that same bridge.
     for tunnel in &topology.tunnels {
         let name = &tunnel.spec.name;
         if let Some(bridge) = &tunnel.spec.bridge
@@ -347,6 +358,8 @@ fn collect_lower_links(topology: &Topology) -> HashMap<&IfName, Vec<&IfName>> {
 
     for tunnel in &topology.tunnels {
         let spec = &tunnel.spec;
+        // A tunnel is above its `dev`, the link through which its packets leave, and below the
+        // bridge of which it is a port.
         lower_links.entry(&spec.name).or_default().extend(&spec.dev);
         if let Some(bridge) = &spec.bridge {
             lower_links.entry(bridge).or_default().push(&spec.name);
@@ -382,6 +395,7 @@ fn report_cycle(
             position, section, ..
         }) = declarations.get(top)
         {
+            // List the rest of the cycle in order, starting after `top` and wrapping around.
             let others = [&cycle[index + 1..], &cycle[..index]].concat();
             let error = stacking_cycle_error(top, &others);
             problems.add(*position, &format!("{section}.{top}"), error);
@@ -421,17 +435,20 @@ fn find_link_stacking_cycles<'t>(
     let mut path = SearchPath::default();
     path.push(start);
     while let Some(step) = path.steps.last_mut() {
+        // When all links below the current one have been tried, go back up one step.
         let Some(child) = step.take_next_child(lower_links) else {
             path.pop();
             continue;
         };
 
         if let Some(&index) = path.index_by_link.get(child) {
-            // The child is already on the path, so it closes a cycle.
+            // The child is already on the path, so it closes a cycle, which runs from the child's
+            // position to the end of the path.
             if cycles.len() < MAX_CYCLES_PER_STARTING_LINK {
                 cycles.push(path.steps[index..].iter().map(|step| step.link).collect());
             }
         } else if visited.insert(child) {
+            // Descend into a link that no search has reached yet.
             path.push(child);
         }
     }
@@ -469,6 +486,8 @@ struct SearchStep<'t> {
 }
 
 impl<'t> SearchStep<'t> {
+    /// Returns the next of the links directly below this one, or `None` when all have been
+    /// returned.
     fn take_next_child(
         &mut self,
         lower_links: &HashMap<&'t IfName, Vec<&'t IfName>>,

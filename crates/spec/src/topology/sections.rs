@@ -61,6 +61,8 @@ pub(super) fn parse_networks(
     parse_named_entries(node, "networks", problems, parse_network)
 }
 
+/// Parses one network, whose name is the entry's key. `path` is the entry's key path for messages,
+/// such as `networks.lan`.
 fn parse_network(
     entry: &YamlMapEntry,
     path: &str,
@@ -82,6 +84,7 @@ fn parse_network(
         return None;
     }
 
+    // Every key is valid by itself, so check them against each other.
     let request = options.into_request().and_then(NetworkRequest::validated);
     let request = problems.ok_or_add(fields.position, path, request)?;
     Some(NetworkItem {
@@ -146,12 +149,14 @@ pub(super) fn parse_bridges(
     parse_named_entries(node, "bridges", problems, parse_bridge)
 }
 
+/// Parses one bridge, whose name is the entry's key, together with its ports.
 fn parse_bridge(
     entry: &YamlMapEntry,
     path: &str,
     problems: &mut FileProblems,
 ) -> Option<BridgeItem> {
     let initial_problem_count = problems.count();
+    // The name is parsed as a `LinkSpec`, so it may have a prefix that gives the kind of bridge.
     let name: Option<LinkSpec> = problems.ok_or_add(entry.position, path, entry.key.parse());
     let fields = parse_mapping_with_known_keys(&entry.node, path, &BRIDGE_KEYS, problems)?;
     // A port may be a mapping with keys of its own, which the option `--port` cannot express, so
@@ -170,6 +175,7 @@ fn parse_bridge(
     if problems.count() > initial_problem_count {
         return None;
     }
+    // `into_bridge_item` knows just the options, so the position and the ports are filled in here.
     Some(BridgeItem {
         position: entry.position,
         ports,
@@ -261,6 +267,8 @@ pub(super) fn parse_tunnels(
     parse_named_entries(node, "tunnels", problems, parse_tunnel)
 }
 
+/// Parses one tunnel, whose name is the entry's key. The keys are checked against each other once
+/// each of them is valid.
 fn parse_tunnel(
     entry: &YamlMapEntry,
     path: &str,
@@ -293,6 +301,8 @@ fn read_tunnel_spec(
     let encap_options = TUNNEL_ENCAP_OPTIONS.read_options(fields, NO_SKIPPED_KEYS, problems)?;
     let link_options = TUNNEL_LINK_OPTIONS.read_options(fields, NO_SKIPPED_KEYS, problems)?;
 
+    // Combine the two groups of options: how the packets are encapsulated, and the tunnel's bridge
+    // and addresses. The `peer` key adds further remote hosts.
     let mut spec = link_options.merge_into_spec(encap_options.into_spec(kind?, name?));
     spec.peers
         .extend(fields.parse_comma_list_with("peer", problems, parse_ip));
@@ -318,6 +328,7 @@ pub(super) fn parse_port_vlans(
     parse_named_entries(node, "vlans", problems, parse_port_vlan_item)
 }
 
+/// Parses the VLANs of one bridge port, whose name is the entry's key.
 fn parse_port_vlan_item(
     entry: &YamlMapEntry,
     path: &str,
@@ -327,12 +338,16 @@ fn parse_port_vlan_item(
     let fields = parse_mapping_with_known_keys(&entry.node, path, &VLAN_KEYS, problems)?;
     fields.require_key("bridge", "specify the port's bridge", problems);
 
+    // Collect the VLANs to add to the port. A YAML list such as `[10, 20-29]` is joined with
+    // commas, and parsed as one set.
     let mut added = PortVlans::default();
     let tagged = fields.parse_joined_list("tagged", ",", problems, str::parse);
     added.add_tagged(&tagged.unwrap_or_default());
     let untagged = fields.parse_joined_list("untagged", ",", problems, str::parse);
     added.add_untagged(&untagged.unwrap_or_default());
 
+    // The PVID is the VLAN into which the port puts untagged frames, so it has to be one of the
+    // port's VLANs.
     added.pvid = fields.parse_one("pvid", problems);
     if added.pvid.is_some_and(|id| !added.contains(id)) {
         let error = Error::usage("the port is not in this VLAN");

@@ -54,6 +54,7 @@ pub(super) enum YamlValue {
 impl YamlValue {
     fn from_scalar(text: &str, style: ScalarStyle) -> Self {
         let is_null = ["", "~", "null", "Null", "NULL"].contains(&text);
+        // Just an unquoted (`Plain`) scalar can be null. A quoted `"null"` is text.
         if style == ScalarStyle::Plain && is_null {
             Self::Empty
         } else {
@@ -120,6 +121,8 @@ pub(super) fn parse(text: &str, problems: &mut FileProblems) -> Option<Rc<YamlNo
             )),
         };
         if let Err((position, error)) = result {
+            // The key path is empty, because an error in the YAML itself is located by its position
+            // alone.
             builder.problems.add(position, "", error);
             return None;
         }
@@ -131,6 +134,7 @@ pub(super) fn parse(text: &str, problems: &mut FileProblems) -> Option<Rc<YamlNo
 fn marker_to_position(mark: Marker) -> FilePosition {
     FilePosition {
         line: mark.line(),
+        // The YAML parser counts lines from 1, but columns from 0.
         column: mark.col() + 1,
     }
 }
@@ -148,6 +152,12 @@ struct TreeBuilder<'p> {
 }
 
 impl TreeBuilder<'_> {
+    /// Applies one of the YAML parser's events to the tree.
+    ///
+    /// - A scalar, such as `br0`, is complete at once, and joins the innermost open collection.
+    /// - The start of a list or mapping opens a collection on the stack.
+    /// - The end of one pops it, and adds it to the collection around it.
+    /// - An alias adds the node of its anchor once more.
     fn handle_event(&mut self, event: Event<'_>, span: Span) -> Result<(), FatalParseError> {
         let position = marker_to_position(span.start);
         match event {
@@ -210,6 +220,7 @@ impl TreeBuilder<'_> {
             ));
         };
         self.add_to_node_count(position, completed.node_count)?;
+        // The alias shares the anchor's node, and defines no anchor of its own.
         self.add_completed_node(completed, NO_ANCHOR)
     }
 
@@ -254,6 +265,8 @@ impl TreeBuilder<'_> {
 
     /// Rejects a list or mapping in the position of a mapping key.
     fn reject_collection_as_key(&self, position: FilePosition) -> Result<(), FatalParseError> {
+        // A mapping with no pending key is waiting for a key, so the collection that starts here
+        // would be that key.
         match self.stack.last().map(|collection| &collection.items) {
             Some(CollectionItems::Map(OpenMapping {
                 pending_key: None, ..
@@ -266,6 +279,8 @@ impl TreeBuilder<'_> {
         }
     }
 
+    /// Finishes the innermost open list or mapping, and adds it to its parent. A mapping's `<<`
+    /// keys are merged now.
     fn close_collection(&mut self) -> Result<(), FatalParseError> {
         let Some(collection) = self.stack.pop() else {
             return Ok(());
@@ -376,6 +391,7 @@ impl OpenMapping {
         node: Rc<YamlNode>,
         problems: &mut FileProblems,
     ) -> Result<(), FatalParseError> {
+        // Without a pending key, the node is a key, and waits for its value.
         let Some(pending_key) = self.pending_key.take() else {
             self.pending_key = Some(PendingKey {
                 position: node.position,
@@ -385,6 +401,8 @@ impl OpenMapping {
             return Ok(());
         };
 
+        // The node is the value of the pending key. A `<<` entry is set aside for merging, and a
+        // duplicate key is reported without stopping the parse.
         let position = pending_key.position;
         let key = pending_key.text;
         if pending_key.is_merge_key {
@@ -442,6 +460,7 @@ fn apply_merge_key(
             }
             Ok(())
         }
+        // A list merges several mappings, as in `<<: [*a, *b]`. The earlier ones take precedence.
         YamlValue::List(list) if list.iter().all(is_mapping) => {
             for item in list {
                 apply_merge_key(entries, keys, position, item)?;
