@@ -9,6 +9,7 @@
 //! rarely needed. Ignored flags, such as `--enable-pprof`, concern features that netpipe lacks, and
 //! are accepted so that the server still starts.
 
+/// Whether a flag takes a value or is a switch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FlagValueKind {
     /// The flag takes a value. The string is the value's placeholder in the help.
@@ -69,6 +70,7 @@ pub fn find_flag_definition(name: &str) -> Option<&'static ServerFlagDefinition>
             .iter()
             .find(|flag| flag.name == candidate || flag.alias == Some(candidate))
     };
+    // Try the name as written first, and then without the prefix.
     find(name).or_else(|| find(unprefixed))
 }
 
@@ -89,6 +91,7 @@ const fn define_value_flag(
     }
 }
 
+/// Defines a switch that the help lists. `default` is `"true"` or `"false"`.
 const fn define_bool_flag(
     name: &'static str,
     default: &'static str,
@@ -106,6 +109,7 @@ const fn define_bool_flag(
 
 /// Defines a flag that works, but that the help does not list.
 const fn define_hidden_flag(name: &'static str, default: &'static str) -> ServerFlagDefinition {
+    // The empty help text is what keeps the flag out of the help.
     define_value_flag(name, "VALUE", default, "")
 }
 

@@ -86,8 +86,9 @@ impl BoltReader {
         let path_text = path.display();
         let read_error = || format!("cannot read `{path_text}`");
         let file = File::open(path).or_fail_with(read_error)?;
-        let size = file.metadata().or_fail_with(read_error)?.len();
+        let file_size = file.metadata().or_fail_with(read_error)?.len();
 
+        // The meta page with the higher transaction ID describes the latest state.
         let newest = read_valid_meta_pages(&file)
             .into_iter()
             .max_by_key(|meta| meta.txn_id);
@@ -97,8 +98,9 @@ impl BoltReader {
         })?;
 
         let page_size = meta.page_size as usize;
+        // The file must be large enough for all the pages that the meta page counts.
         match meta.page_count.checked_mul(page_size as u64) {
-            Some(min_size) if min_size <= size => Ok(Self {
+            Some(min_size) if min_size <= file_size => Ok(Self {
                 file,
                 page_size,
                 root_page: meta.root_page,
@@ -191,6 +193,8 @@ impl<'r> TreeWalk<'r> {
             visit(element.key, element.value)
         };
 
+        // A small bucket has no pages of its own, and carries its single leaf right after its
+        // header. Any other bucket names the root page of its tree.
         match u64_at(bucket, BUCKET_ROOT_OFFSET)? {
             INLINE_BUCKET_ROOT => {
                 let page = bucket.get(BUCKET_HEADER_BYTES..).unwrap_or_default();
@@ -206,6 +210,8 @@ impl<'r> TreeWalk<'r> {
         self.walk_subtree(root, depth, visit)
     }
 
+    /// Visits the leaf elements below the page `id`, from left to right. `depth` is the page's
+    /// distance from the root.
     fn walk_subtree(&self, id: u64, depth: usize, visit: LeafElementVisitor<'_>) -> Result<()> {
         if depth > MAX_TREE_DEPTH {
             return Err(damaged_snapshot_error("its tree is too deep"));
@@ -231,21 +237,24 @@ impl<'r> TreeWalk<'r> {
         if !(FIRST_DATA_PAGE_ID..reader.page_count).contains(&id) {
             return Err(damaged_snapshot_error("it refers to a missing page"));
         }
+        // Read just the header first, because it tells how long the page is.
         let mut header = [0; PAGE_HEADER_BYTES];
         reader.read_at_page(id, &mut header)?;
 
         // Data that does not fit into one page continues in the following pages, its overflow
         // pages.
-        let count = u64::from(u32_at(&header, PAGE_OVERFLOW_OFFSET)?) + 1;
+        let pages_to_read = u64::from(u32_at(&header, PAGE_OVERFLOW_OFFSET)?) + 1;
+        // Refuse a page that claims another ID, that runs past the last page, or that would make
+        // the walk read more pages than the file has.
         let has_wrong_id = u64_at(&header, PAGE_ID_OFFSET)? != id;
-        let ends_beyond_file = id + count > reader.page_count;
-        let exceeds_budget = count > self.page_budget.get();
+        let ends_beyond_file = id + pages_to_read > reader.page_count;
+        let exceeds_budget = pages_to_read > self.page_budget.get();
         if has_wrong_id || ends_beyond_file || exceeds_budget {
             return Err(damaged_snapshot_error("a page has the wrong number"));
         }
-        self.page_budget.set(self.page_budget.get() - count);
+        self.page_budget.set(self.page_budget.get() - pages_to_read);
 
-        let size = usize::try_from(count * reader.page_size as u64)
+        let size = usize::try_from(pages_to_read * reader.page_size as u64)
             .map_err(|_| damaged_snapshot_error("a page is too large"))?;
         let mut page = vec![0; size];
         reader.read_at_page(id, &mut page)?;
@@ -253,6 +262,7 @@ impl<'r> TreeWalk<'r> {
     }
 }
 
+/// Visits the elements of one leaf, which is a page of a tree or the inline page of a small bucket.
 fn visit_leaf_page(page: &[u8], visit: LeafElementVisitor<'_>) -> Result<()> {
     if u16_at(page, PAGE_FLAGS_OFFSET)? != LEAF_PAGE_FLAG {
         return Err(damaged_snapshot_error("a bucket is not a leaf"));
@@ -289,6 +299,7 @@ fn parse_leaf_element(page: &[u8], offset: usize) -> Result<LeafElement<'_>> {
     })
 }
 
+/// The fields of a meta page that the reader needs.
 struct MetaPage {
     page_size: u32,
     root_page: u64,
@@ -301,14 +312,16 @@ struct MetaPage {
 /// tried.
 fn read_valid_meta_pages(file: &File) -> Vec<MetaPage> {
     let first = read_meta_page(file, 0);
-    let sizes = match &first {
+    let candidate_page_sizes = match &first {
         Some(meta) => vec![meta.page_size],
         None => (MIN_PAGE_SIZE.ilog2()..=MAX_PAGE_SIZE.ilog2())
             .map(|bits| 1 << bits)
             .collect(),
     };
 
-    let second = sizes.into_iter().find_map(|size| {
+    // A guess of the page size is right if a valid meta page starts at that offset and states the
+    // same size.
+    let second = candidate_page_sizes.into_iter().find_map(|size| {
         let meta = read_meta_page(file, u64::from(size))?;
         (meta.page_size == size).then_some(meta)
     });
@@ -319,14 +332,15 @@ fn read_valid_meta_pages(file: &File) -> Vec<MetaPage> {
 fn read_meta_page(file: &File, start: u64) -> Option<MetaPage> {
     let mut page = [0; PAGE_HEADER_BYTES + META_CHECKSUM_OFFSET + size_of::<u64>()];
     file.read_exact_at(&mut page, start).ok()?;
-    let meta = page.get(PAGE_HEADER_BYTES..)?;
-    let read_u32 = |offset| u32_at(meta, offset).ok();
-    let read_u64 = |offset| u64_at(meta, offset).ok();
+    let meta_bytes = page.get(PAGE_HEADER_BYTES..)?;
+    let read_u32 = |offset| u32_at(meta_bytes, offset).ok();
+    let read_u64 = |offset| u64_at(meta_bytes, offset).ok();
 
     let page_size = read_u32(META_PAGE_SIZE_OFFSET)?;
+    // The checksum is the FNV-1a hash of the meta fields before it.
     let is_valid = read_u32(META_MAGIC_OFFSET)? == MAGIC
         && read_u32(META_VERSION_OFFSET)? == FORMAT_VERSION
-        && read_u64(META_CHECKSUM_OFFSET)? == fnv1a(meta.get(..META_CHECKSUM_OFFSET)?)
+        && read_u64(META_CHECKSUM_OFFSET)? == fnv1a(meta_bytes.get(..META_CHECKSUM_OFFSET)?)
         && page_size.is_power_of_two()
         && (MIN_PAGE_SIZE..=MAX_PAGE_SIZE).contains(&page_size);
 

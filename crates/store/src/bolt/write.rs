@@ -111,6 +111,7 @@ impl<'f> BoltWriter<'f> {
         ))?;
 
         let page_count = self.pages.next_id;
+        // Write both meta pages. They point to the same root and freelist.
         for id in 0..FIRST_DATA_PAGE_ID {
             let page = encode_meta_page(id, root, freelist_page, page_count);
             self.pages
@@ -121,6 +122,7 @@ impl<'f> BoltWriter<'f> {
     }
 }
 
+/// Appends pages to the file. A page's ID is its position in the file, counted in pages.
 #[derive(Debug)]
 struct PageWriter<'f> {
     file: &'f File,
@@ -131,6 +133,7 @@ impl PageWriter<'_> {
     /// Writes a page with its overflow pages, and returns its id.
     fn write(&mut self, mut page: Vec<u8>) -> io::Result<u64> {
         let id = self.next_id;
+        // Pad with zeros to a whole number of pages.
         page.resize(page.len().next_multiple_of(PAGE_BYTES), 0);
         self.file.write_all_at(&page, id * PAGE_BYTES as u64)?;
         self.next_id += (page.len() / PAGE_BYTES) as u64;
@@ -140,6 +143,8 @@ impl PageWriter<'_> {
     /// Writes a branch or leaf page, and returns the branch element that points to it.
     fn write_elements(&mut self, elements: &[PageElement]) -> io::Result<PageElement> {
         let size = PAGE_HEADER_BYTES + elements.iter().map(PageElement::encoded_len).sum::<usize>();
+        // Elements that exceed one page, as a large value does, continue in the following pages,
+        // which are called overflow pages.
         let overflow_pages = size.div_ceil(PAGE_BYTES) - 1;
         let page = encode_branch_or_leaf_page(self.next_id, overflow_pages, elements)?;
         let first = elements.first().ok_or(io::ErrorKind::InvalidInput)?;
@@ -150,6 +155,7 @@ impl PageWriter<'_> {
     }
 }
 
+/// One entry of a branch or leaf page: a key, with either a child page or a value.
 #[derive(Debug)]
 struct PageElement {
     key: Vec<u8>,
@@ -183,6 +189,7 @@ struct TreeLevel {
     elements: Vec<PageElement>,
     /// The encoded size of `elements`, in bytes.
     size: usize,
+    /// The level above, which comes into being when this level writes its first page.
     parent: Option<Box<TreeLevel>>,
 }
 
@@ -195,8 +202,8 @@ impl TreeLevel {
         pages: &mut PageWriter<'_>,
     ) -> io::Result<()> {
         let is_full = PAGE_HEADER_BYTES + self.size + element.encoded_len() > PAGE_BYTES;
-        if is_full && let Some(page_len) = self.count_elements_to_write(&element) {
-            self.write_page(page_len, pages)?;
+        if is_full && let Some(element_count) = self.count_elements_to_write(&element) {
+            self.write_page(element_count, pages)?;
         }
 
         self.size += element.encoded_len();
@@ -215,9 +222,10 @@ impl TreeLevel {
         }
     }
 
-    /// Writes the first `page_len` elements as a page, and links that page into the parent level.
-    fn write_page(&mut self, page_len: usize, pages: &mut PageWriter<'_>) -> io::Result<()> {
-        let page_elements: Vec<_> = self.elements.drain(..page_len).collect();
+    /// Writes the first `element_count` elements as a page, and links that page into the parent
+    /// level.
+    fn write_page(&mut self, element_count: usize, pages: &mut PageWriter<'_>) -> io::Result<()> {
+        let page_elements: Vec<_> = self.elements.drain(..element_count).collect();
         self.size = self.elements.iter().map(PageElement::encoded_len).sum();
 
         let branch_element = pages.write_elements(&page_elements)?;
@@ -248,6 +256,8 @@ fn encode_bucket_header(root_page: u64) -> Vec<u8> {
 
 /// Encodes the value of a bucket that contains its only leaf.
 fn encode_inline_bucket(elements: &[PageElement]) -> io::Result<Vec<u8>> {
+    // The root page 0 marks a bucket as inline. The inline leaf is no page of the file, so its ID
+    // is 0 too.
     let no_page = 0;
     let overflow_pages = 0;
     let mut value = encode_bucket_header(no_page);
@@ -261,6 +271,8 @@ fn encode_inline_bucket(elements: &[PageElement]) -> io::Result<Vec<u8>> {
 
 /// Encodes the meta page `id`, with `id` also as its transaction id.
 fn encode_meta_page(id: u64, root: u64, freelist_page: u64, page_count: u64) -> Vec<u8> {
+    // The fields follow bbolt's `Meta`: four 32-bit values, five 64-bit values, and a checksum of
+    // them all.
     let flags = 0;
     let mut meta = [MAGIC, FORMAT_VERSION, PAGE_BYTES as u32, flags]
         .map(u32::to_le_bytes)
@@ -298,6 +310,8 @@ fn encode_branch_or_leaf_page(
 ) -> io::Result<Vec<u8>> {
     let too_large = |_| io::Error::from(io::ErrorKind::FileTooLarge);
     let to_u32 = |value| u32::try_from(value).map_err(too_large);
+    // All elements of a page are of one kind, so the first tells whether the page is a branch or a
+    // leaf.
     let kind = match elements.first().map(|element| &element.body) {
         Some(ElementPayload::Child(_)) => BRANCH_PAGE_FLAG,
         _ => LEAF_PAGE_FLAG,
@@ -305,6 +319,7 @@ fn encode_branch_or_leaf_page(
     let count = u16::try_from(elements.len()).map_err(too_large)?;
     let mut out = encode_page_header(id, kind, count, to_u32(overflow)?);
 
+    // First write the fixed-size elements. The keys and values will start after the last of them.
     let mut key_start = PAGE_HEADER_BYTES + elements.len() * PAGE_ELEMENT_BYTES;
     for element in elements {
         // Each element stores the distance from itself to its key.
@@ -312,9 +327,9 @@ fn encode_branch_or_leaf_page(
         let position = to_u32(key_start - element_start)?;
         let key_len = to_u32(element.key.len())?;
         match &element.body {
-            ElementPayload::Child(id) => {
+            ElementPayload::Child(child_id) => {
                 out.extend([position, key_len].map(u32::to_le_bytes).concat());
-                out.extend(id.to_le_bytes());
+                out.extend(child_id.to_le_bytes());
             }
             ElementPayload::Value(flags, value) => {
                 let fields = [*flags, position, key_len, to_u32(value.len())?];
@@ -324,6 +339,7 @@ fn encode_branch_or_leaf_page(
         key_start += element.key.len() + element.value().len();
     }
 
+    // Then append each key with its value, in the order that the positions above assume.
     for element in elements {
         out.extend(&element.key);
         out.extend(element.value());

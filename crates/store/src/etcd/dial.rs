@@ -70,7 +70,7 @@ impl KvClientConfig {
     /// linearizable read within that time, because a member without a quorum accepts connections
     /// too.
     pub(super) async fn connect_to_responsive_member(&self) -> Result<EtcdConnection> {
-        let Some(limit) = self.probe_timeout else {
+        let Some(time_limit) = self.probe_timeout else {
             return self.connect().await;
         };
 
@@ -78,12 +78,15 @@ impl KvClientConfig {
         let transport = config.build_transport()?;
         let member_count = u32::try_from(config.endpoints.len()).unwrap_or(u32::MAX);
         // Divide the time so that even the last attempt starts with a share of it left.
-        let stagger = NEXT_MEMBER_DIAL_DELAY.min(limit / member_count.saturating_add(1));
+        let stagger = NEXT_MEMBER_DIAL_DELAY.min(time_limit / member_count.saturating_add(1));
 
+        // Race the members against each other, all within the one time limit.
         let race = config.race_members(transport.clone(), stagger);
-        match timeout(limit, race).await {
+        match timeout(time_limit, race).await {
             Ok(result) => result,
-            Err(_) => Err(transport.unreachable_error(&format!("no response within {limit:?}"))),
+            Err(_) => {
+                Err(transport.unreachable_error(&format!("no response within {time_limit:?}")))
+            }
         }
     }
 
@@ -99,6 +102,8 @@ impl KvClientConfig {
         attempts.spawn(self.start_attempt(first_transport));
 
         loop {
+            // Wait until an attempt finishes, whether it has succeeded or failed, or until it is
+            // time to start the next.
             tokio::select! {
                 Some(Ok(result)) = attempts.join_next() => return result,
                 () = sleep(stagger) => {}
@@ -113,6 +118,8 @@ impl KvClientConfig {
         }
     }
 
+    /// Builds the future of one connection attempt through `transport`. `use<>` says that the
+    /// future does not borrow `self`, so that it can be spawned.
     fn start_attempt(
         &self,
         transport: FailoverTransport,
@@ -134,6 +141,8 @@ impl KvClientConfig {
         config.endpoints.clear();
 
         for url in &self.list_member_urls() {
+            // An ordinary URL is kept as it is. An `srv:` endpoint stands for the members that DNS
+            // lists.
             let Some((domain, name)) = url.srv_domain_and_name() else {
                 config.endpoints.push(url.clone());
                 continue;
@@ -156,6 +165,8 @@ impl KvClientConfig {
         self.endpoints.iter().cloned().chain(additional).collect()
     }
 
+    /// Builds the transport from endpoints that are already resolved, unlike
+    /// `resolve_and_build_transport`.
     fn build_transport(&self) -> Result<FailoverTransport> {
         let config = self.clone();
         Ok(FailoverTransport::new(
@@ -173,6 +184,8 @@ impl KvClientConfig {
             return Err(Error::usage("no member of the store is given"));
         }
 
+        // An address without a scheme uses TLS if TLS is configured. The TLS files are read once,
+        // and not at all if no configured endpoint uses TLS.
         let default_to_tls = self.tls.is_configured();
         let uses_tls =
             |url: &MemberEndpointUrl| url.format_url(default_to_tls).starts_with("https:");
@@ -215,6 +228,7 @@ impl KvClientConfig {
     }
 
     fn load_tls_config(&self) -> Result<TlsConfigAndVerifier> {
+        // The client's certificate is optional, but comes with its key or not at all.
         let identity = match (&self.tls.cert, &self.tls.key) {
             (Some(cert), Some(key)) => Some(Identity::from_pem(
                 read_pem_file(cert)?,
@@ -250,6 +264,7 @@ impl KvClientConfig {
     }
 }
 
+/// Connects, authenticates, and then waits until the member shows that it has a quorum.
 async fn connect_and_wait_for_quorum(connection: EtcdConnection) -> Result<EtcdConnection> {
     connection.transport().ensure_connected().await?;
     connection.authenticate().await?;
@@ -257,6 +272,7 @@ async fn connect_and_wait_for_quorum(connection: EtcdConnection) -> Result<EtcdC
     Ok(connection)
 }
 
+/// Reads a PEM file, without any byte order mark (BOM) at its start.
 pub(super) fn read_pem_file(path: &Path) -> Result<Vec<u8>> {
     std::fs::read(path)
         .map(strip_bom)
@@ -282,6 +298,8 @@ fn read_ca_file(path: &Path) -> Result<Vec<u8>> {
     }
 }
 
+/// Reads the first CA bundle that exists: the file that `SSL_CERT_FILE` names, or one in a usual
+/// location.
 fn read_system_ca_bundle() -> Result<Vec<u8>> {
     let from_env = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
     let usual_paths = SYSTEM_CA_BUNDLE_PATHS.into_iter().map(PathBuf::from);

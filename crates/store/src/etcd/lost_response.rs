@@ -62,6 +62,8 @@ struct Marker<'a> {
 
 impl<'a> Marker<'a> {
     fn with_random_nonce(key: &'a [u8]) -> Self {
+        // Each `RandomState` has different random keys, so hashing `()` with a new one gives a
+        // random number.
         let random = || RandomState::new().hash_one(());
         Self {
             key,
@@ -77,6 +79,7 @@ impl<'a> Marker<'a> {
         }
     }
 
+    /// Returns the fence key of this transaction, which is `<MARKER_KEY>/<NONCE>`.
     fn fence_key(&self) -> Vec<u8> {
         [self.key, b"/".as_slice(), self.nonce.as_bytes()].concat()
     }
@@ -114,12 +117,18 @@ pub(super) fn is_write_op(op: &Op) -> bool {
 
 impl<'a> TxnWithCommitMarker<'a> {
     /// Extends `original` so that its outcome can be found if the response is lost; adds nothing if
-    /// `key` is `None`. Each branch that writes also puts the marker `key`, if `MAX_TXN_OPS`
-    /// allows. A compare that the fence key is missing is added too, if that limit allows and the
-    /// failure branch does not write.
-    pub(super) fn new(original: &'a Txn, key: Option<&'a [u8]>, revision_before: Revision) -> Self {
+    /// `marker_key` is `None`.
+    ///
+    /// Each branch that writes also puts the marker, if `MAX_TXN_OPS` allows. A compare that the
+    /// fence key is missing is added too, if that limit allows and the failure branch does not
+    /// write.
+    pub(super) fn new(
+        original: &'a Txn,
+        marker_key: Option<&'a [u8]>,
+        revision_before: Revision,
+    ) -> Self {
         let mut txn = original.clone();
-        let marker = key.map(Marker::with_random_nonce);
+        let marker = marker_key.map(Marker::with_random_nonce);
         let mut fence_key = None;
 
         if let Some(marker) = &marker {
@@ -152,6 +161,7 @@ impl<'a> TxnWithCommitMarker<'a> {
     /// Removes the response to the marker's put, which the caller did not ask for.
     pub(super) fn strip_marker_response(&self, mut response: TxnResponse) -> TxnResponse {
         let original = self.original_branch_ops(response.succeeded);
+        // The marker's put is the last operation of its branch, so its response comes last.
         response.responses.truncate(original.len());
         response
     }
@@ -171,8 +181,17 @@ fn unknown_outcome_error(reason: &str) -> KvError {
 
 impl EtcdKv {
     /// Creates the transaction's fence key so that the transaction can no longer write, and then
-    /// looks up its outcome. Returns its response if it wrote, or `None` if it did not and now
-    /// never will. Fails if the outcome cannot be determined.
+    /// looks up its outcome.
+    ///
+    /// The fence has to come first, or the transaction could still write after the search. The
+    /// results are:
+    ///
+    /// - The marker is found: the transaction wrote, and its rebuilt response is returned.
+    /// - The marker is not found, and there is a fence: it did not write and never will, which
+    ///   gives `None`.
+    /// - The marker is not found, but there is no fence: it may yet write, which is an error.
+    /// - The transaction has no marker, or its history cannot be searched or replayed: that is an
+    ///   error too.
     pub(super) async fn fence_and_recover_response(
         &self,
         sent: &TxnWithCommitMarker<'_>,
@@ -195,6 +214,7 @@ impl EtcdKv {
     async fn create_fence_key(&self, key: &[u8]) -> KvResult<()> {
         let grant = pb::LeaseGrantRequest {
             ttl: FENCE_KEY_TTL_SECS,
+            // The ID 0 lets the store choose the lease's ID.
             id: 0,
         };
         let lease = self
@@ -232,6 +252,8 @@ impl EtcdKv {
         let mut request = RangeRequest::for_key(marker.key);
         for _ in 0..MAX_MARKER_VERSIONS_SEARCHED {
             let marker_version = self.read_range(&request).await?.kvs.into_iter().next();
+            // The transaction has not written if the key is missing, or if this version is from
+            // before the transaction was sent.
             let Some(pair) = marker_version.filter(|pair| pair.mod_revision > sent.revision_before)
             else {
                 return Ok(None);
@@ -276,6 +298,7 @@ impl EtcdKv {
                     // Repeat the read at the revision before or after the transaction's writes. A
                     // read between two writes cannot be rebuilt, because history does not keep that
                     // state.
+                    // A read that names its own revision is repeated at that revision.
                     let read_revision = if range.revision > 0 {
                         range.revision
                     } else if index < first_write {
@@ -299,6 +322,8 @@ impl EtcdKv {
         })
     }
 
+    /// Rebuilds the response of a put that ran at `revision`. If the put asked for the key's
+    /// previous value (`prev_kv`), that is read from the revision before.
     async fn rebuild_put_response(
         &self,
         put: &PutRequest,
@@ -313,6 +338,8 @@ impl EtcdKv {
         Ok(PutResponse { revision, prev_kv })
     }
 
+    /// Rebuilds the response of a delete that ran at `revision`. The deleted keys are those that
+    /// the range had one revision earlier.
     async fn rebuild_delete_response(
         &self,
         delete: &DeleteRequest,
@@ -321,6 +348,8 @@ impl EtcdKv {
         let key = delete.key.clone();
         let end = delete.range_end.clone();
         let mut request = RangeRequest::for_range(key, end).at_revision(revision - 1);
+        // The old pairs are needed if the delete asked for them (`prev_kv`). Otherwise their number
+        // is enough.
         request.count_only = !delete.prev_kv;
         let previous = self.read_range(&request).await?;
         Ok(DeleteResponse {

@@ -6,9 +6,15 @@
 //! request timeout.
 //!
 //! A read can just be repeated. A transaction that reserves an address cannot, because it may have
-//! run although its response never came. So each writing transaction also puts an extra key, the
-//! *marker key*, whose history shows whether it ran; see `lost_response`. `run_txn_at_most_once`
-//! sends it again only if it did not.
+//! run although its response never came. There are three retry loops:
+//!
+//! - `call_with_retries` repeats a call for which that is harmless, such as a read or a lease
+//!   renewal.
+//! - `send_write_with_retries` repeats a write too, but if it fails in the end, reports whether an
+//!   attempt may have been executed.
+//! - `run_txn_at_most_once` makes a writing transaction also put an extra key, the *marker key*,
+//!   whose history shows whether it ran; see `lost_response`. It sends the transaction again only
+//!   if it did not.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -65,6 +71,7 @@ pub struct EtcdKv {
     marker_key: Option<Vec<u8>>,
     /// The highest revision seen in any response.
     highest_revision: AtomicI64,
+    /// When the last blocking call ended, which tells whether the connection has been idle.
     last_used: Mutex<Instant>,
 }
 
@@ -82,6 +89,8 @@ impl EtcdKv {
             .build()
             .or_fail_with(|| "cannot start a runtime".into())?;
         let result = block_on_runtime(&runtime, client_config.connect_to_responsive_member());
+        // The outer result says whether the future could be run at all, and the inner one whether
+        // it connected.
         let connection = match result.flatten() {
             Ok(connection) => connection,
             Err(error) => {
@@ -118,6 +127,7 @@ impl EtcdKv {
         self
     }
 
+    /// Runs `future` on the client's runtime, and blocks until it is done.
     pub(super) fn block_on<T: Send>(
         &self,
         future: impl Future<Output = KvResult<T>> + Send,
@@ -130,7 +140,7 @@ impl EtcdKv {
 
         let last_used = || lock_ignoring_poison(&self.last_used);
         let was_idle = last_used().elapsed() >= IDLE_CONNECTION_THRESHOLD;
-        let future = async {
+        let poll_then_call = async {
             if was_idle {
                 // While this task sleeps, the runtime polls the connection, and notices if it is
                 // closed.
@@ -139,7 +149,7 @@ impl EtcdKv {
             future.await
         };
 
-        let outcome = block_on_runtime(runtime, future);
+        let outcome = block_on_runtime(runtime, poll_then_call);
         *last_used() = Instant::now();
         outcome.unwrap_or_else(|error| Err(KvError::from_storage_error(error)))
     }
@@ -183,6 +193,7 @@ impl EtcdKv {
             if !grpc_error::is_member_unavailable(&status) {
                 return Err(self.status_to_kv_error(&status));
             }
+            // The member is unavailable. Wait and try again, unless the deadline is too near.
             if !backoff.sleep_before_retry().await {
                 return Err(self.status_to_kv_error(&status));
             }
@@ -229,6 +240,8 @@ impl EtcdKv {
 
         let mut backoff = self.new_backoff();
         loop {
+            // Each attempt gets a new marker and fence key, so that fencing off one attempt does
+            // not block the next.
             let marked_txn = TxnWithCommitMarker::new(&txn, marker_key.as_deref(), revision_before);
             let status = match self.send_txn(&marked_txn.txn).await {
                 Ok(response) => {
@@ -238,6 +251,7 @@ impl EtcdKv {
                 }
                 Err(status) => status,
             };
+            // The store has rejected the transaction, and another attempt would not change that.
             if !grpc_error::is_member_unavailable(&status) {
                 return Err(self.status_to_kv_error(&status));
             }
@@ -272,6 +286,8 @@ impl EtcdKv {
         marked_txn: &TxnWithCommitMarker<'_>,
         status: &Status,
     ) -> KvResult<Option<TxnResponse>> {
+        // Some failures show by themselves that the write was not executed, so nothing has to be
+        // looked up.
         if grpc_error::was_not_executed(status) {
             return Ok(None);
         }
@@ -299,9 +315,12 @@ impl EtcdKv {
         .then([Op::put(key, Vec::new())]);
 
         let result = tokio::time::timeout(SPACE_PROBE_TIMEOUT, self.send_txn(&txn)).await;
+        // The outer `Ok` means that the attempt ended in time, and the inner `Err` that it failed.
         matches!(result, Ok(Err(status)) if grpc_error::is_out_of_space(&status))
     }
 
+    /// Builds the error for a write that failed with `status`, and that may or may not have taken
+    /// effect.
     pub(super) fn unknown_outcome_error(&self, status: &Status) -> KvError {
         let text = match status.message() {
             "" => status.code().description(),
@@ -338,6 +357,8 @@ impl EtcdKv {
                 });
             }
 
+            // This attempt may have taken effect without an answer. Remember that, even if a later
+            // attempt is cleanly rejected.
             if !grpc_error::was_not_executed(&status) {
                 maybe_executed = true;
             }
@@ -350,6 +371,7 @@ impl EtcdKv {
         }
     }
 
+    /// Renews a lease once, and returns its remaining time to live in seconds.
     pub(super) async fn renew_lease(&self, id: LeaseId) -> KvResult<i64> {
         let limit = self.connection.transport().request_timeout();
         let call = self
@@ -376,6 +398,7 @@ fn block_on_runtime<T: Send>(
     runtime: &Runtime,
     future: impl Future<Output = T> + Send,
 ) -> netpipe_base::Result<T> {
+    // `try_current` fails if this thread is not inside a runtime, and then blocking is safe.
     if Handle::try_current().is_err() {
         return Ok(runtime.block_on(future));
     }

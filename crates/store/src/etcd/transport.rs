@@ -81,6 +81,7 @@ struct ConnectionState {
     /// Incremented for each new connection, so that a late failure on an old connection does not
     /// close the new one.
     generation: u64,
+    /// The open connection. `None` before the first one, and after one has been abandoned.
     channel: Option<Channel>,
     /// Whether a connection has been attempted before, so that the next attempt is a reconnection.
     has_dialled: bool,
@@ -106,6 +107,7 @@ impl std::error::Error for NotSentError {}
 
 /// Returns whether the request that failed with `status` cannot have reached any member.
 pub fn was_not_sent(status: &Status) -> bool {
+    // Search the whole chain of causes for a failure to connect.
     let mut cause = std::error::Error::source(status);
     while let Some(error) = cause {
         if error.is::<NotSentError>() || error.is::<ConnectError>() {
@@ -185,6 +187,8 @@ impl FailoverTransport {
         };
 
         let error = Error::unreachable(format!("{summary}: {reason}"));
+        // A TLS error shows that the member is running, so its hint replaces the advice to start
+        // the store.
         if let Some(hint) = hint_for_tls_error_text(reason) {
             return error.with_hint(hint);
         }
@@ -224,6 +228,7 @@ impl TransportInner {
             None
         };
         connection.has_dialled = true;
+        // If reloading has failed, fall back to the members that the transport was built with.
         let members = reloaded.as_ref().unwrap_or(&self.members);
 
         let mut failures = Vec::new();
@@ -237,12 +242,15 @@ impl TransportInner {
                     connection.channel = Some(channel.clone());
                     return Ok(channel);
                 }
+                // With a single member, the final error names the URL already.
                 Err(reason) if members.len() == 1 => failures.push(reason),
                 Err(reason) => failures.push(format!("{url}: {reason}")),
             }
             connection.member_index += 1;
         }
 
+        // No member has accepted a connection. The source lets `was_not_sent` recognise this
+        // failure.
         let mut status = Status::unavailable(failures.join("; "));
         status.set_source(Arc::new(NotSentError));
         Err(status)
@@ -254,6 +262,8 @@ impl TransportInner {
         url: &str,
         endpoint: &Endpoint,
     ) -> std::result::Result<Channel, String> {
+        // The outer result is that of the timeout, and the inner one that of the connection
+        // attempt.
         let reason = match timeout(self.dial_timeout, self.connect(url, endpoint)).await {
             Ok(Ok(channel)) => {
                 tracing::debug!("connected to {url}");
@@ -266,6 +276,8 @@ impl TransportInner {
         Err(reason)
     }
 
+    /// Opens a Unix socket or TCP connection to one member. `connect_with_timeout` adds the overall
+    /// time limit and the logging.
     async fn connect(
         &self,
         url: &str,
@@ -276,6 +288,8 @@ impl TransportInner {
         }
 
         let mut tcp = HttpConnector::new();
+        // Accept `https:` URLs too. This connector just opens the TCP connection, and `endpoint`
+        // adds TLS.
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(self.dial_timeout));
@@ -330,6 +344,7 @@ impl TransportInner {
     ) -> std::result::Result<Response<Body>, Status> {
         let is_long_running = is_streaming_or_blocking_rpc(request.uri().path());
         let exchange = async {
+            // A tower service has to be ready before it is called.
             std::future::poll_fn(|cx| channel.poll_ready(cx)).await?;
             channel.call(request).await
         };
@@ -353,6 +368,7 @@ impl Service<Request<Body>> for FailoverTransport {
     type Future = BoxFuture<Response<Body>, Status>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<std::result::Result<(), Status>> {
+        // Each call connects if it has to, so the transport is ready at any time.
         Poll::Ready(Ok(()))
     }
 
@@ -408,6 +424,7 @@ pub fn hint_for_tls_error_text(reason: &str) -> Option<&'static str> {
 fn transport_error_to_status(error: tonic::transport::Error) -> Status {
     let reason = root_cause_text(&error);
     let original = Status::from_error(Box::new(error));
+    // A transport error that has no more specific code counts as an unavailable member.
     let code = match original.code() {
         Code::Unknown => Code::Unavailable,
         code => code,

@@ -57,9 +57,12 @@ pub struct StorageEngine<D: StorageFile> {
     /// redb's header as last read, to detect other processes' checkpoints; `None` before the first
     /// checkpoint.
     redb_header: Option<[u8; REDB_HEADER_BYTES]>,
+    /// The store's current contents: the last checkpoint, with the journal's changes on top in
+    /// memory.
     tables: MvccTables,
     /// The number of the last checkpoint; 0 before the first.
     generation: u64,
+    /// How far this engine has read or written the journal.
     journal: JournalCursor,
     /// Whether the file has a header, that is, its creation was completed.
     is_initialized: bool,
@@ -78,10 +81,13 @@ impl<D: StorageFile> StorageEngine<D> {
             return Ok(engine);
         }
 
+        // The file is empty, or its creation was interrupted. Initialise it, and load it again.
         init_empty_store(&*disk)?;
         Self::load_or_repair(&disk)
     }
 
+    /// Returns whether nothing has been written yet: the store has neither a checkpoint nor a
+    /// journal entry.
     pub fn is_empty_store(&self) -> bool {
         self.redb_header.is_none() && self.journal.is_empty()
     }
@@ -112,6 +118,8 @@ impl<D: StorageFile> StorageEngine<D> {
         let contents = validate_file_header(&**disk)?;
         let is_initialized = contents != FileContents::Nothing;
 
+        // Open the database, if a checkpoint has created one. Its header is kept, so that a later
+        // checkpoint by another process can be noticed.
         let mut redb_header = None;
         let mut read_txn = None;
         if contents == FileContents::JournalAndDatabase {
@@ -122,6 +130,8 @@ impl<D: StorageFile> StorageEngine<D> {
             read_txn = Some(Arc::new(txn));
         }
 
+        // Put the journal's changes on top. The checkpoint's generation tells which journal entries
+        // are valid.
         let mut tables = MvccTables::new(read_txn.as_ref());
         let generation = tables.checkpoint_generation()?;
         let mut journal = JournalCursor::for_generation(generation);
@@ -226,6 +236,8 @@ impl<D: StorageFile> StorageEngine<D> {
         self.run_write_txn(now, WriteMode::Unsynced, work)
     }
 
+    /// Runs `work` as one transaction, for `write` and `write_unsynced`. The changes are made in
+    /// memory first, and then persisted or rolled back.
     fn run_write_txn<T>(
         &mut self,
         now: UnixMillis,
@@ -287,6 +299,8 @@ impl<D: StorageFile> StorageEngine<D> {
             // Discard anything left by a process that died during the first checkpoint.
             self.disk.set_len(CHECKPOINT_DB_OFFSET)?;
         }
+        // Keep just the latest revisions, and write everything under the next generation, which
+        // invalidates the journal.
         mark_old_revisions_compacted(&mut self.tables, RETAINED_REVISIONS)?;
         checkpoint_db::checkpoint_tables_into_redb(
             &self.disk,
@@ -294,6 +308,7 @@ impl<D: StorageFile> StorageEngine<D> {
             self.generation + 1,
         )?;
 
+        // The file's header announces the database only now that the database is complete.
         if is_first_checkpoint {
             mark_database_present(&*self.disk)?;
         }
@@ -314,6 +329,7 @@ fn collect_import_batch(
 ) -> KvResult<MvccTables> {
     const IMPORT_BATCH_BYTES: usize = 16 << 20;
 
+    // `None` gives tables with no database below them, so they hold just this batch.
     let mut tables = MvccTables::new(None);
     let mut bytes = 0;
     while bytes < IMPORT_BATCH_BYTES
@@ -355,11 +371,11 @@ enum FileContents {
 
 /// Checks the file's header, and returns what the file holds.
 fn validate_file_header(disk: &impl StorageFile) -> KvResult<FileContents> {
-    let len = disk.len()?;
-    if len == 0 {
+    let file_len = disk.len()?;
+    if file_len == 0 {
         return Ok(FileContents::Nothing);
     }
-    if len < file_header::JOURNAL_OFFSET {
+    if file_len < file_header::JOURNAL_OFFSET {
         return Err(damaged_store_error("the file was cut off"));
     }
 
@@ -369,9 +385,10 @@ fn validate_file_header(disk: &impl StorageFile) -> KvResult<FileContents> {
         StoreFileHeaderKind::Store(format, _) if format != FORMAT_VERSION => {
             Err(wrong_file_version_error(format))
         }
-        StoreFileHeaderKind::Store(..) if len < CHECKPOINT_DB_OFFSET => {
+        StoreFileHeaderKind::Store(..) if file_len < CHECKPOINT_DB_OFFSET => {
             Err(damaged_store_error("the file was cut off"))
         }
+        // The header's flag says whether the file has a database.
         StoreFileHeaderKind::Store(_, true) => Ok(FileContents::JournalAndDatabase),
         StoreFileHeaderKind::Store(_, false) => Ok(FileContents::JournalOnly),
     }

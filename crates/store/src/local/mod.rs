@@ -146,11 +146,13 @@ impl LocalKv {
             ));
         }
 
+        // Build the store in a temporary file, which gets its final name when it is complete.
         let store_file = AtomicFile::create(&path, FileMode::Private)?;
         StorageEngine::create_from_rows(Arc::new(store_file.file.try_clone()?), rows)?;
         Ok(store_file.commit(Durability::Synced)?)
     }
 
+    /// Runs `work` as one synced write under the exclusive lock.
     fn with_writer<T>(&self, work: impl FnOnce(&mut MvccWriter<'_>) -> KvResult<T>) -> KvResult<T> {
         self.with_exclusive_engine(|engine| engine.write(unix_millis_now(), work))
     }
@@ -184,6 +186,7 @@ impl LocalKv {
         let Some((_lock, loaded)) =
             self.lock_and_load_engine(cache_slot.take(), FlockMode::Shared)?
         else {
+            // There is no file, so read from empty tables.
             return work(&MvccReader::begin(
                 &MvccTables::new(None),
                 unix_millis_now(),
@@ -195,8 +198,16 @@ impl LocalKv {
         result.map_err(|error| self.add_path_to_error(error))
     }
 
-    /// Takes the file lock, and returns it with an up-to-date engine, reusing `cached` if possible.
-    /// Returns `None` if there is no file.
+    /// Takes the file lock, and returns it with an up-to-date engine. Returns `None` if there is no
+    /// file.
+    ///
+    /// The engine comes from the first of these that works:
+    ///
+    /// - `cached`, if others have at most added journal entries since the last call.
+    /// - The file, loaded afresh, as on the first call or after another process's checkpoint.
+    /// - The file after crash recovery. A writer recovers it directly, while a reader first has to
+    ///   trade its shared lock for the exclusive one.
+    /// - For a reader that cannot recover the file, a recovered copy in memory.
     fn lock_and_load_engine(
         &self,
         cached: Option<CachedEngine>,
@@ -239,6 +250,7 @@ impl LocalKv {
     /// Runs crash recovery under the exclusive lock, or failing that, on a copy in memory. If both
     /// fail, returns the first error.
     fn recover_for_reading(&self) -> KvResult<Option<LockedEngine>> {
+        // Start over as a writer would, without a cached engine.
         let cached = None;
         match self.lock_and_load_engine(cached, FlockMode::Exclusive) {
             Ok(recovered) => Ok(recovered),
@@ -281,6 +293,8 @@ impl LocalKv {
         Ok(Some((lock, cached)))
     }
 
+    /// Opens the engine for writing, which initialises an empty file and recovers a crashed one.
+    /// `lock` must be exclusive.
     fn open_engine(&self, lock: &StoreFileLock) -> KvResult<StorageEngine<FileOrMemory>> {
         let source = FileOrMemory::File(lock.file().clone());
         let engine =
@@ -292,6 +306,8 @@ impl LocalKv {
         Ok(engine)
     }
 
+    /// Prefixes a storage error with the file's path. Other errors, such as an unknown lease, are
+    /// returned unchanged.
     fn add_path_to_error(&self, error: KvError) -> KvError {
         match error {
             KvError::Storage(error) => {
@@ -353,6 +369,8 @@ impl Kv for LocalKv {
 fn sync_parent_dirs(path: &Path) -> KvResult<()> {
     let parent = path.parent().unwrap_or(Path::new("/"));
     for dir in parent.ancestors().take(2) {
+        // The ancestors of a relative path end in the empty path, which stands for the current
+        // directory.
         let dir = if dir.as_os_str().is_empty() {
             Path::new(".")
         } else {
@@ -372,5 +390,6 @@ pub fn unix_millis_now() -> UnixMillis {
 fn random_lease_id() -> LeaseId {
     // `RandomState` is seeded by the kernel, and differs for each call.
     let bits = RandomState::new().hash_one((std::process::id(), unix_millis_now()));
+    // Dropping one bit makes the number fit into an `i64`. `max` rules out 0, which is no lease ID.
     i64::try_from(bits >> 1).unwrap_or(1).max(1)
 }

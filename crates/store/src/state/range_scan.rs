@@ -57,16 +57,17 @@ impl MvccReader<'_> {
 
 impl<'a> RangeScan<'a> {
     /// Starts a scan for a request that has passed [`validate_range_request`].
-    pub(super) fn new(request: &'a RangeRequest, meta: StoreRevisions) -> Self {
+    pub(super) fn new(request: &'a RangeRequest, revisions: StoreRevisions) -> Self {
+        // A request with revision 0 asks for the latest revision.
         let read_revision = if request.revision > 0 {
             request.revision
         } else {
-            meta.revision
+            revisions.revision
         };
         Self {
             span: KeySpan::new(&request.key, &request.range_end),
             read_revision,
-            header_revision: meta.revision,
+            header_revision: revisions.revision,
             resume_key: Some(Cow::Borrowed(&request.key)),
             history_resume_key: Vec::new(),
             builder: RangeResponseBuilder::new(request),
@@ -85,6 +86,8 @@ impl<'a> RangeScan<'a> {
         reader: &MvccReader<'_>,
         budget: &mut usize,
     ) -> KvResult<bool> {
+        // A compaction between two chunks may have discarded the old versions that the rest of the
+        // scan needs.
         if !self.done && self.read_revision < reader.compacted_revision() {
             return Err(KvError::Compacted);
         }
@@ -103,6 +106,8 @@ impl<'a> RangeScan<'a> {
         budget: &mut usize,
     ) -> KvResult<bool> {
         if !self.done && *budget > 0 {
+            // The choice is made again for each chunk, because a write between two chunks turns the
+            // revision being read into a past one.
             self.done = if self.read_revision < current_revision {
                 self.scan_past_revision(tables, budget)?
             } else {
@@ -130,6 +135,7 @@ impl<'a> RangeScan<'a> {
                 && expired_leases.contains(&decode_version_metadata(row)?.lease))
         };
 
+        // A single key takes one lookup, and is finished at once.
         if let KeySpan::Point(key) = self.span {
             if let Some(row) = tables.current.get(key)?
                 && !is_hidden(row.value())?
@@ -142,6 +148,7 @@ impl<'a> RangeScan<'a> {
         let Some((_, end)) = self.span.bounds() else {
             return Ok(true);
         };
+        // Without a resume key, `current` has been read to its end.
         let Some(from) = self.resume_key.take() else {
             return Ok(true);
         };
@@ -165,14 +172,16 @@ impl<'a> RangeScan<'a> {
         let Some((_, end)) = self.span.bounds() else {
             return Ok(true);
         };
-        let mut versions = self.resume_history(tables)?.peekable();
+        let mut history_rows = self.resume_history(tables)?.peekable();
 
+        // Walk through `current`, and before each of its rows take the `history` rows that sort
+        // earlier. That keeps the response in key order.
         if let Some(from) = self.resume_key.take() {
             for entry in tables.current.range((Bound::Included(&from), end))? {
                 let (key, row) = entry?;
                 let is_merged = self.merge_current_row(
                     tables,
-                    &mut versions,
+                    &mut history_rows,
                     key.value(),
                     row.value(),
                     budget,
@@ -186,12 +195,13 @@ impl<'a> RangeScan<'a> {
 
         // `current` is finished, so read the rest of `history`.
         let until = None;
-        self.scan_history_until(tables, &mut versions, until, budget)
+        self.scan_history_until(tables, &mut history_rows, until, budget)
     }
 
     /// Returns the rows of `history` that are in the span and not read yet.
     fn resume_history<'t>(&mut self, tables: &'t MvccTables) -> KvResult<MergedRowIter<'t>> {
         let (span_start, span_end) = history_key_range(self.span);
+        // On the first visit, the saved position is still before the span.
         if self.history_resume_key < span_start {
             self.history_resume_key = span_start;
         }
@@ -208,7 +218,7 @@ impl<'a> RangeScan<'a> {
     fn merge_current_row(
         &mut self,
         tables: &MvccTables,
-        versions: &mut Peekable<MergedRowIter<'_>>,
+        history_rows: &mut Peekable<MergedRowIter<'_>>,
         key: &[u8],
         row: &[u8],
         budget: &mut usize,
@@ -223,9 +233,11 @@ impl<'a> RangeScan<'a> {
             return Ok(true);
         }
 
+        // This row was already current at the revision being read. Smaller keys that exist just in
+        // `history` have to be added before it.
         let escaped_key = escape_key_preserving_order(key);
         let has_caught_up =
-            self.scan_history_until(tables, versions, Some(&escaped_key), budget)?;
+            self.scan_history_until(tables, history_rows, Some(&escaped_key), budget)?;
         if !has_caught_up {
             return Ok(false);
         }
@@ -241,14 +253,14 @@ impl<'a> RangeScan<'a> {
     fn scan_history_until(
         &mut self,
         tables: &MvccTables,
-        versions: &mut Peekable<MergedRowIter<'_>>,
+        history_rows: &mut Peekable<MergedRowIter<'_>>,
         until: Option<&[u8]>,
         budget: &mut usize,
     ) -> KvResult<bool> {
         let is_before_end = |history_key: &[u8]| until.is_none_or(|until| history_key < until);
         // Take the entries before `until`. Take an error entry too, so that the loop body returns
         // the error.
-        while let Some(entry) = versions.next_if(|entry| match entry {
+        while let Some(entry) = history_rows.next_if(|entry| match entry {
             Ok((history_key, _)) => is_before_end(history_key.value()),
             Err(_) => true,
         }) {
@@ -264,10 +276,13 @@ impl<'a> RangeScan<'a> {
 
             match self.key_if_version_is_visible(history_key.value(), row.value())? {
                 Some(key) => {
+                    // A `history` row does not hold the value. It points to the change that ended
+                    // the version, and that change keeps the previous version.
                     let ending_change = tables.find_superseding_change(row.value())?;
                     let version = ChangeLogRow::decode(ending_change.value())?.previous_version;
                     self.add_row_to_response(&key, version, budget)?;
                 }
+                // A version that is skipped has still cost a lookup.
                 None => *budget = budget.saturating_sub(ROW_LOOKUP_COST_BYTES),
             }
         }
@@ -280,6 +295,8 @@ impl<'a> RangeScan<'a> {
         history_key: &[u8],
         row: &[u8],
     ) -> KvResult<Option<Vec<u8>>> {
+        // A version is visible if it was written at or before the revision being read, and was
+        // overwritten or deleted after it.
         let (ended_at, _) = split_leading_i64(row)?;
         if ended_at <= self.read_revision {
             return Ok(None);
@@ -288,6 +305,7 @@ impl<'a> RangeScan<'a> {
         Ok((written_at <= self.read_revision).then_some(key))
     }
 
+    /// Adds one version of a key to the response, and charges its cost to `budget`.
     fn add_row_to_response(&mut self, key: &[u8], row: &[u8], budget: &mut usize) -> KvResult<()> {
         let copied = self.builder.add_row(key, row)?;
         *budget = budget.saturating_sub(ROW_LOOKUP_COST_BYTES + copied);

@@ -72,6 +72,8 @@ pub fn encode_next_rows(
             Err(error) => return Err(error.into()),
         };
 
+        // Resume after the last key that was exported from this table. `take` clears the position,
+        // so the next table starts at its first key.
         let after = cursor.after.take();
         let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         for entry in table.range::<&[u8]>((from, Bound::Unbounded))? {
@@ -116,6 +118,7 @@ impl SnapshotRow {
         let (key_len, rest) = rest.split_first_chunk().ok_or_else(damaged_error)?;
         let (row_len, rest) = rest.split_first_chunk().ok_or_else(damaged_error)?;
         let [key_len, row_len] = [key_len, row_len].map(|len| u32::from_be_bytes(*len) as usize);
+        // A row that names an unknown table, or claims an impossible length, is damaged.
         if usize::from(table) >= TABLE_NAMES.len()
             || key_len > MAX_KEY_OR_ROW_BYTES
             || row_len > MAX_KEY_OR_ROW_BYTES
@@ -154,6 +157,8 @@ pub fn import_rows_into_empty_db(
         let mut open_table = txn.open_table(redb_table_definition(name))?;
         let is_same_table =
             |next: &KvResult<SnapshotRow>| next.as_ref().is_ok_and(|row| row.table == table_index);
+        // `next_if` leaves the first row of another table, or an error, in `rows` for the next
+        // round.
         let following_rows = std::iter::from_fn(|| rows.next_if(is_same_table));
         let table_rows = std::iter::once(Ok(first_row)).chain(following_rows);
         total_bytes =
@@ -170,6 +175,8 @@ fn insert_table_rows(
 ) -> KvResult<i64> {
     let mut bytes = 0;
     let mut out_of_order = Vec::new();
+    // Put a cursor after the table's last key. A row that does not sort after that key is set
+    // aside, and inserted normally below.
     let mut end_cursor = table.upper_bound_mut(Bound::<&[u8]>::Unbounded)?;
     for row in rows {
         let row = row?;
@@ -234,6 +241,7 @@ impl Iterator for RowIter<'_> {
     type Item = KvResult<SnapshotRow>;
 
     fn next(&mut self) -> Option<Self::Item> {
+        // When the current chunk is used up, read the next. The last one may be empty.
         while self.offset >= self.encoded.len() {
             if !self.has_more {
                 return None;
@@ -256,11 +264,12 @@ pub fn iter_uncompacted_rows(
     txn: &ReadTransaction,
 ) -> KvResult<impl Iterator<Item = KvResult<SnapshotRow>>> {
     let (_, compacted) = super::read_store_revisions(txn)?;
-    let end = encode_change_log_key(compacted, 0);
+    // Changes that sort before this key are from revisions before the compacted one.
+    let first_kept_change = encode_change_log_key(compacted, 0);
     // A `history` row's value is the key of the change that superseded the version.
     let is_compacted = move |row: &SnapshotRow| match TABLE_NAMES.get(usize::from(row.table)) {
-        Some(&CHANGES_TABLE) => row.key.as_slice() < end.as_slice(),
-        Some(&HISTORY_TABLE) => row.row.as_slice() < end.as_slice(),
+        Some(&CHANGES_TABLE) => row.key.as_slice() < first_kept_change.as_slice(),
+        Some(&HISTORY_TABLE) => row.row.as_slice() < first_kept_change.as_slice(),
         _ => false,
     };
     let should_yield = move |result: &KvResult<SnapshotRow>| match result {
@@ -306,6 +315,7 @@ fn export_lease_row(
     now: UnixMillis,
     export: &mut impl FnMut(&[u8], &[u8]),
 ) -> KvResult<()> {
+    // The first byte of a key in the `leases` table says which kind of row it is.
     match key {
         // A lease's own row, with its TTL and deadline.
         [b'l', id @ ..] => {
@@ -313,6 +323,7 @@ fn export_lease_row(
             let (id, _) = split_leading_i64(id)?;
             let lease = LeaseRow::starting_at(ttl, now);
             export(key, &lease.encode());
+            // The new deadline needs a new entry in the index by deadline.
             export(&encode_lease_deadline_key(lease.deadline, id), &[]);
         }
         // An old entry in the index by deadline, which the arm above replaces.
@@ -324,6 +335,7 @@ fn export_lease_row(
 
 /// Returns whether a row is specific to this database, and so belongs in no snapshot.
 fn is_local_meta_row(table_name: &str, key: &[u8]) -> bool {
+    // Of the table `meta`, just the row with the store's revisions is copied.
     table_name == META_TABLE && key != REVISIONS_ROW_KEY
 }
 

@@ -73,6 +73,7 @@ impl<'t> MvccWriter<'t> {
     /// Writes the meta row if the revisions have changed, and returns whether there are any changes
     /// to commit.
     pub fn finish(self) -> bool {
+        // With unchanged revisions, there is something to commit only if a lease has changed.
         if self.meta == self.initial_meta {
             return self.touched;
         }
@@ -105,6 +106,8 @@ impl<'t> MvccWriter<'t> {
     /// count are not checked. Nothing was changed unless the error is a storage failure.
     pub fn txn(&mut self, txn: &Txn) -> KvResult<TxnResponse> {
         txn_validation::check_txn_is_well_formed(txn)?;
+        // Evaluate all comparisons first, including those of nested transactions, so that the same
+        // branches are checked and executed.
         let branches = choose_branches(self.tables, self.meta, txn)?;
         self.check_branch(txn, &branches)?;
 
@@ -117,15 +120,17 @@ impl<'t> MvccWriter<'t> {
     /// Checks that the leases, keys and revisions that the chosen branch refers to exist, before
     /// anything is executed.
     fn check_branch(&self, txn: &Txn, branches: &ChosenBranches) -> KvResult<()> {
+        // `branches.nested` has one entry for each nested transaction of the chosen branch, in
+        // order.
         let mut nested = branches.nested.iter();
         for op in success_or_failure_ops(txn, branches.succeeded) {
             match op {
                 Op::Put(put) => self.check_put(put)?,
                 Op::Range(range) => read::validate_range_request(range, self.meta)?,
                 Op::DeleteRange(_) => {}
-                Op::Txn(txn) => {
-                    if let Some(branches) = nested.next() {
-                        self.check_branch(txn, branches)?;
+                Op::Txn(nested_txn) => {
+                    if let Some(nested_branches) = nested.next() {
+                        self.check_branch(nested_txn, nested_branches)?;
                     }
                 }
             }
@@ -145,6 +150,7 @@ impl<'t> MvccWriter<'t> {
         Ok(())
     }
 
+    /// Executes the operations of the chosen branch, which `check_branch` has accepted.
     fn execute_branch(&mut self, txn: &Txn, branches: &ChosenBranches) -> KvResult<TxnResponse> {
         let mut nested = branches.nested.iter();
         let mut responses = Vec::new();
@@ -153,8 +159,10 @@ impl<'t> MvccWriter<'t> {
                 Op::Put(put) => OpResponse::Put(self.put(put)?),
                 Op::DeleteRange(delete) => OpResponse::Delete(self.delete_range(delete)?),
                 Op::Range(range) => OpResponse::Range(self.read_range(range)?),
-                Op::Txn(txn) => match nested.next() {
-                    Some(branches) => OpResponse::Txn(self.execute_branch(txn, branches)?),
+                Op::Txn(nested_txn) => match nested.next() {
+                    Some(nested_branches) => {
+                        OpResponse::Txn(self.execute_branch(nested_txn, nested_branches)?)
+                    }
                     // `choose_branches` has an entry for every nested transaction.
                     None => continue,
                 },
@@ -174,6 +182,7 @@ impl<'t> MvccWriter<'t> {
             revision: self.visible_revision(),
             ..self.meta
         };
+        // The empty set hides no expired leases, because this write began by revoking them.
         read::read_range(self.tables, revisions, request, &HashSet::new())
     }
 
@@ -185,6 +194,8 @@ impl<'t> MvccWriter<'t> {
             events.push(KvEvent::new_put(kv, prepared.prev_kv.clone()));
         }
 
+        // Store the new version, update the lease's list of keys, and keep the old version in the
+        // change log.
         self.tables.current.insert(&put.key, prepared.new_row);
         self.tables
             .move_key_to_lease(&put.key, prepared.old_lease, prepared.new_lease);
@@ -202,6 +213,7 @@ impl<'t> MvccWriter<'t> {
         let old_metadata = old_row.map(decode_version_metadata).transpose()?;
         let new_metadata = metadata_after_put(put, old_metadata.as_ref(), revision);
 
+        // A put with `ignore_value` keeps the key's value.
         let value = match old_row {
             Some(old_row) if put.ignore_value => value_of_encoded_mvcc_version(old_row),
             _ => put.value.as_slice(),
@@ -217,6 +229,7 @@ impl<'t> MvccWriter<'t> {
             previous_version: old_row.unwrap_or_default(),
         };
 
+        // For a new key, the defaults give lease 0 and revision 0, which both mean none.
         let KeyValue {
             lease: old_lease,
             mod_revision: old_mod_revision,
@@ -234,6 +247,7 @@ impl<'t> MvccWriter<'t> {
 
     fn delete_range(&mut self, delete: &DeleteRequest) -> KvResult<DeleteResponse> {
         let request = RangeRequest::for_range(delete.key.clone(), delete.range_end.clone());
+        // Read the keys with their values first, because the change log keeps each deleted version.
         let deleted = read::read_range(self.tables, self.meta, &request, &HashSet::new())?.kvs;
         for kv in &deleted {
             self.delete(kv);
@@ -249,6 +263,7 @@ impl<'t> MvccWriter<'t> {
     pub(super) fn delete(&mut self, kv: &KeyValue) {
         let revision = self.meta.revision + 1;
         self.tables.current.remove(&kv.key);
+        // Moving the key to lease 0 detaches it from its lease.
         self.tables.move_key_to_lease(&kv.key, kv.lease, 0);
 
         let change = ChangeLogRow {
