@@ -182,6 +182,7 @@ pub fn probe_macs_using_ip(
 
     let deadline = Instant::now() + PROBE_TIMEOUT;
     let mut macs = Vec::new();
+    // One query has one address family, so there is exactly one socket.
     for socket in &sockets {
         send_frame_ignoring_transient_errors(
             socket,
@@ -201,8 +202,10 @@ pub fn probe_macs_using_ip(
     Ok(macs)
 }
 
-/// Appends the MACs of queued replies from `ip` to `macs`. Reads a bounded number of frames, so
-/// that a flood cannot make the caller miss its deadline or a signal.
+/// Appends the MAC of each queued reply from `ip` to `macs`, unless it is listed already.
+///
+/// Unlike `collect_pending_replies`, this keeps several MACs for one address. It reads a bounded
+/// number of frames, so that a flood cannot make the caller miss its deadline or a signal.
 fn read_macs_from_queued_replies(
     socket: &OwnedFd,
     ip: IpAddr,
@@ -232,6 +235,7 @@ fn query_with_retransmits(
     interrupt: &Interrupt,
 ) -> Result<NeighbourReplies> {
     let error_context = || "cannot probe the neighbours".to_owned();
+    // Open the sockets before anything is sent, so that no reply is missed.
     let mut replies = NeighbourReplies {
         used_sockets: open_reply_sockets(interface.index, queries).or_fail_with(error_context)?,
         ..NeighbourReplies::default()
@@ -258,6 +262,8 @@ fn query_with_retransmits(
             next_send = now + retransmit_interval;
         }
 
+        // Sleep until a frame arrives, the queries are due again, or the deadline comes. Then read
+        // what has arrived.
         let sockets: Vec<_> = replies.used_sockets.iter().map(AsFd::as_fd).collect();
         interrupt
             .wait_any_readable(&sockets, Some(next_send.min(deadline)))
@@ -286,14 +292,18 @@ fn send_queries(
 }
 
 /// Opens one packet socket for each address family in `queries`.
-fn open_reply_sockets(link: u32, queries: &[NeighbourQuery]) -> KernelResult<Vec<OwnedFd>> {
+fn open_reply_sockets(link_index: u32, queries: &[NeighbourQuery]) -> KernelResult<Vec<OwnedFd>> {
     let mut sockets = Vec::new();
     if queries.iter().any(|query| query.neighbour.is_ipv4()) {
-        sockets.push(open_packet_socket(link, libc::ETH_P_ARP, None)?);
+        sockets.push(open_packet_socket(link_index, libc::ETH_P_ARP, None)?);
     }
     if queries.iter().any(|query| query.neighbour.is_ipv6()) {
         let filter = &mut neighbour_advert_bpf_filter();
-        sockets.push(open_packet_socket(link, libc::ETH_P_IPV6, Some(filter))?);
+        sockets.push(open_packet_socket(
+            link_index,
+            libc::ETH_P_IPV6,
+            Some(filter),
+        )?);
     }
     Ok(sockets)
 }
@@ -334,17 +344,19 @@ fn unanswered_queries(queries: &[NeighbourQuery], answered: &[IpAddr]) -> Vec<Ne
 /// Opens a packet socket that receives the interface's frames of `protocol`. The optional BPF
 /// `filter` keeps unrelated frames on a busy link from filling the socket's buffer.
 pub(super) fn open_packet_socket(
-    link: u32,
+    link_index: u32,
     protocol: i32,
     filter: Option<&mut [libc::sock_filter]>,
 ) -> KernelResult<OwnedFd> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+    // With no protocol (`None`), the socket receives nothing until it is bound. So no frame gets in
+    // before the filter is attached.
     let socket = socket(AddressFamily::Packet, SockType::Raw, flags, None)?;
     if let Some(instructions) = filter {
         attach_bpf_filter(&socket, instructions)?;
     }
 
-    let address = build_sockaddr_ll(link, protocol);
+    let address = build_sockaddr_ll(link_index, protocol);
     // SAFETY: the address is live for the call, with its true length.
     #[allow(unsafe_code)]
     let status = unsafe {
@@ -355,11 +367,11 @@ pub(super) fn open_packet_socket(
     Ok(socket)
 }
 
-fn build_sockaddr_ll(link: u32, protocol: i32) -> libc::sockaddr_ll {
+fn build_sockaddr_ll(link_index: u32, protocol: i32) -> libc::sockaddr_ll {
     libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as u16,
         sll_protocol: (protocol as u16).to_be(),
-        sll_ifindex: link.cast_signed(),
+        sll_ifindex: link_index.cast_signed(),
         sll_hatype: 0,
         sll_pkttype: 0,
         sll_halen: 0,
@@ -374,6 +386,8 @@ fn neighbour_advert_bpf_filter() -> [libc::sock_filter; 6] {
 
     let load_byte_at =
         |offset: usize| bpf_instruction(BPF_LD | BPF_B | BPF_ABS, offset as u32, 0, 0);
+    // The last two arguments of a jump say how many instructions to skip if the test holds, and if
+    // it fails.
     let skip_unless_equal = |value: u8, instructions: u8| {
         bpf_instruction(BPF_JMP | BPF_JEQ, value.into(), 0, instructions)
     };
@@ -396,10 +410,10 @@ fn neighbour_advert_bpf_filter() -> [libc::sock_filter; 6] {
 /// does not reply.
 fn send_frame_ignoring_transient_errors(
     socket: &OwnedFd,
-    link: u32,
+    link_index: u32,
     frame: &[u8],
 ) -> KernelResult<()> {
-    match send_raw_ethernet_frame(socket, link, frame) {
+    match send_raw_ethernet_frame(socket, link_index, frame) {
         // The link is down or its queue is full. Treat the frame as lost.
         Err(Errno::ENETDOWN | Errno::ENOBUFS | Errno::EAGAIN) => Ok(()),
         result => Ok(result?),
@@ -408,10 +422,11 @@ fn send_frame_ignoring_transient_errors(
 
 pub(super) fn send_raw_ethernet_frame(
     socket: &OwnedFd,
-    link: u32,
+    link_index: u32,
     frame: &[u8],
 ) -> nix::Result<()> {
-    let address = build_sockaddr_ll(link, 0);
+    // The protocol is left 0, because the frame has its own Ethernet header.
+    let address = build_sockaddr_ll(link_index, 0);
     // SAFETY: the frame and the address are live for the call, with their true lengths.
     #[allow(unsafe_code)]
     let sent = unsafe {
@@ -436,6 +451,8 @@ enum FrameRead {
 
 /// Reads one frame from the socket, if there is one, and reports who has replied in that frame.
 fn read_reply_nonblocking(socket: &OwnedFd) -> KernelResult<FrameRead> {
+    // A longer frame is cut off, which is harmless: the fields that identify a reply are all in the
+    // first 78 bytes.
     let mut frame = [0; 128];
     let length = match nix::unistd::read(socket, &mut frame) {
         Ok(length) => length,
@@ -483,6 +500,7 @@ pub(super) fn build_arp_request(mac: Mac, neighbour: Ipv4Addr, source: Ipv4Addr)
         ArpOperation::REQUEST,
         &mac.0,
         &source.octets(),
+        // The neighbour's MAC is what the request asks for, so its field is zero.
         &[0; 6],
         &neighbour.octets(),
     );
@@ -494,6 +512,7 @@ pub(super) fn build_arp_request(mac: Mac, neighbour: Ipv4Addr, source: Ipv4Addr)
             .arp(body)
             .write(&mut frame);
     }
+    // Pad the frame to Ethernet's minimum size.
     frame.resize(frame.len().max(MIN_FRAME_BYTES), 0);
     frame
 }

@@ -142,6 +142,7 @@ impl CgroupControllerMounts {
     /// not.
     pub fn find() -> io::Result<Self> {
         let mounts = cgroup::cached_cgroup_mounts()?;
+        // In v1, a hierarchy's mount options name its controllers, as in `cpu,cpuacct`.
         let v1_mount_point = |name: &str| {
             let mut v1_mounts = mounts.iter().filter(|mount| mount.kind == "cgroup");
             let controller_mount =
@@ -167,13 +168,15 @@ impl CgroupControllerMounts {
     /// Reads the usage of the cgroup at path `group`, relative to the root of each hierarchy.
     /// Values that a controller does not report are zero.
     pub fn read_usage(&self, files: &OpenFileCache, group: &Path) -> CgroupUsage {
-        let tasks = match self {
-            Self::V1 { tasks, .. } => tasks,
+        let pids_root = match self {
+            Self::V1 {
+                tasks: pids_root, ..
+            } => pids_root,
             Self::V2(root) => root,
         };
         CgroupUsage {
             disk: self.read_disk_io(files, group),
-            tasks: read_u64_file(files, &tasks.join(group), "pids.current").unwrap_or(0),
+            tasks: read_u64_file(files, &pids_root.join(group), "pids.current").unwrap_or(0),
             ..self.read_cpu_and_memory(files, group)
         }
     }
@@ -216,6 +219,7 @@ impl CgroupControllerMounts {
 
     /// Returns when the cgroup's container last started, in seconds since boot.
     pub fn read_container_start_secs(&self, files: &OpenFileCache, group: &Path) -> Option<f64> {
+        // In v1, the cgroup's directory in the `memory` hierarchy is the one that is examined.
         let (Self::V1 { memory: root, .. } | Self::V2(root)) = self;
         crate::cgroup::read_container_start_ticks(files, &root.join(group))
             .map(|ticks| ticks as f64 / TICKS_PER_SECOND)
@@ -292,9 +296,10 @@ fn read_memory_v1(files: &OpenFileCache, group: &Path) -> CgroupMemoryStats {
         ..CgroupMemoryStats::default()
     };
 
+    // The `total_` keys include the descendant cgroups.
     for (name, value) in parse_key_value_pairs(&files.read(group, "memory.stat")) {
-        // Match the key before parsing the value, because most lines of `memory.stat` are not
-        // needed.
+        // Each key selects the field that its value goes into. The value is parsed afterwards,
+        // because most lines of `memory.stat` are not needed.
         let counter = match name {
             "hierarchical_memory_limit" => {
                 memory.limit = parse_u64(value).filter(|limit| *limit < NO_MEMORY_LIMIT);
@@ -353,6 +358,8 @@ enum BlockStackPosition {
 static BLOCK_STACK_POSITION_CACHE: LazyLock<RwLock<HashMap<String, BlockStackPosition>>> =
     LazyLock::new(RwLock::default);
 
+/// Looks up in sysfs where `device`, given as `major:minor`, is in its stack. The answer is cached
+/// for the life of the process.
 fn position_in_block_device_stack(device: &str) -> BlockStackPosition {
     let cache = BLOCK_STACK_POSITION_CACHE.read().ok();
     if let Some(position) = cache.and_then(|cache| cache.get(device).copied()) {
@@ -383,11 +390,12 @@ fn position_in_block_device_stack(device: &str) -> BlockStackPosition {
 fn sum_device_io_bytes(text: &str, bytes_in_line: impl Fn(&str) -> Option<u64>) -> u64 {
     let mut lowest_total = 0;
     let mut top_total = 0;
+    // A device's line starts with `major:minor`. The colon rules out v1's final `Total` line.
     for line in text.lines().filter(|line| line.contains(':')) {
-        let Some((device, rest)) = line.split_once(' ') else {
+        let Some((device, counters)) = line.split_once(' ') else {
             continue;
         };
-        let bytes = bytes_in_line(rest).unwrap_or(0);
+        let bytes = bytes_in_line(counters).unwrap_or(0);
         match position_in_block_device_stack(device) {
             BlockStackPosition::Lowest => lowest_total += bytes,
             BlockStackPosition::Top => top_total += bytes,
@@ -463,18 +471,20 @@ fn read_detailed_stats_v1(
     let by_processor = usage_percpu
         .split_ascii_whitespace()
         .filter_map(|nanoseconds| nanoseconds.parse().ok());
-    let read_limit = |name| read_cached_u64_setting(files, cpu_dir, name).map(|value| value as f64);
-    let cpu_quota = read_limit("cpu.cfs_quota_us");
+    let read_cpu_setting =
+        |name| read_cached_u64_setting(files, cpu_dir, name).map(|value| value as f64);
+    // Without a limit the quota is `-1`, which does not parse as a `u64` and becomes `None`.
+    let cpu_quota = read_cpu_setting("cpu.cfs_quota_us");
 
     CgroupDetailedStats {
         by_processor: by_processor.map(Duration::from_nanos).collect(),
         cpu_user: find_stat_value(&times, "user") as f64 / TICKS_PER_SECOND,
         cpu_system: find_stat_value(&times, "system") as f64 / TICKS_PER_SECOND,
-        cpu_period: read_limit("cpu.cfs_period_us"),
+        cpu_period: read_cpu_setting("cpu.cfs_period_us"),
         cpu_quota,
         throttling: cpu_quota
             .map(|_| CpuThrottling::parse_cpu_stat(&files.read(cpu_dir, "cpu.stat"))),
-        cpu_shares: read_limit("cpu.shares"),
+        cpu_shares: read_cpu_setting("cpu.shares"),
         limit_hits: read_u64_file(files, memory_dir, "memory.failcnt").unwrap_or(0),
         peak_memory: read_u64_file(files, memory_dir, "memory.max_usage_in_bytes").unwrap_or(0),
         reservation: read_memory_limit_if_set(files, memory_dir, "memory.soft_limit_in_bytes")
@@ -487,8 +497,8 @@ fn read_detailed_stats_v1(
 }
 
 fn read_detailed_stats_v2(files: &OpenFileCache, group: &Path) -> CgroupDetailedStats {
-    let times = files.read(group, "cpu.stat");
-    let seconds = |key| find_stat_value(&times, key) as f64 / 1e6;
+    let cpu_stat = files.read(group, "cpu.stat");
+    let seconds = |key| find_stat_value(&cpu_stat, key) as f64 / 1e6;
     // `cpu.max` has the quota and the period, as in `50000 100000`. Without a limit the quota is
     // `max`, which does not parse and becomes `None`.
     let cpu_max = files.read_cached_setting(group, "cpu.max");
@@ -503,9 +513,11 @@ fn read_detailed_stats_v2(files: &OpenFileCache, group: &Path) -> CgroupDetailed
         cpu_user: seconds("user_usec"),
         cpu_system: seconds("system_usec"),
         cpu_quota,
-        throttling: cpu_quota.map(|_| CpuThrottling::parse_cpu_stat(&times)),
+        throttling: cpu_quota.map(|_| CpuThrottling::parse_cpu_stat(&cpu_stat)),
         cpu_period,
         cpu_shares: read_cached_u64_setting(files, group, "cpu.weight").map(cpu_weight_to_shares),
+        // The entry `max` of `memory.events` counts how often the usage was about to exceed
+        // `memory.max`.
         limit_hits: find_stat_value(&files.read(group, "memory.events"), "max"),
         peak_memory: read_u64_file(files, group, "memory.peak").unwrap_or(0),
         reservation: read_cached_u64_setting(files, group, "memory.low").unwrap_or(0),

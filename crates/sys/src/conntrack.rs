@@ -9,7 +9,14 @@
 //! If another container takes the port over, netpipe changes the NAT rules, but the flow keeps
 //! leading to `10.1.0.5` for as long as the client keeps sending. The public `delete_` functions
 //! remove such outdated flows, so that the next packet meets the new rules. Each of them dumps the
-//! table with `FlowDump::fetch`, selects flows, and passes their keys to `delete_keys`.
+//! table with `FlowDump::fetch`, selects flows, and passes their keys to `delete_keys`. They differ
+//! in what they select:
+//!
+//! - `delete_matching_tcp_udp_flows`: the TCP and UDP flows that the caller picks.
+//! - `delete_matching_udp_flows`: the same, for UDP in one address family.
+//! - `delete_unreplied_tcp_flows`: connection attempts to a server that does not answer.
+//! - `delete_flows_by_address`: all flows of certain clients or servers.
+//! - `delete_flows_with_stale_snat`: flows that leave with an outdated source address.
 //!
 //! The other functions just read: how full the table is, how many connections each server has, and
 //! whether a ping of `netpipe trace` was translated.
@@ -141,6 +148,8 @@ pub fn read_table_usage() -> Option<ConntrackUsage> {
 pub fn load_module_and_read_max_entries() -> Option<u32> {
     let size = match read_sysctl_u32(MAX_ENTRIES_SYSCTL) {
         Some(size) => size,
+        // The sysctl is missing until the module is loaded. Any conntrack request loads it, so the
+        // answer does not matter.
         None => {
             let mut socket = NetlinkSocket::open_protocol(NETLINK_NETFILTER).ok()?;
             let _ = send_and_await_ack(&mut socket, IPCTNL_MSG_CT_GET_STATS, &[0; NFGENMSG_BYTES]);
@@ -188,6 +197,7 @@ impl ConntrackFlow {
     }
 }
 
+/// Returns the attributes of a dumped entry, which follow its `struct nfgenmsg`.
 fn entry_attributes(body: &[u8]) -> Option<AttributeReader<'_>> {
     body.get(NFGENMSG_BYTES..).map(AttributeReader)
 }
@@ -199,6 +209,8 @@ fn build_flow_key(body: &[u8]) -> Option<FlowKey> {
     let AttributeReader(original_tuple) = attributes.find_nested(CTA_TUPLE_ORIG)?;
     let address_family = *body.first()?;
 
+    // The key is the original tuple, plus the entry's ID and zone if it has them. The ID is what
+    // tells this flow from a later one.
     let mut writer = start_request_body(address_family);
     writer.put_nested(CTA_TUPLE_ORIG, |AttributeWriter(bytes)| {
         bytes.extend(original_tuple);
@@ -261,6 +273,8 @@ pub fn delete_matching_udp_flows(
     family: IpFamily,
     is_stale: impl Fn(&ConntrackFlow) -> bool,
 ) -> KernelResult<usize> {
+    // The tuple gives the protocol to look for, and `CTA_FILTER` tells the kernel to compare just
+    // that field.
     let mut filter = build_family_filter(family);
     filter.put_nested(CTA_TUPLE_ORIG, |tuple| {
         tuple.put_nested(CTA_TUPLE_PROTO, |attributes| {
@@ -320,6 +334,7 @@ pub fn delete_unreplied_tcp_flows(
     };
     let unresponsive_servers = unresponsive_servers.into_inner();
 
+    // Delete all candidates of an unresponsive server, even those that have not waited long yet.
     dump.flows
         .retain(|flow| unresponsive_servers.contains(&flow.reply_source.ip()));
     delete_keys(
@@ -337,6 +352,8 @@ pub fn delete_flows_by_address(addresses: &BTreeSet<IpAddr>) -> KernelResult<usi
 
     delete_selected_flows(|body| {
         let entry = entry_attributes(body)?;
+        // The client is the source of the original direction. The server is the source of the
+        // replies, which is its real address after any DNAT.
         let source_of = |tuple_kind| tuple_ip(entry.find_nested(tuple_kind)?, Endpoint::Source);
         let client = source_of(CTA_TUPLE_ORIG);
         let server = source_of(CTA_TUPLE_REPLY);
@@ -360,6 +377,7 @@ pub fn delete_flows_with_stale_snat(
         let entry = entry_attributes(body)?;
         let original = entry.find_nested(CTA_TUPLE_ORIG)?;
         let reply = entry.find_nested(CTA_TUPLE_REPLY)?;
+        // A flow from an address that is not in `sources` is skipped.
         let expected_source = *sources.get(&tuple_ip(original, Endpoint::Source)?)?;
 
         // Replies come from the translated destination, and go to the translated source.
@@ -411,6 +429,7 @@ fn delete_keys(
     let mut count = 0;
     for key in keys {
         let result = send_and_await_ack(socket, IPCTNL_MSG_CT_DELETE, &key);
+        // A flow that has expired since the dump is not found, which is no error.
         if false_if_not_found(result)? {
             count += 1;
         }
@@ -556,6 +575,7 @@ pub fn is_ping_source_natted(source: IpAddr, destination: IpAddr, id: u16) -> Ke
         IpAddr::V6(_) => ECHO_TUPLE_V6,
     };
 
+    // Ask for the one flow whose original tuple is this ping, rather than dumping the table.
     let mut body = build_family_filter(layout.family);
     body.put_nested(CTA_TUPLE_ORIG, |tuple| {
         tuple.put_nested(CTA_TUPLE_IP, |addresses| {
@@ -573,7 +593,8 @@ pub fn is_ping_source_natted(source: IpAddr, destination: IpAddr, id: u16) -> Ke
     let parse_status = |body: &[u8]| entry_attributes(body)?.find_be32(CTA_STATUS);
     let request = NetlinkRequest::new(IPCTNL_MSG_CT_GET, NLM_F_ACK, &body.0);
     match NetlinkSocket::open_protocol(NETLINK_NETFILTER)?.send_request(request, parse_status) {
-        // A kernel without connection tracking returns EINVAL.
+        // A ping without a flow was not translated. A kernel without connection tracking returns
+        // `EINVAL`.
         Err(error) if error.is_not_found() || error.errno == libc::EINVAL => Ok(false),
         result => Ok(result?.iter().any(|status| status & IPS_SRC_NAT != 0)),
     }

@@ -170,6 +170,7 @@ pub fn request_lease(
         stop_on_silence,
         earlier_naks: 0,
     };
+    // Run the request and the wait for a signal side by side. `biased` checks the signal first.
     new_current_thread_runtime()?.block_on(async {
         tokio::select! {
             biased;
@@ -266,12 +267,22 @@ pub(super) async fn request_lease_async(
         if nak_count > 1 {
             sleep_until(overall.min(Instant::now() + RETRY_DELAY)).await;
         }
+        // `None` means that there is no previous lease to confirm.
         client = init_mozim_client(client_config, None).await?;
         first_step_deadline = overall;
     }
 }
 
 /// Advances `client` step by step, until it has a lease, a NAK arrives or a deadline passes.
+///
+/// A *step* is one call of mozim's `run`. Three deadlines apply, and if several have passed, the
+/// first of these wins:
+///
+/// - The silence deadline, for a caller with `stop_on_silence` that has heard from no server. That
+///   caller then keeps its old lease.
+/// - The overall deadline, at which the request fails.
+/// - The step's own deadline, as when nobody confirms the previous address or an offer. Another
+///   attempt then follows.
 async fn run_attempt(
     client: &mut DhcpV4Client,
     sniffer: &mut OwnDhcpReplySniffer,
@@ -298,6 +309,7 @@ async fn run_attempt(
             state = client.run() => state.map_err(dhcp_client_error)?,
         };
 
+        // The step has finished in time. Its new state decides how long the next step may take.
         step_deadline = match state {
             DhcpV4State::Done(lease) => {
                 return Ok(AttemptOutcome::Leased(Dhcp4Lease::from(&*lease)));
@@ -387,6 +399,8 @@ async fn watch_for_interrupt(interrupt: &Interrupt) -> Option<Error> {
         if let Err(error) = interrupt.fail_if_interrupted() {
             return Some(error);
         }
+        // Sleep until a signal makes the wakeup socket readable. The next round then returns its
+        // error.
         let mut ready = async_fd.readable().await.ok()?;
         // The wakeup socket stays readable after a signal has been cleared, so reset the readiness
         // to avoid a busy loop.
@@ -406,6 +420,7 @@ pub fn send_release(
     binding: &Dhcp4Binding,
     next_hop: Ipv4Addr,
 ) -> Result<()> {
+    // First find the MAC of the next hop, by asking from the leased address.
     let query = arp_probe::NeighbourQuery {
         neighbour: next_hop.into(),
         source: binding.address.into(),
@@ -422,6 +437,7 @@ pub fn send_release(
     close_sockets_in_background(replies.used_sockets);
     let next_hop_mac = replies.macs.first().copied().unwrap_or(BROADCAST_MAC);
 
+    // Then build the release, which names the server, and has the leased address as the client's.
     let options = [(OPTION_SERVER_ID, binding.server)];
     let message = build_client_message(
         client_config,
@@ -442,6 +458,8 @@ pub fn send_release(
 /// Sends a DHCPDECLINE, which reports that the leased address is already in use (RFC 2131 section
 /// 4.4.4), so that the server offers a different address.
 pub fn send_decline(client_config: &Dhcp4ClientConfig, lease: &Dhcp4Lease) -> Result<()> {
+    // The client may not use the declined address, so the message is broadcast from `0.0.0.0`, and
+    // names the address in an option.
     let unspecified = Ipv4Addr::UNSPECIFIED;
     let options = [
         (OPTION_REQUESTED_IP, lease.address),
@@ -471,14 +489,22 @@ pub(super) fn random_xid() -> u32 {
     RandomState::new().hash_one(()) as u32
 }
 
+/// Wraps a DHCP `message` in UDP, IP and Ethernet headers, and sends it to `next_hop_mac` through a
+/// packet socket.
 fn send_message_as_raw_frame(
     client_config: &Dhcp4ClientConfig,
-    next_hop: Mac,
+    next_hop_mac: Mac,
     source: Ipv4Addr,
     destination: Ipv4Addr,
     message: &[u8],
 ) -> Result<()> {
-    let frame = build_ethernet_frame(client_config.mac, next_hop, source, destination, message);
+    let frame = build_ethernet_frame(
+        client_config.mac,
+        next_hop_mac,
+        source,
+        destination,
+        message,
+    );
     // A packet socket with protocol 0 receives no frames.
     let result = open_packet_socket(client_config.link, 0, None).and_then(|socket| {
         send_raw_ethernet_frame(&socket, client_config.link, &frame)?;

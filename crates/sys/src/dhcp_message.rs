@@ -105,6 +105,7 @@ pub(super) fn build_client_message(
     bytes[CHADDR_MAC_FIELD].copy_from_slice(&client_config.mac.0);
     bytes[MAGIC_COOKIE_FIELD].copy_from_slice(&MAGIC_COOKIE);
 
+    // An option's length is a single byte, so a longer value is cut off.
     let mut add_option = |code: u8, value: &[u8]| {
         bytes.extend([code, value.len().min(255) as u8]);
         bytes.extend(value.iter().take(255));
@@ -157,6 +158,8 @@ pub(super) fn build_ethernet_frame(
 pub(super) fn iter_options(mut rest: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     std::iter::from_fn(move || {
         loop {
+            // Padding and the end mark are single bytes. Every other option has a length byte and a
+            // value.
             match *rest.first()? {
                 OPTION_PAD => rest = &rest[1..],
                 OPTION_END => return None,
@@ -201,6 +204,8 @@ impl DhcpOptions {
         Some(options)
     }
 
+    /// Adds the options in `field`. The value of a code that was seen before is appended to the
+    /// earlier value.
     fn append(&mut self, field: &[u8]) {
         for (code, value) in iter_options(field) {
             self.values.entry(code).or_default().extend(value);
@@ -223,6 +228,8 @@ impl DhcpOptions {
         Some(String::from_utf8_lossy(self.bytes(code)?).into_owned())
     }
 
+    /// Returns the addresses of an option that lists several, four bytes each. The list is empty if
+    /// the option is missing.
     fn addresses(&self, code: u8) -> Vec<Ipv4Addr> {
         let (chunks, _) = self.bytes(code).unwrap_or_default().as_chunks::<4>();
         chunks.iter().copied().map(Ipv4Addr::from).collect()
@@ -268,6 +275,8 @@ pub(super) fn parse_lease(body: &[u8]) -> Option<Dhcp4Lease> {
         return None;
     }
 
+    // Without a server identifier option, the fixed field `siaddr` stands in. Microsoft's option
+    // for classless routes is the fallback for the standard one.
     let server = options
         .first_address(OPTION_SERVER_ID)
         .or_else(|| address_in_field(body, SIADDR_FIELD))?;
@@ -307,6 +316,8 @@ fn take_classless_route(bytes: &mut &[u8]) -> Option<ClasslessRoute> {
     let (significant_octets, rest) = rest.split_at_checked(octet_count)?;
     let (&router, rest) = rest.split_first_chunk::<4>()?;
 
+    // The omitted octets are zero. A prefix length above 32 would need more than four octets, and
+    // makes `get_mut` fail.
     let mut destination = [0_u8; 4];
     destination
         .get_mut(..octet_count)?
@@ -343,6 +354,8 @@ struct LabelRun<'a> {
 fn parse_domain_name(bytes: &[u8], name_start: usize) -> Option<LabelRun<'_>> {
     let mut name = parse_label_run(bytes, name_start)?;
     let mut run_start = name_start;
+    // Follow the pointers, and append each one's labels. `name.end` stays as it is, so that the
+    // caller continues after the name as it was written.
     while let Some(target) = name.pointer {
         // Each pointer must lead further back than the previous one, so the loop terminates.
         if target >= run_start {
@@ -364,6 +377,8 @@ fn parse_label_run(bytes: &[u8], mut offset: usize) -> Option<LabelRun<'_>> {
 
     let mut labels = Vec::new();
     loop {
+        // Each byte here is the end of the name (0), the length of a label, or the start of a
+        // two-byte pointer.
         match *bytes.get(offset)? {
             0 => {
                 return Some(LabelRun {

@@ -128,6 +128,8 @@ impl DhcpRenewalClient {
         interrupt.fail_if_interrupted()?;
         let Self { runtime, v4, v6 } = self;
         runtime.block_on(async {
+            // Wait for whichever comes first. If several are ready, `biased` picks the topmost, so
+            // a signal goes before everything else.
             tokio::select! {
                 biased;
                 error = wait_for_interrupt(interrupt) => Err(error),
@@ -193,7 +195,7 @@ impl Dhcp4RenewalClient {
     fn start(client_config: Dhcp4ClientConfig, binding: Option<Dhcp4Binding>) -> Result<Self> {
         let error_context = || format!("cannot watch `{}`", client_config.dev);
         // Check now for permission to bind port 68, the source port of renewals, while the error
-        // can still be reported to the user.
+        // can still be reported to the user. Any other error of this trial is ignored.
         if let Err(error) = open_client_socket(&client_config, Ipv4Addr::UNSPECIFIED)
             && error.kind() == ErrorKind::PermissionDenied
         {
@@ -211,11 +213,18 @@ impl Dhcp4RenewalClient {
         })
     }
 
+    /// Moves between the client's states until there is an event to report.
+    ///
+    /// - `Bound`: a renewal is reported as `Leased4`. A refusal or an expiry is reported as
+    ///   `Lost4`, and leads to `Lost`.
+    /// - `Lost`: after the wait, a request begins, which leads to `Requesting` without an event.
+    /// - `Requesting`: a new lease is reported as `Leased4`, and leads to `Bound`. A failure leads
+    ///   back to `Lost`, without an event.
     async fn run_until_event(&mut self) -> Result<DhcpClientEvent> {
         loop {
             match &mut self.state {
-                Dhcp4ClientState::Bound(renewal) => {
-                    let Some(lease) = renewal
+                Dhcp4ClientState::Bound(schedule) => {
+                    let Some(lease) = schedule
                         .renew_when_due(&self.client_config, &mut self.sniffer)
                         .await?
                     else {
@@ -241,6 +250,8 @@ impl Dhcp4RenewalClient {
         }
     }
 
+    /// Starts the renewal schedule of a new or renewed lease, and returns the event that reports
+    /// it.
     fn accept_lease(&mut self, lease: Dhcp4Lease) -> Result<DhcpClientEvent> {
         self.state =
             Dhcp4ClientState::Bound(RenewalSchedule::from_binding(&Dhcp4Binding::from(&lease))?);
@@ -270,11 +281,11 @@ pub fn renew_lease_now(
         let error_context = || format!("cannot watch `{}`", client_config.dev);
         let mut sniffer =
             OwnDhcpReplySniffer::open(client_config.link).or_fail_with(error_context)?;
-        let mut renewal = RenewalSchedule::from_binding(&binding)?;
+        let mut schedule = RenewalSchedule::from_binding(&binding)?;
         tokio::select! {
             biased;
             error = wait_for_interrupt(interrupt) => Err(error),
-            result = renewal.renew_when_due(client_config, &mut sniffer) => result,
+            result = schedule.renew_when_due(client_config, &mut sniffer) => result,
         }
     })
 }
@@ -386,6 +397,8 @@ impl RenewalSchedule {
         now >= self.renew_at && may_send
     }
 
+    /// Returns the phase of a lease that is past T1: renewing with its own server until T2, and
+    /// rebinding by broadcast from then on.
     fn phase_at(&self, now: Duration) -> RenewalPhase {
         if now < self.rebind_at {
             RenewalPhase {
@@ -411,6 +424,8 @@ impl RenewalSchedule {
                 reply = sniffer.wait_for_reply(request.xid) => Ok(Some(reply)),
                 result = sleep_until_boottime(request.retransmit_at) => result.map(|()| None),
             },
+            // No request is pending before T1. Other DHCP traffic is read and dropped meanwhile, so
+            // that it does not fill the sniffer's buffer.
             None => tokio::select! {
                 biased;
                 () = sniffer.discard_frames_forever() => Ok(None),
@@ -445,6 +460,7 @@ impl RenewalSchedule {
         destination: Ipv4Addr,
         xid: u32,
     ) -> std::io::Result<()> {
+        // Reuse the socket of an earlier request, and put it back afterwards even if sending fails.
         let socket = match self.socket.take() {
             Some(socket) => socket,
             None => open_client_socket(client_config, self.binding.address)?,
@@ -486,7 +502,8 @@ fn read_boottime_clock() -> Result<Duration> {
         .or_fail_with(|| "cannot read the clock".into())
 }
 
-/// Sleeps until `CLOCK_BOOTTIME` reaches `time`.
+/// Sleeps until `CLOCK_BOOTTIME` reaches `time`. A timerfd is used because tokio's timers do not
+/// count the time spent in suspend.
 async fn sleep_until_boottime(time: Duration) -> Result<()> {
     let error_context = || "cannot wait for the time of a lease".to_owned();
     let clock = timerfd::ClockId::CLOCK_BOOTTIME;

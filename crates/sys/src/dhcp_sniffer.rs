@@ -68,6 +68,8 @@ pub struct OwnDhcpReplySniffer {
 
 impl OwnDhcpReplySniffer {
     pub fn open(link: u32) -> KernelResult<Self> {
+        // Just a socket for `ETH_P_ALL` also sees outgoing frames, and the sniffer learns
+        // transaction ids from the client's requests.
         let socket = open_packet_socket(link, libc::ETH_P_ALL, Some(&mut build_bpf_filter()))?;
         Ok(Self {
             socket: crate::watch::register_async_fd(socket)?,
@@ -145,6 +147,7 @@ impl OwnDhcpReplySniffer {
         }
     }
 
+    /// Remembers the transaction id of a request, and forgets the oldest one if there are too many.
     fn remember_request(&mut self, xid: u32) {
         /// How many transaction ids to remember. A client has only two or three transactions in
         /// progress; the limit stops other senders' requests from growing the list.
@@ -174,6 +177,8 @@ impl SniffedMessage {
         };
         let summary = format!("{sender} {verb} {}", self.yiaddr);
 
+        // Look for what makes the lease unusable: a missing or tiny lease time, or times in the
+        // wrong order.
         let Some(lease) = self.lease else {
             return format!("{summary} without a lease time");
         };
@@ -192,6 +197,7 @@ impl SniffedMessage {
             );
         }
 
+        // The offer itself was fine, but it is the last that was heard of a server.
         if self.kind == DHCPOFFER {
             return format!("{summary}, and did not confirm it");
         }
@@ -225,8 +231,10 @@ fn parse_dhcp_message(body: &[u8]) -> Option<SniffedMessage> {
     let options = DhcpOptions::parse(body)?;
     let message_type = options.bytes(OPTION_MESSAGE_TYPE).unwrap_or_default();
     Some(SniffedMessage {
+        // `DhcpOptions::parse` has found the magic cookie, so `body` is not empty.
         is_reply: body[0] == BOOTREPLY,
         xid: u32::from_be_bytes(body.get(XID_FIELD)?.try_into().ok()?),
+        // A message without a type gets 0, which matches none of the types.
         kind: message_type.first().copied().unwrap_or(0),
         yiaddr: address_in_field(body, YIADDR_FIELD)?,
         server: options.first_address(OPTION_SERVER_ID),

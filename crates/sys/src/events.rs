@@ -100,8 +100,10 @@ pub enum RtnetlinkEvent {
     Overflow,
 }
 
+/// Opens a netlink socket that receives the multicast `groups` of `protocol`.
 pub(super) fn open_subscribed_socket(protocol: isize, groups: &[u32]) -> io::Result<Socket> {
     let mut socket = Socket::new(protocol)?;
+    // The port id 0 lets the kernel choose one.
     socket.bind(&SocketAddr::new(0, 0))?;
     for group in groups {
         socket.add_membership(*group)?;
@@ -179,6 +181,8 @@ impl RtnetlinkSubscription {
                 Ok(received) => received,
                 Err(Errno::EAGAIN) => break,
                 Err(Errno::EINTR) => continue,
+                // The kernel had to drop notifications. Report that, and go on with those that
+                // remain.
                 Err(Errno::ENOBUFS) => {
                     events.push(RtnetlinkEvent::Overflow);
                     continue;
@@ -212,6 +216,7 @@ impl RtnetlinkSubscription {
     /// Parses the datagram in the receive buffer. Returns `None` for a notification that is ignored.
     fn parse_received_event(&self, received: ReceivedDatagram) -> Option<RtnetlinkEvent> {
         let datagram = &self.datagram[..received.length];
+        // A notification is the host's if it has no nsid, or the nsid that the host has for itself.
         match received.source_nsid {
             None => parse_host_netns_event(datagram),
             Some(nsid) if self.is_host_nsid(nsid) => parse_host_netns_event(datagram),
@@ -257,6 +262,7 @@ fn receive_with_nsid(socket: &Socket, datagram: &mut [u8]) -> nix::Result<Receiv
     let flags = MsgFlags::MSG_DONTWAIT;
     let received = recvmsg::<()>(socket.as_raw_fd(), &mut buffers, Some(&mut control), flags)?;
 
+    // The nsid arrives as a control message, of a type that the `nix` crate does not know.
     let nsid = received.cmsgs()?.find_map(|message| match message {
         ControlMessageOwned::Unknown(message) => parse_u32(&message.data_bytes),
         _ => None,
@@ -296,6 +302,7 @@ fn parse_changed_ifindex(datagram: &[u8]) -> Option<u32> {
 /// Parses a notification from the host's namespace. Only the first message is read, because all
 /// messages in a datagram are about the same object.
 fn parse_host_netns_event(datagram: &[u8]) -> Option<RtnetlinkEvent> {
+    // A netlink message starts with its own length, which tells where the first message ends.
     let length = parse_u32(datagram.get(..4)?)? as usize;
     let body = datagram.get(NLMSGHDR_BYTES..length)?;
 
@@ -324,6 +331,8 @@ fn parse_host_netns_event(datagram: &[u8]) -> Option<RtnetlinkEvent> {
             let is_from_daemon = ROUTING_DAEMON_PROTOCOLS.contains(body.get(RTM_PROTOCOL_OFFSET)?);
             (!is_from_daemon).then_some(RtnetlinkEvent::Routing)
         }
+        // Anything else in the subscribed groups, such as a new address, a rule or a qdisc, counts
+        // as a routing change.
         _ => Some(RtnetlinkEvent::Routing),
     }
 }
@@ -390,6 +399,7 @@ fn attach_neighbour_event_filter(socket: &Socket) -> io::Result<()> {
 pub struct FirewallSubscription {
     /// The socket for nf_tables notifications; `None` on a kernel without nfnetlink.
     nftables: Option<Socket>,
+    /// The watcher for legacy iptables, which sends no netlink notifications.
     legacy: XtablesLockWatcher,
 }
 
@@ -434,6 +444,8 @@ impl FirewallSubscription {
         };
 
         for _ in 0..MAX_DATAGRAMS_PER_READ {
+            // Just the header is read, because it is enough to know who made a change, and in which
+            // namespace.
             let mut header = [0; NLMSGHDR_BYTES];
             let nsid = match receive_with_nsid(socket, &mut header) {
                 // Skip netpipe's own nftables changes that were sent from one of the ignored

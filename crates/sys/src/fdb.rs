@@ -107,6 +107,8 @@ fn build_empty_fdb_message() -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
     message.header.state = NeighbourState::Permanent;
+    // `Own` is the kernel's `NTF_SELF`, which selects the link's own table rather than that of its
+    // bridge.
     message.header.flags = NeighbourFlags::Own;
     message
 }
@@ -145,6 +147,7 @@ pub fn delete_flood_entry(
 pub fn list_flood_remotes(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<Vec<IpAddr>> {
     netlink.dump_with_parser(&build_dump_request(), |body| {
         let entry = RawNeighbourEntry::parse(body)?;
+        // The dump has the entries of all links. Keep the flood entries of this one.
         if entry.mac()? != Mac(FLOOD_MAC) || entry.link != link {
             return None;
         }
@@ -222,6 +225,8 @@ pub fn delete_learned_from_remote(
     link: u32,
     remote: IpAddr,
 ) -> KernelResult<()> {
+    // Find the MACs that the link has learned from this host, and then delete their entries one by
+    // one. Static entries stay.
     let learned_macs = netlink.dump_with_parser(&build_dump_request(), |body| {
         let entry = RawNeighbourEntry::parse(body)?;
         let is_learned_from_remote =
@@ -243,6 +248,7 @@ pub fn delete_learned_from_remote(
 pub fn flush_macs_learned_on_port(netlink: &mut NetlinkSocket, port: u32) -> KernelResult<()> {
     let mut message = LinkMessage::default();
     message.header.index = port;
+    // Flushing is requested as a change to the port's bridge settings, and not by deleting entries.
     message.attributes.push(LinkAttribute::LinkInfo(vec![
         LinkInfo::PortKind(InfoPortKind::Bridge),
         LinkInfo::PortData(InfoPortData::BridgePort(vec![InfoBridgePort::Flush])),
@@ -286,6 +292,8 @@ pub fn list_bridge_entries(
 ) -> KernelResult<Vec<BridgeFdbEntry>> {
     netlink.dump_with_parser(&build_dump_request(), |body| {
         let entry = RawNeighbourEntry::parse(body)?;
+        // An entry counts if it names the bridge as its master, or if it is on the bridge's own
+        // interface.
         let belongs_to_bridge = entry.bridge() == Some(bridge) || entry.link == bridge;
         if !belongs_to_bridge {
             return None;

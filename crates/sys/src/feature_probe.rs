@@ -46,6 +46,8 @@ impl ScratchNetns {
     /// netlink socket in it, and creates a parent link.
     pub fn open(namespace: OwnedFd) -> Result<Self> {
         let namespace = Netns::from_fd(namespace, "the scratch namespace")?;
+        // A netlink socket stays in the namespace in which it was opened, so the tests need not
+        // enter that namespace again.
         let netlink = namespace.run_inside(NetlinkSocket::open)?;
         let mut netlink = netlink
             .or_fail_with(|| "cannot open a netlink socket in a scratch namespace".into())?;
@@ -72,6 +74,8 @@ impl ScratchNetns {
             feature.build_test_link_message(self.parent),
         )?;
 
+        // For most features, creating the link is proof enough. The result of a further check is
+        // kept until the link has been deleted, because the next test reuses the link's name.
         let verification = match feature {
             KernelLinkFeature::VlanFiltering => self.verify_test_link_filters_vlans(),
             _ => Ok(()),
@@ -100,6 +104,7 @@ impl ScratchNetns {
     pub fn try_add_test_qdisc(&mut self, discipline: QdiscKind) -> KernelResult<()> {
         match discipline {
             QdiscKind::Tbf => {
+                // The numbers are arbitrary, because no traffic passes through this qdisc.
                 let tbf = Tbf {
                     rate: 1_000_000,
                     burst: 10_000,
@@ -173,29 +178,31 @@ impl KernelLinkFeature {
     ];
 
     fn names(self) -> FeatureNames {
-        let names = |name, link_kind, module, kconfig| FeatureNames {
+        let feature_names = |name, link_kind, module, kconfig| FeatureNames {
             name,
             link_kind,
             module,
             kconfig,
         };
         match self {
-            Self::Veth => names("veth", "veth", "veth", "CONFIG_VETH"),
-            Self::Bridge => names("bridge", "bridge", "bridge", "CONFIG_BRIDGE"),
+            Self::Veth => feature_names("veth", "veth", "veth", "CONFIG_VETH"),
+            Self::Bridge => feature_names("bridge", "bridge", "bridge", "CONFIG_BRIDGE"),
             Self::VlanFiltering => {
                 let kconfig = "CONFIG_BRIDGE_VLAN_FILTERING";
-                names("vlan_filtering", "bridge", "bridge", kconfig)
+                feature_names("vlan_filtering", "bridge", "bridge", kconfig)
             }
-            Self::Macvlan => names("macvlan", "macvlan", "macvlan", "CONFIG_MACVLAN"),
-            Self::Ipvlan => names("ipvlan", "ipvlan", "ipvlan", "CONFIG_IPVLAN"),
-            Self::Vlan => names("802.1Q", "vlan", "8021q", "CONFIG_VLAN_8021Q"),
-            Self::ServiceVlan => names("802.1ad", "vlan", "8021q", "CONFIG_VLAN_8021Q"),
-            Self::Dummy => names("dummy", "dummy", "dummy", "CONFIG_DUMMY"),
-            Self::Gre => names("gre", "gre", "ip_gre", "CONFIG_NET_IPGRE"),
-            Self::Gretap => names("gretap", "gretap", "ip_gre", "CONFIG_NET_IPGRE"),
-            Self::Ip6gretap => names("ip6gretap", "ip6gretap", "ip6_gre", "CONFIG_IPV6_GRE"),
-            Self::Vxlan => names("vxlan", "vxlan", "vxlan", "CONFIG_VXLAN"),
-            Self::Geneve => names("geneve", "geneve", "geneve", "CONFIG_GENEVE"),
+            Self::Macvlan => feature_names("macvlan", "macvlan", "macvlan", "CONFIG_MACVLAN"),
+            Self::Ipvlan => feature_names("ipvlan", "ipvlan", "ipvlan", "CONFIG_IPVLAN"),
+            Self::Vlan => feature_names("802.1Q", "vlan", "8021q", "CONFIG_VLAN_8021Q"),
+            Self::ServiceVlan => feature_names("802.1ad", "vlan", "8021q", "CONFIG_VLAN_8021Q"),
+            Self::Dummy => feature_names("dummy", "dummy", "dummy", "CONFIG_DUMMY"),
+            Self::Gre => feature_names("gre", "gre", "ip_gre", "CONFIG_NET_IPGRE"),
+            Self::Gretap => feature_names("gretap", "gretap", "ip_gre", "CONFIG_NET_IPGRE"),
+            Self::Ip6gretap => {
+                feature_names("ip6gretap", "ip6gretap", "ip6_gre", "CONFIG_IPV6_GRE")
+            }
+            Self::Vxlan => feature_names("vxlan", "vxlan", "vxlan", "CONFIG_VXLAN"),
+            Self::Geneve => feature_names("geneve", "geneve", "geneve", "CONFIG_GENEVE"),
         }
     }
 

@@ -52,6 +52,7 @@ fn damaged_messages_yield_only_valid_leases() {
             return;
         };
 
+        // Whatever the lease parser accepts, the sniffer must parse too, with the same lease time.
         assert_eq!(sniffed.unwrap().lease, Some(lease.seconds));
         assert!(0 < lease.renew && lease.renew < lease.rebind && lease.rebind < lease.seconds);
         let routes = lease.routes.unwrap_or_default();
@@ -101,17 +102,22 @@ fn client_requests_round_trip() {
             (sniffed.is_reply, sniffed.xid, sniffed.kind),
             (false, xid, DHCPREQUEST)
         );
-        let value = |code| {
+        // Look the options up in the encoded message, where they start at offset 240.
+        let option_value = |code| {
             let (_, value) = iter_options(&message[240..]).find(|(found, _)| *found == code)?;
             Some(value)
         };
-        assert_eq!(value(OPTION_REQUESTED_IP), Some(&requested_ip.octets()[..]));
         assert_eq!(
-            value(option::HOSTNAME),
+            option_value(OPTION_REQUESTED_IP),
+            Some(&requested_ip.octets()[..])
+        );
+        assert_eq!(
+            option_value(option::HOSTNAME),
             client_config.hostname.as_deref().map(str::as_bytes)
         );
         assert_eq!(
-            value(option::CLIENT_ID).unwrap()[1..],
+            // The client ID's first byte is its type, and the value follows.
+            option_value(option::CLIENT_ID).unwrap()[1..],
             *client_config.id.value()
         );
     });
@@ -140,6 +146,7 @@ mod option {
 
 /// Generates a valid lease, whose times satisfy 0 < `renew` < `rebind` < `seconds`.
 fn gen_lease(generator: &mut ValueGenerator<'_>) -> Dhcp4Lease {
+    // The three times must differ, so a lease lasts at least 3 seconds.
     let seconds = generator.gen_u32().max(3);
     let rebind = gen_in_range(generator, 2..seconds);
     let gen_domain = |generator: &mut ValueGenerator<'_>| {
@@ -150,6 +157,8 @@ fn gen_lease(generator: &mut ValueGenerator<'_>) -> Dhcp4Lease {
     let gen_route = |generator: &mut ValueGenerator<'_>| {
         let length = generator.gen_below(33);
         let mut destination = generator.gen_byte_array::<4>();
+        // The encoding keeps just the octets that the prefix length covers, so the others must be
+        // zero to come back unchanged.
         destination[length.div_ceil(8)..].fill(0);
         (destination.into(), length as u8, generator.gen_ipv4())
     };
@@ -181,6 +190,8 @@ fn encode_domain_search_list(names: &[String]) -> Vec<u8> {
     let mut suffix_offsets = Vec::<(&str, u16)>::new();
     for name in names {
         let mut rest = name.as_str();
+        // Write the name label by label. A remainder that has been written before becomes a pointer
+        // to it, which `0xc000` marks. Otherwise a zero byte ends the name.
         loop {
             if let Some((_, offset)) = suffix_offsets.iter().find(|(suffix, _)| *suffix == rest) {
                 bytes.extend((0xc000 | *offset).to_be_bytes());
@@ -253,6 +264,7 @@ fn encode_options_in_parts(
     for (code, value) in options {
         // Half of the options are split only where their length byte requires it.
         let part_bytes = generator.pick_one(&[255, 255, 3, 100]);
+        // `chunks` would yield nothing for an empty value, which still needs its option.
         let value_parts: Vec<&[u8]> = if value.is_empty() {
             vec![value.as_slice()]
         } else {
@@ -313,6 +325,8 @@ fn encode_lease_as_ack(lease: &Dhcp4Lease, generator: &mut ValueGenerator<'_>) -
     message[16..20].copy_from_slice(&lease.address.octets());
     message.extend([99, 130, 83, 99]);
 
+    // Move some of the last parts into the fixed fields. A parser reads the options field, then
+    // `file`, then `sname`, so `sname` is filled first, with the very last parts.
     let mut overload = 0;
     for field in [SNAME_FIELD, FILE_FIELD] {
         let mut contents = take_last_parts(&mut parts, field.capacity, generator);

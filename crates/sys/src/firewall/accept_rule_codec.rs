@@ -32,6 +32,12 @@ const UDATA_COMMENT: u8 = 0;
 
 /// Encodes an accept rule's expressions and comment. The caller has already written the table and
 /// chain.
+///
+/// `subject` is the traffic to accept, in one of three forms:
+///
+/// - `Bridge`: from a bridge to itself, as in `-i br0 -o br0`.
+/// - `Route`: from or to a subnet, as in `-s 10.2.0.0/24`.
+/// - `Nat`: from or to a subnet on one link, as in `-s 10.0.0.0/24 -i br0`.
 pub(super) fn encode_nft_accept_rule(body: &mut AttributeWriter, subject: &AcceptRuleMatch) {
     body.put_nested(NFTA_RULE_EXPRESSIONS, |list| {
         match subject {
@@ -47,6 +53,7 @@ pub(super) fn encode_nft_accept_rule(body: &mut AttributeWriter, subject: &Accep
                 nft_expr::emit_subnet_match(list, flow.direction.packet_side(), flow.subnet);
             }
         }
+        // After the conditions come a counter, which needs no attributes, and the verdict.
         nft_expr::emit_named_expr_element(list, "counter", |_| {});
         NftExpr::Accept.encode(list);
     });
@@ -57,6 +64,8 @@ pub(super) fn encode_nft_accept_rule(body: &mut AttributeWriter, subject: &Accep
     );
 }
 
+/// Encodes a match of the input or output link's name. A trailing `*` in `name` makes it a prefix
+/// match.
 fn encode_ifname_match(attrs: &mut AttributeWriter, direction: MatchDirection, name: &str) {
     let first_register = 0;
     nft_expr::emit_ifname_load(attrs, direction.packet_side(), first_register);
@@ -87,6 +96,9 @@ pub(super) fn parse_own_rule(rule: AttributeReader<'_>) -> Option<(u64, AcceptRu
         }
     }
 
+    // The mark is in the rule's user data, or failing that in a `comment` match. The rule is
+    // netpipe's if it accepts, and if the mark is the one that netpipe would write for these
+    // conditions.
     let mark = rule
         .find(NFTA_RULE_USERDATA)
         .and_then(parse_userdata_comment)
@@ -178,6 +190,8 @@ impl<'a> AcceptRuleParser<'a> {
         }
 
         let data = element.find_nested(NFTA_EXPR_DATA)?;
+        // A condition takes several expressions: a load (`meta` or `payload`), perhaps a mask
+        // (`bitwise`), and a comparison (`cmp`). `immediate` is the verdict.
         match name {
             "meta" => self.loaded = Some(LoadedRegister::Meta(data.find_be32(NFTA_META_KEY)?)),
             "payload" => self.consume_payload_load(data)?,
@@ -197,6 +211,8 @@ impl<'a> AcceptRuleParser<'a> {
         Some(())
     }
 
+    /// Parses a load from the packet. Returns `None` unless it loads at most an address's length
+    /// from the network header.
     fn consume_payload_load(&mut self, attrs: AttributeReader<'a>) -> Option<()> {
         let length = attrs.find_be32(NFTA_PAYLOAD_LEN)?;
         let is_network_header = attrs.find_be32(NFTA_PAYLOAD_BASE)? == NFT_PAYLOAD_NETWORK_HEADER;
@@ -219,9 +235,11 @@ impl<'a> AcceptRuleParser<'a> {
             return None;
         };
 
-        let value = |kind| attrs.find_nested(kind)?.find(NFTA_DATA_VALUE);
-        let mask = value(NFTA_BITWISE_MASK)?;
-        let xor = value(NFTA_BITWISE_XOR)?;
+        // `bitwise` computes `(register & mask) ^ xor`. For a subnet, the mask is a run of leading
+        // ones and `xor` is zero.
+        let find_operand = |kind| attrs.find_nested(kind)?.find(NFTA_DATA_VALUE);
+        let mask = find_operand(NFTA_BITWISE_MASK)?;
+        let xor = find_operand(NFTA_BITWISE_XOR)?;
         let prefix_bits: u32 = mask.iter().map(|byte| byte.count_ones()).sum();
         let is_netmask = mask == prefix_to_netmask(prefix_bits as usize, *length as usize);
         if !is_netmask || xor.iter().any(|byte| *byte != 0) {
@@ -256,6 +274,8 @@ impl<'a> AcceptRuleParser<'a> {
         }
     }
 
+    /// Records the comparison of a link's name. `key` is the `meta` field that was loaded, and has
+    /// to be the input or the output link.
     fn consume_ifname_cmp(&mut self, key: u32, value: &'a [u8]) -> Option<()> {
         let name = parse_compared_ifname(value)?;
         let slot = match key {
@@ -280,6 +300,7 @@ fn parse_compared_ifname(value: &[u8]) -> Option<String> {
     if *value.last()? == 0 {
         return Some(name.to_owned());
     }
+    // A prefix has no NUL at all, so its text has to fill the whole value.
     let has_inner_nul = name.len() != value.len();
     if has_inner_nul {
         return None;

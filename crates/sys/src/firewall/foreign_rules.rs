@@ -76,6 +76,9 @@ impl ForwardChainEntry {
                 .iter()
                 .any(|prefix| name.starts_with(prefix))
         };
+        // The order matters: `DOCKER-USER` has the prefix of an engine's chain, but holds the
+        // administrator's rules. Whatever is not known to be harmless, such as `DROP` or a user's
+        // own chain, may block.
         match target {
             Some(name) if name == IptablesChainName::DockerUser.as_str() => {
                 Some(Self::ToDockerUser)
@@ -121,6 +124,8 @@ impl ForeignBlockingRule {
         let input = self.input.as_deref();
         let output = self.output.as_deref();
         match subject {
+            // A bridge's packets come in and go out through the bridge, so both of the foreign
+            // rule's interfaces must fit it.
             AcceptRuleMatch::Bridge(bridge) => {
                 matches_ifname_pattern(input, bridge.as_str())
                     && matches_ifname_pattern(output, bridge.as_str())
@@ -128,6 +133,8 @@ impl ForeignBlockingRule {
             // A route's accept rule names no interface, so its packets may use whichever ones the
             // foreign rule names.
             AcceptRuleMatch::Route(..) => true,
+            // netpipe's rule for a NAT subnet names a link on one side, and just that side is
+            // compared.
             AcceptRuleMatch::Nat(flow) => {
                 let pattern = match flow.direction {
                     MatchDirection::From => input,
@@ -139,15 +146,16 @@ impl ForeignBlockingRule {
     }
 }
 
-/// Returns whether some interface name matches both an iptables `pattern` and netpipe's
-/// `link_pattern`, which may end in `*`.
-fn patterns_overlap(pattern: Option<&str>, link_pattern: &str) -> bool {
-    let Some(prefix) = link_pattern.strip_suffix('*') else {
-        return matches_ifname_pattern(pattern, link_pattern);
+/// Returns whether some interface name matches both `foreign_pattern`, in iptables syntax, and
+/// `netpipe_pattern`, which may end in `*`.
+fn patterns_overlap(foreign_pattern: Option<&str>, netpipe_pattern: &str) -> bool {
+    let Some(prefix) = netpipe_pattern.strip_suffix('*') else {
+        return matches_ifname_pattern(foreign_pattern, netpipe_pattern);
     };
     // For netpipe's `npr*`, the foreign pattern may be as wide or wider, like `np+`, or narrower,
     // like `npr1`.
-    matches_ifname_pattern(pattern, prefix) || pattern.is_some_and(|name| name.starts_with(prefix))
+    matches_ifname_pattern(foreign_pattern, prefix)
+        || foreign_pattern.is_some_and(|name| name.starts_with(prefix))
 }
 
 /// Returns whether the interface `name` matches an iptables `pattern`. `None` matches any name.
@@ -165,6 +173,8 @@ pub(super) fn is_own_rule_after_blockers(
     rules: &[ForwardChainEntry],
     subject: &AcceptRuleMatch,
 ) -> bool {
+    // Find the first copy of netpipe's rule. It is well placed if no rule after it is a blocker
+    // that it would bypass.
     for (position, rule) in rules.iter().enumerate() {
         if let ForwardChainEntry::Own {
             chain,
@@ -212,6 +222,7 @@ pub(super) fn parse_rule_if_it_may_block(rule: AttributeReader<'_>) -> Option<Fo
         }
     }
 
+    // A rule without a verdict lets every packet go on to the next rule.
     if !parser.has_verdict {
         return None;
     }
@@ -231,6 +242,8 @@ struct ForeignRuleParser<'a> {
 }
 
 impl<'a> ForeignRuleParser<'a> {
+    /// Notes what one of the rule's expressions says about its interfaces or its verdict. Other
+    /// conditions are ignored, as if they matched.
     fn consume_expression(&mut self, name: &str, data: AttributeReader<'a>) {
         match name {
             "meta" => self.loaded_meta_key = data.find_be32(NFTA_META_KEY),
@@ -243,6 +256,8 @@ impl<'a> ForeignRuleParser<'a> {
                 self.has_verdict |= find_verdict_attribute(data).is_some();
                 self.iptables_target = verdict_to_iptables_target(data);
             }
+            // A `target` expression wraps an iptables target that nf_tables has no verdict for,
+            // such as `LOG` or `REJECT`.
             "target" => {
                 self.has_verdict = true;
                 self.iptables_target = data.find_str(NFTA_TARGET_NAME);
@@ -271,6 +286,7 @@ fn verdict_to_iptables_target(immediate: AttributeReader<'_>) -> Option<&str> {
     match verdict.find_be32(NFTA_VERDICT_CODE)? {
         NF_ACCEPT => Some("ACCEPT"),
         NFT_RETURN | NFT_CONTINUE => Some("RETURN"),
+        // A jump or goto names a chain, which serves as the target. A drop names none.
         _ => verdict.find_str(NFTA_VERDICT_CHAIN),
     }
 }

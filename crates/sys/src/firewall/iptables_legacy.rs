@@ -105,6 +105,7 @@ const NAT_TABLE_ARG: &str = "--table=nat";
 /// Returns the text listing of the legacy IPv4 `nat` table, or `None` if the table is not in use or
 /// cannot be read.
 pub(super) fn dump_ipv4_nat_table() -> Option<String> {
+    // Check first that the table exists, so that listing it does not create it.
     let names = procfile::read("/proc/thread-self/net/ip_tables_names").ok()?;
     if !names.lines().any(|name| name == "nat") {
         return None;
@@ -140,6 +141,7 @@ pub(super) fn list_own_accept_rules(family: IpFamily) -> Result<Vec<ForwardAccep
 /// Appends the rule to its chain and deletes netpipe's earlier rules for the same traffic. Does
 /// nothing if such a rule is already in the right position.
 pub(super) fn ensure_accept_rule_appended(rule: &ForwardAcceptRule) -> Result<()> {
+    // Without a `filter` table there are no rules to compare with, and appending creates the table.
     let Some(snapshot) = read_forward_policy_and_rules(rule.family)? else {
         return append_rule(rule);
     };
@@ -148,8 +150,9 @@ pub(super) fn ensure_accept_rule_appended(rule: &ForwardAcceptRule) -> Result<()
     }
 
     append_rule(rule)?;
-    // Delete netpipe's earlier rules for the same traffic. `iptables -D` deletes the first of
-    // several equal rules, so the rule that was just appended remains.
+    // The new rule is in place, so the traffic stays accepted while netpipe's earlier rules for it
+    // are deleted. `iptables -D` deletes the first of several equal rules, so the rule that was
+    // just appended remains.
     let earlier_rules =
         foreign_rules::select_own_rules(snapshot.entries, rule.family, FirewallBackend::Legacy);
     for earlier in earlier_rules {
@@ -162,6 +165,7 @@ pub(super) fn ensure_accept_rule_appended(rule: &ForwardAcceptRule) -> Result<()
 
 /// Deletes every copy of the rule.
 pub(super) fn remove_own_accept_rule(rule: &ForwardAcceptRule) -> Result<()> {
+    // One `iptables -D` deletes one copy, so count them first.
     let copies = list_own_accept_rules(rule.family)?
         .into_iter()
         .filter(|installed| installed == rule)
@@ -221,6 +225,7 @@ pub(super) fn parse_forward_policy_and_rules(
         docker_user: false,
     };
 
+    // First look for FORWARD's policy, and for the declaration of DOCKER-USER.
     for line in listing.lines() {
         match strip_chain_counters(line) {
             "-P FORWARD DROP" | ":FORWARD DROP" => filter.forward_policy = Some(ChainPolicy::Drop),
@@ -232,6 +237,8 @@ pub(super) fn parse_forward_policy_and_rules(
         }
     }
 
+    // Then collect the rules chain by chain, so that their order does not depend on that of the
+    // listing.
     let mut entries = Vec::new();
     for chain in IptablesChainName::ALL {
         entries.extend(
@@ -255,6 +262,7 @@ fn strip_chain_counters(line: &str) -> &str {
 /// Returns the part of `line` after `-A CHAIN`, or `None` if it is not a rule of `chain`.
 fn strip_append_command(line: &str, chain: IptablesChainName) -> Option<&str> {
     let rest = line.strip_prefix("-A ")?.strip_prefix(chain.as_str())?;
+    // The space rules out a chain whose name merely starts the same, such as `FORWARD2`.
     rest.starts_with(' ').then_some(rest)
 }
 
@@ -280,6 +288,8 @@ fn parse_chain_entry(
 /// Classifies another program's rule by its `options`, the text after the chain name. Returns
 /// `None` if the rule has no target, or cannot block netpipe's traffic.
 fn parse_foreign_rule(options: &str) -> Option<ForwardChainEntry> {
+    // The target follows the last `-j` (jump) or `-g` (goto). Searching from the end skips such
+    // text inside a comment.
     let (_, after_jump) = options
         .rsplit_once(" -j ")
         .or_else(|| options.rsplit_once(" -g "))?;
@@ -314,6 +324,8 @@ fn parse_own_rule(family: IpFamily, line: &str) -> Option<ForwardAcceptRule> {
     let option = words.next()?;
     let value = words.next()?;
 
+    // A bridge's rule starts with `-i`. The rules of routes and NAT subnets start with `-s` or
+    // `-d`.
     let subject = match option {
         "-i" => AcceptRuleMatch::Bridge(IptablesSafeBridgeName::new(value).ok()?),
         _ => parse_subnet_subject(option, value, words)?,
@@ -448,6 +460,8 @@ fn find_iptables_binary(family: IpFamily) -> Option<PathBuf> {
         .or_else(|| find_in_path(name).filter(|program| !is_iptables_nft(program)))
 }
 
+/// Finds a program in `PATH`, or else in `FALLBACK_PROGRAM_DIRS`. Relative directories in `PATH`
+/// are ignored.
 fn find_in_path(name: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     env::split_paths(&path)

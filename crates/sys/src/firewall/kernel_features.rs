@@ -121,15 +121,18 @@ impl NftFeature {
     /// Creates a table that uses this feature. The table is not deleted, so the calling thread must
     /// be in a scratch namespace.
     pub fn create_test_table(self) -> KernelResult<()> {
-        let (name, _) = self.module_and_kconfig();
+        // The table and its one chain are named after the feature's kernel module.
+        let (module_name, _) = self.module_and_kconfig();
         let test = self.test_rule();
         let priority = 0;
         let rule = vec![test.expression];
         let chain = NftChain {
             is_nat: test.is_nat,
-            ..NftChain::new_base(name, test.hook, priority, vec![rule])
+            ..NftChain::new_base(module_name, test.hook, priority, vec![rule])
         };
 
+        // Add the two sets that some test rules refer to: a map from a port to an address and port,
+        // and a set that the rule itself fills.
         let address_and_port = [NftDataType::Address(IpFamily::V4), NftDataType::Port];
         let no_mark = String::new();
         let table = NftTable {
@@ -138,7 +141,7 @@ impl NftFeature {
                 NftSet::new(PORT_MAP, &[NftDataType::Port], &address_and_port),
                 NftSet::new_dynamic(CONNECTION_GROUPS, NftDataType::Number),
             ],
-            ..NftTable::new(name, no_mark, vec![chain])
+            ..NftTable::new(module_name, no_mark, vec![chain])
         };
         table.write_requiring_all_features()
     }
@@ -179,6 +182,7 @@ impl NftFeature {
                 let ttl = 1;
                 TestRule::inet_input(NftExpr::SetHops(IpFamily::V4, ttl))
             }
+            // For these two, the table's family is what is being tested, so any rule will do.
             Self::Arp => TestRule::filter(NftFamily::Arp, NfHook::Input, NftExpr::Accept),
             Self::Bridge => TestRule::filter(NftFamily::Bridge, NfHook::Input, NftExpr::Accept),
         }

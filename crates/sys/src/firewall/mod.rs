@@ -117,6 +117,7 @@ pub fn missing_bridge_accept_rules(
 ) -> Result<Vec<BridgeAcceptRule>> {
     let mut missing = Vec::new();
     for family in IpFamily::ALL {
+        // Without br_netfilter, this family's bridged frames do not pass FORWARD, and need no rule.
         if !is_bridge_netfilter_on(family, bridge_flags)? {
             continue;
         }
@@ -138,6 +139,8 @@ pub fn missing_bridge_accept_rules(
 /// Returns whether br_netfilter passes this family's packets to the firewall, for a bridge with
 /// these `nf_call_*` options.
 pub fn is_bridge_netfilter_on(family: IpFamily, bridge_flags: BridgeNfCallFlags) -> Result<bool> {
+    // The sysctl exists just while br_netfilter is loaded. If it does, either it or the bridge's
+    // own option turns the filtering on.
     let Some(is_on_for_all_bridges) = forward_state::read_bridge_nf_call_sysctl(family)? else {
         return Ok(false);
     };
@@ -181,6 +184,7 @@ pub fn missing_route_accept_rules(subnet: RuleSubnet) -> Result<Vec<RouteAcceptR
     plan_route_accept_rules(subnet, RuleSelection::MissingOrMisplaced)
 }
 
+/// Plans the accept rules for a route's subnet, in both directions: from the subnet and to it.
 fn plan_route_accept_rules(
     subnet: RuleSubnet,
     selection: RuleSelection,
@@ -233,18 +237,19 @@ fn validate_nat_subjects(
     Ok(subjects)
 }
 
-/// Plans one accept rule for each subject and each backend whose FORWARD policy is DROP. `subjects`
-/// is called only if such a backend exists, so a name that is invalid in a rule causes no error on
-/// other hosts.
+/// Plans one accept rule for each subject and each backend whose FORWARD policy is DROP.
+///
+/// `build_subjects` is called only if such a backend exists, so a name that is invalid in a rule
+/// causes no error on other hosts.
 fn plan_forward_accept_rules(
     family: IpFamily,
-    subjects: impl Fn() -> Result<Vec<AcceptRuleMatch>>,
+    build_subjects: impl Fn() -> Result<Vec<AcceptRuleMatch>>,
     selection: RuleSelection,
 ) -> Result<Vec<ForwardAcceptRule>> {
     let mut nft = NftBackend::open()?;
     let mut rules = Vec::new();
     for chain in read_dropping_chains(&mut nft, family)? {
-        for subject in subjects()? {
+        for subject in build_subjects()? {
             let is_selected = match selection {
                 RuleSelection::All => true,
                 RuleSelection::MissingOrMisplaced => {
@@ -364,6 +369,7 @@ where
     }
     for rule in legacy_rules {
         let result = iptables_legacy::remove_own_accept_rule(rule);
+        // `and` keeps an earlier error, and otherwise takes this result.
         outcome = outcome.and(result);
     }
     outcome
@@ -378,6 +384,7 @@ fn partition_by_backend(
         .partition(|rule| rule.backend == FirewallBackend::Nft)
 }
 
+/// Lists netpipe's accept rules of all kinds, from both address families and both backends.
 fn list_own_accept_rules() -> Result<BTreeSet<ForwardAcceptRule>> {
     let mut rules = BTreeSet::new();
     let mut nft = NftBackend::open()?;

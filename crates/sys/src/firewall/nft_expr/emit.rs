@@ -10,10 +10,15 @@
 //! The functions come in this order: primitives, loads, matches, sets and limits, rewrites, and
 //! verdicts.
 //!
-//! Registers have 32 bits, and a longer value continues in the following ones. A `RegisterIndex`
-//! counts them from `FIRST_REGISTER`, which functions without such a parameter use. The kernel has
-//! two numbers for the first register, `NFT_REG32_00` and the older `NFT_REG_1`. A parameter with
-//! such a number is a `KernelRegister`.
+//! Registers have 32 bits, and a longer value continues in the following ones. They are named in
+//! three ways:
+//!
+//! - A `RegisterIndex` counts them from `FIRST_REGISTER`, which functions without such a parameter
+//!   use.
+//! - A `KernelRegister` is the kernel's own number. For the first register the kernel has two,
+//!   `NFT_REG32_00` and the older `NFT_REG_1`.
+//! - In an attribute's name, `SREG` is the register that an expression reads, and `DREG` the one
+//!   that it writes.
 //!
 //! Source: linux/netfilter/nf_tables.h.
 
@@ -140,6 +145,8 @@ pub(super) fn emit_meta_load(attrs: &mut AttributeWriter, key: u32, register: Re
     });
 }
 
+/// Loads `length` bytes at `offset` of the header `base` into the first register. `base` is an
+/// `NFT_PAYLOAD_*_HEADER` constant.
 pub(super) fn emit_payload_load(attrs: &mut AttributeWriter, base: u32, offset: u32, length: u32) {
     emit_named_expr_element(attrs, "payload", |data| {
         data.put_be32(NFTA_PAYLOAD_DREG, NFT_REG32_00);
@@ -227,6 +234,7 @@ fn emit_constant_load_via_bitwise(
     register: RegisterIndex,
 ) {
     emit_meta_load(attrs, NFT_META_MARK, register);
+    // The mask of zeros clears the register, and the `xor` operand then supplies the number.
     emit_bitwise(
         attrs,
         NFT_REG32_00 + register,
@@ -243,6 +251,7 @@ pub(super) fn emit_set_key_load(attrs: &mut AttributeWriter, key: &[SetKeyField]
         emit_cmp(attrs, NFT_CMP_EQ, &libc::ARPHRD_ETHER.to_ne_bytes());
     }
 
+    // Load each field, and advance by as many registers as it takes.
     let mut register = FIRST_REGISTER;
     for field in key {
         match *field {
@@ -298,6 +307,7 @@ pub(in crate::firewall) fn emit_subnet_match(
 ) {
     emit_address_load(attrs, IpFamily::from_ip(subnet.ip()), side, FIRST_REGISTER);
     let mask = ip_to_bytes(subnet.mask());
+    // A mask whose last byte is all ones has all bits set, so masking would change nothing.
     let is_single_address = mask.last() == Some(&u8::MAX);
     if !is_single_address {
         emit_bitwise_and(attrs, &mask);
@@ -347,6 +357,7 @@ fn ttl_header_offset(family: IpFamily) -> u32 {
     }
 }
 
+/// Matches packets of `family` whose TTL or hop limit is between `min` and `max`, inclusive.
 pub(super) fn emit_ttl_range_match(
     attrs: &mut AttributeWriter,
     family: IpFamily,
@@ -365,6 +376,7 @@ pub(super) fn emit_ttl_range_match(
     }
 }
 
+/// Matches ARP packets whose sender's address is in the subnet `ip`/`prefix`.
 pub(super) fn emit_arp_sender_match(attrs: &mut AttributeWriter, ip: Ipv4Addr, prefix: u8) {
     emit_payload_load(
         attrs,
@@ -463,6 +475,7 @@ pub(super) fn emit_connlimit(
     group: ConnlimitGrouping,
     max_connections: u32,
 ) {
+    // Load the key of the connection's group: its client's address, or the next number in turn.
     match group {
         ConnlimitGrouping::Client(family) => {
             NftExpr::IsFamily(family).encode(attrs);
@@ -473,6 +486,8 @@ pub(super) fn emit_connlimit(
         }
     }
 
+    // Each group is an element of the set with a `connlimit` of its own. The inverted flag makes
+    // that match when the count is exceeded.
     emit_named_expr_element(attrs, "dynset", |data| {
         data.put_str(NFTA_DYNSET_SET_NAME, set);
         data.put_be32(NFTA_DYNSET_OP, NFT_DYNSET_OP_ADD);
@@ -543,6 +558,7 @@ pub(super) fn emit_network_header_rewrite(
     });
 }
 
+/// Overwrites the source or destination port, and updates the TCP or UDP checksum.
 pub(super) fn emit_port_rewrite(
     attrs: &mut AttributeWriter,
     transport: L4Protocol,
@@ -589,11 +605,13 @@ pub(super) fn emit_port_rewrite_without_checksum(
 /// Clamps the TCP MSS, like nft's `tcp option maxseg size set rt mtu`. The kernel never raises the
 /// value (`nft_exthdr_tcp_set_eval`).
 pub(super) fn emit_mss_clamp(attrs: &mut AttributeWriter) {
+    // Load the MSS that fits the packet's route.
     emit_named_expr_element(attrs, "rt", |data| {
         data.put_be32(NFTA_RT_DREG, NFT_REG_1);
         data.put_be32(NFTA_RT_KEY, NFT_RT_TCPMSS);
     });
 
+    // Convert that size to network byte order.
     emit_named_expr_element(attrs, "byteorder", |data| {
         data.put_be32(NFTA_BYTEORDER_SREG, NFT_REG_1);
         data.put_be32(NFTA_BYTEORDER_DREG, NFT_REG_1);
@@ -602,6 +620,7 @@ pub(super) fn emit_mss_clamp(attrs: &mut AttributeWriter) {
         data.put_be32(NFTA_BYTEORDER_SIZE, MSS_BYTES);
     });
 
+    // Write the size into the TCP option.
     emit_named_expr_element(attrs, "exthdr", |data| {
         data.put(NFTA_EXTHDR_TYPE, &[TCPOPT_MAXSEG]);
         data.put_be32(NFTA_EXTHDR_OFFSET, MSS_OFFSET);
@@ -626,8 +645,8 @@ pub(super) fn emit_nat(attrs: &mut AttributeWriter, kind: u32, family: IpFamily,
         data.put_be32(NFTA_NAT_FAMILY, family.nfproto().into());
         data.put_be32(NFTA_NAT_REG_ADDR_MIN, NFT_REG32_00);
         if scope == NatScope::AddressAndPort {
-            let port = NFT_REG32_00 + NftDataType::Address(family).register_count();
-            data.put_be32(NFTA_NAT_REG_PROTO_MIN, port);
+            let port_register = NFT_REG32_00 + NftDataType::Address(family).register_count();
+            data.put_be32(NFTA_NAT_REG_PROTO_MIN, port_register);
         }
     });
 }
