@@ -49,12 +49,14 @@ pub fn read_managed_networks(ctx: &Context) -> Result<ManagedNetworks> {
         ..ManagedNetworks::from_records(records)
     };
 
+    // With tenants, also read the host's settings that their routers depend on.
     if !managed_networks.tenants.is_empty() {
         managed_networks.conntrack_size = conntrack::load_module_and_read_max_entries();
         managed_networks.snat_range = tenant_snat_range::read_or_default(ctx);
         managed_networks.helpers = ConntrackHelper::list_loaded();
     }
 
+    // `overlay` is set if the host is in a fabric.
     if managed_networks.overlay.is_some() {
         // `segments` lists the layer 2 networks that the fabric carries between the hosts.
         for (name, spec) in &managed_networks.networks {
@@ -132,6 +134,8 @@ pub(crate) fn host_needs_router_for_networks(
     };
 
     let registry = ctx.registry()?;
+    // For each of the tenant's networks on a bridge, the router is needed if the user created that
+    // bridge, or if one of the tenant's containers is on it.
     let specs = managed_networks.networks_of_tenant(tenant);
     for bridge in specs.filter_map(|(_, spec)| spec.bridge.as_ref()) {
         let belongs_to_tenant = |record: &AttachmentRecord| record.tenant.as_ref() == Some(tenant);
@@ -172,6 +176,8 @@ pub(crate) fn reject_reuse_of_removed_tenants_router(
         return Ok(());
     }
 
+    // The tenant number has changed, so the router is from an earlier tenant of this name. That is
+    // a problem if containers are still attached to it.
     let belongs_to_tenant = |record: &AttachmentRecord| record.tenant.as_ref() == Some(tenant);
     let uplink = names::host_uplink_ifname(former_number);
     let attachments = ctx
@@ -209,6 +215,8 @@ pub fn is_in_fabric_or_has_leftover_hub(ctx: &Context) -> Result<bool> {
     let may_have_hub = netns_names
         .iter()
         .any(|name| name.starts_with(HUB_NETNS_PREFIX));
+    // The store's ID, which the hub's exact name needs, is read just if some namespace looks like a
+    // hub.
     Ok(ctx.fabric_overlay().is_some()
         || may_have_hub && netns_names.contains(&names::fabric_hub_netns_name(ctx.store_id()?)))
 }
@@ -232,6 +240,7 @@ pub fn require_router_attach_point(
     if !record.spec.is_routed() {
         return Err(not_routed());
     }
+    // The record's field `router` holds the tenant's number.
     let tenant_number = record.router.ok_or_else(not_routed)?;
 
     let attach_point = managed_network::network_to_router_attach_point(
@@ -261,6 +270,7 @@ pub fn require_router_attach_point(
 /// so a container must announce a TCP segment size that fits.
 fn host_route_mtu_if_below_1500(ctx: &Context) -> Option<u32> {
     let mut host = ctx.open_host_netlink().ok()?;
+    // Ask for the route to a sample address on the internet, over IPv4 or else IPv6.
     let mut route_to_internet = |family: IpFamily| {
         let destination = sample_external_address(family == IpFamily::V6);
         route_get::lookup_route_to_ip(&mut host, destination, None)
@@ -270,6 +280,7 @@ fn host_route_mtu_if_below_1500(ctx: &Context) -> Option<u32> {
         .ok()?;
 
     let link = link::get_by_index(&mut host, route.link).ok()??;
+    // A route can have an MTU of its own, and then the smaller of the two counts.
     let mtu = route
         .mtu
         .map_or(link.mtu, |route_mtu| route_mtu.min(link.mtu));

@@ -53,6 +53,9 @@ pub fn replace_network_and_update_members(
     let mut after = after.clone();
     after.original = network_baseline_for_legacy_members(ctx, name, before, &after.spec)?;
 
+    // Making room for the change frees reservations, which `undo_log` takes back if the change
+    // fails. `validate` checks the members, frees what cannot stay, and then requires the remaining
+    // addresses and the new gateways to fit.
     idle_reservations::with_reservation_rollback(ctx, |undo_log| {
         let validate = |new: &NetworkSpec| {
             let released = validate_network_change(ctx, name, before, new, moving)?;
@@ -85,12 +88,16 @@ fn release_what_cannot_stay(
     new: &NetworkSpec,
     released: &[IpAddr],
 ) -> Result<()> {
+    // Services survive if the network stays with the same tenant and still passes its router.
+    // Otherwise all of them (`|_| true`) have to be removed, which fails if one has a backend.
     let keeps_services = old.tenant == new.tenant && supports_services(new);
     if supports_services(old) && !keeps_services {
         undo_log.remove_affected_services(&[name], |_| true)?;
     }
 
     if old.is_managed() {
+        // An address has to be freed here if the new network could not assign it, unless a member
+        // gives it up anyway.
         let is_removed = |ip| !is_assignable_address(new, ip) && !released.contains(&ip);
         undo_log.release_idle_addresses(&[name], is_removed)?;
     }
@@ -109,6 +116,7 @@ pub fn network_baseline_for_legacy_members(
     before: &NetworkRecord,
     new: &NetworkSpec,
 ) -> Result<Option<Box<InheritedNetworkSettings>>> {
+    // A change that leaves the attachments alone keeps whatever baseline the record has.
     if !change_affects_attachments(&before.spec, new) {
         return Ok(before.original.clone());
     }
@@ -135,7 +143,7 @@ pub fn list_affected_members(
 /// members.
 fn affects_unaddressed_members(before: &NetworkRecord, new: &NetworkSpec) -> bool {
     let old = &before.spec;
-    let changes_ports = |settings: &InheritedNetworkSettings| {
+    let differs_in_port_settings = |settings: &InheritedNetworkSettings| {
         settings.bridge != new.bridge
             || settings.vlan != new.vlan
             || settings.port_security != new.port_security
@@ -144,8 +152,11 @@ fn affects_unaddressed_members(before: &NetworkRecord, new: &NetworkSpec) -> boo
     // `original` settings.
     !old.is_routed()
         && (disruptive_setting_change_name(old, new).is_some()
-            || changes_ports(&old.into())
-            || before.original.as_deref().is_some_and(changes_ports))
+            || differs_in_port_settings(&old.into())
+            || before
+                .original
+                .as_deref()
+                .is_some_and(differs_in_port_settings))
 }
 
 /// Rejects a network's new gateways if containers have those addresses.
@@ -169,6 +180,8 @@ pub fn change_affects_attachments(old: &NetworkSpec, new: &NetworkSpec) -> bool 
         || changes_bridge_or_vlan(old, new)
         || old.port_security != new.port_security
         || old.gives_default_route() != new.gives_default_route()
+        // The last two tests are for an old subnet that is changed or gets another gateway, and for
+        // a subnet of a new IP family, such as a first IPv6 subnet.
         || old
             .subnets
             .iter()
@@ -188,6 +201,8 @@ pub fn validate_network_change(
     new: &NetworkSpec,
     moving: &[AttachmentId],
 ) -> Result<Vec<IpAddr>> {
+    // Check the access lists and the exit first. They are all there is to check if the attachments
+    // are not affected.
     let old = &network::resolve_bridge_altname(ctx, before.spec.clone())?;
     access::validate::validate_network_default_lists(ctx, name, Some(old), new)?;
     exit::validate::validate_network_exit(ctx, name, new)?;
@@ -195,10 +210,13 @@ pub fn validate_network_change(
         return Ok(Vec::new());
     }
 
+    // Check the bridge, and the Docker networks that depend on the present settings.
     validate_bridge_change(ctx, name, old, new)?;
     reject_change_to_docker_network(ctx, name, old, new)?;
     reject_subnet_change_of_docker_pool(name, before, new)?;
 
+    // Work out what would become of each member. The error explains the first that cannot follow,
+    // and names the others.
     let preview = preview_member_updates(ctx, name, before, old, new, moving)?;
     if let Some((first, others)) = preview.blockers.split_first() {
         let error = blocked_by_member_error(ctx, name, &first.member, &first.obstacle);
@@ -261,12 +279,15 @@ fn preview_member_updates(
         if moving.contains(&member.owner) {
             continue;
         }
+        // Compute the member's new record, and note the addresses that it would give up.
         let inherited = find_inherited_settings(&member, original.as_ref()).unwrap_or_default();
         let updated = preview_updated_attachment_record(&member, &inherited, new);
         let overlap = find_overlap_with_other_interface(ctx, &member, &updated)?;
         let freed = find_freed_addresses(&member, &updated);
         preview.released_ips.extend(freed.iter().map(IpNetwork::ip));
 
+        // A member blocks the change if it cannot follow, if it would overlap with another
+        // interface, or if it needs an update that an older release on its host cannot make.
         let needs_update =
             !freed.is_empty() || find_obsolete_gateway(&member, &old.into(), new).is_some();
         let mut obstacle = why_member_blocks_update(&member, &updated, old, new).or(overlap);
@@ -328,6 +349,8 @@ fn reject_loss_of_docker_static_ips(
 ) -> Result<()> {
     let mut lost = Vec::new();
     for (_, ip, address_record) in ctx.registry()?.used_addresses(Some(name))? {
+        // Look for addresses that are kept for a Docker container with a `fixed` address, and that
+        // the new network could not assign.
         if let Some(ReservationNote::Docker(host, container)) =
             address_record.note.as_deref().map(ReservationNote::from)
             && container.fixed
@@ -398,11 +421,15 @@ fn is_docker_network_outdated(
         old.subnets.contains(subnet) && changes_subnet_or_gateway(old, new, *subnet)
     };
 
+    // A Docker network that declares this tenant network itself is outdated by any disruptive
+    // change, or by a change to any subnet.
     let declares_network = docker.tenant_network_name().as_ref() == Some(name);
     if declares_network {
         return disruptive_setting_change_name(old, new).is_some()
             || old.subnets.iter().any(is_changed);
     }
+    // Any other Docker network is outdated if it uses an unmanaged network, and one of the subnets
+    // that it has copied changes.
     !old.is_managed() && uses_network(docker, name, old) && docker.subnets.iter().any(is_changed)
 }
 
@@ -453,6 +480,7 @@ pub fn reject_unmanaging_if_docker_uses(
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Result<()> {
+    // Just a change from a managed network to an unmanaged one matters here.
     if !old.is_managed() || new.is_managed() {
         return Ok(());
     }

@@ -27,6 +27,16 @@ use netpipe_spec::{
 
 /// Returns why `member` cannot be updated to the `new` network, phrased as the end of a sentence,
 /// or `None` if it can. `updated` is the record that the member would have afterwards.
+///
+/// The first of these obstacles is reported:
+///
+/// - A setting changes that no member can follow, such as the tenant.
+/// - The member would stay behind on its bridge or VLAN.
+/// - It cannot keep an address, as when the subnet shrinks.
+/// - It would lose a gateway or the next hop of a route.
+/// - It publishes a port on an address of an IP family that it would lose.
+/// - It has `--default-route`, and would lose the gateway for that.
+/// - Port security could not be enforced on it.
 pub(super) fn why_member_blocks_update(
     member: &AttachmentRecord,
     updated: &AttachmentRecord,
@@ -72,6 +82,8 @@ fn why_link_blocks_update(
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Option<String> {
+    // A member stays behind if it is on the bridge or VLAN that the network leaves, or if the
+    // network gets its first bridge and the member is somewhere else.
     let is_in_new = new.bridge.as_ref() == Some(&member.link) && new.vlan == member.access_vlan();
     let gains_bridge = old.bridge.is_none() && new.bridge.is_some();
     let stays_behind =
@@ -98,16 +110,17 @@ fn loses_default_gateway(member: &AttachmentRecord, updated: &AttachmentRecord) 
         return !member.gateways.is_empty();
     }
 
-    let has_successor = |old: IpAddr| {
+    // Some gateway remains. A lost one then matters if no gateway of its IP family takes its place,
+    // and the member still has an address of that family.
+    let has_successor = |old_gateway: IpAddr| {
         updated
             .gateways
             .iter()
-            .any(|new| new.is_ipv4() == old.is_ipv4())
+            .any(|new_gateway| new_gateway.is_ipv4() == old_gateway.is_ipv4())
     };
-    member
-        .gateways
-        .iter()
-        .any(|&old| !has_successor(old) && !loses_family_of(member, updated, old))
+    member.gateways.iter().any(|&old_gateway| {
+        !has_successor(old_gateway) && !loses_family_of(member, updated, old_gateway)
+    })
 }
 
 /// Returns a next hop or gateway of `updated` that the network no longer provides, or that is no
@@ -125,6 +138,9 @@ fn find_lost_next_hop(
     next_hops
         .chain(updated.gateways.iter().copied())
         .find(|&ip| {
+            // A managed network's gateway is netpipe's own, so its old address stops answering when
+            // it moves. Any next hop is lost if it was in one of the member's subnets and no longer
+            // is.
             let has_moved =
                 old.is_managed() && old.gateways.contains(&ip) && !new.gateways.contains(&ip);
             let becomes_unreachable = reaches(member, ip) && !reaches(updated, ip);
@@ -142,7 +158,8 @@ pub(super) fn find_overlap_with_other_interface(
     member: &AttachmentRecord,
     updated: &AttachmentRecord,
 ) -> Result<Option<String>> {
-    // With `same_subnet`, the user has allowed such an overlap.
+    // With `same_subnet`, the user has allowed such an overlap. With unchanged addresses, no new
+    // one can arise.
     if member.same_subnet || member.addresses == updated.addresses {
         return Ok(None);
     }
@@ -157,6 +174,8 @@ pub(super) fn find_overlap_with_other_interface(
                     .any(|other_address| subnets_overlap(*address, *other_address))
             })
         };
+        // Skip the container's interfaces in this same network, which include the member itself. An
+        // overlap that exists already is no reason to refuse.
         if other.network != member.network && overlaps(updated) && !overlaps(member) {
             return Ok(Some(format!(
                 "would overlap the subnet of its `{}`",
@@ -175,6 +194,7 @@ fn why_address_blocks_update(
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Option<String> {
+    // An address outside the old subnets, or in a subnet that stays as it is, is not affected.
     let old_subnet = find_containing_subnet(&old.subnets, ip)?;
     if !changes_subnet_or_gateway(old, new, old_subnet) {
         return None;
@@ -195,6 +215,8 @@ fn why_address_blocks_update(
     ))
 }
 
+/// Builds the error for a member that blocks a change of the network `name`. `obstacle` ends the
+/// sentence, and a hint says how to get the member out of the way.
 pub(super) fn blocked_by_member_error(
     ctx: &Context,
     name: &NetworkName,
@@ -240,6 +262,7 @@ pub(super) fn disruptive_setting_change_name(
         (old.tenant != new.tenant, "its tenant"),
         (old.internal != new.internal, "--internal"),
         (old.layer2 != new.layer2, "--layer2"),
+        // Removing NAT is disruptive, but adding it is not.
         (old.nat && !new.nat, "--nat"),
         (
             is_managed && changes_bridge_or_vlan(old, new),
