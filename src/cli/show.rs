@@ -6,9 +6,15 @@
 //! has deleted by hand. Attachments on other hosts are shown without that comparison.
 //!
 //! The user may also pass any other name that `netpipe ls` prints, such as the network `shop` or
-//! the address `10.0.0.5`. The code calls these search terms. A bare word is ambiguous, so
-//! `find_by_target` tries it as an alias (an additional DNS name), then as a search term if no
-//! target has that name, and finally as a target. Start reading at `ShowAttachmentsCommand::run`.
+//! the address `10.0.0.5`. The code calls these *search terms*. A bare word is ambiguous, so
+//! `find_by_target` tries it in this order:
+//!
+//! - As an alias, which is an additional DNS name such as `www`. A local container of that name
+//!   normally wins over the alias.
+//! - As a search term, such as `shop`, if no target has that name.
+//! - As a target, such as the container `web`.
+//!
+//! Start reading at `ShowAttachmentsCommand::run`.
 
 use clap::Args;
 
@@ -58,6 +64,8 @@ impl RunCommand for ShowAttachmentsCommand {
             }
         };
 
+        // Read what the records alone do not tell: the networks' default access lists, and the
+        // state of service backends.
         let lookup = NetworkAclAndServiceStatusLookup::read(
             ctx,
             attachments.iter().map(|attachment| &attachment.record),
@@ -101,6 +109,8 @@ impl ShowAttachmentsCommand {
             let any_ifname = None;
             return check::list_attachments_with_drift(ctx, target, any_ifname);
         };
+        // The second argument need not be an interface's name. It may also be a link, a network or
+        // an address.
         let mut records = ctx.list_target_interfaces(target)?;
         filter_by_ifname_else_other_fields(&mut records, term);
 
@@ -124,14 +134,14 @@ impl ShowAttachmentsCommand {
         subject: &dyn std::fmt::Display,
         mut records: Vec<AttachmentRecord>,
     ) -> Result<Vec<AttachmentDrift>> {
-        let mut subject = format!("`{subject}`");
+        let mut subject_text = format!("`{subject}`");
         if let Some(name) = &self.ifname {
             filter_by_ifname_else_other_fields(&mut records, name);
-            subject += &format!(" `{name}`");
+            subject_text += &format!(" `{name}`");
         }
         if records.is_empty() {
             return Err(
-                Error::not_found(format!("nothing is attached to {subject}"))
+                Error::not_found(format!("nothing is attached to {subject_text}"))
                     .with_hint("`netpipe list` shows all attachments"),
             );
         }
@@ -180,6 +190,8 @@ fn read_record_of_other_end(
 fn find_alias_matches(ctx: &Context, target: &Target) -> Result<Vec<AttachmentRecord>> {
     let mut matches = ctx.find_attachments_by_alias(target)?;
     let no_wait = None;
+    // The name is both an alias and a container here, so drop the alias matches, except for this
+    // host's links that still await their move.
     if !matches.is_empty() && ctx.resolve_target(target, no_wait).is_ok() {
         matches.retain(|record| record.owner.host == ctx.host && record.awaits_engine_move());
     }
@@ -229,6 +241,7 @@ fn print_attachment(
 ) {
     let record = &attachment.record;
     out.print_line(&format!("{} {}", record.owner.target, record.owner.ifname));
+    // A field without a value is left out.
     let print_field = |name: &str, value: String| {
         if value != EMPTY_FIELD {
             out.print_field(name, value);

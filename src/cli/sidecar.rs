@@ -120,6 +120,8 @@ pub fn wait_for_hooks_then_prune(global: &GlobalOptions, out: &ConsolePrinter) -
     let Some(sidecar) = OwnComposeSidecarContext::find_for_own_container(&ctx)? else {
         return Ok(());
     };
+    // If just some of the hooks have run, a missing hook does not mean that its objects are
+    // unwanted. So nothing is removed, and the empty closure leaves just the warnings to print.
     if !sidecar.wait_for_last_hook(&ctx)? {
         return run_and_print_warnings(ctx, out, |_| Ok(()));
     }
@@ -173,7 +175,15 @@ fn command_line_contains(word: &str) -> bool {
 }
 
 /// Runs `command` in a Compose hook, and records the command if it attaches, shapes, or adds a host
-/// object.
+/// object, such as a bridge.
+///
+/// The cases differ in whether the shared store has to be reachable:
+///
+/// - The hook is recorded already, as when the project starts again. It runs in a context that
+///   falls back to the host's local copy of the records during an outage.
+/// - The hook is new. It runs with the command's usual access to the store, and is recorded.
+/// - The command is not recordable, as with `netpipe list` or `netpipe detach`. It runs with its
+///   usual access, and is not recorded.
 pub fn run_compose_hook(
     command: Command,
     global: &GlobalOptions,
@@ -188,8 +198,11 @@ pub fn run_compose_hook(
     };
 
     // Look the hook up through a second context, which tolerates an outage of the shared store.
-    let read_ctx = global.build_context(outage_tolerant_access(&command), interrupt)?;
-    let restore_ctx = context_with_compose_services(&sidecar, &read_ctx, &read_ctx)?;
+    let outage_tolerant_ctx = global.build_context(outage_tolerant_access(&command), interrupt)?;
+    // Add the project's services to that context, and work out what the hook asks for and whether
+    // it is recorded already.
+    let restore_ctx =
+        context_with_compose_services(&sidecar, &outage_tolerant_ctx, &outage_tolerant_ctx)?;
     let objects = command.requested_objects(&restore_ctx);
     let hook = command_to_recordable_hook(&command, objects.as_ref(), &sidecar, &restore_ctx)?;
     let is_recorded = match &hook {
@@ -238,6 +251,7 @@ fn run_and_record_hook(
             super::shape::print_compose_hook_outcomes(&outcomes, out);
             Ok(())
         }
+        // Any other recordable command adds host objects, such as a bridge or a tunnel.
         _ => {
             let Some(objects) = objects else {
                 return run_unrecorded_command(command, sidecar, ctx, out);
@@ -292,6 +306,7 @@ fn command_to_recordable_hook(
         if ctx.compose_service_containers(&target).is_some() {
             return Ok(HookTarget::Service(target.to_string().parse()?));
         }
+        // Any other target is recorded as that one target.
         let target = ctx.resolve_target_arg(arg)?;
         sidecar.reject_container_id_prefix(ctx, &target)?;
         Ok(HookTarget::Single(target))
@@ -333,6 +348,8 @@ fn parse_innermost_subcommand(
         .try_get_matches_from_mut(args)
         .map_err(|error| Error::usage(error.to_string()))?;
 
+    // Descend through the subcommands, as from `netpipe` to `tunnel` to `add`, keeping the
+    // definition and the matches in step.
     while let Some((name, inner)) = matches.remove_subcommand() {
         definition = definition
             .find_subcommand(name)

@@ -114,6 +114,8 @@ impl TenantSetArgs {
             None => tenant::set_exit(ctx, name, TenantExitSelector::merge_all(self.exit)?)?,
         }
 
+        // Read the tenant back, so that the output has the values now in effect, such as the number
+        // that `default` stands for.
         let overview = tenant::require_local_overview(ctx, name)?;
         let limit = overview.max_connections;
         let change = match (self.max_connections, &overview.exit) {
@@ -193,6 +195,8 @@ impl TenantAcrossHosts {
             );
         }
 
+        // Fetch the other hosts' attachments once for all of the tenants, and then hand each tenant
+        // its share of every host.
         let is_in_listed_tenant = |record: &AttachmentRecord| {
             record
                 .tenant
@@ -263,8 +267,10 @@ fn published_ports(attachments: &[AttachmentRecord]) -> Vec<&PortMapping> {
         .collect()
 }
 
-/// Returns the state of the tenant's router on this host. In a fabric, a host usually needs the router
-/// only while it runs the tenant's containers.
+/// Returns the state of the tenant's router on this host.
+///
+/// In a fabric, a host usually needs the router only while it runs the tenant's containers. So a
+/// router that is not `up` is `missing` if this host needs it, and `idle` otherwise.
 fn router_state_label(overview: &tenant::LocalTenantOverview) -> &'static str {
     if overview.is_up {
         "up"
@@ -330,9 +336,12 @@ fn print_tenant_table(tenants: &[TenantAcrossHosts], out: &ConsolePrinter) {
         }
         row
     });
+    // `ROUTER` and `UPLINK` are the columns that may be hidden if the table is too wide.
     out.print_table_to_fit(&header, &["ROUTER", "UPLINK"], rows);
 }
 
+/// Prints the output of `tenant show`: the tenant's own row, and then tables of its networks,
+/// attachments and access lists.
 fn print_tenant_details(tenant: &TenantAcrossHosts, out: &ConsolePrinter) {
     out.print_json(&TenantView::from(tenant));
     print_tenant_table(std::slice::from_ref(tenant), out);
@@ -425,6 +434,8 @@ fn print_tenant_attachment_table(tenant: &TenantAcrossHosts, out: &ConsolePrinte
     if has_remote_hosts {
         header.push("HOST");
     }
+    // If the table is too wide, `IFNAME` may be hidden. So may `NETWORK`, if the tenant has just
+    // one.
     let mut hideable = vec!["IFNAME"];
     if tenant.local.networks.len() == 1 {
         hideable.push("NETWORK");

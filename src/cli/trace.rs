@@ -69,6 +69,8 @@ impl RunCommand for TracePathCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
+        // An argument that can be read both ways is taken whole if a target of that whole name
+        // exists. With `None`, the lookup does not wait for the target to appear.
         let exists = |endpoint: &TraceEndpointArg| match endpoint {
             TraceEndpointArg::Target(target) => ctx.resolve_target(target, None).is_ok(),
             _ => false,
@@ -114,8 +116,9 @@ impl FromStr for DestinationArg {
 
         // Try to split off a port if the whole text is not a valid endpoint, or if the text looks
         // like `KIND:NAME:PORT`.
-        let has_target_prefix = text.matches(':').count() >= 2 && text.parse::<IpAddr>().is_err();
-        if (whole_endpoint.is_err() || has_target_prefix)
+        let may_have_kind_and_port =
+            text.matches(':').count() >= 2 && text.parse::<IpAddr>().is_err();
+        if (whole_endpoint.is_err() || may_have_kind_and_port)
             && let Some(endpoint_and_port) = split_endpoint_and_port(text)
         {
             return Ok(Self {
@@ -172,6 +175,7 @@ fn print_report(trace_result: &trace::TraceResult, port: Option<u16>, out: &Cons
     print_verdicts(&results, port, out);
     print_untested_backends(trace_result, out);
 
+    // Several results may have the same note, which is printed once.
     let notes = BTreeSet::from_iter(results.iter().flat_map(|result| &result.notes));
     for note in notes {
         out.print_line(&format!(
@@ -243,6 +247,7 @@ fn print_verdict_for_address(
     is_one_of_several: bool,
     out: &ConsolePrinter,
 ) {
+    // A result without a `blockage`, the place where the packets stop, is a success.
     let Some(blockage) = &result.blockage else {
         return out.print_line(&format!(
             "{}: {endpoints}",
@@ -250,6 +255,8 @@ fn print_verdict_for_address(
         ));
     };
 
+    // Among several addresses, a failure gets a line that says which one it is, with the details
+    // indented below.
     if is_one_of_several {
         out.print_line(&format!(
             "{}: {endpoints}",

@@ -194,6 +194,8 @@ impl TunnelAddArgs {
             ));
         }
 
+        // Note whether the tunnel exists already. If it does, the user is warned below about the
+        // options that it keeps.
         let was_recorded = ctx
             .registry()?
             .tunnel(&spec.name)
@@ -330,6 +332,7 @@ TunnelView of listed: TunnelListEntry where
     kind: TunnelKind = encap.kind,
     local: Option<IpAddr> = encap.local,
     remote: Option<IpAddr> = encap.remote,
+    // The encapsulation's one ID is GRE's key, and the VNI of any other kind.
     key: Option<u32> = encap.id.filter(|_| is_gre),
     vni: Option<u32> = encap.id.filter(|_| !is_gre),
     port: Option<u16> = encap.port,
@@ -366,6 +369,12 @@ TunnelView of listed: TunnelListEntry where
     }
 
 /// Returns the value of `TunnelView::state`.
+///
+/// - A recorded tunnel whose link exists, or that a command is changing, has its record's state,
+///   such as `active`.
+/// - A recorded tunnel with neither a link nor a port in Open vSwitch, as after `ip link del`, is
+///   `missing`.
+/// - Any other tunnel, foreign or in Open vSwitch, is `up` or `down`.
 fn state_label(entry: &TunnelListEntry) -> &'static str {
     let link = entry.kernel_tunnel.as_ref().map(|tunnel| &tunnel.link);
     let ovs_port = entry.ovs_port.as_ref();

@@ -94,6 +94,8 @@ const TABLE_COLUMNS: [TableColumn; 13] = [
 ];
 
 pub(super) fn draw_screen(screen: &mut ScreenState, frame: &mut Frame<'_>) {
+    // The header has up to two optional lines, one about health and one about services. Build them
+    // first, because its height depends on them.
     let health = screen
         .health
         .as_deref()
@@ -108,6 +110,8 @@ pub(super) fn draw_screen(screen: &mut ScreenState, frame: &mut Frame<'_>) {
     ]);
     let [header, body, footer] = areas.areas(frame.area());
 
+    // The header stays blank until there are statistics of the host. The popup is drawn last, so
+    // that it covers the table.
     if let Some(host) = screen.stats.as_ref().and_then(|stats| stats.host.as_ref()) {
         let mut lines = format_host_summary(host, screen.warning.as_deref());
         lines.extend(health.into_iter().chain(services));
@@ -187,6 +191,8 @@ impl ServiceHealth {
     }
 }
 
+/// Formats the bottom line: the filter while the user is typing one, and otherwise the sort order,
+/// any filter, and the keys.
 fn format_shortcut_footer(screen: &ScreenState) -> String {
     if screen.is_editing_filter {
         return format!("show names with: {}_", screen.filter);
@@ -256,6 +262,7 @@ fn draw_group_headings(
     frame: &mut Frame<'_>,
     area: Rect,
 ) {
+    // Pair each table row with its line on the screen, skipping the line of the column headers.
     for (table_row, row_area) in table_rows.iter().zip(area.rows().skip(1)) {
         if let NetworkHeadingOrContainerRow::Group(name, count) = table_row {
             let bold = colour_style_if_enabled(screen, Color::Cyan).add_modifier(Modifier::BOLD);
@@ -294,6 +301,7 @@ fn build_container_row(
 fn format_cell(field: Field, screen: &ScreenState, container: &ContainerStats) -> String {
     let usage = container.usage.as_ref();
     match field {
+        // Under a group heading, a container's name is indented.
         Field::Name if screen.grouped => format!("  {}", container.target),
         Field::Name => container.target.clone(),
         Field::Address => format_primary_address(container),
@@ -343,6 +351,8 @@ fn format_primary_address(container: &ContainerStats) -> String {
         .interfaces
         .iter()
         .flat_map(|interface| &interface.addresses)
+        // `false` sorts before `true`, and `min_by_key` returns the first of equals, so this picks
+        // the first IPv4 address if there is one.
         .min_by_key(|ip| ip.is_ipv6())
         .map(ToString::to_string)
         .unwrap_or_default()
@@ -372,6 +382,7 @@ fn format_cpu_sparkline(history: impl Iterator<Item = f64>) -> String {
     let peak = |chunk: &[f64]| chunk.iter().copied().fold(0.0, f64::max);
 
     let to_bar = |chunk: &[f64]| {
+        // Round up, so that any use of the CPU shows at least the lowest bar.
         let eighths = (peak(chunk) / full_scale * 8.0).ceil() as usize;
         SPARKLINE_CHARS[eighths.min(8)]
     };
