@@ -11,7 +11,12 @@
 //! load-balanced name, may all publish the same port. A service can also have a *fabric port*, such
 //! as `fabric:8080:80`, which is opened on all hosts of the *fabric*, the hosts that share a store.
 //!
-//! Start at `lock_and_check_ports`, which runs all checks for conflicts.
+//! Start at `lock_and_check_ports`, which looks for a conflict with each of these in turn:
+//!
+//! - Another attachment on this host: `reject_ports_of_other_attachments`.
+//! - A fabric port, or another host: `fabric_port::check_ports_against_other_hosts`.
+//! - The host's own addresses and sockets: `check_host_ip_and_port_available`.
+//!
 //! `check_network_can_publish_ports` checks that the network allows ports at all,
 //! `HostPortAllocator` chooses a port, and `replace_published_ports` and
 //! `roll_back_published_ports` change and withdraw ports.
@@ -79,9 +84,9 @@ pub(super) fn lock_and_check_ports(
     )?;
 
     if let Some(name) = &record.network {
-        firewall_check::warn_of_blocking_rules(ctx, |survey| {
+        firewall_check::warn_of_blocking_rules(ctx, |collector| {
             netpipe_tenants::firewall_check::check_published_ports(
-                survey,
+                collector,
                 &netpipe_tenants::firewall_check::read_managed_network(ctx, name)?,
                 record,
             )
@@ -101,6 +106,8 @@ pub fn check_network_can_publish_ports(
     }
 
     PortMapping::validate_list(ports)?;
+    // A port needs a network with outbound NAT. The two kinds of network without it get different
+    // hints.
     match network {
         Some(spec) if spec.has_outbound_nat() => {}
         Some(spec) if spec.internal => {
@@ -167,6 +174,7 @@ pub fn select_ports_for_network(
         return Ok(ports);
     }
 
+    // `container` is the engine's id of the container, or `None` if no engine is calling.
     let container = ctx
         .origin
         .engine_network()
@@ -207,7 +215,8 @@ pub fn check_ports_and_set_hairpin_flag(
     Ok(())
 }
 
-/// Returns whether the attachment publishes a port that conflicts with `mapping`.
+/// Returns whether the attachment publishes a port that conflicts with `mapping`, with no exception
+/// for sharing within a service.
 fn occupies_host_port(record: &AttachmentRecord, mapping: &PortMapping) -> bool {
     let no_service = None;
     find_clashing_host_port(record, mapping, no_service).is_some()
@@ -242,6 +251,8 @@ fn find_clashing_host_port(
     }
 
     let other_service = record.published_ports_service_id();
+    // Skip the ports that the two may share as backends of one service, and look for an overlap in
+    // the rest.
     record
         .publish
         .iter()
@@ -295,10 +306,10 @@ fn check_new_ports_free(
     let publishers = ctx.registry()?.attachments_publishing_ports()?;
     // An attachment does not conflict with its own earlier record, nor with one that is in the
     // middle of being detached.
-    let others = publishers
+    let other_publishers = publishers
         .iter()
         .filter(|record| record.owner != *owner && !record.detaching);
-    reject_ports_of_other_attachments(ctx, &new_ports, service, others)?;
+    reject_ports_of_other_attachments(ctx, &new_ports, service, other_publishers)?;
 
     // Fabric ports that the service has already claimed need no check on this host.
     let unclaimed_ports = fabric_port::check_ports_against_other_hosts(ctx, &new_ports, service)?;
@@ -318,6 +329,7 @@ pub fn reject_ports_of_other_attachments<'r>(
         return Ok(());
     };
 
+    // In a fabric, a conflict that involves a fabric port gets a message of its own.
     let is_fabric_wide = record.has_fabric_ports() || ports.iter().any(|mapping| mapping.fabric);
     let mut error = if is_fabric_wide && ctx.fabric_overlay().is_some() {
         port_claims::published_port_taken_error(protocol, port, record)
@@ -368,7 +380,7 @@ pub fn check_host_ip_and_port_available(ctx: &Context, ports: &[PortMapping]) ->
             check_can_publish_on_ip(ctx, &mut host, mapping, ip)?;
         }
         // An engine that binds the ports itself has a socket on them, which would look like a
-        // conflict.
+        // conflict. Fabric ports are checked even then.
         if mapping.fabric || !engine_binds_ports {
             reject_port_bound_by_socket(ctx, mapping)?;
         }
@@ -437,6 +449,8 @@ pub fn dry_run_port_checks(ctx: &Context, request: &netpipe_spec::AttachRequest)
         Some(name) => registry.network(name)?.and_then(|spec| spec.tenant),
         None => None,
     };
+    // A real run would update the target's attachment in this network, if it has one, and may keep
+    // its service.
     let target_records = registry.attachments_of_target(&target)?;
     let existing = target_records
         .iter()
@@ -468,6 +482,7 @@ fn drop_ports_that_would_be_released(
     target: &Target,
     ports: &mut Vec<PortMapping>,
 ) -> Result<()> {
+    // Test for an overlap first, so that the target is looked up just for a record that matters.
     if !ports.iter().any(|port| occupies_host_port(record, port)) {
         return Ok(());
     }
@@ -487,12 +502,12 @@ pub fn choose_service_owning_ports(
     tenant: Option<TenantName>,
     record: Option<&AttachmentRecord>,
 ) -> Option<ServiceId> {
-    let kept = if request.no_service {
+    let existing_service = if request.no_service {
         None
     } else {
         record.and_then(AttachmentRecord::published_ports_service)
     };
-    tenant.zip(request.services.first().or(kept).cloned())
+    tenant.zip(request.services.first().or(existing_service).cloned())
 }
 
 /// Chooses host ports that are not in use. Successive choices are consecutive where possible.
@@ -586,6 +601,7 @@ pub fn replace_published_ports(
     ports: Vec<PortMapping>,
 ) -> Result<AttachmentRecord> {
     let edit_and_check = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
+        // `None` means that no lock is needed, because the ports stay the same.
         if before.publish == ports {
             return Ok(None);
         }
@@ -666,6 +682,7 @@ pub(super) fn roll_back_published_ports(
     error: Error,
 ) -> Error {
     let released = fabric_port::roll_back_port_claims(&ctx.to_uninterruptible(), records);
+    // Both steps run even if the other fails, and `and` picks the error to report.
     match withdraw_ports_and_access_lists(ctx, records).and(released) {
         Ok(()) => error,
         Err(rollback_error) => error.with_hint(format!(

@@ -9,8 +9,13 @@
 //! belong to its service, so both go on the same link.
 //!
 //! Engines connect a container's networks one at a time, so each link decides from what the earlier
-//! ones have taken. The first suitable link wins, with one exception. If `back` is internal and
-//! came first, it cannot publish ports, and `front` takes the service over.
+//! ones have taken:
+//!
+//! - The first suitable link of a tenant gets the services, and the ports if it has outbound NAT.
+//! - A later link of that tenant gets neither.
+//! - The exception: if `back` is internal and came first, it cannot publish ports, so `front` takes
+//!   the services over.
+//! - The last link gets whatever no other has taken, so that a label which cannot work is reported.
 //!
 //! The last functions set the services of an existing attachment. That may add *reply routes*,
 //! which send a backend's replies out of the link on which the requests came in.
@@ -54,6 +59,7 @@ impl OtherContainerLink {
         }
     }
 
+    /// Returns whether this link is a backend in the tenant to which `network` belongs.
     pub fn is_backend_in(&self, network: &NetworkSpec) -> bool {
         self.backend_in.is_some() && self.backend_in == network.tenant
     }
@@ -111,11 +117,13 @@ pub fn read_network_with_internal_flag(
 pub fn select_for_link(
     labelled: &ServicesAndPorts,
     network: &NetworkSpec,
-    others: &[OtherContainerLink],
+    other_links: &[OtherContainerLink],
 ) -> ServicesAndPorts {
+    // Services are balanced by the tenant's router, so the network's traffic has to pass through
+    // it.
     let is_routed_by_tenant = network.router_bypass_reason().is_none();
     let gets_services = is_routed_by_tenant
-        && !others
+        && !other_links
             .iter()
             .any(|other| other.keeps_services_from(network));
 
@@ -130,7 +138,8 @@ pub fn select_for_link(
             Vec::new()
         },
         ports: if gets_ports {
-            find_unassigned_services_and_ports(labelled, others).ports
+            // Leave out the ports that an earlier link has got, as one in another tenant may have.
+            find_unassigned_services_and_ports(labelled, other_links).ports
         } else {
             Vec::new()
         },
@@ -163,10 +172,11 @@ pub fn find_unassigned_services_and_ports(
 pub fn select_remainder_for_last_link(
     labelled: &ServicesAndPorts,
     network: &NetworkSpec,
-    others: &[OtherContainerLink],
+    other_links: &[OtherContainerLink],
 ) -> ServicesAndPorts {
-    let selected = select_for_link(labelled, network, others);
-    let mut unassigned = find_unassigned_services_and_ports(labelled, others);
+    let selected = select_for_link(labelled, network, other_links);
+    let mut unassigned = find_unassigned_services_and_ports(labelled, other_links);
+    // This link may get the services although another has them, as in another tenant.
     if !selected.services.is_empty() {
         unassigned.services = selected.services;
     }
@@ -199,23 +209,24 @@ pub fn add_services_and_ports_to_request(
         return Ok(Vec::new());
     }
 
-    let mut links = list_engine_attachments_in_netns(
+    let mut other_records = list_engine_attachments_in_netns(
         ctx,
         ctx.resolve_target(&request.target, None)?.netns.cookie()?,
     )?;
-    links.retain(|link| Some(&link.owner.ifname) != request.ifname.as_ref());
+    // Leave out an earlier record of the very link that is being attached.
+    other_records.retain(|link| Some(&link.owner.ifname) != request.ifname.as_ref());
 
-    let others = OtherContainerLink::from_records(ctx, &links)?;
+    let other_links = OtherContainerLink::from_records(ctx, &other_records)?;
     let selected = if is_last {
-        select_remainder_for_last_link(labelled, network, &others)
+        select_remainder_for_last_link(labelled, network, &other_links)
     } else {
-        select_for_link(labelled, network, &others)
+        select_for_link(labelled, network, &other_links)
     };
     if !selected.services.is_empty() {
         request.services = selected.services;
     }
     add_and_check_label_ports(ctx, request, &selected.ports)?;
-    Ok(links)
+    Ok(other_records)
 }
 
 /// Adds the label's ports to the request, and checks that the added ones are free. Podman does this
@@ -233,6 +244,7 @@ fn add_and_check_label_ports(
     // Skip fabric ports, those that a service opens on every host. The attach checks them later,
     // unless the service has already claimed them.
     added_ports.retain(|port| !port.fabric);
+    // Check as netpipe itself and not as the engine, so that the host's sockets are not skipped.
     publish::check_host_ip_and_port_available(&ctx.for_origin(RequestOrigin::Netpipe), &added_ports)
 }
 
@@ -244,12 +256,14 @@ pub fn connect_or_retry_without_ports<T>(
     labelled: &ServicesAndPorts,
     mut connect: impl FnMut(&ServicesAndPorts) -> Result<T>,
 ) -> Result<T> {
-    let is_optional = labelled.services.is_empty() && !labelled.ports.is_empty();
+    let are_ports_optional = labelled.services.is_empty() && !labelled.ports.is_empty();
     let error = match connect(labelled) {
         Ok(value) => return Ok(value),
         Err(error) => error,
     };
-    if !is_optional || !matches!(error.kind(), ErrorKind::Usage | ErrorKind::Conflict) {
+    // Try again just if the error is of a kind that the ports can cause: invalid usage, or a
+    // conflict.
+    if !are_ports_optional || !matches!(error.kind(), ErrorKind::Usage | ErrorKind::Conflict) {
         return Err(error);
     }
 
@@ -266,15 +280,18 @@ pub fn connect_or_retry_without_ports<T>(
 /// A failure is only a warning, because the container is then merely counted twice.
 pub fn deregister_other_links_as_backends(
     ctx: &Context,
-    new: &AttachmentRecord,
+    new_backend: &AttachmentRecord,
     others: &[AttachmentRecord],
 ) {
     let is_duplicate_backend = |other: &&AttachmentRecord| {
         let is_from_engine = other.engine_network.is_some() || other.at_start.is_some();
-        is_from_engine && other.tenant == new.tenant && other.service_names() == new.service_names()
+        is_from_engine
+            && other.tenant == new_backend.tenant
+            && other.service_names() == new_backend.service_names()
     };
     for other in others.iter().filter(is_duplicate_backend) {
         if let Some(other_backend) = &other.backend
+            // An empty list of services takes the link out of all of them.
             && let Err(error) = backend::set_services(ctx, other, &[], other_backend.health)
         {
             ctx.warn(format!("{} stays a backend: {error}", other.owner));
@@ -315,18 +332,20 @@ pub(crate) fn set_services_and_reply_routes(
     let own_link = netns_state
         .link(&record.owner.ifname)
         .map(|link| link.index);
+    // With routes on another link, the container might send its replies out of the wrong one.
     let has_other_links = netns_state
         .routes
         .iter()
         .any(|route| Some(route.link) != own_link);
-    let addresses = list_service_addresses(ctx, &network, services)?;
-    let others = ctx
+    let service_addresses = list_service_addresses(ctx, &network, services)?;
+    let target_records = ctx
         .registry()?
         .attachments_of_target(&record.owner.target)?;
 
     backend::edit_record_and_sync_router(ctx, &record.owner, |record_to_edit| {
         let is_new_backend = record_to_edit.backend.is_none();
         record_to_edit.set_services(services);
+        // A new backend also needs an initial health status.
         if is_new_backend {
             health::set_initial_status(ctx, open_target.resolved_target, record_to_edit);
             if has_other_links {
@@ -334,7 +353,12 @@ pub(crate) fn set_services_and_reply_routes(
             }
         }
         if has_other_links {
-            multihomed::add_service_routes_to_record(record_to_edit, &network, &addresses, &others);
+            multihomed::add_service_routes_to_record(
+                record_to_edit,
+                &network,
+                &service_addresses,
+                &target_records,
+            );
         }
         Ok(())
     })
