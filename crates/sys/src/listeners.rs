@@ -9,6 +9,10 @@
 //! *reservation*, and the lists omit it.
 //!
 //! The file has four parts: the lists, reservations, sock_diag, and a fallback to `/proc` for UDP.
+//! The lists differ in which TCP sockets they cover. For UDP, each covers the unconnected sockets.
+//!
+//! - `list_bound_ports` and its variants: those that listen, and those that are merely bound.
+//! - `list_listen_addresses`: just those that listen, which is faster.
 //!
 //! Uses sock_diag(7) (linux/inet_diag.h) rather than /proc/net/tcp, which lists every connection
 //! and does not show whether a socket bound to `::` also accepts IPv4.
@@ -114,6 +118,7 @@ pub fn list_listen_addresses(transport: L4Protocol) -> Vec<SocketAddr> {
         .collect()
 }
 
+/// Lists the sockets that occupy a port: listening or merely bound for TCP, unconnected for UDP.
 fn list_bound_sockets(
     transport: L4Protocol,
     is_relevant_port: &dyn Fn(u16) -> bool,
@@ -129,6 +134,7 @@ fn list_sockets_in_states(
     tcp_states: u32,
     is_relevant_port: &dyn Fn(u16) -> bool,
 ) -> Vec<BoundSocket> {
+    // UDP has no listening state. The kernel reports a UDP server's socket as `TCP_CLOSE`.
     let states: u32 = match transport {
         L4Protocol::Tcp => tcp_states,
         L4Protocol::Udp => 1 << TCP_CLOSE,
@@ -180,6 +186,7 @@ impl BoundSocket {
             address,
             port: u16::from_be_bytes([header[LOCAL_PORT_OFFSET], header[LOCAL_PORT_OFFSET + 1]]),
             is_dual_stack: address.is_ipv6() && address.is_unspecified() && !is_ipv6_only,
+            // `idiag_inode` is the last field of `struct inet_diag_msg`.
             inode: u32::from_ne_bytes(*header.last_chunk()?),
         })
     }
@@ -191,6 +198,7 @@ impl BoundSocket {
             return None;
         };
         let inode = inode.parse().ok()?;
+        // The state is in hexadecimal, and `07` is `TCP_CLOSE`.
         let is_unconnected = state == "07";
         if !is_unconnected {
             return None;
@@ -212,6 +220,8 @@ impl BoundSocket {
     fn conflicts_with_address(&self, address: IpAddr) -> bool {
         let is_wildcard = self.address.is_unspecified() || address.is_unspecified();
         let is_same_family = self.address.is_ipv4() == address.is_ipv4();
+        // There are three ways to conflict: the socket is bound to `::` for both families, the
+        // addresses are equal, or one of them is the wildcard of the other's family.
         self.is_dual_stack || self.address == address || (is_wildcard && is_same_family)
     }
 }
@@ -233,24 +243,26 @@ pub fn reserve_port_by_binding(transport: L4Protocol, address: SocketAddr) -> Op
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AddressReuse {
     Never,
+    /// Set for the `bind` call and cleared afterwards, to get past connections in `TIME_WAIT`.
     DuringBind,
 }
 
-/// Opens a socket that is bound to `address` and to the interface index `link`.
+/// Opens a socket that is bound to `address` and to the link with the index `ifindex`.
 fn open_bound_socket(
     transport: L4Protocol,
     address: SocketAddr,
-    link: i32,
+    ifindex: i32,
     reuse: AddressReuse,
 ) -> nix::Result<OwnedFd> {
     let fd = open_single_family_socket(transport, address)?;
-    let set_link =
-        |link: i32| crate::socket::set_option(&fd, libc::SOL_SOCKET, libc::SO_BINDTOIFINDEX, &link);
+    let set_link = |ifindex: i32| {
+        crate::socket::set_option(&fd, libc::SOL_SOCKET, libc::SO_BINDTOIFINDEX, &ifindex)
+    };
 
     let link_during_bind = if must_bind_before_setting_link(transport, address) {
         ANY_IFINDEX
     } else {
-        link
+        ifindex
     };
     set_link(link_during_bind)?;
     // Allow binding to an address that the host does not have at the moment.
@@ -264,7 +276,7 @@ fn open_bound_socket(
 
     // The port is bound, so the socket can get its final link. `SO_REUSEADDR` is turned off again,
     // or another program that also sets it could bind the same port.
-    set_link(link)?;
+    set_link(ifindex)?;
     socket::setsockopt(&fd, sockopt::ReuseAddr, &false)?;
     Ok(fd)
 }
@@ -303,6 +315,8 @@ pub(crate) fn build_inet_diag_request(
     states: u32,
 ) -> [u8; INET_DIAG_REQ_BYTES] {
     let mut body = [0; INET_DIAG_REQ_BYTES];
+    // The request starts with the family and the protocol, and has the states in its second word.
+    // The rest stays zero.
     body[..2].copy_from_slice(&[family, transport as u8]);
     body[4..8].copy_from_slice(&states.to_ne_bytes());
     body
@@ -315,6 +329,7 @@ pub(crate) fn parse_inet_diag_address(
 ) -> Option<IpAddr> {
     let is_ipv4 = i32::from(header[0]) == libc::AF_INET;
     let length = if is_ipv4 { 4 } else { 16 };
+    // `to_canonical` turns an IPv4-mapped address, such as `::ffff:10.0.0.1`, into plain IPv4.
     Some(parse_ip(&header[offset..offset + length])?.to_canonical())
 }
 
@@ -326,9 +341,14 @@ fn parse_proc_net_address(hex: &str) -> Option<IpAddr> {
     Some(parse_ip(&bytes)?.to_canonical())
 }
 
-/// Returns whether netpipe has reserved this UDP port with a socket bound to
-/// [`NONEXISTENT_IFINDEX`]. Makes two trial binds: the port is reserved if binding fails on that
-/// index, but succeeds on another nonexistent index.
+/// Returns whether netpipe has reserved this UDP port, which `/proc` does not show.
+///
+/// Two trial binds tell the cases apart, one on `NONEXISTENT_IFINDEX` and one on another
+/// nonexistent index:
+///
+/// - A server that is bound to no link makes both fail.
+/// - A server that is bound to a real link lets both succeed.
+/// - A reservation makes just the bind on `NONEXISTENT_IFINDEX` fail.
 fn is_udp_port_reserved(address: SocketAddr) -> bool {
     let can_bind =
         |link| open_bound_socket(L4Protocol::Udp, address, link, AddressReuse::Never).is_ok();
@@ -337,6 +357,7 @@ fn is_udp_port_reserved(address: SocketAddr) -> bool {
     can_bind(other_nonexistent_link) && !can_bind(NONEXISTENT_IFINDEX)
 }
 
+/// Asks sock_diag for the sockets of one family whose state is in the bitmask `states`.
 fn dump_sockets(family: u8, transport: L4Protocol, states: u32) -> KernelResult<Vec<BoundSocket>> {
     let body = build_inet_diag_request(family, transport, states);
     let request = NetlinkRequest::new(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body);
@@ -344,6 +365,8 @@ fn dump_sockets(family: u8, transport: L4Protocol, states: u32) -> KernelResult<
         .send_request(request, BoundSocket::parse_inet_diag)
 }
 
+/// Lists the UDP sockets in `file`, which is `udp` or `udp6`, for a kernel without sock_diag for
+/// UDP.
 fn read_proc_net_udp(file: &str, is_relevant_port: &dyn Fn(u16) -> bool) -> Vec<BoundSocket> {
     let text = fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
     find_unreserved_udp_sockets(&text, is_relevant_port)
@@ -364,9 +387,10 @@ fn find_unreserved_udp_sockets(
 
 /// Describes the first process found that has the socket with this inode open.
 fn describe_socket_process(inode: u32) -> Option<String> {
-    let socket = format!("socket:[{inode}]");
+    // In `/proc/<PID>/fd`, a socket is a symlink whose target names the socket's inode.
+    let fd_target = format!("socket:[{inode}]");
     let mut processes = fs::read_dir("/proc").ok()?.flatten();
-    processes.find_map(|process| describe_process_if_holding(&process, Path::new(&socket)))
+    processes.find_map(|process| describe_process_if_holding(&process, Path::new(&fd_target)))
 }
 
 /// Describes the process of an entry in /proc, if one of its descriptors links to `socket`.

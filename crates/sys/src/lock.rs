@@ -6,11 +6,13 @@
 //! after about 30 seconds. The kernel releases the lock of a process that dies, so a crash leaves
 //! no stale lock.
 //!
-//! Such a `FileLock` (start at `acquire_exclusive`) is held during one change. A file for each
-//! container that ever ran would pile up, so names are hashed into 256 files per class, called
-//! *buckets*. Two objects can therefore share a lock. A `PidFileLock` is different: it has a file
-//! of its own, and marks the running process that looks after an object, such as the one that
-//! renews a DHCP lease.
+//! There are two kinds of lock:
+//!
+//! - A `FileLock` (start at `acquire_exclusive`) is held during one change. A file for each
+//!   container that ever ran would pile up, so names are hashed into 256 files per class, called
+//!   *buckets*. Two objects can therefore share a lock.
+//! - A `PidFileLock` (start at `try_acquire_pid_lock`) has a file of its own. It marks the running
+//!   process that looks after an object, such as the one that renews a DHCP lease.
 //!
 //! To avoid deadlock, take the locks of one class in the order of `hash_name_to_lock_bucket`, and
 //! the main classes in this order: `fabric`, `switch`, `hooks`, `objects`, `docker`, `compose`,
@@ -84,6 +86,7 @@ fn acquire_shared_or_exclusive(
         LockMode::Exclusive => (FlockArg::LockExclusiveNonblock, FlockArg::LockExclusive),
     };
 
+    // Try without blocking first, so that a free lock costs no extra thread.
     let (file, path) = open_or_create_bucket_lock_file(state_dir, class, name)?;
     let lock = match Flock::lock(file, nonblocking_mode) {
         Ok(lock) => lock,
@@ -109,132 +112,15 @@ pub fn try_acquire_exclusive(
     }
 }
 
-/// An exclusive lock that a process keeps while it runs. The lock file belongs to a single object,
-/// and contains the owner's PID.
-#[derive(Debug)]
-pub struct PidFileLock {
-    _lock: Flock<File>,
-    path: PathBuf,
-}
-
-impl Drop for PidFileLock {
-    fn drop(&mut self) {
-        // Remove the file while the lock is still held. Afterwards, the file could already be
-        // locked by a new owner.
-        let _ = std::fs::remove_file(&self.path);
-    }
-}
-
-/// Returns the file of the `PidFileLock` for one object. The whole hash of `name` is in the file's
-/// name, so objects do not share it.
-pub fn pid_lock_path(state_dir: &Path, class: &str, name: &str) -> PathBuf {
-    let hex = crate::raw_ip_config::to_hex(&Md5::digest(name.as_bytes()));
-    state_dir.join("locks").join(format!("{class}-{hex}"))
-}
-
-/// Takes a PID lock without waiting, and writes this process's id into the lock file. Returns
-/// `None` if another process holds the lock.
-pub fn try_acquire_pid_lock(
-    state_dir: &Path,
-    class: &str,
-    name: &str,
-) -> Result<Option<PidFileLock>> {
-    let path = pid_lock_path(state_dir, class, name);
-    loop {
-        let file = open_or_create_lock_file(&path)?;
-        let lock = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-            Ok(lock) => lock,
-            Err((file, Errno::EWOULDBLOCK)) => {
-                if has_exclusive_owner(file) {
-                    return Ok(None);
-                }
-                // Another process only read the owner's PID, under a brief shared lock.
-                std::thread::yield_now();
-                continue;
-            }
-            Err((_, errno)) => return Err(lock_failed_error(&path, errno)),
-        };
-
-        // The previous owner may have removed the file since it was opened. A lock on a removed
-        // file excludes nobody, so retry.
-        if !is_file_at_path(&lock, &path) {
-            continue;
-        }
-
-        lock.set_len(0).or_file_error("write", &path)?;
-        write!(&*lock, "{}", std::process::id()).or_file_error("write", &path)?;
-        return Ok(Some(PidFileLock { _lock: lock, path }));
-    }
-}
-
-/// Returns whether some process holds `file` exclusively, which shows in a shared lock being
-/// refused.
-fn has_exclusive_owner(file: File) -> bool {
-    Flock::lock(file, FlockArg::LockSharedNonblock).is_err()
-}
-
-fn is_file_at_path(file: &File, path: &Path) -> bool {
-    let Ok(on_disk) = std::fs::metadata(path) else {
-        return false;
-    };
-    file.metadata()
-        .is_ok_and(|opened| opened.ino() == on_disk.ino())
-}
-
-/// Returns the contents of a PID lock's file, or `None` if no process holds the lock.
-pub fn read_pid_lock_holder(state_dir: &Path, class: &str, name: &str) -> Option<String> {
-    let path = pid_lock_path(state_dir, class, name);
-    let file = File::open(&path).ok()?;
-    match Flock::lock(file, FlockArg::LockSharedNonblock) {
-        Err((_, Errno::EWOULDBLOCK)) => std::fs::read_to_string(&path).ok(),
-        _ => None,
-    }
-}
-
-/// Returns which of a class's 256 lock files `name` uses. A caller that needs several locks of one
-/// class must take them in bucket order, and each bucket only once.
-pub fn hash_name_to_lock_bucket(name: &str) -> u8 {
-    Md5::digest(name.as_bytes())[0]
-}
-
-fn lock_failed_error(path: &Path, errno: Errno) -> Error {
-    Error::failed(format!("cannot lock `{}`", path.display())).with_cause(errno)
-}
-
-fn open_or_create_bucket_lock_file(
-    state_dir: &Path,
-    class: &str,
-    name: &str,
-) -> Result<(File, PathBuf)> {
-    let path = state_dir
-        .join("locks")
-        .join(format!("{class}-{:02x}", hash_name_to_lock_bucket(name)));
-    Ok((open_or_create_lock_file(&path)?, path))
-}
-
-fn open_or_create_lock_file(path: &Path) -> Result<File> {
-    let directory = path.parent().unwrap_or(path);
-    let open = || {
-        private_open_options()
-            .create(true)
-            .truncate(false)
-            .open(path)
-    };
-
-    let result = match open() {
-        // The directory for locks is created on first use. If a file is in the way, the attempt to
-        // create the directory reports that to the user.
-        Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => {
-            create_private_dir(directory).or_file_error("create the directory", directory)?;
-            open()
-        }
-        result => result,
-    };
-    result.or_file_error("open the lock", path)
-}
-
-/// Waits for the lock on a separate thread, because flock(2) has no timeout. After a timeout, that
-/// thread stays blocked until it gets the lock or the process exits.
+/// Waits for the lock on a separate thread, because flock(2) has no timeout.
+///
+/// The wait has up to three stages:
+///
+/// - A short, silent one, in this function.
+/// - A longer silent one if netpipe's daemon holds the lock, in `announce_and_wait`.
+/// - `LOCK_WAIT_TIMEOUT` after the notice to the user, also in `announce_and_wait`.
+///
+/// After a timeout, the thread stays blocked until it gets the lock or the process exits.
 fn acquire_with_timeout(
     file: File,
     path: &Path,
@@ -242,6 +128,7 @@ fn acquire_with_timeout(
     name: &str,
     interrupt: &Interrupt,
 ) -> Result<Flock<File>> {
+    // The inode is needed to find the lock's holder, and `file` is about to move to the thread.
     let inode = file
         .metadata()
         .or_file_error("wait for the lock", path)?
@@ -259,6 +146,7 @@ fn acquire_with_timeout(
     if !interrupt.wait_readable(&thread_done, wait_notice::NOTICE_DELAY)? {
         keep_waiting_or_fail(&thread_done, inode, name, interrupt)?;
     }
+    // The thread is done by now, so joining it does not block.
     match thread.join() {
         Ok(result) => result.map_err(|errno| lock_failed_error(path, errno)),
         Err(panic) => std::panic::resume_unwind(panic),
@@ -354,6 +242,8 @@ impl LockHolder {
             .is_some_and(|pid| lock_ignoring_poison(&TIMED_OUT_HOLDER_PIDS).contains(&pid))
     }
 
+    /// Notes that waiting for this holder has timed out, unless it is unknown or is this very
+    /// process.
     fn remember_timeout(&self) {
         if let Some(pid) = self.pid
             && !self.is_this_process()
@@ -361,6 +251,136 @@ impl LockHolder {
             lock_ignoring_poison(&TIMED_OUT_HOLDER_PIDS).insert(pid);
         }
     }
+}
+
+/// An exclusive lock that a process keeps while it runs. The lock file belongs to a single object,
+/// and contains the owner's PID.
+#[derive(Debug)]
+pub struct PidFileLock {
+    _lock: Flock<File>,
+    path: PathBuf,
+}
+
+impl Drop for PidFileLock {
+    fn drop(&mut self) {
+        // Remove the file while the lock is still held. Afterwards, the file could already be
+        // locked by a new owner.
+        let _ = std::fs::remove_file(&self.path);
+    }
+}
+
+/// Returns the file of the `PidFileLock` for one object. The whole hash of `name` is in the file's
+/// name, so objects do not share it.
+pub fn pid_lock_path(state_dir: &Path, class: &str, name: &str) -> PathBuf {
+    let hex = crate::raw_ip_config::to_hex(&Md5::digest(name.as_bytes()));
+    state_dir.join("locks").join(format!("{class}-{hex}"))
+}
+
+/// Takes a PID lock without waiting, and writes this process's id into the lock file. Returns
+/// `None` if another process holds the lock.
+pub fn try_acquire_pid_lock(
+    state_dir: &Path,
+    class: &str,
+    name: &str,
+) -> Result<Option<PidFileLock>> {
+    let path = pid_lock_path(state_dir, class, name);
+    loop {
+        let file = open_or_create_lock_file(&path)?;
+        let lock = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+            Ok(lock) => lock,
+            // The lock is refused both by a real owner and by a passing reader. Just the owner is a
+            // reason to give up.
+            Err((file, Errno::EWOULDBLOCK)) => {
+                if has_exclusive_owner(file) {
+                    return Ok(None);
+                }
+                // Another process only read the owner's PID, under a brief shared lock.
+                std::thread::yield_now();
+                continue;
+            }
+            Err((_, errno)) => return Err(lock_failed_error(&path, errno)),
+        };
+
+        // The previous owner may have removed the file since it was opened. A lock on a removed
+        // file excludes nobody, so retry.
+        if !is_file_at_path(&lock, &path) {
+            continue;
+        }
+
+        // A previous owner that crashed has left its PID in the file.
+        lock.set_len(0).or_file_error("write", &path)?;
+        write!(&*lock, "{}", std::process::id()).or_file_error("write", &path)?;
+        return Ok(Some(PidFileLock { _lock: lock, path }));
+    }
+}
+
+/// Returns whether some process holds `file` exclusively, which shows in a shared lock being
+/// refused.
+fn has_exclusive_owner(file: File) -> bool {
+    Flock::lock(file, FlockArg::LockSharedNonblock).is_err()
+}
+
+/// Returns whether `path` still leads to the open `file`, which may have been removed or replaced.
+fn is_file_at_path(file: &File, path: &Path) -> bool {
+    let Ok(on_disk) = std::fs::metadata(path) else {
+        return false;
+    };
+    file.metadata()
+        .is_ok_and(|opened| opened.ino() == on_disk.ino())
+}
+
+/// Returns the contents of a PID lock's file, or `None` if no process holds the lock.
+pub fn read_pid_lock_holder(state_dir: &Path, class: &str, name: &str) -> Option<String> {
+    let path = pid_lock_path(state_dir, class, name);
+    let file = File::open(&path).ok()?;
+    // The lock has a live owner if even a shared lock is refused. Otherwise the file is a leftover.
+    match Flock::lock(file, FlockArg::LockSharedNonblock) {
+        Err((_, Errno::EWOULDBLOCK)) => std::fs::read_to_string(&path).ok(),
+        _ => None,
+    }
+}
+
+/// Returns which of a class's 256 lock files `name` uses. A caller that needs several locks of one
+/// class must take them in bucket order, and each bucket only once.
+pub fn hash_name_to_lock_bucket(name: &str) -> u8 {
+    Md5::digest(name.as_bytes())[0]
+}
+
+fn lock_failed_error(path: &Path, errno: Errno) -> Error {
+    Error::failed(format!("cannot lock `{}`", path.display())).with_cause(errno)
+}
+
+fn open_or_create_bucket_lock_file(
+    state_dir: &Path,
+    class: &str,
+    name: &str,
+) -> Result<(File, PathBuf)> {
+    let path = state_dir
+        .join("locks")
+        .join(format!("{class}-{:02x}", hash_name_to_lock_bucket(name)));
+    Ok((open_or_create_lock_file(&path)?, path))
+}
+
+fn open_or_create_lock_file(path: &Path) -> Result<File> {
+    let directory = path.parent().unwrap_or(path);
+    let open = || {
+        private_open_options()
+            .create(true)
+            // The file may have the PID of its current owner, so opening must not empty it.
+            .truncate(false)
+            .open(path)
+    };
+
+    let result = match open() {
+        // The directory for locks is created on first use. If a file is in the way, the attempt to
+        // create the directory reports that to the user.
+        Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => {
+            create_private_dir(directory).or_file_error("create the directory", directory)?;
+            open()
+        }
+        result => result,
+    };
+    result.or_file_error("open the lock", path)
 }
 
 #[cfg(test)]

@@ -34,6 +34,7 @@ pub fn exec_program(program: &OsStr, arguments: &[OsString]) -> std::io::Error {
 }
 
 /// Spawns this executable in a new session, detached from the terminal, with these arguments.
+///
 /// `variable` is the name and value of an extra environment variable. The child's stdout and stderr
 /// are pipes to this process. The child inherits neither the working directory nor this process's
 /// own pipes, whose readers would otherwise wait for the child to exit.
@@ -76,10 +77,13 @@ pub fn set_cloexec_and_build_self_command(
         .arg0("netpipe")
         .current_dir("/")
         .stdin(Stdio::null());
+    // systemd has set these variables for this process, and they do not apply to the child.
     for name in ["NOTIFY_SOCKET", "WATCHDOG_USEC", "LISTEN_FDS"] {
         command.env_remove(name);
     }
 
+    // This closure runs in the child before exec. A `signal` of `None` lets the child outlive its
+    // parent.
     let detach = move || {
         nix::unistd::setsid()?;
         let signal = (death_policy == ParentDeathPolicy::KillWithParent)
@@ -124,9 +128,13 @@ fn set_cloexec_on_open_fds() -> std::io::Result<()> {
 /// /proc/net/unix grows with the number of containers.
 static LAST_FOUND_LISTENER: Mutex<Option<ListenerFd>> = Mutex::new(None);
 
-/// Returns whether process `pid` has a listening Unix socket whose path ends with `path`. Other
-/// processes may share the socket. Returns `None` if no process has such a socket, or /proc cannot
-/// be read.
+/// Returns whether process `pid` has a listening Unix socket whose path ends with `path`.
+///
+/// There are three answers:
+///
+/// - `Some(true)`: `pid` has the socket open, perhaps along with other processes.
+/// - `Some(false)`: there is such a socket, but `pid` does not have it, or has exited.
+/// - `None`: no process has such a socket, or `/proc` cannot be read.
 pub fn is_pid_listening_on_unix_socket(pid: u32, path: &str) -> Option<bool> {
     let last_found = lock_ignoring_poison(&LAST_FOUND_LISTENER).clone();
     if last_found.is_some_and(|listener| listener.is_still_open_for(pid, path)) {
@@ -207,15 +215,21 @@ fn list_listening_unix_sockets(path: &str) -> Option<Vec<PathBuf>> {
     Some(sockets)
 }
 
-/// Closes sockets without making the caller wait. The last close of a packet socket takes about
-/// 15 ms, an RCU grace period. A short-lived command leaves that to a child process, which can
-/// outlive it. A long-running process uses a thread.
+/// Closes sockets without making the caller wait. The last close of a packet socket takes about 15
+/// ms, an RCU grace period.
+///
+/// A long-running process uses a thread. A short-lived command needs a child process, which can
+/// outlive it:
+///
+/// - The child starts with copies of all descriptors, and closes those outside the sockets' range.
+/// - The parent closes its own copies of the sockets, which is quick because they are not the last.
+/// - The child sleeps briefly and exits, and so bears the wait.
 pub fn close_sockets_in_background(sockets: Vec<OwnedFd>) {
     if IS_LONG_RUNNING.load(Ordering::Relaxed) {
         let _ = std::thread::Builder::new().spawn(move || drop(sockets));
         return;
     }
-    let Some(keep) = FdRange::covering(&sockets) else {
+    let Some(socket_fds) = FdRange::covering(&sockets) else {
         return;
     };
 
@@ -225,7 +239,7 @@ pub fn close_sockets_in_background(sockets: Vec<OwnedFd>) {
         Some(index) => children.swap_remove(index),
         None => SocketCloserChild::new(),
     };
-    child.keep = keep;
+    child.keep = socket_fds;
     // If the child cannot be started, this process closes the sockets itself below, and just takes
     // longer.
     if child.start() {
@@ -307,10 +321,13 @@ impl SocketCloserChild {
 
     /// Reaps the child if it has exited. Returns false if it is still running.
     fn try_reap(&self) -> bool {
+        // The child is cloned without an exit signal, and `waitpid` sees such a child just with
+        // `__WALL` or `__WCLONE`.
         let flags = libc::WNOHANG | libc::__WALL;
         // SAFETY: the status pointer is null, so `waitpid` writes nothing.
         #[allow(unsafe_code)]
         let waited_pid = unsafe { libc::waitpid(self.pid, std::ptr::null_mut(), flags) };
+        // With `WNOHANG`, 0 means that the child is still running.
         waited_pid != 0
     }
 
@@ -319,10 +336,13 @@ impl SocketCloserChild {
         if !supports_close_range() {
             return false;
         }
-        let Ok(mask) = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK) else {
+        // The child inherits this thread's signal mask, so block all signals until it has been
+        // cloned.
+        let Ok(previous_mask) = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK) else {
             return false;
         };
 
+        // A stack grows downwards, so the child starts at the end of the buffer.
         let stack_top = self.stack.as_mut_ptr_range().end;
         // SAFETY: the child only makes a few system calls, on a stack that `SOCKET_CLOSER_CHILDREN`
         // keeps alive until `try_reap` has reaped the child. The child reads `keep`, which is not
@@ -337,7 +357,7 @@ impl SocketCloserChild {
             );
         }
 
-        let _ = mask.thread_set_mask();
+        let _ = previous_mask.thread_set_mask();
         self.pid > 0
     }
 }
@@ -359,6 +379,7 @@ extern "C" fn close_other_fds_in_child(keep: *mut c_void) -> c_int {
     #[allow(unsafe_code)]
     unsafe {
         let FdRange { lowest, highest } = *keep.cast::<FdRange>();
+        // Close the descriptors below the range, if there are any, and then those above it.
         if lowest > 0 {
             libc::syscall(libc::SYS_close_range, 0, lowest - 1, 0);
         }

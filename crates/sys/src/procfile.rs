@@ -3,9 +3,14 @@
 //!
 //! `read` reads one file, usually with a single read(2). `OpenFileCache` is for the statistics of
 //! containers, where each cgroup has several small files, and opening one costs more than reading
-//! it. A command that reads them once keeps their parent directories open, to shorten the lookup of
-//! each path. A process that reads them again and again keeps the files themselves open, since the
-//! kernel generates fresh contents for each read from offset 0.
+//! it. The cache has two modes:
+//!
+//! - `default`, for a command that reads the files once. It keeps their parent directories open, to
+//!   shorten the lookup of each path. For `/sys/fs/cgroup/system.slice/web.scope/cpu.stat`, the
+//!   *directory* is `web.scope`, and its *parent* is `system.slice`.
+//! - `new_with_raised_fd_limit`, for a process that reads them again and again. It keeps the files
+//!   themselves open, since the kernel generates fresh contents for each read from offset 0. It
+//!   also remembers the contents of *settings*, which are files that rarely change, for a minute.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -63,10 +68,9 @@ pub fn escape_invalid_utf8(bytes: &[u8]) -> String {
     text
 }
 
-/// Speeds up reading files such as cgroup statistics, which take longer to open than to read. The
-/// default cache is for reading many files once, and keeps only their parent directories open.
-/// `new_with_raised_fd_limit` is for repeated reading: it keeps the files open, and remembers
-/// settings.
+/// Speeds up reading files such as cgroup statistics, which take longer to open than to read.
+///
+/// The module's documentation describes its two modes.
 #[derive(Debug, Default)]
 pub struct OpenFileCache {
     entries: RwLock<FileCacheEntries>,
@@ -115,6 +119,8 @@ impl FileCacheEntries {
     }
 }
 
+/// Returns what `cache` has for the file `name` in `directory`: an open file, or a setting's
+/// contents.
 fn find_cached_file<'d, T>(
     cache: &'d FilesByDirectory<T>,
     directory: &Path,
@@ -167,6 +173,7 @@ impl OpenFileCache {
         }
     }
 
+    /// Does the fast part of `open_via_parent_dir`. Returns `None` on any failure.
     fn try_open_relative_to_parent(&self, directory: &Path, name: &str) -> Option<File> {
         let (parent_path, directory_name) = directory.to_str()?.rsplit_once('/')?;
         let parent = self.find_or_open_parent(parent_path)?;
@@ -183,6 +190,8 @@ impl OpenFileCache {
     /// Returns the cached handle of the directory `path`, opening it in the first free slot if
     /// necessary. Returns `None` if it could not be opened, or other directories fill all slots.
     fn find_or_open_parent(&self, path: &str) -> Option<&File> {
+        // Slots fill from the front, so the loop reaches either the slot of `path` or a free one to
+        // claim.
         for slot in &self.parents {
             let (slot_path, handle) = slot.get_or_init(|| (path.into(), File::open(path)));
             if slot_path == path {
@@ -215,6 +224,7 @@ impl OpenFileCache {
         }
 
         let has_room = entries.count < self.max_open_files;
+        // Release the read lock before opening the file, and before taking the write lock below.
         drop(entries);
         let Ok(file) = File::open(directory.join(name)) else {
             return String::new();
@@ -231,6 +241,7 @@ impl OpenFileCache {
 
     /// Reads a rarely changing settings file. The returned contents may be up to a minute old.
     pub fn read_cached_setting(&self, directory: &Path, name: &'static str) -> String {
+        // A cache for a single pass would not read the setting again, so it does not remember it.
         if !self.keeps_files_open() {
             return self.read(directory, name);
         }
@@ -242,6 +253,7 @@ impl OpenFileCache {
             return text.clone();
         }
 
+        // `self::read` is the module's plain function, which does not keep the file open.
         let text = self::read(directory.join(name)).unwrap_or_default();
         self.lock_for_write()
             .insert_setting(directory, name, text.clone());

@@ -2,8 +2,12 @@
 //! packets that a link sends (tc(8), linux/pkt_sched.h, linux/rtnetlink.h).
 //!
 //! `netpipe shape netns:blue eth1 --rate 10mbit --delay 100ms` uses two kinds of qdisc. A *netem*
-//! provides the delay, and becomes the link's root qdisc. A *tbf* (token bucket filter) limits the
-//! rate, and becomes the netem's child, or the root if no netem is needed.
+//! provides the delay, and a *tbf* (token bucket filter) limits the rate. They are arranged in one
+//! of three ways:
+//!
+//! - Just a delay or loss: the netem is the link's root qdisc.
+//! - Just a rate: the tbf is the root qdisc.
+//! - Both: the netem is the root qdisc, and the tbf is its child.
 //!
 //! The user may have run `tc` on the same link, and netpipe must not mistake that work for its own.
 //! A qdisc has no name or comment, so netpipe recognises its own by their handles, `6e70:` and
@@ -26,6 +30,9 @@ use crate::netlink::{KernelResult, NetlinkSocket};
 
 /// The handle of netpipe's netem qdisc. The handle also marks the qdisc as netpipe's: 6e70 is `np`
 /// in ASCII.
+///
+/// The upper 16 bits identify a qdisc, and the lower 16 a class in it. `tc` writes this handle as
+/// `6e70:`.
 pub const NETEM_HANDLE: u32 = 0x6e70_0000;
 pub const TBF_HANDLE: u32 = 0x6e71_0000;
 /// The id of netem's only class, to which a child qdisc is attached.
@@ -142,6 +149,7 @@ impl ShapingQdiscs {
     pub fn matches_within_rounding(&self, actual: &Self) -> bool {
         let tbf_matches = match (&self.tbf, &actual.tbf) {
             (Some(expected), Some(actual)) => expected.matches_within_rounding(actual),
+            // At least one side has no tbf, so they match just if neither has one.
             (expected, actual) => expected.is_none() && actual.is_none(),
         };
         tbf_matches && self.netem == actual.netem
@@ -189,6 +197,7 @@ impl fmt::Display for RootQdiscOwnership {
 /// One qdisc of the kernel's dump. `netem` or `tbf` has its options, if it is of that kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Qdisc {
+    /// The interface index of the qdisc's link.
     pub link: u32,
     handle: u32,
     parent: u32,
@@ -290,6 +299,7 @@ pub fn ensure_ingress_qdisc(netlink: &mut NetlinkSocket, link: u32) -> KernelRes
 }
 
 pub fn has_ingress_filters(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<bool> {
+    // Ask for all filters (handle 0) whose parent is the ingress qdisc.
     let filters = RouteNetlinkMessage::GetTrafficFilter(build_tc_message(link, 0, INGRESS_HANDLE));
     Ok(!netlink.dump_with_parser(&filters, |_| Some(()))?.is_empty())
 }
@@ -304,6 +314,8 @@ pub fn delete_child_tbf(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<
     delete(netlink, build_tc_message(link, TBF_HANDLE, NETEM_CLASS_ID))
 }
 
+/// Builds a message about the qdisc `handle`, which hangs below `parent` on the link with the index
+/// `link`.
 fn build_tc_message(link: u32, handle: u32, parent: u32) -> TcMessage {
     let mut message = TcMessage::with_index(i32::try_from(link).unwrap_or_default());
     message.header.handle = TcHandle::from(handle);
@@ -311,6 +323,8 @@ fn build_tc_message(link: u32, handle: u32, parent: u32) -> TcMessage {
     message
 }
 
+/// Creates the qdisc that `message` addresses, or replaces the one in that place, like
+/// `tc qdisc replace`.
 fn replace(
     netlink: &mut NetlinkSocket,
     mut message: TcMessage,
@@ -362,6 +376,8 @@ fn parse_u64(bytes: &[u8]) -> Option<u64> {
 }
 
 fn parse_netem_options(options: &[u8]) -> Option<Netem> {
+    // The options start with a fixed struct, which has the delay and jitter as 32-bit counts of
+    // ticks.
     let mut netem = Netem {
         delay: u64::from(parse_u32_at(options, NETEM_DELAY_OFFSET)?) * PSCHED_TICK_NANOS,
         limit: parse_u32_at(options, NETEM_LIMIT_OFFSET)?,
@@ -372,6 +388,7 @@ fn parse_netem_options(options: &[u8]) -> Option<Netem> {
         ..Netem::default()
     };
 
+    // Attributes follow the struct. The 64-bit times are in nanoseconds, and override the struct's.
     for (kind, value) in AttributeReader(options.get(NETEM_QOPT_BYTES..)?) {
         match kind {
             TCA_NETEM_LATENCY64 => netem.delay = parse_u64(value)?,
@@ -391,7 +408,10 @@ fn parse_netem_options(options: &[u8]) -> Option<Netem> {
 /// Returns whether a netem attribute has a setting that netpipe never configures.
 fn is_foreign_netem_option(kind: u16, value: &[u8]) -> bool {
     match kind {
+        // Correlations make each random choice depend on the previous one. netpipe writes zeros
+        // here.
         TCA_NETEM_CORR => value.iter().any(|byte| *byte != 0),
+        // netem can limit the rate itself, but netpipe uses a tbf for that.
         TCA_NETEM_RATE => parse_u32_at(value, 0) != Some(0),
         // The kernel reports a loss model only if it is not plain random loss (`dump_loss_model` in
         // net/sched/sch_netem.c). An empty attribute also means random loss.
@@ -407,18 +427,20 @@ fn is_foreign_netem_option(kind: u16, value: &[u8]) -> bool {
 }
 
 fn parse_tbf_options(options: &[u8]) -> Option<Tbf> {
-    let parms = find_attribute(options, TCA_TBF_PARMS)?;
-    let rate32 = parse_u32_at(parms, TBF_RATE_OFFSET).map(u64::from)?;
+    let parameters = find_attribute(options, TCA_TBF_PARMS)?;
+    let rate32 = parse_u32_at(parameters, TBF_RATE_OFFSET).map(u64::from)?;
     let rate = find_attribute(options, TCA_TBF_RATE64)
         .and_then(parse_u64)
         .unwrap_or(rate32);
 
-    let ticks = u128::from(parse_u32_at(parms, TBF_BUFFER_OFFSET)?);
+    // The kernel reports the burst as the time that sending it takes, so convert that back to
+    // bytes.
+    let ticks = u128::from(parse_u32_at(parameters, TBF_BUFFER_OFFSET)?);
     let burst = ticks * u128::from(PSCHED_TICK_NANOS) * u128::from(rate) / 1_000_000_000;
     Some(Tbf {
         rate,
         burst: u32::try_from(burst).unwrap_or(u32::MAX),
-        limit: parse_u32_at(parms, TBF_LIMIT_OFFSET)?,
+        limit: parse_u32_at(parameters, TBF_LIMIT_OFFSET)?,
     })
 }
 
@@ -440,6 +462,7 @@ fn u32s_to_bytes(numbers: &[u32]) -> Vec<u8> {
 /// net/sched/sch_netem.c).
 pub(super) fn encode_netem_options(netem: &Netem) -> Vec<u8> {
     let ticks = |time: u64| u32::try_from(time / PSCHED_TICK_NANOS).unwrap_or(u32::MAX);
+    // These fields are in the order of `struct tc_netem_qopt`.
     let mut out = AttributeWriter::with_header(&u32s_to_bytes(&[
         ticks(netem.delay),
         netem.limit,
@@ -448,6 +471,7 @@ pub(super) fn encode_netem_options(netem: &Netem) -> Vec<u8> {
         netem.duplicate,
         ticks(netem.jitter),
     ]));
+    // All correlations are zero: the three of this attribute, and one after each probability below.
     out.put(TCA_NETEM_CORR, &[0; 12]);
     out.put(TCA_NETEM_REORDER, &u32s_to_bytes(&[netem.reorder, 0]));
     out.put(TCA_NETEM_CORRUPT, &u32s_to_bytes(&[netem.corrupt, 0]));
@@ -458,19 +482,19 @@ pub(super) fn encode_netem_options(netem: &Netem) -> Vec<u8> {
 
 pub(super) fn encode_tbf_options(tbf: &Tbf) -> Vec<u8> {
     let rate32 = u32::try_from(tbf.rate).unwrap_or(u32::MAX);
-    let buffer = u32::try_from(burst_to_ticks(tbf.rate, tbf.burst)).unwrap_or(u32::MAX);
-    let mut parms = vec![0; TBF_QOPT_BYTES];
-    parms[TBF_LINKLAYER_OFFSET] = TC_LINKLAYER_ETHERNET;
+    let burst_ticks = u32::try_from(burst_to_ticks(tbf.rate, tbf.burst)).unwrap_or(u32::MAX);
+    let mut parameters = vec![0; TBF_QOPT_BYTES];
+    parameters[TBF_LINKLAYER_OFFSET] = TC_LINKLAYER_ETHERNET;
     for (offset, value) in [
         (TBF_RATE_OFFSET, rate32),
         (TBF_LIMIT_OFFSET, tbf.limit),
-        (TBF_BUFFER_OFFSET, buffer),
+        (TBF_BUFFER_OFFSET, burst_ticks),
     ] {
-        parms[offset..offset + 4].copy_from_slice(&value.to_ne_bytes());
+        parameters[offset..offset + 4].copy_from_slice(&value.to_ne_bytes());
     }
 
     let mut out = AttributeWriter::default();
-    out.put(TCA_TBF_PARMS, &parms);
+    out.put(TCA_TBF_PARMS, &parameters);
     out.put(TCA_TBF_BURST, &tbf.burst.to_ne_bytes());
     // The classic rate field has 32 bits, which suffices for about 34 Gbit/s. A higher rate needs
     // an attribute of its own.

@@ -5,11 +5,17 @@
 //! try it out, and so does netpipe when it joins hosts with tunnels. The probes use sockets
 //! directly, so no `ping` program has to be installed.
 //!
-//! The file has three independent parts, in this order. Pings (start at `answers_ping`) show
-//! whether an address answers, how fast, and up to which packet size. `probe_tunnel_for_icmp_error`
-//! sends a packet that looks like a tunnel's, to see whether something rejects it. `probe_tcp_port`
-//! opens a connection. A raw ICMP socket also receives the replies to other programs' pings, so
-//! each reply is matched by its id and sequence number.
+//! The file has three independent parts, in this order: pings, `probe_tunnel_for_icmp_error`, which
+//! sends a packet that looks like a tunnel's to see whether something rejects it, and
+//! `probe_tcp_port`, which opens a connection. Each kind of ping answers its own question:
+//!
+//! - `answers_ping`: does the address answer at all?
+//! - `measure_unfragmented_rtt`: does a packet of this size get through in one piece, and how fast?
+//! - `measure_loss_percent`: how many packets of a burst get lost?
+//! - `ping_all_and_collect_reply_ttls`: which of many addresses answer, and with what TTL?
+//!
+//! A raw ICMP socket also receives the replies to other programs' pings, so each reply is matched
+//! by its id and sequence number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -86,7 +92,7 @@ fn answers_any_echo_request(source: Option<IpAddr>, destination: IpAddr, size: u
 /// Measures the round-trip time of a ping of exactly `mtu` bytes, with fragmentation forbidden and
 /// the cached path MTU ignored. Returns `None` if three attempts get no reply.
 pub fn measure_unfragmented_rtt(destination: IpAddr, mtu: u32) -> Option<Duration> {
-    let size = mtu.saturating_sub(ip_and_icmp_header_bytes(destination)) as usize;
+    let payload_bytes = mtu.saturating_sub(ip_and_icmp_header_bytes(destination)) as usize;
     let socket = open_icmp_socket(None, destination, Fragmentation::Forbidden).ok()?;
     let mut sent_requests = Vec::new();
 
@@ -97,11 +103,13 @@ pub fn measure_unfragmented_rtt(destination: IpAddr, mtu: u32) -> Option<Duratio
         // Mix the size into the id, so that a late reply to a probe of another size does not match.
         let echo = EchoIdAndSeq::new(own_echo_id() ^ mtu as u16, sequence);
         sent_requests.push((echo, Instant::now()));
-        let packet = build_echo_request(destination, size, echo);
+        let packet = build_echo_request(destination, payload_bytes, echo);
         if send(socket.as_raw_fd(), &packet, MsgFlags::empty()).is_err() {
             continue;
         }
 
+        // Find out which request a reply answers, so that the time is measured from the right
+        // start.
         let find_request = |reply: &[u8]| {
             sent_requests
                 .iter()
@@ -156,9 +164,10 @@ pub fn find_path_mtu(mut sizes: Range<u32>, passes: impl Fn(u32) -> bool + Sync)
     // size that passes.
     while sizes.len() > 1 {
         let step = (sizes.end - sizes.start).div_ceil(MAX_STEPS_PER_ROUND);
+        // Skip the start of the range, which is known to pass.
         let candidates = sizes.clone().step_by(step as usize).skip(1);
-        let start = find_largest_passing(candidates, &passes).unwrap_or(sizes.start);
-        sizes = start..sizes.end.min(start + step);
+        let largest_passing = find_largest_passing(candidates, &passes).unwrap_or(sizes.start);
+        sizes = largest_passing..sizes.end.min(largest_passing + step);
     }
     sizes.start
 }
@@ -216,6 +225,8 @@ impl<'a> PingSweep<'a> {
                 SockProtocol::Icmp,
             )?,
             addresses,
+            // All requests have the same id and sequence number. The source address tells their
+            // replies apart.
             echo: EchoIdAndSeq::new(own_echo_id(), 0),
             reply_ttls: BTreeMap::new(),
         })
@@ -251,6 +262,7 @@ impl<'a> PingSweep<'a> {
     fn read_queued_replies(&mut self) {
         let mut buffer = [0; 128];
         while let Ok(length) = recv(self.socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
+            // A raw IPv4 socket delivers the IP header too, which has the reply's source and TTL.
             let Some(&source) = buffer[IPV4_SOURCE_OFFSET..].first_chunk::<4>() else {
                 continue;
             };
@@ -356,6 +368,7 @@ fn wait_for_matching_packet<T>(
             return Err(Errno::ETIMEDOUT);
         }
 
+        // A timeout of zero would mean "wait for ever", so wait at least one microsecond.
         let receive_timeout = TimeVal::microseconds(remaining.as_micros().max(1) as i64);
         setsockopt(socket, ReceiveTimeout, &receive_timeout)?;
         let length = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
@@ -392,6 +405,7 @@ fn build_echo_request(
 
     // The payload is all zeros, so only the header counts towards the checksum (RFC 1071).
     let sum = u32::from(u16::from_be_bytes([kind, 0])) + u32::from(id) + u32::from(sequence);
+    // Add the carries back in, twice because the first addition may carry again.
     let folded = (sum & 0xffff) + (sum >> 16);
     let checksum = !((folded & 0xffff) + (folded >> 16)) as u16;
 
@@ -434,15 +448,18 @@ pub enum TunnelProbeIcmpError {
     Prohibited,
 }
 
-/// Tests whether a tunnel's packets are rejected on the way to `destination`. Sends up to `tries`
-/// encapsulated packets with a payload that the peer drops, and waits for an ICMP error. An error
-/// about the tunnel's real packets counts too, because Linux sends only about one error per second
-/// (icmp(7), `icmp_ratelimit`). Returns `None` if no error arrives or the packets cannot be sent.
+/// Tests whether a tunnel's packets are rejected on the way to `destination`.
+///
+/// Sends up to `tries` encapsulated packets with a payload that the peer drops, and waits for an
+/// ICMP error. An error about the tunnel's real packets counts too, because Linux sends only about
+/// one error per second (icmp(7), `icmp_ratelimit`). Returns `None` if no error arrives or the
+/// packets cannot be sent.
 pub fn probe_tunnel_for_icmp_error(
     encap: &TunnelEncapParams,
     destination: IpAddr,
     tries: u32,
 ) -> Option<TunnelProbeIcmpError> {
+    // Open the socket for ICMP errors before sending, so that none is missed.
     let (family, icmp) = icmp_family_and_protocol(destination);
     let icmp_socket = socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, icmp).ok()?;
 
@@ -450,6 +467,7 @@ pub fn probe_tunnel_for_icmp_error(
 
     let header = build_encap_header(encap);
     let probe = [&header[..], &DROPPED_PAYLOAD].concat();
+    // GRE has no port, so its address gets the port 0.
     let peer = SockaddrStorage::from(SocketAddr::new(destination, encap.port.unwrap_or(0)));
     let parse_error =
         |packet: &[u8]| parse_tunnel_probe_icmp_error(packet, destination, encap.port, &header);
@@ -495,7 +513,9 @@ fn build_encap_header(encap: &TunnelEncapParams) -> Vec<u8> {
     } else {
         0
     };
+    // The VNI has 24 bits, and is followed by a reserved byte.
     let vni_word = encap.id.map(|id| id << 8);
+    // Each header is a word with flags or the payload's type, and then a word with the key or VNI.
     let (first_word, id_word) = match encap.kind {
         TunnelKind::Gre => (gre_flags | PAYLOAD_IPV4, encap.id),
         TunnelKind::Gretap | TunnelKind::Ip6gretap => (gre_flags | PAYLOAD_ETHERNET, encap.id),
@@ -527,6 +547,8 @@ fn parse_tunnel_probe_icmp_error(
         ),
         IpAddr::V6(_) => (packet, IPV6_HEADER_BYTES, IPV6_DESTINATION_OFFSET),
     };
+    // After its own header, an ICMP error quotes the rejected packet: its IP header, and the start
+    // of its payload.
     let (quoted_header, quoted_payload) = icmp
         .get(ICMP_HEADER_BYTES..)?
         .split_at_checked(ip_header_bytes)?;

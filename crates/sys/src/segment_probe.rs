@@ -8,8 +8,16 @@
 //! VLAN tag on which a probe is sent are called an *outlet*.
 //!
 //! A storm that is already raging can delay or drop the probe itself. For that case a second kind
-//! of socket, a *tap*, watches the link's other broadcasts. If the same frame passes the link in
-//! both directions, that also counts as a loop.
+//! of socket, a *tap*, watches the link's other broadcasts. The check goes through these cases in
+//! order:
+//!
+//! - A probe frame comes back twice on the link that sent it: a loop.
+//! - A frame has come back once: wait a little longer for a second return, and decide by that
+//!   alone.
+//! - No frame has come back, a storm is expected, and a tap is busy: wait longer, because the
+//!   frames may be queued.
+//! - Still no loop shows: it counts as one if a tap sees the same broadcast pass its link in both
+//!   directions.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,6 +85,8 @@ pub struct ProbeLinkAndVlanTag<'a> {
 }
 
 impl ProbeLinkAndVlanTag<'_> {
+    /// Sends the untagged `frame` on this outlet, after inserting the VLAN tag if the outlet has
+    /// one.
     fn send_frame(&self, socket: &OwnedFd, mut frame: Vec<u8>) {
         if let Some(id) = self.tag {
             let tag = [
@@ -102,6 +112,7 @@ pub fn probe_for_broadcast_loop(
     expects_storm: bool,
     interrupt: &Interrupt,
 ) -> Option<OutletIndex> {
+    // Open the taps first, so that they collect other traffic while the probe runs.
     let mut taps = open_storm_taps(outlets)?;
     let probe = LoopProbe {
         outlets,
@@ -110,6 +121,7 @@ pub fn probe_for_broadcast_loop(
             EXPERIMENTAL_ETHERTYPE,
             FrameFilter::Ethertype,
         )?,
+        // Any random number will do as the token, so borrow the generator of DHCP transaction ids.
         token: crate::dhcp::random_xid().to_be_bytes(),
         returned_frames: RefCell::default(),
         interrupt,
@@ -119,6 +131,7 @@ pub fn probe_for_broadcast_loop(
         .run_rounds()
         .or_else(|| probe.find_loop_hidden_by_storm(&taps, expects_storm));
 
+    // Closing a packet socket is slow, so hand all of them to the background together.
     taps.push(probe.socket);
     close_sockets_in_background(taps);
     looping_outlet
@@ -224,6 +237,7 @@ impl LoopProbe<'_> {
         Some(FrameId::from_bytes(*after_token.first_chunk()?))
     }
 
+    /// Waits until some frame of this probe has come back twice, and returns that frame's outlet.
     fn wait_for_loop(&self, timeout: Duration) -> Option<OutletIndex> {
         wait_for_matching_frame(&self.socket, timeout, self.interrupt, |frame, link| {
             self.record_frame(frame, link)
@@ -264,6 +278,8 @@ impl LoopProbe<'_> {
             return Some(outlet_index);
         }
 
+        // As a last resort, judge by other hosts' broadcasts. The result is the first outlet on the
+        // stormy link.
         let storm_link = taps.iter().find_map(sniff_for_link_with_broadcast_storm)?;
         self.outlets
             .iter()
@@ -284,11 +300,13 @@ fn sniff_for_link_with_broadcast_storm(tap: &OwnedFd) -> Option<LinkIndex> {
     let mut was_outgoing_by_frame = BTreeMap::new();
     for _ in 0..MAX_SNIFFED_FRAMES {
         let mut frame = [0; CAPTURE_BYTES];
+        // The tap does not block, so the search ends with `None` when its queue is empty.
         let (_, link_address) = recvfrom::<LinkAddr>(tap.as_raw_fd(), &mut frame).ok()?;
         let link_address = link_address?;
 
         // Compare frames without their VLAN tag, which only an outgoing frame may still have.
         let is_outgoing = link_address.pkttype() == libc::PACKET_OUTGOING;
+        // `insert` returns the direction in which the same frame was last seen, if it was.
         if let Some(was_outgoing) =
             was_outgoing_by_frame.insert(strip_vlan_tag(&frame), is_outgoing)
             && was_outgoing != is_outgoing
@@ -334,8 +352,10 @@ pub fn probe_for_arp_reply(
 
     let has_reply = PROBE_ROUND_TIMEOUTS.into_iter().any(|timeout| {
         for (outlet, ip) in probes {
+            // An ARP probe has the sender address `0.0.0.0`, so it updates no host's ARP cache.
             let mut frame = build_arp_request(source_mac, *ip, Ipv4Addr::UNSPECIFIED);
             if peer_host_ip == Some(*ip) {
+                // Replace the destination MAC, which is the frame's first six bytes.
                 frame[..6].copy_from_slice(&NEAREST_BRIDGE_GROUP_MAC);
             }
             outlet.send_frame(&socket, frame);
@@ -356,21 +376,28 @@ enum FrameFilter {
     OtherMulticast,
 }
 
-/// Opens a packet socket that receives the `frames` of `link`. The socket uses `ETH_P_ALL`, because
-/// only then does it see a port's frames before the bridge consumes them.
-fn open_filtered_packet_socket(link: u32, ethertype: u16, frames: FrameFilter) -> Option<OwnedFd> {
+/// Opens a packet socket that receives those frames of `link` that `frame_filter` selects. The
+/// socket uses `ETH_P_ALL`, because only then does it see a port's frames before the bridge
+/// consumes them.
+fn open_filtered_packet_socket(
+    link: u32,
+    ethertype: u16,
+    frame_filter: FrameFilter,
+) -> Option<OwnedFd> {
     // A filter returns how many bytes of the frame to keep.
     const ACCEPT: u32 = CAPTURE_BYTES as u32;
     const DROP: u32 = 0;
     const UNTAGGED_ETHERTYPE_OFFSET: u32 = MACS_BYTES as u32;
     const TAGGED_ETHERTYPE_OFFSET: u32 = (MACS_BYTES + VLAN_TAG_BYTES) as u32;
 
-    let (ethertype_verdict, other_multicast_verdict) = match frames {
+    let (ethertype_verdict, other_multicast_verdict) = match frame_filter {
         FrameFilter::Ethertype => (ACCEPT, DROP),
         FrameFilter::OtherMulticast => (DROP, ACCEPT),
     };
     let mut filter = [
-        // Compare the EtherType of an untagged frame, and then that of a tagged frame.
+        // Compare the EtherType of an untagged frame, and then that of a tagged frame. A jump's
+        // last two arguments say how many instructions to skip if its test is true, and if it is
+        // false.
         bpf_instruction(BPF_LD | BPF_H | BPF_ABS, UNTAGGED_ETHERTYPE_OFFSET, 0, 0),
         bpf_instruction(BPF_JMP | BPF_JEQ, ethertype.into(), 2, 0),
         bpf_instruction(BPF_LD | BPF_H | BPF_ABS, TAGGED_ETHERTYPE_OFFSET, 0, 0),

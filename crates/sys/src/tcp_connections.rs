@@ -9,7 +9,15 @@
 //!
 //! The hard case is a request and an answer so close together that their timestamps are equal. The
 //! acknowledgements then give hints. One is *ping-pong mode*, in which TCP delays a socket's
-//! acknowledgements because it expects a quick response to carry them.
+//! acknowledgements because it expects a quick response to carry them. `estimate_within_one_tick`
+//! tries the hints in this order:
+//!
+//! - The client took a while to acknowledge the answer: it had no new request to send, so none is
+//!   open.
+//! - The server's socket is not in ping-pong mode: it has not answered quickly, so a request is
+//!   open.
+//! - The segment counts suggest an answer for each request: none is open.
+//! - Otherwise, the state is ambiguous.
 //!
 //! Source: sock_diag(7), linux/inet_diag.h, and `struct tcp_info` in linux/tcp.h.
 
@@ -88,13 +96,14 @@ pub struct AcceptedConnection {
 pub fn list_accepted() -> KernelResult<Vec<AcceptedConnection>> {
     let mut socket = NetlinkSocket::open_protocol(NETLINK_SOCK_DIAG)?;
     let mut connections = Vec::new();
-    for (family, table) in [(libc::AF_INET, "tcp"), (libc::AF_INET6, "tcp6")] {
-        let inodes = LazyCell::new(|| read_pingpong_mode_socket_inodes(table));
+    for (family, proc_file) in [(libc::AF_INET, "tcp"), (libc::AF_INET6, "tcp6")] {
+        // Read `/proc` just if some connection needs the ping-pong hint.
+        let pingpong_inodes = LazyCell::new(|| read_pingpong_mode_socket_inodes(proc_file));
         let mut body = build_inet_diag_request(family as u8, L4Protocol::Tcp, 1 << TCP_ESTABLISHED);
         body[REQUEST_EXTENSIONS_OFFSET] = REQUEST_TCP_INFO;
         let request = NetlinkRequest::new(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body);
         connections.extend(socket.send_request(request, |message| {
-            AcceptedConnection::parse_inet_diag(message, |inode| inodes.contains(&inode))
+            AcceptedConnection::parse_inet_diag(message, |inode| pingpong_inodes.contains(&inode))
         })?);
     }
 
@@ -112,6 +121,8 @@ pub fn reset(connections: &[AcceptedConnection]) -> KernelResult<usize> {
     let mut count = 0;
     for connection in connections {
         let mut body = build_inet_diag_request(connection.family, L4Protocol::Tcp, ANY_TCP_STATE);
+        // The id of one socket fills the rest of the request, so the kernel destroys just that
+        // socket.
         body[REQUEST_SOCKET_ID_OFFSET..].copy_from_slice(&connection.id);
         let request = NetlinkRequest::new(SOCK_DESTROY, NLM_F_ACK, &body);
         let discard_reply = |_: &[u8]| None::<()>;
@@ -119,6 +130,7 @@ pub fn reset(connections: &[AcceptedConnection]) -> KernelResult<usize> {
             // The connection has already closed: the kernel found the listening socket instead,
             // whose cookie differs.
             Err(error) if error.errno == libc::ESTALE => {}
+            // Count the connection, unless the kernel no longer knows it.
             result => count += usize::from(false_if_not_found(result.map(drop))?),
         }
     }
@@ -153,6 +165,7 @@ impl AcceptedConnection {
 /// Whether a client has a request whose answer it has not fully received.
 enum RequestState {
     Open,
+    /// The client has no request open: the connection is idle.
     NoneOpen,
     Ambiguous,
 }
@@ -203,6 +216,7 @@ impl TcpActivity {
             return RequestState::Open;
         }
 
+        // Whoever sent data more recently decides. If that is the client, it is still waiting.
         match self.received_ms_ago.cmp(&self.sent_ms_ago) {
             Ordering::Less => RequestState::Open,
             Ordering::Greater => RequestState::NoneOpen,
@@ -210,8 +224,10 @@ impl TcpActivity {
         }
     }
 
-    /// The timestamps have the resolution of a tick. If the last data of both directions falls in
-    /// the same tick, only the acknowledgements reveal the order.
+    /// Estimates the state when the last data of both directions has the same timestamp.
+    ///
+    /// The timestamps have the resolution of a kernel tick, so only the acknowledgements reveal the
+    /// order.
     fn estimate_within_one_tick(&self, is_in_pingpong_mode: impl Fn() -> bool) -> RequestState {
         // The client delayed its acknowledgement, so it had nothing more to send.
         let ack_delay_ms = self.sent_ms_ago.saturating_sub(self.acknowledged_ms_ago);
@@ -238,12 +254,12 @@ impl TcpActivity {
 
 /// Returns the inodes of the TCP sockets in ping-pong mode. Reads /proc, because
 /// netlink does not report this mode (`get_tcp4_sock` in net/ipv4/tcp_ipv4.c).
-fn read_pingpong_mode_socket_inodes(table: &str) -> BTreeSet<u32> {
+fn read_pingpong_mode_socket_inodes(proc_file: &str) -> BTreeSet<u32> {
     const INODE_COLUMN: usize = 9;
     /// The column whose lowest bit is the ping-pong flag.
     const ACK_MODE_COLUMN: usize = 14;
 
-    let text = std::fs::read_to_string(format!("/proc/thread-self/net/{table}"));
+    let text = std::fs::read_to_string(format!("/proc/thread-self/net/{proc_file}"));
     let inode_if_pingpong = |line: &str| {
         let column = |nth| line.split_whitespace().nth(nth)?.parse::<u32>().ok();
         let is_pingpong = column(ACK_MODE_COLUMN)? & 1 == 1;

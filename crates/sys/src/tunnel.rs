@@ -4,9 +4,14 @@
 //! `netpipe tunnel add vxlan vx7 --vni 7 --remote
 //! 192.0.2.20` ends up in `add`, which sends what `ip link add vx7 type vxlan
 //! …` would. Later, `find` and `list` read the settings back, so that netpipe can notice a tunnel
-//! that someone has changed. All kinds share one description, `TunnelEncapParams`, whose `id` is
-//! the VNI of VXLAN and Geneve, or the key of GRE. The kernel has separate attributes for each
-//! kind, so each has a `put_` function and a matching `parse_` function.
+//! that someone has changed. All kinds share one description, `TunnelEncapParams`, but the kernel
+//! has separate attributes for each, so each has a `put_` function and a matching `parse_`
+//! function:
+//!
+//! - GRE runs directly on IP, so it has no `port`. Its `id` is an optional key.
+//! - VXLAN runs on UDP, and its `id` is the VNI. The kernel calls its remote address `GROUP`, even
+//!   if that is not a multicast address.
+//! - Geneve also has a UDP port and a VNI, but no local address, and cannot be bound to a link.
 //!
 //! The constants come from `linux/if_tunnel.h` and `linux/if_link.h`. The attributes are encoded by
 //! hand, because the rtnetlink crate's builders lack some attributes and add unwanted ones.
@@ -131,13 +136,15 @@ pub fn add(netlink: &mut NetlinkSocket, tunnel: &NewTunnelParams<'_>) -> KernelR
         builder = builder.setns_by_fd(netns.as_raw_fd());
     }
 
-    let mut data = encode_info_data(tunnel.encap, tunnel.dev);
+    let mut info_data = encode_info_data(tunnel.encap, tunnel.dev);
     if tunnel.fragments {
-        put_ignore_df_attributes(&mut data);
+        put_ignore_df_attributes(&mut info_data);
     }
 
     let mut message: LinkMessage = builder.build();
-    message.attributes.push(build_link_info(tunnel.encap, data));
+    message
+        .attributes
+        .push(build_link_info(tunnel.encap, info_data));
     netlink.create_object(&RouteNetlinkMessage::NewLink(message))
 }
 
@@ -155,6 +162,7 @@ pub fn set_remote_ip(
 
     let mut builder = LinkUnspec::new_with_index(tunnel.link.index);
     let mut data = AttributeWriter::default();
+    // VXLAN and Geneve keep the settings that a message omits, so they get just the new address.
     match encap.kind {
         TunnelKind::Vxlan => put_ip_attribute(
             &mut data,
@@ -214,11 +222,13 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<KernelTunnel>> {
     Ok(tunnels)
 }
 
+/// Lets a GRE tunnel fragment large packets, like `nopmtudisc ignore-df` in `ip link`.
 fn put_ignore_df_attributes(attrs: &mut AttributeWriter) {
     attrs.put(ifla_gre::PMTUDISC, &[0]);
     attrs.put(ifla_gre::IGNORE_DF, &[1]);
 }
 
+/// Wraps the attributes of one tunnel kind in `IFLA_LINKINFO`, together with the kind's name.
 fn build_link_info(encap: &TunnelEncapParams, attrs: AttributeWriter) -> LinkAttribute {
     LinkAttribute::LinkInfo(vec![
         LinkInfo::Kind(InfoKind::Other(encap.link_kind().into())),
@@ -226,13 +236,19 @@ fn build_link_info(encap: &TunnelEncapParams, attrs: AttributeWriter) -> LinkAtt
     ])
 }
 
-/// Writes `ip`, if there is one, with the attribute type `v4` or `v6`, according to its family.
-fn put_ip_attribute(attrs: &mut AttributeWriter, v4: u16, v6: u16, ip: Option<IpAddr>) {
+/// Writes `ip`, if there is one, with the attribute type `v4_type` or `v6_type`, according to its
+/// family.
+fn put_ip_attribute(attrs: &mut AttributeWriter, v4_type: u16, v6_type: u16, ip: Option<IpAddr>) {
     if let Some(ip) = ip {
-        attrs.put(if ip.is_ipv4() { v4 } else { v6 }, &ip_to_bytes(ip));
+        attrs.put(
+            if ip.is_ipv4() { v4_type } else { v6_type },
+            &ip_to_bytes(ip),
+        );
     }
 }
 
+/// Encodes the attributes that are specific to the tunnel's kind (`IFLA_INFO_DATA`). `dev` is the
+/// index of the link to send through.
 pub(super) fn encode_info_data(encap: &TunnelEncapParams, dev: Option<u32>) -> AttributeWriter {
     let mut data = AttributeWriter::default();
     match encap.kind {
@@ -271,17 +287,17 @@ fn put_gre_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams, de
     }
 
     // Over IPv6, the traffic class is part of the flow information, and inheriting it is a flag.
-    let (class, flag) = match encap.tos {
+    let (traffic_class, inherit_flag) = match encap.tos {
         TOS_INHERIT => (0, ifla_gre::IP6_TNL_F_USE_ORIG_TCLASS),
         tos => (tos, 0),
     };
     attrs.put(
         ifla_gre::FLOWINFO,
-        &(u32::from(class) << TRAFFIC_CLASS_SHIFT).to_be_bytes(),
+        &(u32::from(traffic_class) << TRAFFIC_CLASS_SHIFT).to_be_bytes(),
     );
     attrs.put(
         ifla_gre::FLAGS,
-        &(ifla_gre::IP6_TNL_F_IGN_ENCAP_LIMIT | flag).to_ne_bytes(),
+        &(ifla_gre::IP6_TNL_F_IGN_ENCAP_LIMIT | inherit_flag).to_ne_bytes(),
     );
 }
 
@@ -316,6 +332,8 @@ fn put_geneve_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams)
         ifla_geneve::REMOTE6,
         encap.remote,
     );
+    // A TTL of 0 means inheriting the inner packet's. Unlike VXLAN's, Geneve's attribute for that
+    // has a value.
     match encap.ttl {
         0 => attrs.put(ifla_geneve::TTL_INHERIT, &[1]),
         ttl => attrs.put(ifla_geneve::TTL, &[ttl]),
@@ -327,6 +345,7 @@ fn put_geneve_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams)
     );
 }
 
+/// Parses a link message. Returns `None` unless the link is a tunnel of a kind that netpipe knows.
 pub(super) fn parse_tunnel_message(body: &[u8]) -> Option<KernelTunnel> {
     let link = link::parse_link_message(body)?;
     let info = find_attribute(body.get(IFINFOMSG_BYTES..)?, libc::IFLA_LINKINFO)?;
@@ -334,6 +353,7 @@ pub(super) fn parse_tunnel_message(body: &[u8]) -> Option<KernelTunnel> {
     let data = find_attribute(info, libc::IFLA_INFO_DATA).unwrap_or_default();
 
     let (encap, dev) = match strip_trailing_nul(kind) {
+        // `Gre` covers both IP versions, which its addresses tell apart.
         b"gre" | b"ip6gre" => parse_gre_attributes(TunnelKind::Gre, data),
         b"gretap" => parse_gre_attributes(TunnelKind::Gretap, data),
         b"ip6gretap" => parse_gre_attributes(TunnelKind::Ip6gretap, data),
@@ -371,7 +391,7 @@ pub const fn empty_encap_params(kind: TunnelKind) -> TunnelEncapParams {
 fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (TunnelEncapParams, Option<u32>) {
     let mut encap = empty_encap_params(kind);
     let mut dev = None;
-    let mut keyed = false;
+    let mut has_key = false;
     let mut flow_info = None;
     let mut flags = 0;
 
@@ -383,8 +403,9 @@ fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (TunnelEncapParams, Op
             ifla_gre::TTL => encap.ttl = parse_u8(value),
             ifla_gre::TOS => encap.tos = parse_u8(value),
             ifla_gre::IFLAGS => {
-                keyed = parse_be16(value).is_some_and(|bits| bits & ifla_gre::GRE_KEY_FLAG != 0);
+                has_key = parse_be16(value).is_some_and(|bits| bits & ifla_gre::GRE_KEY_FLAG != 0);
             }
+            // The key and the flow information are in network byte order.
             ifla_gre::IKEY => encap.id = parse_u32(value).map(u32::from_be),
             ifla_gre::FLOWINFO => flow_info = parse_u32(value).map(u32::from_be),
             ifla_gre::FLAGS => flags = parse_u32(value).unwrap_or_default(),
@@ -403,7 +424,7 @@ fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (TunnelEncapParams, Op
     }
     // The kernel reports a key attribute even for a tunnel without a key, so the flag decides
     // whether there is one.
-    if !keyed {
+    if !has_key {
         encap.id = None;
     }
     (encap, dev)

@@ -5,11 +5,16 @@
 //! a long time too.
 //!
 //! So a watched thread wakes up every few seconds as a heartbeat, which the watchdog sees in
-//! `/proc` as a new voluntary context switch. While the heartbeat is missing, a *hang score* grows.
-//! A deadlocked process, whose threads all sleep, reaches the limit after 16 seconds. The score
-//! grows much more slowly if some thread is running, or waiting for a CPU or a disk
-//! (proc_pid_status(5)), because the process is then probably just busy. The watched thread's own
-//! CPU time counts in full, which catches an endless loop.
+//! `/proc` as a new voluntary context switch. While the heartbeat is missing, a *hang score* grows,
+//! and the process is killed when the score reaches 16 seconds:
+//!
+//! - In a deadlock, all threads sleep. Each missed check counts in full.
+//! - In an endless loop, the watched thread uses CPU time, which counts in full.
+//! - On an overloaded host, some thread is running, or waiting for a CPU or a disk
+//!   (proc_pid_status(5)). The process is probably just busy, so a missed check counts very little.
+//!
+//! `watch_process_and_kill_if_hung` watches another process. The two `start_` functions make a
+//! process watch itself, from an extra thread.
 
 use std::fs::{File, read_dir};
 use std::sync::Arc;
@@ -50,12 +55,15 @@ const START_TIMEOUT_EXTENSION_MICROS: u32 = 20_000_000;
 /// `pidfd` reports that the process has exited.
 pub fn watch_process_and_kill_if_hung(pid: u32, pidfd: &OwnedFd) {
     let pid = Pid::from_raw(pid.cast_signed());
+    // A pidfd becomes readable when its process exits, so a timeout (`Ok(false)`) means that it
+    // still runs.
     let is_still_running = || {
         matches!(
             Interrupt::default().wait_readable(pidfd, CHECK_INTERVAL),
             Ok(false)
         )
     };
+    // The id of a process's main thread equals its pid.
     watch_thread_and_kill_if_hung(pid, pid, is_still_running);
 }
 
@@ -117,6 +125,7 @@ fn ping_systemd(is_starting: bool) {
 /// Kills process `pid` when its `thread` hangs. `wait_for_next_check` sleeps between checks, and
 /// returns `false` to stop watching.
 fn watch_thread_and_kill_if_hung(pid: Pid, thread: Pid, wait_for_next_check: impl Fn() -> bool) {
+    // Name this thread, so that `is_busy_worker` can tell it from the process's other threads.
     let _ = nix::sys::prctl::set_name(c"watchdog");
 
     let mut detector = HangDetector::open(pid, thread);
@@ -178,6 +187,8 @@ impl HangDetector {
         }
 
         self.penalty_centisecs += self.missed_check_penalty();
+        // The score is the penalties plus the CPU time that the thread has used since its last
+        // heartbeat.
         let score = (self.penalty_centisecs + cpu_centisecs)
             .saturating_sub(self.cpu_centisecs_at_heartbeat);
         score >= HANG_LIMIT_CENTISECS
@@ -196,6 +207,7 @@ impl HangDetector {
     }
 }
 
+/// Reads an open `/proc` file again from its start, which gives its current contents.
 fn reread(file: Option<&mut File>) -> Option<String> {
     let file = file?;
     file.rewind().ok()?;
@@ -223,7 +235,8 @@ fn has_busy_thread(pid: Pid) -> bool {
         .any(|stat| is_busy_worker(&stat))
 }
 
-/// Tests a thread's stat file, which starts with `TID (NAME) STATE`.
+/// Returns whether a thread's stat file, which starts with `TID (NAME) STATE`, shows a busy thread
+/// other than the watchdog.
 fn is_busy_worker(stat: &str) -> bool {
     let is_watchdog = stat.contains("(watchdog)");
     let is_busy = stat.contains(") R ") || stat.contains(") D ");

@@ -6,10 +6,15 @@
 //! functions, in the order above.
 //!
 //! Before netpipe deletes a link, it must know that the link is its own, and a name proves nothing.
-//! So it writes a text such as `netpipe:bridge` into the link's alias, called the *owner mark*. The
-//! alias is set by a second message, and a crash could come in between. For that moment, a new link
-//! is recognised in one of two ways: by the MAC that netpipe has chosen for it, or by its *creation
-//! group*, an interface group whose number is derived from the future mark.
+//! There are three kinds of evidence:
+//!
+//! - The *owner mark*, a text such as `netpipe:bridge` in the link's alias. This is the usual case.
+//! - The *creation group*, an interface group whose number is derived from the future mark. The
+//!   alias is set by a second message, and a crash could come in between, but the group is set at
+//!   creation.
+//! - The MAC that netpipe has chosen for the link, which is also set at creation.
+//!
+//! `Link::matches_mac_or_owner_mark` tries them in this order.
 
 pub mod new_link;
 mod parse;
@@ -48,6 +53,8 @@ pub struct Link {
     pub mtu: u32,
     /// The index of the bridge or other master device that this link is a port of.
     pub master: Option<u32>,
+    /// Whether the link is administratively up, as after `ip link set up`, with or without a
+    /// carrier.
     pub up: bool,
     /// Whether the link has a carrier and is ready to send (IFF_RUNNING).
     pub running: bool,
@@ -136,6 +143,7 @@ impl Link {
 
     /// Returns whether netpipe created this link, with `mac` or with the owner mark `mark`.
     pub fn matches_mac_or_owner_mark(&self, mac: Option<Mac>, mark: Option<&str>) -> bool {
+        // Without the `is_some` test, a link with no alias would match a `mark` of `None`.
         let has_mark = mark.is_some() && self.alias.as_deref() == mark;
         if has_mark || self.is_unmarked_in_creation_group(mark) {
             return true;
@@ -166,6 +174,8 @@ impl Link {
     /// Returns whether this link depends on the link with this index: as its port, as its veth
     /// peer, or as a VLAN, macvlan or similar link on top of it.
     pub fn is_port_or_upper_of(&self, index: u32) -> bool {
+        // `peer` is an index in the peer's own namespace, so it means another link if that is
+        // elsewhere.
         let stacked = self.peer == Some(index) && !self.peer_in_other_netns;
         self.master == Some(index) || stacked
     }
@@ -213,16 +223,21 @@ pub fn list_bridges(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Link>> {
     Ok(links.into_iter().filter(Link::is_bridge).collect())
 }
 
-pub fn list_bridge_ports(netlink: &mut NetlinkSocket, bridge: u32) -> KernelResult<Vec<Link>> {
+/// Lists the ports of the bridge with this index.
+pub fn list_bridge_ports(
+    netlink: &mut NetlinkSocket,
+    bridge_index: u32,
+) -> KernelResult<Vec<Link>> {
     let message = with_skip_stats_flag(LinkMessageBuilder::<LinkUnspec>::new())
-        .controller(bridge)
+        .controller(bridge_index)
         .build();
     let mut links =
         netlink.dump_with_parser(&RouteNetlinkMessage::GetLink(message), parse_link_message)?;
-    links.retain(|link| link.master == Some(bridge));
+    links.retain(|link| link.master == Some(bridge_index));
     Ok(links)
 }
 
+/// Asks the kernel for the one link that `builder` names. Returns `None` if it does not exist.
 fn query_link(
     netlink: &mut NetlinkSocket,
     builder: LinkMessageBuilder<LinkUnspec>,
@@ -272,7 +287,9 @@ pub struct NewVethParams<'a> {
     pub name: &'a IfName,
     /// The interface index for the local end; `None` lets the kernel choose.
     pub index: Option<u32>,
+    /// The index of the bridge that the local end becomes a port of.
     pub master: Option<u32>,
+    /// Whether to set the local end up. The peer stays down.
     pub up: bool,
     /// The local end's MAC. It is set at creation, because udev would rewrite a kernel-generated
     /// MAC.
@@ -281,6 +298,7 @@ pub struct NewVethParams<'a> {
     pub peer_mtu: u32,
     pub peer_name: &'a IfName,
     pub peer_mac: Mac,
+    /// The namespace in which the peer is created, such as a container's.
     pub peer_netns: BorrowedFd<'a>,
 }
 
@@ -303,19 +321,21 @@ pub fn add_veth(
         .build();
     peer.attributes.extend(one_queue());
 
-    let mut host_end = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
+    // The peer's description travels inside the message that creates the local end.
+    let mut local_end = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
         .name(veth.name.as_str())
         .mtu(veth.mtu)
         .address(veth.mac.0.to_vec())
         .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
     if let Some(master) = veth.master {
-        host_end = host_end.controller(master);
+        local_end = local_end.controller(master);
     }
     if veth.up {
-        host_end = host_end.up();
+        local_end = local_end.up();
     }
 
-    let mut message = host_end.build();
+    let mut message = local_end.build();
+    // The index 0 lets the kernel choose.
     message.header.index = veth.index.unwrap_or_default();
     message.attributes.extend(one_queue());
 
@@ -332,6 +352,7 @@ fn parse_echoed_peer_index(echo: &[u8]) -> Option<u32> {
     parse_link_message(echo)?.peer.filter(|index| *index != 0)
 }
 
+/// Sends an `RTM_SETLINK`, which changes attributes that all kinds of link have, such as the MTU.
 fn send_setlink(
     netlink: &mut NetlinkSocket,
     builder: LinkMessageBuilder<LinkUnspec>,
@@ -410,6 +431,7 @@ pub fn rename_keeping_altname(
     if link.altnames.iter().any(|name| name == new.as_str()) {
         netlink.send_change(&RouteNetlinkMessage::DelLinkProp(altname_message(new)), 0)?;
     }
+    // The old name can become an alternative name just after the rename has freed it.
     send_setlink(netlink, builder().name(new.as_str()))?;
     netlink.create_object(&RouteNetlinkMessage::NewLinkProp(altname_message(old)))
 }
@@ -421,6 +443,8 @@ pub fn set_hairpin_isolated_or_promisc(
     flag: BridgeOrPortFlag,
     on: bool,
 ) -> KernelResult<()> {
+    // Hairpin and isolation are options of a bridge port. Promiscuous mode is a flag of the link
+    // itself, and so takes another kind of message.
     let port = match flag {
         BridgeOrPortFlag::Hairpin => LinkBridgePort::new(index).hairpin(on),
         BridgeOrPortFlag::Isolated => LinkBridgePort::new(index).isolated(on),
@@ -529,10 +553,12 @@ pub fn delete_batch(netlink: &mut NetlinkSocket, names: &[IfName], group: u32) -
             any_grouped = true;
         }
     }
+    // If none of the links exists, the group is empty, and there is nothing to delete.
     if !any_grouped {
         return Ok(());
     }
 
+    // A deletion that names a group and no link deletes all links in that group.
     let message = LinkMessageBuilder::<LinkUnspec>::new()
         .link_group(group)
         .build();

@@ -1,10 +1,17 @@
 //! A netlink socket for all netlink families: rtnetlink, nfnetlink and generic netlink.
 //!
 //! netpipe does not run `ip` or `nft`, but sends the kernel the same requests through this socket.
-//! There are three kinds of exchange. A change, such as adding an address, is answered by an
-//! acknowledgement or an error. A query for one object is answered by that object. A *dump*, such
-//! as the list of all links, is answered by many messages and an end marker. An error keeps the
-//! kernel's explanatory text, which often tells the user more than the errno.
+//! There are four kinds of exchange:
+//!
+//! - A change, such as adding an address, is answered by an acknowledgement or an error. See
+//!   `send_change`.
+//! - A query for one object, such as the link `br0`, is answered by that object. See `find_object`.
+//! - A *dump*, such as the list of all links, is answered by many messages and an end marker. See
+//!   `dump`.
+//! - A *batch* is several nftables changes in one datagram, which succeed or fail together. See
+//!   `send_batch`.
+//!
+//! An error keeps the kernel's explanatory text, which often tells the user more than the errno.
 //!
 //! The socket is synchronous. A change is one send and one receive on a socket that no other task
 //! shares, so an async executor would only add wake-ups.
@@ -153,7 +160,10 @@ enum Replies {
 /// be used from any thread (netlink(7)).
 pub struct NetlinkSocket {
     socket: Socket,
+    /// The sequence number of the last request sent. The kernel copies a request's number into its
+    /// replies.
     sequence: u32,
+    /// The last datagram received.
     buffer: Vec<u8>,
 }
 
@@ -171,14 +181,15 @@ impl NetlinkSocket {
 
     /// Opens an rtnetlink socket with this port id, or with an automatic id if that one is taken.
     /// Notifications about the socket's changes carry its port id.
-    pub fn open_with_port_id(port: u32) -> KernelResult<Self> {
-        Self::open_in_port_id_range(NETLINK_ROUTE, port..port + 1)
+    pub fn open_with_port_id(port_id: u32) -> KernelResult<Self> {
+        Self::open_in_port_id_range(NETLINK_ROUTE, port_id..port_id + 1)
     }
 
     /// Opens a socket with the first free port id in `ports`, or with an automatic id if none is
     /// free.
     pub(super) fn open_in_port_id_range(protocol: isize, ports: Range<u32>) -> KernelResult<Self> {
         let mut socket = Socket::new(protocol)?;
+        // If no `bind` succeeds, connecting to the kernel gives the socket an automatic id.
         for port in ports {
             if socket.bind(&SocketAddr::new(port, 0)).is_ok() {
                 break;
@@ -327,6 +338,7 @@ impl NetlinkSocket {
     ) -> KernelResult<Vec<T>> {
         let mut last_error = KernelError::from(REPEAT_REQUEST);
         for _ in 0..MAX_REQUEST_ATTEMPTS {
+            // Each attempt starts afresh, because the replies of a failed one may be incomplete.
             let mut replies = Vec::new();
             let outcome = self.exchange_once(&mut request, |reply| {
                 if let Some(parsed) = parse(reply)? {
@@ -340,18 +352,19 @@ impl NetlinkSocket {
             }
         }
 
+        // All attempts have failed. Give the error an explanation, unless the kernel has sent one.
         last_error
             .text
             .get_or_insert_with(|| "the table kept changing".into());
         Err(last_error)
     }
 
-    /// Sends a request once, and passes each reply that is not a control message to `on_message`.
+    /// Sends a request once, and passes each reply that is not a control message to `on_reply`.
     /// Fails with `REPEAT_REQUEST` if a dump was interrupted.
     fn exchange_once(
         &mut self,
         request: &mut NetlinkRequest,
-        mut on_message: impl FnMut(&RawMessage<'_>) -> KernelResult<()>,
+        mut on_reply: impl FnMut(&RawMessage<'_>) -> KernelResult<()>,
     ) -> KernelResult<()> {
         self.assign_sequence_and_header(request);
         self.socket.send(&request.bytes, 0)?;
@@ -360,7 +373,10 @@ impl NetlinkSocket {
         let expects_single_reply = request.flags & (NLM_F_ACK | NLM_F_DUMP) == 0;
         let mut was_dump_interrupted = false;
         self.receive_responses(self.sequence, |reply| {
+            // An interrupted dump is still read to its end, and reported just afterwards.
             was_dump_interrupted |= reply.flags & NLM_F_DUMP_INTR != 0;
+            // `NLMSG_ERROR` is an error or, with the code 0, an acknowledgement. `NLMSG_DONE` ends
+            // a dump.
             if matches!(reply.kind, NLMSG_ERROR | NLMSG_DONE) {
                 reply.parse_ack_or_error()?;
                 return Ok(Replies::Complete);
@@ -370,7 +386,7 @@ impl NetlinkSocket {
             if is_control_message {
                 return Ok(Replies::Incomplete);
             }
-            on_message(reply)?;
+            on_reply(reply)?;
             Ok(if expects_single_reply {
                 Replies::Complete
             } else {
@@ -427,6 +443,8 @@ impl NetlinkSocket {
         }
     }
 
+    /// Empties the socket's receive queue. A tiny buffer will do, because the kernel discards the
+    /// rest of each datagram.
     fn discard_queued_replies(&self) {
         let mut header = [0u8; NLMSGHDR_BYTES];
         while self
@@ -478,6 +496,8 @@ impl NetlinkSocket {
     fn read_datagram(&mut self) -> KernelResult<()> {
         loop {
             self.buffer.clear();
+            // With `MSG_TRUNC`, `recv` returns the datagram's real size even if the buffer is too
+            // small. `MSG_DONTWAIT` leaves any waiting to `wait_readable`, which has a timeout.
             let flags = libc::MSG_TRUNC | libc::MSG_DONTWAIT;
             match self.socket.recv(&mut self.buffer, flags) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -548,6 +568,7 @@ impl RawMessage<'_> {
     /// acknowledgement.
     fn parse_ack_or_error(&self) -> KernelResult<()> {
         let code = self.body.first_chunk().copied().map(i32::from_ne_bytes);
+        // The kernel reports a failure as a negative errno.
         match code.ok_or(Errno::EBADMSG)? {
             0.. => Ok(()),
             code => Err(KernelError {
@@ -566,6 +587,8 @@ impl RawMessage<'_> {
         }
 
         let after_errno = self.body.get(4..)?;
+        // Work out how much of the echoed request to skip: nothing, its header, or its whole
+        // length, which is its first field.
         let echoed_bytes = match self.kind {
             NLMSG_DONE => 0,
             _ if self.flags & NLM_F_CAPPED != 0 => NLMSGHDR_BYTES,
@@ -593,6 +616,7 @@ impl<'a> Iterator for RawMessageIter<'a> {
             flags: u16::from_ne_bytes(*bytes.get(FLAGS_FIELD)?.first_chunk()?),
             sequence: u32::from_ne_bytes(*bytes.get(SEQUENCE_FIELD)?.first_chunk()?),
         };
+        // The next message starts at a multiple of four bytes.
         self.0 = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
         Some(message)
     }

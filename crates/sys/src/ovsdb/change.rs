@@ -9,6 +9,14 @@
 //! `next_cfg`, and netpipe waits until the daemon reports that number as applied. `add_bridge`
 //! shows the pattern: commit, wait, check the interface's status, and undo on failure.
 //!
+//! The database has four tables that matter here, each of which refers to the next. A row that
+//! nothing refers to is discarded, so a deletion just removes a reference.
+//!
+//! - `Open_vSwitch`: a single root row, with the list of bridges and `next_cfg`.
+//! - `Bridge`: a switch such as `ovs0`, with its list of ports.
+//! - `Port`: a place on a bridge, with its VLAN settings.
+//! - `Interface`: the link or tunnel behind a port, with its status.
+//!
 //! An *owner mark* is a text in a row's `external_ids` by which netpipe recognises its own rows.
 //! The deletions here leave a row without the expected mark alone.
 
@@ -75,6 +83,7 @@ pub fn add_bridge(client: &mut OvsdbClient, bridge: &OvsBridgeConfig) -> Result<
     let name = bridge.name.as_str();
     let error_context = format!("cannot create the Open vSwitch bridge `{name}`");
     let outcome = commit_and_bump_next_cfg(client, &bridge.build_create_ops())?;
+    // `rejection.operation` is the index of the operation that failed, which tells what went wrong.
     let cfg_number = outcome.cfg_number_or_else(|rejection| match rejection.operation {
         OvsBridgeConfig::ASSERT_ABSENT_OP => {
             Error::conflict(format!("Open vSwitch bridge `{name}` already exists"))
@@ -145,6 +154,7 @@ pub fn update_port(
     let name = port.name.as_str();
     let error_context = format!("cannot change the port `{name}`");
     let update = port.build_update_ops(name, previous);
+    // The undo is the same update with the two configurations swapped.
     let undo = previous.build_update_ops(name, port);
     update_or_undo(client, name, &update, &undo, &error_context)
 }
@@ -174,6 +184,7 @@ fn update_or_undo(
 /// Deletes the port if it has the owner `mark`, and returns whether it did. A port of the same name
 /// without the mark is left alone. Signals do not interrupt the wait.
 pub fn delete_port_if_owned(client: &mut OvsdbClient, name: &IfName, mark: &str) -> Result<bool> {
+    // Ignore signals from here on, because this deletion may be undoing an interrupted change.
     client.set_interrupt(&Interrupt::default());
     let Some((_, port)) = read::find_port_and_bridge(client, name.as_str())? else {
         return Ok(false);
@@ -210,11 +221,12 @@ pub fn delete_bridge_if_owned(
     deletion: OvsBridgeDeletion,
 ) -> Result<bool> {
     client.set_interrupt(&Interrupt::default());
-    let Some((bridge, ports)) = read::find_bridge_with_port_uuids(client, name.as_str())? else {
+    let Some((bridge, port_uuids)) = read::find_bridge_with_port_uuids(client, name.as_str())?
+    else {
         return Ok(false);
     };
     // Each bridge has an internal port with its own name, which does not count as a use.
-    let has_ports_besides_internal = ports.len() > 1;
+    let has_ports_besides_internal = port_uuids.len() > 1;
     let is_kept_for_ports =
         deletion == OvsBridgeDeletion::OnlyIfUnused && has_ports_besides_internal;
     if bridge.owner_mark() != Some(mark) || is_kept_for_ports {
@@ -224,7 +236,7 @@ pub fn delete_bridge_if_owned(
 
     let reference = value::encode_uuid(&bridge.uuid);
     let by_uuid = json!([["_uuid", "==", reference]]);
-    let ports = value::encode_set(ports.iter().map(|uuid| value::encode_uuid(uuid)));
+    let ports = value::encode_set(port_uuids.iter().map(|uuid| value::encode_uuid(uuid)));
     let delete = json!([["bridges", "delete", value::encode_set([reference])]]);
     let operations = [
         // Assert that no port has been added since the bridge was read.
@@ -238,6 +250,7 @@ pub fn delete_bridge_if_owned(
 /// Sets a bridge's owner mark, or removes it if `mark` is empty.
 pub fn set_bridge_owner_mark(client: &mut OvsdbClient, name: &IfName, mark: &str) -> Result<()> {
     let by_name = json!([["name", "==", name.as_str()]]);
+    // OVSDB's `insert` does not overwrite a key of a map, so any old mark is deleted first.
     let mut mutations = vec![json!([
         "external_ids",
         "delete",
@@ -252,6 +265,7 @@ pub fn set_bridge_owner_mark(client: &mut OvsdbClient, name: &IfName, mark: &str
     }
 
     let operations = [
+        // Assert that the bridge exists, because a mutation that selects no row still succeeds.
         build_assert_rows_op("Bridge", &by_name, "name", &json!([{ "name": name }])),
         build_mutate_op("Bridge", &by_name, &json!(mutations)),
     ];
@@ -287,6 +301,7 @@ fn commit_and_bump_next_cfg(
     client: &mut OvsdbClient,
     operations: &[Value],
 ) -> Result<CommitOutcome> {
+    // Subscribe to `cur_cfg`, the number that ovs-vswitchd has applied, before committing anything.
     client.ensure_cur_cfg_monitor()?;
     let mut all_operations = operations.to_vec();
     all_operations.push(build_mutate_op(
@@ -305,6 +320,7 @@ fn commit_and_bump_next_cfg(
         }
     };
 
+    // The last result belongs to the `select` above, and has the incremented number.
     let cfg_number = results
         .last()
         .and_then(|last| last.pointer("/rows/0/next_cfg")?.as_i64());
@@ -402,6 +418,7 @@ fn port_exists_error(client: &mut OvsdbClient, name: &str) -> Error {
     ))
 }
 
+/// Builds the error for a rejection that the caller has no special message for.
 fn duplicate_name_or_failure_error(
     error_context: &str,
     transaction_error: OvsdbTransactionError,
@@ -422,10 +439,13 @@ impl OvsBridgeSetting {
         match self {
             Self::Stp(on) => build_update_op("Bridge", name, &json!({ "stp_enable": on })),
             Self::Mtu(mtu) => {
+                // OVSDB represents an optional value as a set of zero or one elements.
                 let mtu = value::encode_set(mtu.map(Value::from));
                 build_update_op("Interface", name, &json!({ "mtu_request": mtu }))
             }
             Self::Mac(mac) => {
+                // The MAC is one key of the map `other_config`. Replace that key, and keep the
+                // others.
                 let hwaddr = BTreeMap::from([("hwaddr".to_owned(), mac.to_string())]);
                 let old_keys = value::encode_set([json!("hwaddr")]);
                 let delete = json!(["other_config", "delete", old_keys]);
@@ -441,7 +461,8 @@ impl OvsBridgeConfig {
     /// The index in `build_create_ops` of the operation that fails if the bridge already exists.
     const ASSERT_ABSENT_OP: usize = 0;
 
-    /// Builds the OVSDB operations that create the bridge.
+    /// Builds the OVSDB operations that create the bridge, along with its internal port and
+    /// interface, which have the bridge's name.
     fn build_create_ops(&self) -> [Value; 5] {
         let name = self.name.as_str();
         let mut interface = json!({ "name": name, "type": "internal" });
@@ -451,7 +472,7 @@ impl OvsBridgeConfig {
 
         let port = json!({ "name": name, "interfaces": value::encode_named_uuid("interface") });
         let hwaddr = BTreeMap::from([("hwaddr".to_owned(), self.mac.to_string())]);
-        let row = json!({
+        let bridge_row = json!({
             "name": name,
             "datapath_type": self.datapath_type.as_deref().unwrap_or_default(),
             "external_ids": owner_mark_external_ids(&self.mark),
@@ -465,7 +486,7 @@ impl OvsBridgeConfig {
             build_assert_absent_op("Bridge", name),
             build_insert_op("Interface", "interface", &interface),
             build_insert_op("Port", "port", &port),
-            build_insert_op("Bridge", "bridge", &row),
+            build_insert_op("Bridge", "bridge", &bridge_row),
             build_mutate_op(
                 "Open_vSwitch",
                 &all_rows(),
@@ -481,23 +502,24 @@ impl OvsPortConfig {
     /// The index of the operation that fails if the port already exists.
     const ASSERT_ABSENT_OP: usize = 1;
 
-    /// Builds the operations that give the port this configuration in place of `other`. They set
+    /// Builds the operations that give the port this configuration in place of `replaced`. They set
     /// `protected` only if either configuration has it, and the VLAN columns only if those differ.
-    fn build_update_ops(&self, name: &str, other: &Self) -> [Value; 2] {
-        let mut row = json!({});
-        if self.protected || other.protected {
-            row["protected"] = json!(self.protected);
+    fn build_update_ops(&self, name: &str, replaced: &Self) -> [Value; 2] {
+        let mut port_row = json!({});
+        if self.protected || replaced.protected {
+            port_row["protected"] = json!(self.protected);
         }
-        if self.vlan != other.vlan {
+        if self.vlan != replaced.vlan {
+            // Clear all VLAN columns first, so that none keeps a value of the old mode.
             for column in ["tag", "trunks", "vlan_mode"] {
-                row[column] = value::encode_set([]);
+                port_row[column] = value::encode_set([]);
             }
-            vlan::fill_port_row_vlan_columns(self.vlan.as_ref(), &mut row);
+            vlan::fill_port_row_vlan_columns(self.vlan.as_ref(), &mut port_row);
         }
 
         let interface = json!({ "type": self.kind, "options": value::encode_map(&self.options) });
         [
-            build_update_op("Port", name, &row),
+            build_update_op("Port", name, &port_row),
             build_update_op("Interface", name, &interface),
         ]
     }
@@ -513,15 +535,15 @@ impl OvsPortConfig {
             "external_ids": owner_mark_external_ids(&self.mark),
         });
 
-        let mut row = json!({
+        let mut port_row = json!({
             "name": name,
             "interfaces": value::encode_named_uuid("interface"),
             "external_ids": owner_mark_external_ids(&self.mark),
         });
         if self.protected {
-            row["protected"] = json!(true);
+            port_row["protected"] = json!(true);
         }
-        vlan::fill_port_row_vlan_columns(self.vlan.as_ref(), &mut row);
+        vlan::fill_port_row_vlan_columns(self.vlan.as_ref(), &mut port_row);
 
         let by_name = json!([["name", "==", bridge]]);
         let insert = json!([[
@@ -535,7 +557,7 @@ impl OvsPortConfig {
             build_assert_rows_op("Bridge", &by_name, "name", &json!([{ "name": bridge }])),
             build_assert_absent_op("Port", name),
             build_insert_op("Interface", "interface", &interface),
-            build_insert_op("Port", "port", &row),
+            build_insert_op("Port", "port", &port_row),
             build_mutate_op("Bridge", &by_name, &insert),
         ]
     }
@@ -556,6 +578,7 @@ fn all_rows() -> Value {
 /// Builds an operation that fails the transaction immediately unless `condition` selects exactly
 /// `rows`.
 fn build_assert_rows_op(table: &str, condition: &Value, column: &str, rows: &Value) -> Value {
+    // OVSDB's `wait` with a timeout of 0 acts as an assertion.
     json!({
         "op": "wait", "table": table, "where": condition, "columns": [column],
         "until": "==", "rows": rows, "timeout": 0,
@@ -567,14 +590,19 @@ fn build_assert_absent_op(table: &str, name: &str) -> Value {
     build_assert_rows_op(table, &json!([["name", "==", name]]), "name", &json!([]))
 }
 
+/// Builds an operation that overwrites the columns given in `row`, in the row with this name.
 fn build_update_op(table: &str, name: &str, row: &Value) -> Value {
     json!({ "op": "update", "table": table, "where": [["name", "==", name]], "row": row })
 }
 
-fn build_insert_op(table: &str, name: &str, row: &Value) -> Value {
-    json!({ "op": "insert", "table": table, "uuid-name": name, "row": row })
+/// Builds an operation that adds `row`. Later operations of the transaction can refer to the new
+/// row as `uuid_name`.
+fn build_insert_op(table: &str, uuid_name: &str, row: &Value) -> Value {
+    json!({ "op": "insert", "table": table, "uuid-name": uuid_name, "row": row })
 }
 
+/// Builds an operation that edits columns in place, as by adding to a set, in the rows that
+/// `condition` selects.
 fn build_mutate_op(table: &str, condition: &Value, mutations: &Value) -> Value {
     json!({ "op": "mutate", "table": table, "where": condition, "mutations": mutations })
 }

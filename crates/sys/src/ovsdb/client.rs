@@ -2,12 +2,14 @@
 //! 4). Start at `OvsdbClient::transact`.
 //!
 //! netpipe adds bridges and ports by talking to that database directly, instead of running
-//! `ovs-vsctl`. The protocol, OVSDB, is JSON-RPC, and the server may send other messages while
-//! netpipe waits for a response. It sends `echo` requests, which must be answered to keep the
-//! connection alive. It also sends notifications for each *monitor*, which is a subscription to a
-//! table's changes.
+//! `ovs-vsctl`. The protocol, OVSDB, is JSON-RPC. While netpipe waits, the server may send three
+//! kinds of message:
 //!
-//! One such monitor tells when a change has taken effect. Each change that netpipe commits gets a
+//! - A response has no `method`, and carries the id of its request.
+//! - An `echo` request must be answered to keep the connection alive.
+//! - An `update` notification belongs to a *monitor*, which is a subscription to a table's changes.
+//!
+//! One monitor tells when a change has taken effect. Each change that netpipe commits gets a
 //! configuration number, and the switch's daemon, ovs-vswitchd, writes that number to the column
 //! `cur_cfg` when it has applied the change. `wait_for_config_applied` reads messages until that
 //! happens.
@@ -134,7 +136,9 @@ impl OvsdbClient {
         let request = json!({ "method": "transact", "params": params, "id": id });
         self.transport.send(&request, deadline)?;
 
-        let response = loop {
+        // Read until this request's response arrives. Skip any other, such as a late one to an
+        // earlier request.
+        let result = loop {
             if let Some(response) = self.receive_message(deadline)?
                 && response.id == id
             {
@@ -142,12 +146,13 @@ impl OvsdbClient {
             }
         };
 
-        let Some(results) = response.as_array() else {
+        let Some(results) = result.as_array() else {
             return Err(self.transport.protocol_error());
         };
         if let Some(transaction_error) = find_transaction_error(results) {
             return Ok(TransactionOutcome::Rejected(transaction_error));
         }
+        // A committed transaction has exactly one result for each operation.
         if results.len() == operations.len() {
             Ok(TransactionOutcome::Committed(results.clone()))
         } else {
@@ -179,12 +184,12 @@ impl OvsdbClient {
         mut on_change: impl FnMut(Vec<String>),
     ) -> Result<()> {
         let port_columns = ["name", "tag", "trunks", "vlan_mode", "external_ids"];
-        let tables = json!({
+        let watched_tables = json!({
             "Bridge": { "columns": ["name", "stp_enable"] },
             "Port": { "columns": port_columns },
             "Interface": { "columns": ["name", "error"] },
         });
-        let request = json!({ "method": "monitor", "params": [DATABASE_NAME, WATCH_ID, tables], "id": WATCH_ID });
+        let request = json!({ "method": "monitor", "params": [DATABASE_NAME, WATCH_ID, watched_tables], "id": WATCH_ID });
 
         let send_deadline = || Instant::now() + REQUEST_TIMEOUT;
         self.transport.send(&request, send_deadline())?;
@@ -192,7 +197,7 @@ impl OvsdbClient {
             let message = self
                 .transport
                 .receive(Instant::now() + WATCH_IDLE_TIMEOUT)?;
-            let tables = match message["method"].as_str() {
+            let table_updates = match message["method"].as_str() {
                 Some("echo") => {
                     self.answer_echo(&message, send_deadline())?;
                     continue;
@@ -203,7 +208,7 @@ impl OvsdbClient {
                 None => &message["result"],
             };
             // Descend from the tables to their rows, and then to each row's old and new version.
-            let names = json_object_values(tables)
+            let names = json_object_values(table_updates)
                 .flat_map(json_object_values)
                 .flat_map(json_object_values)
                 .filter_map(|row| Some(row["name"].as_str()?.to_owned()))
@@ -222,7 +227,8 @@ impl OvsdbClient {
         let deadline = Instant::now() + timeout;
         while self.cur_cfg < cfg_number {
             if let Err(error) = self.receive_message(deadline) {
-                // The transport has no distinct timeout error, so consult the clock.
+                // The transport has no distinct timeout error, so consult the clock. An interrupt
+                // by a signal stays an error, even after the deadline.
                 let is_timeout = Instant::now() >= deadline
                     && self.transport.interrupt.fail_if_interrupted().is_ok();
                 return if is_timeout { Ok(false) } else { Err(error) };
@@ -242,6 +248,7 @@ impl OvsdbClient {
             Some("update") if params[0] == CUR_CFG_MONITOR_ID => {
                 self.track_cur_cfg_update(params.get(1));
             }
+            // Ignore any other notification.
             Some(_) => {}
         }
         Ok(None)
@@ -267,6 +274,7 @@ impl OvsdbClient {
         };
 
         let id = message["id"].clone();
+        // A monitor's response has the table's current rows, in the same form as a later update.
         if id == CUR_CFG_MONITOR_ID {
             self.track_cur_cfg_update(Some(&result));
             return Ok(None);
@@ -274,6 +282,8 @@ impl OvsdbClient {
         Ok(Some(Response { id, result }))
     }
 
+    /// Stores the `cur_cfg` from a monitor's report, which has the form `{"Open_vSwitch":
+    /// {"<UUID>": {"new": {"cur_cfg": 7}}}}`.
     fn track_cur_cfg_update(&mut self, tables: Option<&Value>) {
         let rows = tables.and_then(|tables| tables.get("Open_vSwitch")?.as_object());
         for row in rows.into_iter().flat_map(serde_json::Map::values) {
@@ -284,14 +294,15 @@ impl OvsdbClient {
     }
 
     fn request_refused_error(&self, error: &Value) -> Error {
+        // The error is either an object with an `error` field, or a bare value such as a string.
         let text = error.get("error").unwrap_or(error);
-        let text = text
+        let reason = text
             .as_str()
             .map_or_else(|| text.to_string(), str::to_owned);
         Error::failed(format!(
             "the OVSDB server at `{}` refuses: {}",
             self.remote,
-            escape_and_truncate(&text)
+            escape_and_truncate(&reason)
         ))
         .with_hint(
             "it may be the server of another database, such as OVN's: pass the socket of Open \

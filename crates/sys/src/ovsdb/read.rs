@@ -60,6 +60,7 @@ pub struct OvsInterfaceRow {
     pub kind: String,
     pub options: BTreeMap<String, String>,
     pub external_ids: BTreeMap<String, String>,
+    /// Why ovs-vswitchd could not configure the interface, such as that its link does not exist.
     pub error: Option<String>,
     /// The OpenFlow port number: -1 if ovs-vswitchd cannot use the interface, `None` if it has not
     /// tried yet.
@@ -84,10 +85,11 @@ impl OvsBridgeRow {
 }
 
 impl OvsPortRow {
-    /// Returns whether the port has the owner mark `mark`. A port in a Docker network is marked
-    /// before the container's name is known, so its mark may have the placeholder
-    /// `docker-<ENDPOINT_ID>` instead. Such a port matches any `mark` that agrees with the part
-    /// before the placeholder.
+    /// Returns whether the port has the owner mark `mark`, or a placeholder for it.
+    ///
+    /// A port in a Docker network is marked before the container's name is known, so its mark may
+    /// have `docker-<ENDPOINT_ID>` in place of that name. Such a port matches any `mark` that
+    /// agrees with the part before the placeholder.
     pub fn matches_owner_mark(&self, mark: &str) -> bool {
         let Some(port_mark) = self.owner_mark() else {
             return false;
@@ -97,7 +99,7 @@ impl OvsPortRow {
         }
 
         prefix_before_docker_placeholder(port_mark)
-            .is_some_and(|host| mark.starts_with(&format!("{host}/")))
+            .is_some_and(|prefix| mark.starts_with(&format!("{prefix}/")))
     }
 
     pub fn owner_mark(&self) -> Option<&str> {
@@ -163,9 +165,11 @@ pub fn query_bridge_and_datapaths(
     bridge: &str,
 ) -> Result<OvsBridgeAndDatapathTypes> {
     let mut selects = vec![
+        // The empty condition selects all rows, and this table has just one.
         build_select_op("Open_vSwitch", &json!([]), "datapath_types"),
         build_select_op("Bridge", &json!([["name", "==", bridge]]), BRIDGE_COLUMNS),
     ];
+    // Add one select for each tunnel type, because the clauses of a condition are joined by "and".
     selects.extend(
         TUNNEL_INTERFACE_TYPES
             .map(|kind| build_select_op("Interface", &json!([["type", "==", kind]]), "_uuid")),
@@ -175,7 +179,8 @@ pub fn query_bridge_and_datapaths(
     // The results are in the order of `selects`.
     let switch_result = results.next().unwrap_or_default();
     let bridge_result = results.next().unwrap_or_default();
-    let tunnels = results.any(|result| first_row(&result).is_some());
+    // The remaining results are those of the tunnel types.
+    let has_tunnels = results.any(|result| first_row(&result).is_some());
     let switch_row = first_row(&switch_result);
     let bridge_row = first_row(&bridge_result);
 
@@ -189,7 +194,7 @@ pub fn query_bridge_and_datapaths(
             .map(str::to_owned)
             .collect(),
         bridge: bridge_row.map(|row| parse_bridge_row(row, Vec::new())),
-        tunnels,
+        tunnels: has_tunnels,
     })
 }
 
@@ -250,9 +255,10 @@ pub fn find_port_and_bridge(
         .collect();
     let port = parse_port_row(row, &mut interfaces);
 
-    let includes = json!([["ports", "includes", value::encode_uuid(&port.uuid)]]);
+    // A port's row does not name its bridge, so search for the bridge that refers to the port.
+    let has_this_port = json!([["ports", "includes", value::encode_uuid(&port.uuid)]]);
     let [bridge_result] =
-        run_fixed_selects(client, &[build_select_op("Bridge", &includes, "name")])?;
+        run_fixed_selects(client, &[build_select_op("Bridge", &has_this_port, "name")])?;
     let bridge = first_row(&bridge_result).map(|row| string_or_empty(&row["name"]));
     Ok(bridge.map(|bridge| (bridge, port)))
 }
@@ -292,6 +298,8 @@ pub(super) fn find_interface(
     Ok(first_row(&result).map(parse_interface_row))
 }
 
+/// Builds a select of `columns`, which are separated by spaces, from the rows that match
+/// `condition`.
 fn build_select_op(table: &str, condition: &Value, columns: &str) -> Value {
     let columns: Vec<_> = columns.split(' ').collect();
     json!({ "op": "select", "table": table, "where": condition, "columns": columns })
@@ -303,6 +311,7 @@ fn build_select_ports_op(condition: &Value) -> Value {
     json!({ "op": "select", "table": "Port", "where": condition })
 }
 
+/// Runs the selects as one transaction, so that their results are consistent with each other.
 fn run_selects(client: &mut OvsdbClient, operations: &[Value]) -> Result<Vec<Value>> {
     match client.transact(operations)? {
         TransactionOutcome::Committed(results) => Ok(results),
@@ -371,6 +380,7 @@ pub(super) fn parse_port_row(
     OvsPortRow {
         uuid: row_uuid(row),
         name: string_or_empty(&row["name"]),
+        // OVSDB represents an optional column, such as `tag`, as a set of zero or one elements.
         tag: value::parse_optional(&row["tag"]).and_then(parse_vlan_id),
         trunks: value::parse_set(&row["trunks"])
             .into_iter()

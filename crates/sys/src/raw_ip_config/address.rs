@@ -7,6 +7,9 @@
 //! again, and can be saved as JSON. Attributes that netpipe need not understand are kept as raw
 //! bytes.
 //!
+//! Adding `10.0.0.2/24` normally makes the kernel add a route to `10.0.0.0/24`, called the
+//! address's *prefix route*. The flag `IFA_F_NOPREFIXROUTE` prevents that.
+//!
 //! Source: `linux/if_addr.h`; `inet_rtm_newaddr` in `net/ipv4/devinet.c`, `inet6_rtm_newaddr` in
 //! `net/ipv6/addrconf.c`.
 
@@ -64,6 +67,7 @@ pub struct RawAddress {
     /// The address of the other end of a point-to-point link.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub peer: Option<IpAddr>,
+    /// How far the address is valid (`RT_SCOPE_*`), such as 0 for global.
     pub scope: u8,
     /// The address's settable flags (IFA_F_*).
     pub flags: u32,
@@ -100,9 +104,10 @@ impl RawAddress {
         // For a point-to-point address, the kernel adds the route to the peer's subnet instead of
         // the local one.
         let peer_or_local = self.peer.unwrap_or(self.ip.ip());
-        let own_subnet = IpNetwork::new(peer_or_local, self.ip.prefix());
-        let is_same_subnet = own_subnet.is_ok_and(|own_subnet| {
-            own_subnet.network() == subnet.network() && own_subnet.prefix() == subnet.prefix()
+        let address_subnet = IpNetwork::new(peer_or_local, self.ip.prefix());
+        let is_same_subnet = address_subnet.is_ok_and(|address_subnet| {
+            address_subnet.network() == subnet.network()
+                && address_subnet.prefix() == subnet.prefix()
         });
         is_same_subnet && self.flags & IFA_F_NOPREFIXROUTE == 0
     }
@@ -124,6 +129,7 @@ impl RawAddress {
         Some(RawRoute::new_connected(subnet, metric))
     }
 
+    /// Returns the metric of the address's prefix route, if the address specifies one.
     fn prefix_route_metric(&self) -> Option<u32> {
         let (_, hex) = self
             .kept
@@ -143,6 +149,7 @@ impl RawAddress {
         }
     }
 
+    /// Returns the label for the new link, such as `br0:1` for `eth0:1`.
     fn label_for_link(&self, old_link: &str, new_link: &str) -> Option<String> {
         /// The maximum length of a label: IFNAMSIZ without the NUL.
         const MAX_LABEL_BYTES: usize = 15;
@@ -182,6 +189,7 @@ impl fmt::Display for RawAddress {
         if let Some((preferred, valid)) = self.lifetime {
             write!(f, " valid_lft {valid} preferred_lft {preferred}")?;
         }
+        // Print `nodad` for each IPv6 address, to match what `build_address_message` sends.
         if self.ip.is_ipv6() {
             f.write_str(" nodad")?;
         }
@@ -211,7 +219,9 @@ pub(super) fn parse_address_message(body: &[u8]) -> Option<LinkAndAddress> {
     let [_family, prefix, header_flags, scope] = *body.first_chunk::<4>()?;
     let link = parse_u32(body.get(4..IFADDRMSG_BYTES)?)?;
 
-    // `IFA_ADDRESS` is the peer if `IFA_LOCAL` is present and differs, and else the local address.
+    // The kernel has two address attributes. An ordinary address is in `IFA_ADDRESS`, and for IPv4
+    // also in `IFA_LOCAL`. A point-to-point address is in `IFA_LOCAL`, and its peer in
+    // `IFA_ADDRESS`.
     let mut peer_or_local = None;
     let mut local = None;
     let mut flags = u32::from(header_flags);
@@ -223,11 +233,14 @@ pub(super) fn parse_address_message(body: &[u8]) -> Option<LinkAndAddress> {
         match kind {
             IFA_ADDRESS => peer_or_local = parse_ip(value),
             IFA_LOCAL => local = parse_ip(value),
+            // The header has room for just eight flags. This attribute has all of them.
             IFA_FLAGS => flags = parse_u32(value)?,
             IFA_LABEL => label = Some(parse_string_lossy(value)),
             IFA_CACHEINFO => {
                 let preferred = parse_u32(value.get(..4)?)?;
                 let valid = parse_u32(value.get(4..8)?)?;
+                // The lifetimes are worth keeping if at least one of them is finite, as with a DHCP
+                // lease.
                 lifetime = (valid != INFINITY_LIFE_TIME || preferred != INFINITY_LIFE_TIME)
                     .then_some((preferred, valid));
             }
@@ -237,6 +250,7 @@ pub(super) fn parse_address_message(body: &[u8]) -> Option<LinkAndAddress> {
     }
 
     let local_ip = local.or(peer_or_local)?;
+    // Drop the status flags, such as "tentative", which the kernel sets by itself.
     let settable_flags = if local_ip.is_ipv4() {
         SETTABLE_IPV4_FLAGS
     } else {
@@ -255,6 +269,8 @@ pub(super) fn parse_address_message(body: &[u8]) -> Option<LinkAndAddress> {
     Some((link, address))
 }
 
+/// Builds the message that adds `address` to the link with the index `link`: the reverse of
+/// `parse_address_message`.
 pub(super) fn build_address_message(link: u32, address: &RawAddress) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.family = address.ip.ip().into();
@@ -276,6 +292,7 @@ pub(super) fn build_address_message(link: u32, address: &RawAddress) -> AddressM
         message.attributes.push(attribute);
     };
     put(IFA_LOCAL, ip_to_bytes(local_ip));
+    // Without a peer, `IFA_ADDRESS` repeats the local address.
     put(IFA_ADDRESS, ip_to_bytes(address.peer.unwrap_or(local_ip)));
     put(IFA_FLAGS, flags.to_ne_bytes().to_vec());
     if let Some(label) = &address.label {

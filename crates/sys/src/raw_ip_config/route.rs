@@ -6,9 +6,14 @@
 //! that is needed to add the route again on any link, and can be saved as JSON. Attributes that
 //! netpipe need not understand are kept as raw bytes.
 //!
-//! Some routes cannot be moved with one link. A multipath route may also use other links, and a
-//! *next-hop object* (`ip nexthop`) is a gateway that is defined once and may serve many routes.
-//! Such routes are listed too, but marked as `shared`.
+//! Some routes cannot be moved with one link. They are listed too, but marked as `shared`. That
+//! depends on how a route names its next hop:
+//!
+//! - One link, as in `default via 10.0.0.1 dev eth0`: not shared.
+//! - Several next hops (*multipath*), which may use other links: shared. The exception is an IPv6
+//!   hop with the default weight and just a gateway, which is really a separate route.
+//! - A *next-hop object* (`ip nexthop`), which is defined once and may serve many routes: shared.
+//!   The exception is a route with one link that comes from a router advertisement.
 //!
 //! Source: `linux/rtnetlink.h`; `fib_table_insert` in `net/ipv4/fib_trie.c`, `fib6_add_rt2node` in
 //! `net/ipv6/ip6_fib.c`.
@@ -117,6 +122,8 @@ pub struct RawRoute {
 }
 
 impl RawRoute {
+    /// Creates a static route through `gateway` in the main table. A `metric` of `None` means the
+    /// kernel's default.
     pub fn new(destination: IpNetwork, gateway: IpAddr, metric: Option<u32>) -> Self {
         Self {
             destination,
@@ -151,6 +158,8 @@ impl RawRoute {
         Self {
             gateway: None,
             protocol: RTPROT_KERNEL,
+            // `new` requires a gateway, so the subnet's address stands in. The field above
+            // overrides it.
             ..Self::new(subnet, subnet.ip(), Some(metric))
         }
     }
@@ -175,6 +184,8 @@ impl RawRoute {
         self.protocol == RTPROT_RA
     }
 
+    /// Returns whether the kernel has added this route by itself, as it does for an address's
+    /// subnet.
     pub fn is_proto_kernel(&self) -> bool {
         self.protocol == RTPROT_KERNEL
     }
@@ -207,7 +218,8 @@ pub(crate) fn default_metric(destination: IpNetwork) -> u32 {
 
 /// Formats the metrics in an RTA_METRICS attribute with iproute2's names (`mx_names` in
 /// ip/iproute.c). Only the common metrics are shown.
-fn fmt_rtax_metrics(f: &mut fmt::Formatter<'_>, value: &[u8]) -> fmt::Result {
+fn fmt_rtax_metrics(f: &mut fmt::Formatter<'_>, metrics: &[u8]) -> fmt::Result {
+    // The numbers are the kernel's `RTAX_*` constants.
     let names = [
         (2, "mtu"),
         (3, "window"),
@@ -215,7 +227,7 @@ fn fmt_rtax_metrics(f: &mut fmt::Formatter<'_>, value: &[u8]) -> fmt::Result {
         (10, "hoplimit"),
         (11, "initcwnd"),
     ];
-    for (kind, value) in AttributeReader(value) {
+    for (kind, value) in AttributeReader(metrics) {
         let name = names.iter().find(|(named_kind, _)| *named_kind == kind);
         if let (Some((_, name)), Some(value)) = (name, parse_u32(value)) {
             write!(f, " {name} {value}")?;
@@ -301,6 +313,8 @@ fn parse_route_header(body: &[u8]) -> Option<RawRoute> {
         tos,
         source_prefix,
         onlink: parse_u32(body.get(RTM_FLAGS_OFFSET..RTMSG_BYTES)?)? & RTNH_F_ONLINK != 0,
+        // The remaining fields start as those of a default route without a gateway, with the metric
+        // 0.
         ..RawRoute::new_connected(IpNetwork::new(unspecified, 0).ok()?, 0)
     })
 }
@@ -309,19 +323,22 @@ fn parse_route_header(body: &[u8]) -> Option<RawRoute> {
 pub(super) fn parse_kernel_route_per_next_hop(body: &[u8]) -> Option<Vec<LinkAndRoute>> {
     let mut route = parse_route_header(body)?;
     let mut destination = route.destination.ip();
-    let mut links = Vec::new();
-    let mut hops = Vec::new();
+    // An ordinary route names its link in `RTA_OIF`. A multipath route has its links in its hops
+    // instead.
+    let mut output_links = Vec::new();
+    let mut multipath_hops = Vec::new();
 
     for (kind, value) in AttributeReader(body.get(RTMSG_BYTES..)?) {
         match kind {
             RTA_DST => destination = parse_ip(value)?,
-            RTA_OIF => links.push(parse_u32(value)?),
+            RTA_OIF => output_links.push(parse_u32(value)?),
             RTA_GATEWAY => route.gateway = parse_ip(value),
             RTA_PREFSRC => route.source = parse_ip(value),
             RTA_PRIORITY => route.metric = parse_u32(value)?,
+            // The header has one byte for the table, and this attribute has the full id.
             RTA_TABLE => route.table = parse_u32(value)?,
             RTA_NH_ID => route.next_hop_id = parse_u32(value),
-            RTA_MULTIPATH => hops = parse_multipath_hops(value),
+            RTA_MULTIPATH => multipath_hops = parse_multipath_hops(value),
             // Only IPv6 routes expire.
             RTA_CACHEINFO => {
                 route.expires = parse_secs_to_expiry(value).filter(|_| destination.is_ipv6());
@@ -332,14 +349,16 @@ pub(super) fn parse_kernel_route_per_next_hop(body: &[u8]) -> Option<Vec<LinkAnd
     }
 
     route.destination = IpNetwork::new(destination, *body.get(RTM_DST_LEN_OFFSET)?).ok()?;
-    classify_next_hop_object(&mut route, links.len());
-    if links.is_empty() && hops.is_empty() {
+    classify_next_hop_object(&mut route, output_links.len());
+    if output_links.is_empty() && multipath_hops.is_empty() {
         // The route drops packets, or uses a next-hop object.
-        links.push(NO_LINK);
+        output_links.push(NO_LINK);
     }
 
-    let single_hop_routes = links.into_iter().map(|link| (link, route.clone()));
-    let multipath_routes = hops.iter().map(|hop| (hop.link, hop.to_route(&route)));
+    let single_hop_routes = output_links.into_iter().map(|link| (link, route.clone()));
+    let multipath_routes = multipath_hops
+        .iter()
+        .map(|hop| (hop.link, hop.to_route(&route)));
     Some(single_hop_routes.chain(multipath_routes).collect())
 }
 
@@ -352,8 +371,10 @@ fn parse_secs_to_expiry(cache_info: &[u8]) -> Option<u32> {
 }
 
 /// Marks a route with a next-hop object as shared, unless it comes from a router advertisement and
-/// has one link. systemd-networkd creates one object per router and uses it only for that link's
-/// routes, so such a route can be recreated with a plain gateway.
+/// has one link.
+///
+/// systemd-networkd creates one object per router and uses it only for that link's routes, so such
+/// a route can be recreated with a plain gateway.
 fn classify_next_hop_object(route: &mut RawRoute, link_count: usize) {
     let is_per_link_object = route.is_proto_ra() && link_count == 1;
     if route.next_hop_id.is_some() && !is_per_link_object {
@@ -376,6 +397,7 @@ impl MultipathNextHop {
     fn take_from(bytes: &mut &[u8]) -> Option<Self> {
         const RTNEXTHOP_BYTES: usize = 8;
 
+        // The struct starts with its length in two bytes, which includes the attributes after it.
         let [length @ .., flags, weight_minus_one] = *bytes.first_chunk::<4>()?;
         let length = usize::from(u16::from_ne_bytes(length));
         let mut hop = Self {
@@ -413,6 +435,8 @@ fn parse_multipath_hops(mut rest: &[u8]) -> Vec<MultipathNextHop> {
     std::iter::from_fn(|| MultipathNextHop::take_from(&mut rest)).collect()
 }
 
+/// Builds the message that describes `route` through the link with the index `link`, for adding or
+/// deleting it.
 pub(super) fn build_route_message(link: u32, route: &RawRoute) -> RouteMessage {
     let mut message = RouteMessage::default();
     let header = &mut message.header;

@@ -6,6 +6,9 @@
 //! back, so it can be saved as JSON, and keeps attributes that netpipe does not interpret as raw
 //! bytes.
 //!
+//! Two fields have similar names. A route's *metric* is its priority, where the lowest number wins.
+//! Its *metrics* (`RTA_METRICS`) are path properties, such as the MTU.
+//!
 //! The submodules handle the other tables, routing rules, and `ip route get`.
 
 pub mod fwmark_route;
@@ -58,6 +61,7 @@ pub struct Route {
     /// The route's protocol (RTPROT_* in linux/rtnetlink.h), which identifies the program that
     /// created it.
     pub protocol: u8,
+    /// How far away the destination is (`RT_SCOPE_*`): on the link itself, or anywhere.
     pub scope: u8,
     /// Whether the gateway is treated as directly reachable, even though no subnet on the link
     /// contains it.
@@ -149,11 +153,13 @@ impl Route {
         const IP6_RT_PRIO_ADDRCONF: u32 = 256;
 
         let subnet = IpNetwork::new(address.network(), address.prefix()).ok()?;
-        let is_host = address == IpNetwork::from(address.ip());
-        if is_host {
+        let is_single_address = address == IpNetwork::from(address.ip());
+        if is_single_address {
             return None;
         }
 
+        // The kernel's IPv4 route has the address as its preferred source, and the default metric.
+        // Its IPv6 route has no source, and a special metric.
         let (source, metric) = match address.ip() {
             ip @ IpAddr::V4(_) => (Some(ip), None),
             IpAddr::V6(_) => (None, Some(IP6_RT_PRIO_ADDRCONF)),
@@ -211,10 +217,12 @@ impl From<RouteSpec> for Route {
     fn from(spec: RouteSpec) -> Self {
         let mut route = Self::new(spec.destination, spec.via, UNKNOWN_LINK, spec.metric);
 
+        // A `Route` has no fields for the MTU and MSS, so encode them as the kernel would report
+        // them.
         let mut metrics = AttributeWriter::default();
-        for (kind, bytes) in [(RTAX_MTU, spec.mtu), (RTAX_ADVMSS, spec.advmss)] {
-            if let Some(bytes) = bytes {
-                metrics.put(kind, &u32::from(bytes).to_ne_bytes());
+        for (kind, size) in [(RTAX_MTU, spec.mtu), (RTAX_ADVMSS, spec.advmss)] {
+            if let Some(size) = size {
+                metrics.put(kind, &u32::from(size).to_ne_bytes());
             }
         }
         if !metrics.0.is_empty() {
@@ -232,6 +240,8 @@ pub fn missing_connected_routes(
 ) -> Vec<Route> {
     let mut missing: Vec<Route> = Vec::new();
     for route in addresses.filter_map(Route::new_connected) {
+        // Two addresses in one subnet need just one route, so look at the routes collected so far
+        // too.
         let has_route = existing
             .iter()
             .chain(&missing)
@@ -260,6 +270,7 @@ impl fmt::Display for Route {
     }
 }
 
+/// Lists the unicast routes of the main table, in both families.
 pub fn list_main_table(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Route>> {
     let replies = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
     Ok(replies
@@ -287,6 +298,7 @@ pub fn list_by_family(netlink: &mut NetlinkSocket, family: IpFamily) -> KernelRe
         IpFamily::V6 => AddressFamily::Inet6,
     };
 
+    // The kernel applies the request's table as a filter just while strict checking is on.
     netlink.set_strict_check(true);
     let replies = netlink.dump(&RouteNetlinkMessage::GetRoute(message));
     netlink.set_strict_check(false);
@@ -365,15 +377,18 @@ pub(super) fn parse_route_message(reply: RouteNetlinkMessage) -> Option<(u32, Ro
         match attribute {
             RouteAttribute::Destination(address) => destination = route_address_to_ip(address)?,
             RouteAttribute::Gateway(address) => route.gateway = route_address_to_ip(address),
+            // `Via` is the IPv6 gateway of an IPv4 route.
             RouteAttribute::Via(RouteVia::Inet6(v6)) => route.gateway = Some((*v6).into()),
             RouteAttribute::PrefSource(address) => route.source = route_address_to_ip(address),
             RouteAttribute::Oif(index) => route.link = *index,
             RouteAttribute::Priority(metric) => route.metric = *metric,
+            // The header has one byte for the table, and this attribute has the full id.
             RouteAttribute::Table(number) => table = *number,
             RouteAttribute::MultiPath(_) | RouteAttribute::NhId(_) => route.multipath = true,
             // Medium is the default preference of an IPv6 route, so it need not be preserved.
             RouteAttribute::Preference(RoutePreference::Medium) => {}
             other if PRESERVED_ATTRIBUTES.contains(&other.kind()) => {
+                // The crate has already parsed the attribute, so turn it back into bytes.
                 let mut value = vec![0; other.value_len()];
                 other.emit_value(&mut value);
                 route.kept.push((other.kind(), to_hex(&value)));
@@ -382,6 +397,8 @@ pub(super) fn parse_route_message(reply: RouteNetlinkMessage) -> Option<(u32, Ro
         }
     }
 
+    // The prefix length is in the header. A default route has no destination attribute, and keeps
+    // the unspecified address.
     route.destination = IpNetwork::new(destination, header.destination_prefix_length).ok()?;
     Some((table, route))
 }

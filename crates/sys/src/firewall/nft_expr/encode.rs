@@ -9,6 +9,12 @@
 //! A table of the `inet` family sees both IPv4 and IPv6 packets, whose headers differ. That is why
 //! many arms test the packet's family before they read an address.
 //!
+//! The last word of most helpers tells what kind of step they write:
+//!
+//! - `_load` puts a value into a register, for a later step to use.
+//! - `_match` loads a value and compares it. If the comparison fails, the rule ends.
+//! - `_rewrite` overwrites bytes of the packet.
+//!
 //! Source: linux/netfilter/nf_tables.h.
 
 use std::net::Ipv4Addr;
@@ -40,6 +46,7 @@ const MAX_CMP_BYTES: usize = 16;
 const CT_STATE_INVALID: u32 = 1;
 pub(super) const CT_STATE_ESTABLISHED: u32 = 1 << 1;
 pub(super) const CT_STATE_RELATED: u32 = 1 << 2;
+/// The conntrack status bit for a connection whose destination has been translated (DNAT).
 pub(in crate::firewall) const IPS_DST_NAT: u32 = 1 << 5;
 
 const UDP_HEADER_BYTES: u32 = 8;
@@ -54,13 +61,14 @@ impl NftExpr {
             // ---- Matches on links and addresses ----
             Self::Link(side, ref name) => emit_ifname_match(attrs, side, NFT_CMP_EQ, name),
             Self::NotLink(side, ref name) => emit_ifname_match(attrs, side, NFT_CMP_NEQ, name),
-            Self::LinkKind(side, kind) => {
+            Self::LinkKind(side, icmp_type) => {
                 let key = match side {
                     PacketSide::Source => NFT_META_IIFKIND,
                     PacketSide::Destination => NFT_META_OIFKIND,
                 };
                 emit_meta_load(attrs, key, FIRST_REGISTER);
-                emit_cmp(attrs, NFT_CMP_EQ, &ifname_pattern_to_bytes(kind));
+                // The kind, such as `bridge`, is padded with zeros like a link's name.
+                emit_cmp(attrs, NFT_CMP_EQ, &ifname_pattern_to_bytes(icmp_type));
             }
             Self::Within(side, subnet) => {
                 Self::IsFamily(IpFamily::from_ip(subnet.ip())).encode(attrs);
@@ -82,6 +90,8 @@ impl NftExpr {
             Self::Invalid => emit_ct_bits_match(attrs, NFT_CT_STATE, CT_STATE_INVALID),
             Self::Translated => emit_ct_bits_match(attrs, NFT_CT_STATUS, IPS_DST_NAT),
             Self::ToLocal => {
+                // Ask the routing table (`fib`) for the address's type, like nft's
+                // `fib daddr type local`.
                 let local = libc::RTN_LOCAL.into();
                 emit_fib_match(attrs, NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR, local);
             }
@@ -90,16 +100,18 @@ impl NftExpr {
                 emit_fib_match(attrs, NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_SADDR, local);
             }
             Self::FailsReversePath => {
+                // Look for a route to the source address (`SADDR`) through the input link (`IIF`).
+                // With `PRESENT`, the result just says whether there is one.
                 let flags = NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF | NFTA_FIB_F_PRESENT;
                 let no_route = 0;
                 emit_fib_match(attrs, NFT_FIB_RESULT_OIF, flags, no_route);
             }
 
             // ---- Matches on the transport protocol ----
-            Self::Icmp6(kind) => {
+            Self::Icmp6(icmp_type) => {
                 emit_meta_byte_match(attrs, NFT_META_NFPROTO, IpFamily::V6.nfproto());
                 emit_meta_byte_match(attrs, NFT_META_L4PROTO, libc::IPPROTO_ICMPV6 as u8);
-                emit_transport_header_match(attrs, ICMP_TYPE_OFFSET, &[kind]);
+                emit_transport_header_match(attrs, ICMP_TYPE_OFFSET, &[icmp_type]);
             }
             Self::Port(transport, side, port) => {
                 emit_meta_byte_match(attrs, NFT_META_L4PROTO, transport as u8);
@@ -109,14 +121,17 @@ impl NftExpr {
             // ---- Sets and maps ----
             Self::In(ref set, ref key) => {
                 emit_family_match_for_key(attrs, key);
+                // `None`: a plain set has no value to store in a register.
                 emit_set_lookup(attrs, set, key, None);
             }
             Self::VerdictMap(ref map, ref key) => {
                 emit_family_match_for_key(attrs, key);
+                // The map's value goes into the verdict register, and so takes effect at once.
                 emit_set_lookup(attrs, map, key, Some(NFT_REG_VERDICT));
             }
             Self::MarkMap(ref map, ref key) => {
                 emit_family_match_for_key(attrs, key);
+                // The map's value goes into the first register, and from there into the fwmark.
                 emit_set_lookup(attrs, map, key, Some(NFT_REG32_00));
                 emit_meta_set_from_register(attrs, NFT_META_MARK);
             }
@@ -130,6 +145,7 @@ impl NftExpr {
             }
             Self::Track(ref set, ref key, seconds) => {
                 emit_set_key_load(attrs, key);
+                // The empty closure attaches no counter or limit to the set's element.
                 emit_dynset_update(attrs, set, seconds, |_| {});
             }
             Self::OverKeyRateLimit {
@@ -176,6 +192,8 @@ impl NftExpr {
             Self::ArpSender(ip, prefix) => emit_arp_sender_match(attrs, ip, prefix),
             Self::NotPriority(priority) => {
                 emit_meta_load(attrs, NFT_META_PRIORITY, FIRST_REGISTER);
+                // The priority is a number of the kernel's, not a header field, so it is in host
+                // byte order.
                 emit_cmp(attrs, NFT_CMP_NEQ, &priority.to_ne_bytes());
             }
             Self::OverConnLimit(ref set, group, max) => emit_connlimit(attrs, set, group, max),
@@ -210,6 +228,7 @@ impl NftExpr {
 
             // ---- NAT and connection tracking ----
             Self::KeepDestination(family) => {
+                // Translate the address to itself, so that no later chain can translate it.
                 emit_address_load(attrs, family, PacketSide::Destination, FIRST_REGISTER);
                 emit_nat(attrs, NFT_NAT_DNAT, family, NatScope::Address);
             }
@@ -218,6 +237,7 @@ impl NftExpr {
                 emit_nat(attrs, NFT_NAT_SNAT, family, NatScope::Address);
             }
             Self::Dnat(ip, port) => {
+                // `emit_nat` expects the address in the first register, and the port in the next.
                 emit_immediate(attrs, &ip.octets());
                 emit_immediate_to_register(attrs, FIRST_REGISTER + 1, &port.to_be_bytes());
                 emit_nat(attrs, NFT_NAT_DNAT, IpFamily::V4, NatScope::AddressAndPort);
@@ -229,6 +249,8 @@ impl NftExpr {
                 emit_dnat_by_map(attrs, family, map, key, NatScope::Address);
             }
             Self::SnatToDestination(family) => {
+                // The original destination is the address that the client connected to, before any
+                // DNAT.
                 conntrack::emit_original_daddr_load(attrs, family);
                 emit_nat(attrs, NFT_NAT_SNAT, family, NatScope::Address);
             }
@@ -264,6 +286,13 @@ impl NftExpr {
             Self::Verdict(ref verdict) => emit_verdict(attrs, verdict),
             Self::Jump(chain) => emit_verdict(attrs, &NftVerdict::Jump(chain.into())),
         }
+    }
+}
+
+/// Restricts the rule to the family of the key's first `SetKeyField::Address`, if the key has one.
+fn emit_family_match_for_key(attrs: &mut AttributeWriter, key: &[SetKeyField]) {
+    if let Some(family) = key.iter().find_map(|field| field.family()) {
+        NftExpr::IsFamily(family).encode(attrs);
     }
 }
 
@@ -310,13 +339,7 @@ fn emit_dnat_by_map(
     scope: NatScope,
 ) {
     NftExpr::IsFamily(family).encode(attrs);
+    // The lookup leaves the new destination in the first registers, where `emit_nat` reads it.
     emit_set_lookup(attrs, map, key, Some(NFT_REG32_00));
     emit_nat(attrs, NFT_NAT_DNAT, family, scope);
-}
-
-/// Restricts the rule to the family of the key's first packet address, if the key has one.
-fn emit_family_match_for_key(attrs: &mut AttributeWriter, key: &[SetKeyField]) {
-    if let Some(family) = key.iter().find_map(|field| field.family()) {
-        NftExpr::IsFamily(family).encode(attrs);
-    }
 }

@@ -10,6 +10,21 @@
 //! them take a `PacketSide`, which chooses between source and destination, or between the input and
 //! the output link. The list is not a general interface to nftables; it has what netpipe's tables
 //! use.
+//!
+//! Several variants match raw bytes. They differ in where they look:
+//!
+//! - `Frame`: the Ethernet header.
+//! - `Header` and `AnyHeaderBit`: the network header, such as IP or ARP.
+//! - `Bits`: the transport header, such as TCP or UDP.
+//! - `Datagram`: the start of the UDP payload.
+//!
+//! Five verdicts turn a packet away. They differ in what the sender gets back:
+//!
+//! - `Drop`: nothing.
+//! - `Reset`: a TCP reset.
+//! - `Refuse`: ICMP "port unreachable", as from a closed UDP port.
+//! - `Reject`: ICMP "network unreachable", as if there were no route.
+//! - `Prohibit`: ICMP "administratively prohibited".
 
 mod conntrack;
 mod emit;
@@ -37,6 +52,7 @@ pub enum NftExpr {
     // ---- Matches on links and addresses ----
     /// Matches the name of the input (`Source`) or output link. A trailing `*` matches any suffix.
     Link(PacketSide, String),
+    /// Matches if the name of the input (`Source`) or output link differs from this pattern.
     NotLink(PacketSide, String),
     /// Matches the kind of the input (`Source`) or output link, such as `bridge`.
     LinkKind(PacketSide, &'static str),
@@ -67,6 +83,7 @@ pub enum NftExpr {
     // ---- Matches on the transport protocol ----
     /// Matches an ICMPv6 message of this type.
     Icmp6(u8),
+    /// Matches a TCP or UDP packet with this source or destination port, like `tcp dport 22`.
     Port(L4Protocol, PacketSide, u16),
 
     // ---- Sets and maps, and the expressions of the submodules ----
@@ -144,8 +161,11 @@ pub enum NftExpr {
     // ---- Actions on the packet ----
     /// Sets the TTL or hop limit.
     SetHops(IpFamily, u8),
+    /// Overwrites the sender's MAC inside an ARP packet.
     SetArpSender(Mac),
+    /// Sets the packet's priority (`skb->priority`), which `NotPriority` can test later.
     SetPriority(u32),
+    /// Resets the packet's fwmark to 0.
     ClearMark,
     /// Sets these bits in the packet's fwmark, and keeps its other bits.
     AddMark(u32),
@@ -181,9 +201,11 @@ pub enum NftExpr {
     Snat(Ipv4Addr),
     /// Translates the source of an IPv6 connection to this address.
     Snat6(Ipv6Addr),
+    /// Translates the source of the connection to an address of the output link.
     Masquerade,
     /// Assigns this conntrack helper to the connection.
     SetHelper(ConntrackHelper),
+    /// Exempts the packet from connection tracking.
     NoTrack,
 
     // ---- Verdicts ----
@@ -198,7 +220,9 @@ pub enum NftExpr {
     Prohibit,
     /// Rejects the packet with ICMP "port unreachable".
     Refuse,
+    /// Runs the named chain, and continues after this rule if that chain reaches no verdict.
     Jump(&'static str),
+    /// Applies a verdict in the form in which a verdict map stores it.
     Verdict(NftVerdict),
 }
 
@@ -284,12 +308,16 @@ impl L4Protocol {
 }
 
 /// A packet field that a rule uses as part of a key when it looks up a set.
+///
+/// A key is a list of such fields, joined in order. For example, nft's `meta l4proto . th dport` is
+/// `Protocol` followed by `Port(Destination)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SetKeyField {
     /// The source or destination address. Restricts the rule to packets of this family.
     Address(IpFamily, PacketSide),
     Protocol,
     Port(PacketSide),
+    /// The name of the input (`Source`) or output link.
     Link(PacketSide),
     /// The real address of the connection's client (`Source`) or server: after any DNAT, and before
     /// any SNAT. Restricts the rule to connections of this family.
@@ -319,6 +347,7 @@ impl SetKeyField {
         }
     }
 
+    /// Returns the type with which a set must declare this part of its key.
     pub fn key_type(self) -> NftDataType {
         match self {
             Self::SenderMac => NftDataType::Mac,

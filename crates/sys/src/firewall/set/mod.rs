@@ -49,6 +49,14 @@ pub struct NftSet {
 }
 
 /// The kinds of set, which exclude each other.
+///
+/// They differ in what an element is, and in who adds it:
+///
+/// - `Plain`: a key, such as an address, which a rule can test for.
+/// - `Map`: a key with a value, such as a published port with its container's address.
+/// - `Ranges`: the start or the end of an address range, such as a subnet.
+/// - `Expiring`: a key with a timeout, which rules may add as packets pass.
+/// - `Dynamic`: a key that one rule adds for its own use, such as to count a client's connections.
 enum SetKind {
     Dynamic,
     Expiring,
@@ -58,6 +66,7 @@ enum SetKind {
 }
 
 impl NftSet {
+    /// Defines a map from `key` to `value`, or a plain set if `value` is empty.
     pub fn new(name: impl Into<String>, key: &[NftDataType], value: &[NftDataType]) -> Self {
         Self {
             name: name.into(),
@@ -102,12 +111,14 @@ impl NftSet {
         }
     }
 
-    /// Returns whether the kernel's set attributes `set` match this definition.
-    pub(super) fn matches_kernel_set(&self, set: AttributeReader<'_>) -> bool {
-        let flags = set.find_be32(NFTA_SET_FLAGS).unwrap_or(0);
-        let parts_of = |kind| decode_concat_type_id(set.find_be32(kind).unwrap_or(0));
+    /// Returns whether `kernel_set`, the attributes of a set in the kernel, match this definition.
+    pub(super) fn matches_kernel_set(&self, kernel_set: AttributeReader<'_>) -> bool {
+        let flags = kernel_set.find_be32(NFTA_SET_FLAGS).unwrap_or(0);
+        // A plain set has no value type. The id 0 stands in for that, and decodes to no parts.
+        let parts_of =
+            |attribute| decode_concat_type_id(kernel_set.find_be32(attribute).unwrap_or(0));
 
-        set.find_str(NFTA_SET_NAME) == Some(self.name.as_str())
+        kernel_set.find_str(NFTA_SET_NAME) == Some(self.name.as_str())
             && parts_of(NFTA_SET_KEY_TYPE).as_ref() == Some(&self.key)
             && parts_of(NFTA_SET_DATA_TYPE).as_ref() == Some(&self.value)
             && (flags & NFT_SET_TIMEOUT != 0) == self.expires
@@ -162,6 +173,8 @@ impl NftSet {
                 description.put_be32(NFTA_SET_DESC_SIZE, size);
             });
         }
+        // The kernel just stores the user data, which the `nft` tool needs in order to list the
+        // set.
         let user_data = userdata::encode_byteorder_and_typeof(self);
         if !user_data.is_empty() {
             body.put(NFTA_SET_USERDATA, &user_data);
@@ -171,6 +184,7 @@ impl NftSet {
     /// Parses the name and types of a kernel set. Returns `None` for a set that rules fill, or that
     /// has a type unknown to netpipe.
     pub(super) fn parse(set: AttributeReader<'_>) -> Option<Self> {
+        // `NFT_SET_EVAL` marks a set to which rules add elements as packets pass.
         if set.find_be32(NFTA_SET_FLAGS).unwrap_or(0) & NFT_SET_EVAL != 0 {
             return None;
         }
@@ -186,6 +200,7 @@ impl NftSet {
     /// the set's types.
     pub(super) fn parse_element(&self, element: AttributeReader<'_>) -> Option<SetElement> {
         let flags = element.find_be32(NFTA_SET_ELEM_FLAGS).unwrap_or(0);
+        // An element has a mapped value, or a flag that ends a range, or nothing besides its key.
         let value = match element.find_nested(NFTA_SET_ELEM_DATA) {
             Some(data) => decode_concatenated_values(&self.value, data)?,
             None if flags & NFT_SET_ELEM_INTERVAL_END != 0 => vec![NftValue::RangeEnd],
@@ -219,6 +234,7 @@ pub enum NftDataType {
 }
 
 impl NftDataType {
+    /// The types that can be a part of a concatenation, which is every type but `Verdict`.
     const CONCATENABLE: [Self; 8] = [
         Self::Mac,
         Self::Address(IpFamily::V4),
@@ -287,6 +303,7 @@ fn decode_concat_type_id(mut type_id: u32) -> Option<Vec<NftDataType>> {
         return Some(vec![NftDataType::Verdict]);
     }
 
+    // The last part's id is in the lowest bits, so the parts are peeled off from last to first.
     let mut parts = Vec::new();
     while type_id != 0 {
         let last_part_id = type_id % (1 << BITS_PER_CONCAT_TYPE);
@@ -299,12 +316,16 @@ fn decode_concat_type_id(mut type_id: u32) -> Option<Vec<NftDataType>> {
     Some(parts)
 }
 
+/// What happens to a packet next. A rule can apply a verdict directly, or look it up in a map.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NftVerdict {
     Accept,
     Drop,
+    /// Leaves the current chain, and continues in the chain that jumped to it.
     Return,
+    /// Runs the named chain, and then comes back to the current one.
     Jump(String),
+    /// Continues in the named chain, without coming back to the current one.
     Goto(String),
 }
 
@@ -365,8 +386,10 @@ pub(super) fn encode_concatenated_values(values: &[NftValue], attrs: &mut Attrib
             NftValue::Protocol(number) => bytes.push(*number),
             NftValue::Port(port) => bytes.extend(port.to_be_bytes()),
             NftValue::Mac(mac) => bytes.extend(mac.0),
+            // A link name is padded with zeros to the fixed size `IFNAMSIZ`.
             NftValue::Link(name) => bytes.extend(name.bytes().chain([0; IFNAMSIZ]).take(IFNAMSIZ)),
             NftValue::Number(number) => bytes.extend(number.to_ne_bytes()),
+            // The end of a range has no bytes. `SetElement::encode` writes it as a flag.
             NftValue::RangeEnd => {}
             NftValue::Verdict(verdict) => return verdict.encode(attrs),
         }
@@ -379,6 +402,7 @@ pub(super) fn encode_concatenated_values(values: &[NftValue], attrs: &mut Attrib
     attrs.put(NFTA_DATA_VALUE, &bytes);
 }
 
+/// Decodes a key or value whose types are `parts`: the reverse of `encode_concatenated_values`.
 fn decode_concatenated_values(
     parts: &[NftDataType],
     attrs: AttributeReader<'_>,
@@ -398,6 +422,7 @@ fn decode_value_at(
     attrs: AttributeReader<'_>,
     offset: usize,
 ) -> Option<NftValue> {
+    // The bytes are fetched on demand, because a verdict has no `NFTA_DATA_VALUE`.
     let bytes = || {
         attrs
             .find(NFTA_DATA_VALUE)?
@@ -409,6 +434,7 @@ fn decode_value_at(
         NftDataType::Port => NftValue::Port(u16::from_be_bytes(bytes()?.try_into().ok()?)),
         NftDataType::Mac => NftValue::Mac(Mac(bytes()?.try_into().ok()?)),
         NftDataType::Link => {
+            // The name ends at the first zero byte of its padding.
             let name = bytes()?.split(|byte| *byte == 0).next()?;
             NftValue::Link(String::from_utf8(name.to_vec()).ok()?)
         }

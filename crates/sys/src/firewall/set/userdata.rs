@@ -2,14 +2,20 @@
 //! the set and to load that listing again.
 //!
 //! An administrator may save the firewall with `nft list ruleset`, which includes netpipe's sets,
-//! and restore it later. For most sets, the type id is enough for that. Two cases need more. `nft`
-//! must be told that a link name or a number is in the host's byte order. And a map whose key
-//! includes a random number has no type that `nft` could name, so it is described by sample
-//! expressions, as in `typeof ip daddr . numgen random mod 1`.
+//! and restore it later. For most sets, the numeric id of the key's and the value's type is enough
+//! for that. Two cases need more:
 //!
-//! The data is a sequence of *TLV* entries: a type byte, a length byte and the value. A *list* is a
-//! sequence whose types are the positions 0, 1 and so on. An *expression* is a list of its kind and
-//! its details, and the details are a list again.
+//! - The key or value is a single link name or number. A *byte order* entry tells `nft` that it is
+//!   in the host's byte order.
+//! - The key of a map includes a random number, for which `nft` has no type name. A *typeof* entry
+//!   describes the types by sample expressions, as in `typeof ip daddr . numgen random mod 1`.
+//!
+//! The data is built from three shapes, each of which nests in the others:
+//!
+//! - A *TLV* entry is a type byte, a length byte and the value.
+//! - A *list* is a sequence of TLV entries whose types are their positions: 0, 1 and so on.
+//! - An *expression* is a list of two items: its kind, such as `EXPR_PAYLOAD`, and its details. The
+//!   details are a list again, such as the header and the field that the expression reads.
 //!
 //! Source: libnftnl/udata.h, and nft's include/expression.h and include/proto.h for the constants.
 
@@ -53,12 +59,13 @@ pub(super) fn encode_byteorder_and_typeof(set: &NftSet) -> Vec<u8> {
 
 /// Encodes the entry that marks `parts` as host-endian, or nothing if they need none. A dynamic set
 /// needs none, because listings omit its elements.
-fn encode_byteorder(set: &NftSet, kind: u8, parts: &[NftDataType]) -> Vec<u8> {
+fn encode_byteorder(set: &NftSet, entry_type: u8, parts: &[NftDataType]) -> Vec<u8> {
+    // The pattern matches a key or value of exactly one part, so a concatenation gets no entry.
     let is_host_endian = matches!(parts, [NftDataType::Link | NftDataType::Number]);
     if !is_host_endian || set.is_dynamic {
         return Vec::new();
     }
-    encode_tlv(kind, &BYTEORDER_HOST_ENDIAN.to_ne_bytes())
+    encode_tlv(entry_type, &BYTEORDER_HOST_ENDIAN.to_ne_bytes())
 }
 
 /// Encodes the `typeof` entry that describes `parts`, or nothing unless the set's key has a random
@@ -66,14 +73,15 @@ fn encode_byteorder(set: &NftSet, kind: u8, parts: &[NftDataType]) -> Vec<u8> {
 ///
 /// nft has no type name for a random number, so both the key and the value of such a map are
 /// described with expressions.
-fn encode_typeof(set: &NftSet, kind: u8, parts: &[NftDataType]) -> Vec<u8> {
+fn encode_typeof(set: &NftSet, entry_type: u8, parts: &[NftDataType]) -> Vec<u8> {
     if !set.key.contains(&NftDataType::Random) {
         return Vec::new();
     }
-    encode_tlv(kind, &encode_typeof_expression(parts))
+    encode_tlv(entry_type, &encode_typeof_expression(parts))
 }
 
-/// Encodes an nft expression whose result has the types `parts`.
+/// Encodes an nft expression whose result has the types `parts`. Several parts are joined in a
+/// concatenation, as in `ip daddr . th dport`.
 fn encode_typeof_expression(parts: &[NftDataType]) -> Vec<u8> {
     if let [part] = parts {
         return encode_part_expression(*part);
@@ -84,9 +92,11 @@ fn encode_typeof_expression(parts: &[NftDataType]) -> Vec<u8> {
 
 /// Encodes an nft expression whose result has the single type `part`.
 fn encode_part_expression(part: NftDataType) -> Vec<u8> {
+    // Each sample is a kind of expression with a few numbers, such as a header and one of its
+    // fields.
     let expression = |kind: u32, details: &[u32]| {
-        let details = details.iter().map(|detail| detail.to_ne_bytes());
-        encode_expr_kind_and_data(kind, &encode_tlv_list(details))
+        let detail_bytes = details.iter().map(|detail| detail.to_ne_bytes());
+        encode_expr_kind_and_data(kind, &encode_tlv_list(detail_bytes))
     };
     match part {
         // `ip daddr`
@@ -110,8 +120,9 @@ fn encode_part_expression(part: NftDataType) -> Vec<u8> {
     }
 }
 
-fn encode_tlv(kind: u8, bytes: &[u8]) -> Vec<u8> {
-    [&[kind, bytes.len() as u8], bytes].concat()
+/// Encodes one TLV entry: the type byte, the length byte, and then `bytes`.
+fn encode_tlv(entry_type: u8, bytes: &[u8]) -> Vec<u8> {
+    [&[entry_type, bytes.len() as u8], bytes].concat()
 }
 
 /// Encodes a list of TLV entries, using each entry's position as its type.
@@ -122,6 +133,7 @@ fn encode_tlv_list(values: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8
         .collect()
 }
 
+/// Encodes an expression as a list of its `kind`, an `EXPR_*` id, and its encoded `details`.
 fn encode_expr_kind_and_data(kind: u32, details: &[u8]) -> Vec<u8> {
     encode_tlv_list([&kind.to_ne_bytes()[..], details])
 }

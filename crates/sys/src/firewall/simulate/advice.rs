@@ -10,6 +10,15 @@
 //! firewalld would lose a raw rule at their next reload. Where the syntax allows, the new rule goes
 //! after the user's earlier denials, so that those still apply.
 //!
+//! Up to four chain names play a part, and they may all differ:
+//!
+//! - The *base* chain is where the packet enters the table, such as `INPUT`.
+//! - The *visited* chains are those that the packet passes through. Their names reveal ufw, or
+//!   firewalld's zone.
+//! - The *dropping* chain has the rule or policy that drops the packet.
+//! - The chain of the `InsertPosition` gets the new rule. This is the dropping chain or, if that
+//!   just drops everything, a chain that leads to it.
+//!
 //! Start at `FirewallBlockerAdvice::new`, which finds out which `Firewall` manages the dropping
 //! chain. The shared formatting helpers follow, and then one section each for ufw, iptables, nft
 //! and firewalld.
@@ -69,16 +78,16 @@ impl FirewallBlockerAdvice {
         drop_location: &DropLocation,
         visited_chains: &[String],
     ) -> Self {
-        let chain = drop_location.chain.as_str();
+        let dropping_chain = drop_location.chain.as_str();
         if base.table == DOCKER_NFT_TABLE {
-            return Self::from_docker_isolation(flow, chain);
+            return Self::from_docker_isolation(flow, dropping_chain);
         }
 
         let flow = &widen_flow_for_allow_rule(flow);
-        let firewall = Firewall::detect(backend, base, chain, visited_chains);
+        let firewall = Firewall::detect(backend, base, dropping_chain, visited_chains);
         let fix = firewall.format_fix(flow, base, drop_location, visited_chains);
 
-        let blocker = firewall.describe_blocker(base, chain);
+        let blocker = firewall.describe_blocker(base, dropping_chain);
         let cause = drop_location.cause;
         let by_policy = if cause == DropCause::Policy {
             " by its policy"
@@ -102,6 +111,7 @@ impl FirewallBlockerAdvice {
         else {
             return false;
         };
+        // A new rule renumbers the rules below it in the same chain.
         chain == other_chain && after_rule < other_after_rule
     }
 
@@ -131,6 +141,7 @@ impl FirewallBlockerAdvice {
         }
     }
 
+    /// Builds the advice for a flow that Docker drops in `chain`, to keep its networks apart.
     fn from_docker_isolation(flow: &SimulatedFlow, chain: &str) -> Self {
         Self {
             cause: DropCause::Docker,
@@ -156,8 +167,11 @@ enum Firewall {
     NftBridgeFamily,
     Firewalld,
     Ufw,
+    /// iptables on its old kernel interface, which `iptables-legacy` edits.
     IptablesLegacy,
+    /// iptables on top of nf_tables.
     IptablesNft,
+    /// Any other nftables table, such as one from `/etc/nftables.conf`.
     Nft,
 }
 
@@ -179,6 +193,8 @@ impl Firewall {
         // ufw's own chains.
         let is_ufws_chain = chain == base.name || chain.starts_with("ufw");
 
+        // firewalld and ufw write iptables or nftables rules themselves, so they are tested before
+        // those two.
         if base.family_name() == "bridge" {
             Self::NftBridgeFamily
         } else if base.table == "firewalld" {
@@ -214,6 +230,8 @@ impl Firewall {
         }
     }
 
+    /// Formats the command that allows the flow in this firewall's syntax, or prose for a `bridge`
+    /// table.
     fn format_fix(
         self,
         flow: &SimulatedFlow,
@@ -222,9 +240,9 @@ impl Firewall {
         visited_chains: &[String],
     ) -> String {
         let dropping_chain = drop_location.chain.as_str();
-        let (chain, after_rule) = &drop_location.accept_position;
+        let (accept_chain, after_rule) = &drop_location.accept_position;
         let position = InsertPosition {
-            chain,
+            chain: accept_chain,
             after_rule: *after_rule,
         };
 
@@ -239,20 +257,26 @@ impl Firewall {
             Self::Firewalld => format_firewalld_allow_command(flow, visited_chains, dropping_chain),
             Self::Ufw => format_ufw_allow_command(flow, is_ufw_user_chain(dropping_chain)),
             Self::IptablesLegacy => format_iptables_allow_command(flow, "-legacy", position),
+            // The program's name needs no suffix, so the command is plain `iptables` or
+            // `ip6tables`.
             Self::IptablesNft => format_iptables_allow_command(flow, "", position),
             Self::Nft => {
                 let table = qualified_table_name(base);
-                let file = find_nftables_conf_with_chain(&table, chain);
+                let file = find_nftables_conf_with_chain(&table, accept_chain);
                 format_nft_allow_command(flow, &table, position, drop_location.cause, file)
             }
         }
     }
 }
 
-/// Returns the flow that the suggested firewall rule should allow. Three kinds of flow are widened
-/// to all protocols: bridged traffic, forwarded pings, and traffic to published ports. A forwarded
-/// ping is only a sample for all traffic. For published ports, netpipe's own table already blocks
-/// everything else.
+/// Returns the flow that the suggested firewall rule should allow.
+///
+/// Three kinds of flow are widened to all protocols:
+///
+/// - Traffic between the ports of one bridge.
+/// - A forwarded ping, which is just a sample for all forwarded traffic.
+/// - Traffic to a published port (`is_translated`), because netpipe's own table already blocks
+///   everything else.
 fn widen_flow_for_allow_rule(flow: &SimulatedFlow) -> SimulatedFlow {
     let is_forwarded_ping = flow.hook == FilterHook::Forward && flow.service == FlowProtocol::Ping;
     let mut widened = flow.clone();
@@ -303,6 +327,7 @@ fn format_iptables_ifname(name: &str) -> String {
     }
 }
 
+/// Formats a single address without a prefix length, and a subnet as in `10.0.0.0/24`.
 fn format_ip_or_subnet(subnet: IpNetwork) -> String {
     if subnet == IpNetwork::from(subnet.ip()) {
         subnet.ip().to_string()
@@ -356,6 +381,8 @@ fn format_ufw_allow_command(flow: &SimulatedFlow, is_denied: bool) -> String {
     } else {
         ""
     };
+    // ufw assumes incoming traffic. An outgoing rule needs `out`, unless it gets `out on <LINK>`
+    // below.
     let out = if flow.hook == FilterHook::Output && flow.scope.output.is_none() {
         " out"
     } else {
@@ -369,6 +396,7 @@ fn format_ufw_allow_command(flow: &SimulatedFlow, is_denied: bool) -> String {
         destination: "to",
     };
     let scope = format_match_conditions(&flow.scope, keywords, format_iptables_ifname);
+    // In ufw's syntax, a port follows a destination, so `to any` stands in for a missing one.
     let destination = if flow.scope.destination.is_none() {
         " to any"
     } else {
@@ -408,6 +436,7 @@ fn format_iptables_allow_command(
         destination: "-d",
     };
     let scope = format_match_conditions(&flow.scope, keywords, format_iptables_ifname);
+    // One command is needed for each entry. DNS takes two, because `-p` names a single protocol.
     let services = match flow.service {
         FlowProtocol::Any if flow.is_translated => vec![" -m conntrack --ctstate DNAT".into()],
         FlowProtocol::Any => vec![String::new()],
@@ -419,13 +448,15 @@ fn format_iptables_allow_command(
     };
 
     let program = flow.family().iptables_program();
-    let mut chain = shell_quote(chain);
+    let mut chain_and_position = shell_quote(chain);
+    // `-I` inserts at the top of the chain, unless it is given the number that the new rule should
+    // get.
     if after_rule > 0 {
-        chain = format!("{chain} {}", after_rule + 1);
+        chain_and_position = format!("{chain_and_position} {}", after_rule + 1);
     }
 
     let format_command =
-        |service| format!("{program}{flavour} -I {chain}{scope}{service} -j ACCEPT");
+        |service| format!("{program}{flavour} -I {chain_and_position}{scope}{service} -j ACCEPT");
     let commands: Vec<_> = services.iter().map(format_command).collect();
     format!(
         "{} # and save it with your other rules",
@@ -453,6 +484,8 @@ fn script_defines_chain(script: &str, table: &str, chain: &str) -> bool {
 
     // Track the headings of the enclosing `{ }` blocks. Skip comments and quoted strings.
     while let Some(character) = rest.next() {
+        // Collect text up to the next delimiter. If that is `{`, the text is the heading of a
+        // block.
         if !matches!(character, '{' | '}' | '#' | '"' | ';' | '\n') {
             statement.push(character);
             continue;
@@ -467,6 +500,7 @@ fn script_defines_chain(script: &str, table: &str, chain: &str) -> bool {
             '"' => skip_past(&mut rest, '"'),
             _ => {}
         }
+        // The chain is found once the open blocks are exactly the table and, inside it, the chain.
         if open_blocks == target_blocks {
             return true;
         }
@@ -475,6 +509,7 @@ fn script_defines_chain(script: &str, table: &str, chain: &str) -> bool {
     false
 }
 
+/// Consumes characters up to and including the next `end`.
 fn skip_past(characters: &mut std::str::Chars<'_>, end: char) {
     while characters.next().is_some_and(|character| character != end) {}
 }
@@ -512,9 +547,9 @@ fn format_nft_allow_command(
         FlowProtocol::Dns => " meta l4proto { tcp, udp } th dport 53".to_owned(),
     };
 
-    // The rule goes into the middle of the chain if earlier denials must stay ahead of it, and a
-    // later rule drops the flow. If it is the policy that drops the flow, the end of the chain will
-    // do.
+    // The new rule goes into one of three places. If no earlier denial must stay ahead of it
+    // (`after_rule` is 0), it goes to the top. Otherwise it goes to the end if the chain's policy
+    // drops the flow, and into the middle, by index, if a later rule does.
     let needs_index = after_rule > 0 && cause != DropCause::Policy;
     let rule = if needs_index {
         // nft counts rules from 0, and adds the new rule after the one at `index`.
@@ -527,6 +562,7 @@ fn format_nft_allow_command(
     };
 
     let nft_command = format!("nft {}", shell_quote(&rule));
+    // sed's `$a` appends a line to the end of the file.
     let sed_script = shell_quote(&format!("$a {rule}"));
     // Do not save a rule that has an index: a later edit could invalidate the index, and make the
     // whole file fail to load.
@@ -551,13 +587,15 @@ fn find_firewalld_zone(visited_chains: &[String]) -> Option<&str> {
     })
 }
 
-/// Formats the firewall-cmd commands that allow the flow, which firewalld drops in `chain`.
+/// Formats the firewall-cmd commands that allow the flow, which firewalld drops in
+/// `dropping_chain`.
 fn format_firewalld_allow_command(
     flow: &SimulatedFlow,
     visited_chains: &[String],
-    chain: &str,
+    dropping_chain: &str,
 ) -> String {
-    let is_denied = chain.ends_with("_deny");
+    // firewalld keeps the deny rules of a zone or policy in a chain whose name ends in `_deny`.
+    let is_denied = dropping_chain.ends_with("_deny");
     let zone_option =
         find_firewalld_zone(visited_chains).map(|zone| format!(" --zone={}", shell_quote(zone)));
     let zone_command = format!(
@@ -574,7 +612,7 @@ fn format_firewalld_allow_command(
             format_zone_forward_commands(&zone_command, &flow.input)
         }
         // A deny rule or another policy drops the flow, so the accept rule has to run before those.
-        FilterHook::Forward if is_denied || chain.contains("_policy_") => {
+        FilterHook::Forward if is_denied || dropping_chain.contains("_policy_") => {
             EARLY_FORWARD_POLICY.format_commands(&rich_rule)
         }
         // Only the zone's default blocks the flow, so let all other policies run first.
@@ -590,17 +628,19 @@ fn format_firewalld_allow_command(
     format!("{commands} && firewall-cmd --reload{scope_warning}")
 }
 
-/// Adds `rich_rule` to a zone. `zone` is the start of a firewall-cmd command for that zone.
-fn format_zone_rule_command(zone: &str, rich_rule: &str) -> String {
-    format!("{zone} --add-rich-rule={rich_rule}")
+/// Adds `rich_rule` to a zone. `zone_command` is the start of a firewall-cmd command for that zone.
+fn format_zone_rule_command(zone_command: &str, rich_rule: &str) -> String {
+    format!("{zone_command} --add-rich-rule={rich_rule}")
 }
 
 /// Adds the bridge to the zone that already handles it by default, and allows forwarding within
-/// that zone. Keeping the zone leaves the bridge's access to the host unchanged. `zone` is the start
+/// that zone.
+///
+/// Keeping the zone leaves the bridge's access to the host unchanged. `zone_command` is the start
 /// of a firewall-cmd command for that zone.
-fn format_zone_forward_commands(zone: &str, bridge: &str) -> String {
+fn format_zone_forward_commands(zone_command: &str, bridge: &str) -> String {
     let bridge = shell_quote(bridge);
-    format!("{zone} --add-interface={bridge} && {zone} --add-forward")
+    format!("{zone_command} --add-interface={bridge} && {zone_command} --add-forward")
 }
 
 /// A firewalld policy that a fix creates. Policies with a lower priority run first.

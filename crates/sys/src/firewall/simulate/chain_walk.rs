@@ -13,7 +13,14 @@
 //!
 //! Along the way, the walker notes each chain's last rule that may drop any packet at all. The
 //! accept rule that netpipe suggests goes after that rule, so that it does not override the user's
-//! earlier denials.
+//! earlier denials. If rule 1 bans an address and rule 5 drops the sample packet, for example,
+//! `last_drop_rule` is 1 at rule 5, and the suggested rule becomes rule 2.
+//!
+//! The walker answers two questions:
+//!
+//! - `find_drop_location`: is the packet dropped on every path, and where?
+//! - `find_chains_that_may_drop`: which chains have a drop rule that the packet might hit on some
+//!   path?
 
 use std::collections::BTreeMap;
 
@@ -51,9 +58,11 @@ pub(super) struct RuleVerdictWithCertainty {
     pub(super) verdict: NftVerdict,
     /// Whether the packet matches for sure. This is `false` if some condition could not be decided.
     pub(super) is_certain: bool,
+    /// Whether the rule has any condition, unlike a bare `-j DROP`.
     pub(super) has_condition: bool,
     /// Whether any of the rule's conditions depends on connection tracking.
     pub(super) is_stateful: bool,
+    /// Whether a condition reads the transport header, as a match on a port does.
     pub(super) reads_transport_header: bool,
     /// The last earlier rule in this chain that may drop some packet, not necessarily the simulated
     /// one.
@@ -73,22 +82,27 @@ impl RuleVerdictWithCertainty {
     }
 
     /// Returns the rules of a chain that the simulated packet may match, followed by the implicit
-    /// final `return`. `rules` has one pair per rule. The first part is the verdict, or `None` if
-    /// the packet cannot match. The second says whether the rule may drop any packet at all.
+    /// final `return`.
+    ///
+    /// `rules` has one pair per rule. The first part is the verdict, or `None` if the packet cannot
+    /// match. The second says whether the rule may drop any packet at all.
     pub(super) fn collect_for_chain(
         rules: impl Iterator<Item = (Option<Self>, bool)>,
     ) -> Vec<Self> {
         let mut matching_rules = Vec::new();
         let mut last_drop_rule = NO_RULE;
-        let end = (Some(Self::new_unconditional(NftVerdict::Return)), false);
+        // Reaching the end of a chain acts like a `return`, which drops nothing (`false`).
+        let final_return = (Some(Self::new_unconditional(NftVerdict::Return)), false);
 
-        for ((matched, may_drop), number) in rules.chain([end]).zip(1..) {
+        for ((matched, may_drop), number) in rules.chain([final_return]).zip(1..) {
             if let Some(matched) = matched {
                 matching_rules.push(Self {
                     last_drop_rule,
                     ..matched
                 });
             }
+            // Update `last_drop_rule` after the push, so that each rule records an earlier rule,
+            // and not itself.
             if may_drop {
                 last_drop_rule = number;
             }
@@ -151,6 +165,8 @@ impl DropLocation {
 }
 
 /// The possible outcomes for the simulated packet in one chain.
+///
+/// An undecided condition splits the packet's path in two, so several outcomes can hold at once.
 #[derive(Clone, Default)]
 struct ChainOutcome {
     /// Whether some path through the chain ends in an accept.
@@ -161,6 +177,8 @@ struct ChainOutcome {
     drop_location: Option<DropLocation>,
 }
 
+/// A place where the packet leaves a chain undecided: a `return`, a `goto` that returns, or the
+/// chain's end.
 #[derive(Clone, Copy)]
 struct ReturnPoint {
     /// The last drop rule before the return.
@@ -172,7 +190,9 @@ struct ReturnPoint {
 enum Continuation {
     /// Every path ends in an accept or a drop.
     Nowhere,
+    /// The rule jumps to a chain from which the packet may come back.
     NextRule,
+    /// The rule is a `return`, or a `goto` to a chain from which the packet may come back.
     CallingChain,
 }
 
@@ -199,6 +219,7 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
     }
 
     /// Returns where a packet that enters at the chain `base` is dropped, or `None` if it may pass.
+    /// `policy_drops` says whether the policy of `base` is to drop.
     pub(super) fn find_drop_location(
         &mut self,
         base: &str,
@@ -236,6 +257,8 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
             self.seen.insert(chain.clone(), ChainOutcome::default());
 
             for rule in (self.read_rules)(&chain)? {
+                // `ends_chain` says whether a packet that matches the rule skips the chain's later
+                // rules. A drop does not count, so that the drops behind it are found too.
                 let ends_chain = match rule.verdict {
                     NftVerdict::Drop => {
                         dropping_chains.push(chain.clone());
@@ -252,6 +275,7 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
                     NftVerdict::Accept => !past_accepts,
                     NftVerdict::Return => true,
                 };
+                // If the match is uncertain, the packet may miss the rule and reach the later ones.
                 if ends_chain && rule.is_certain {
                     break;
                 }
@@ -276,12 +300,14 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
                 break;
             }
             let continuation = self.follow_rule(chain, &rule, depth, &mut outcome)?;
+            // Keep the earliest return. At a base chain, an accept rule has to come before it.
             if continuation == Continuation::CallingChain && outcome.first_return.is_none() {
                 outcome.first_return = Some(ReturnPoint {
                     last_drop_rule: rule.last_drop_rule,
                 });
             }
-            // If the match is uncertain, the packet may also skip the rule.
+            // The later rules are out of reach if the packet matches for sure and does not come
+            // back. If the match is uncertain, the packet may also skip the rule.
             if rule.is_certain && continuation != Continuation::NextRule {
                 break;
             }
@@ -291,7 +317,8 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
         Ok(outcome)
     }
 
-    /// Adds to `outcome` the accepts and drops that a packet may meet if it matches `rule`.
+    /// Adds to `outcome` the accepts and drops that a packet may meet if it matches `rule`. Returns
+    /// where the packet may go on from there.
     fn follow_rule(
         &mut self,
         chain: &str,
@@ -299,6 +326,8 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
         depth: usize,
         outcome: &mut ChainOutcome,
     ) -> Result<Continuation> {
+        // Accept, drop and return are settled at once. A jump or `goto` depends on its target
+        // chain.
         let (target, after_return) = match &rule.verdict {
             NftVerdict::Accept => {
                 outcome.may_pass = true;
@@ -319,6 +348,7 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
             NftVerdict::Goto(target) => (target, Continuation::CallingChain),
         };
 
+        // Whatever may happen to the packet in the target chain may also happen in the current one.
         let target_outcome = self.evaluate_chain(target, depth + 1)?;
         outcome.may_pass |= target_outcome.may_pass;
         if let Some(mut drop_location) = target_outcome.drop_location {

@@ -11,6 +11,13 @@
 //! Some conditions cannot be decided for a sample packet. A rule with such a condition *may* match,
 //! while the others match *certainly* or not at all.
 //!
+//! `FirewallSimulator` answers four questions:
+//!
+//! - `find_blockers`: which chains drop a flow for sure, and how can the user allow it?
+//! - `find_chains_that_may_drop`: which chains have a drop rule that a flow might reach?
+//! - `certain_verdicts_in_chain`: what do the rules of one named chain certainly say about a flow?
+//! - `has_stateful_rules`: does filtering a bridge's traffic depend on connection tracking?
+//!
 //! The kernel runs all base chains of a hook in turn, and each must accept a packet (nft(8),
 //! "Verdict statement"). A netpipe rule therefore cannot override a drop in another table, so
 //! netpipe tells the user what to allow in that table.
@@ -56,6 +63,7 @@ pub struct FirewallSimulator {
     legacy_listings: BTreeMap<IpFamily, String>,
 }
 
+/// Identifies an nf_tables chain. A chain's name is unique just within its table and family.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct NftChainKey {
     family: u8,
@@ -75,7 +83,7 @@ enum EntryPoint {
     Legacy,
 }
 
-/// The base chain of an `EntryPoint`, and the backend that has its table.
+/// An `EntryPoint` that is ready to be walked: its base chain, and the backend that has its table.
 struct EntryChain {
     backend: FirewallBackend,
     base: BaseChain,
@@ -103,16 +111,18 @@ impl FirewallSimulator {
         bridge_flags: BridgeNfCallFlags,
     ) -> Result<Vec<FirewallBlockerAdvice>> {
         let mut blockers = Vec::new();
+        // Each base chain can drop the flow whatever the others decide, so each is walked
+        // separately.
         for entry_point in self.entry_points_of(flow, bridge_flags)? {
-            let entry = self.open_entry_point(entry_point, flow);
-            let base = &entry.base;
+            let entry_chain = self.open_entry_point(entry_point, flow);
+            let base = &entry_chain.base;
             let mut walker =
-                ChainWalker::new(|chain: &str| self.evaluate_chain(&entry, chain, flow));
+                ChainWalker::new(|chain: &str| self.evaluate_chain(&entry_chain, chain, flow));
             let policy_drops = is_dropped_by_policy(base, flow);
             if let Some(drop_location) = walker.find_drop_location(&base.name, policy_drops)? {
                 blockers.push(FirewallBlockerAdvice::new(
                     flow,
-                    entry.backend,
+                    entry_chain.backend,
                     base,
                     &drop_location,
                     &walker.into_visited_chains(),
@@ -130,11 +140,12 @@ impl FirewallSimulator {
         past_accepts: bool,
     ) -> Result<Vec<String>> {
         let mut chains = Vec::new();
+        // The bridge flags matter just for a bridged flow, so the defaults will do.
         for entry_point in self.entry_points_of(flow, BridgeNfCallFlags::default())? {
-            let entry = self.open_entry_point(entry_point, flow);
+            let entry_chain = self.open_entry_point(entry_point, flow);
             let mut walker =
-                ChainWalker::new(|chain: &str| self.evaluate_chain(&entry, chain, flow));
-            chains.extend(walker.find_chains_that_may_drop(&entry.base.name, past_accepts)?);
+                ChainWalker::new(|chain: &str| self.evaluate_chain(&entry_chain, chain, flow));
+            chains.extend(walker.find_chains_that_may_drop(&entry_chain.base.name, past_accepts)?);
         }
         Ok(chains)
     }
@@ -149,9 +160,9 @@ impl FirewallSimulator {
     ) -> Result<Vec<NftVerdict>> {
         let mut verdicts = Vec::new();
         for entry_point in self.entry_points_of(flow, BridgeNfCallFlags::default())? {
-            let entry = self.open_entry_point(entry_point, flow);
-            if entry.base.table == table {
-                let rules = self.evaluate_chain(&entry, chain, flow)?;
+            let entry_chain = self.open_entry_point(entry_point, flow);
+            if entry_chain.base.table == table {
+                let rules = self.evaluate_chain(&entry_chain, chain, flow)?;
                 let certain_rules = rules.into_iter().filter(|rule| rule.is_certain);
                 verdicts.extend(certain_rules.map(|rule| rule.verdict));
             }
@@ -163,6 +174,8 @@ impl FirewallSimulator {
     /// bridge's ports correctly, if br_netfilter were on. A rule that matches only invalid packets
     /// does not count, because nearly every firewall has one.
     pub fn has_stateful_rules(&mut self, bridge: &str, family: IpFamily) -> Result<bool> {
+        // Read the legacy table here, because `legacy_listing` would treat an unreadable one as
+        // empty.
         if let Entry::Vacant(slot) = self.legacy_listings.entry(family) {
             // If the rules cannot be read, assume that they are stateful.
             let Ok(listing) = iptables_legacy::dump_filter_table(family) else {
@@ -172,21 +185,22 @@ impl FirewallSimulator {
         }
 
         let mut needs_conntrack = false;
+        // Try a sample packet in each conntrack state against each chain on the forwarding path.
         for flow in flows_in_each_conntrack_state(bridge, family) {
             for entry_point in self.forwarding_entry_points(family) {
-                let entry = self.open_entry_point(entry_point, &flow);
-                let read_rules = |chain: &str| self.evaluate_chain(&entry, chain, &flow);
+                let entry_chain = self.open_entry_point(entry_point, &flow);
+                let read_rules = |chain: &str| self.evaluate_chain(&entry_chain, chain, &flow);
                 needs_conntrack |= conntrack_need::drops_depend_on_conntrack(
                     read_rules,
-                    &entry.base.name,
-                    entry.base.drops,
+                    &entry_chain.base.name,
+                    entry_chain.base.drops,
                 )?;
             }
         }
         Ok(needs_conntrack)
     }
 
-    /// Lists where `flow` enters a table at its hook.
+    /// Lists where `flow` enters a table at its one hook, such as input or forward.
     fn entry_points_of(
         &self,
         flow: &SimulatedFlow,
@@ -200,6 +214,8 @@ impl FirewallSimulator {
 
         let mut entry_points = Vec::new();
         for base in &self.nft_base_chains {
+            // A `bridge` table sees switched frames, an `inet` table both IP versions, and an `ip`
+            // or `ip6` table its own version.
             let sees_flow = match base.family_name() {
                 "bridge" => flow.is_bridged,
                 "inet" => reaches_ip_filters,
@@ -215,7 +231,8 @@ impl FirewallSimulator {
         Ok(entry_points)
     }
 
-    /// Lists where a forwarded packet of `family` enters a table, from prerouting to postrouting.
+    /// Lists where a forwarded packet of `family` enters a table. Unlike `entry_points_of`, this
+    /// covers three hooks: prerouting, forward and postrouting.
     fn forwarding_entry_points(&self, family: IpFamily) -> Vec<EntryPoint> {
         let forwarding_hooks =
             [NfHook::Prerouting, NfHook::Forward, NfHook::Postrouting].map(|hook| hook as u32);
@@ -263,12 +280,14 @@ impl FirewallSimulator {
         }
     }
 
+    /// Returns the rules of an nf_tables `chain`, in the table of `base`, that `flow` may match.
     fn evaluate_nft_chain(
         &mut self,
         base: &BaseChain,
         chain: &str,
         flow: &SimulatedFlow,
     ) -> Result<Vec<RuleVerdictWithCertainty>> {
+        // Borrow the fields separately: the rules stay in the cache while set lookups use `nft`.
         let Self {
             nft,
             nft_rule_cache,
@@ -290,6 +309,8 @@ impl FirewallSimulator {
         let sees_ports = base.family_name() == "bridge";
         let evaluated = rules.iter().map(|rule| {
             let verdict = nft_rule::evaluate_rule(rule, flow, sees_ports, &mut lookup_set);
+            // `may_drop` is about any packet, not just `flow`. A suggested accept rule goes after
+            // such a rule.
             let may_drop = nft_rule::rule_may_drop_packets(rule);
             (verdict, may_drop)
         });
@@ -326,6 +347,8 @@ fn flows_in_each_conntrack_state(bridge: &str, family: IpFamily) -> [SimulatedFl
     [new_flow.reply_flow(), new_flow, untracked]
 }
 
+/// Returns the rules of a legacy `chain` that `flow` may match. In `listing`, each rule is a line
+/// that starts with `-A <CHAIN>`.
 fn evaluate_legacy_chain(
     listing: &str,
     chain: &str,
@@ -358,6 +381,7 @@ fn parse_legacy_base_chain(listing: &str, flow: &SimulatedFlow) -> BaseChain {
         FilterHook::Forward => "FORWARD",
         FilterHook::Output => "OUTPUT",
     };
+    // `iptables-save` prints a policy as `:INPUT DROP`, and `iptables -S` as `-P INPUT DROP`.
     let policies = [format!(":{name} DROP"), format!("-P {name} DROP")];
     let is_drop_policy = |line: &str| policies.iter().any(|policy| line.starts_with(policy));
     BaseChain {
@@ -405,14 +429,16 @@ fn query_set(
     key: &[Option<u8>],
 ) -> KernelResult<Option<SetLookupResult>> {
     let mut table = nf.table_reader(base.family, &base.table);
-    let Some(length) = table.get_set(set, &|set| set.find_be32(NFTA_SET_KEY_LEN))? else {
+    // The set's definition tells how many bytes of `key` take part in the lookup.
+    let Some(key_length) = table.get_set(set, &|set| set.find_be32(NFTA_SET_KEY_LEN))? else {
         return Ok(None);
     };
-    let Some(known_key) = known_prefix(key, length as usize) else {
+    let Some(known_key) = known_prefix(key, key_length as usize) else {
         return Ok(None);
     };
 
     let write_key = |value: &mut AttributeWriter| value.put(NFTA_DATA_VALUE, &known_key);
+    // An element of a verdict map comes with its verdict, and one of a plain set without.
     let lookup = table.get_set_element(set, write_key, &|element| {
         let data = element.find_nested(NFTA_SET_ELEM_DATA);
         Some(SetLookupResult::Present(

@@ -8,10 +8,12 @@
 //! such programs.
 //!
 //! The sample packet is only partly known: it has addresses and ports, but no TTL or firewall mark.
-//! So each byte of a register is an `Option`. In the `simulate_*` and register functions, `None`
-//! means an unknown value, and an `Option<bool>` is a condition that may be undecidable. A rule
-//! with such a condition is reported as one that may match. In `RuleEvaluation`, by contrast,
-//! `None` means that the rule is abandoned.
+//! A flow with `is_any_packet` stands for all packets between its links, so its addresses, protocol
+//! and ports are unknown too. `None` therefore has several meanings here:
+//!
+//! - As a register's byte, or from a `simulate_*` function: the value is unknown, like the TTL.
+//! - As a condition (`Option<bool>`): the comparison cannot be decided, so the rule *may* match.
+//! - From a method of `RuleEvaluation`: the rule is abandoned, as when the port certainly differs.
 //!
 //! Source: linux/netfilter/nf_tables.h, where each expression has an enum of its attributes;
 //! net/netfilter/nft_*.c.
@@ -69,8 +71,10 @@ pub(super) fn parse_verdict(attrs: AttributeReader<'_>) -> Option<NftVerdict> {
 }
 
 /// Evaluates one raw rule. Returns `None` if the rule does not match the flow, and normally also if
-/// it has no verdict. `sees_ports` is set for bridge-family tables, where the interfaces are bridge
-/// ports, which a flow does not specify.
+/// it has no verdict.
+///
+/// `sees_ports` is set for bridge-family tables, where the interfaces are bridge ports, which a
+/// flow does not specify.
 pub(super) fn evaluate_rule(
     rule: &[u8],
     flow: &SimulatedFlow,
@@ -97,10 +101,12 @@ pub(super) fn evaluate_rule(
 
     // The rule has no verdict. When simulating all packets, still report it if it is stateful: it
     // may mark packets for a later rule.
-    let matched = evaluation.matched;
+    let rule_so_far = evaluation.matched;
     let verdict = NftVerdict::Jump(NO_VERDICT_JUMP_TARGET.into());
-    (flow.is_any_packet && matched.is_stateful)
-        .then_some(RuleVerdictWithCertainty { verdict, ..matched })
+    (flow.is_any_packet && rule_so_far.is_stateful).then_some(RuleVerdictWithCertainty {
+        verdict,
+        ..rule_so_far
+    })
 }
 
 /// How a rule goes on after an expression that the packet may have passed.
@@ -121,10 +127,12 @@ struct RuleEvaluation<'a> {
     flow: &'a SimulatedFlow,
     sees_ports: bool,
     registers: NftRegisters,
+    /// What the expressions so far have shown about the rule, such as whether it matches for sure.
     matched: RuleVerdictWithCertainty,
 }
 
 impl RuleEvaluation<'_> {
+    /// Runs one expression of the rule: a load, a condition or a verdict.
     fn run_expression(
         &mut self,
         element: AttributeReader<'_>,
@@ -160,6 +168,8 @@ impl RuleEvaluation<'_> {
             "range" => self
                 .matched
                 .add_condition(self.registers.evaluate_range(data))?,
+            // `match` wraps an iptables module (`-m`). A comment is stored as one, but tests
+            // nothing.
             "match" if data.find_str(NFTA_MATCH_NAME) == Some("comment") => {}
             "match" => self
                 .matched
@@ -194,15 +204,20 @@ impl RuleEvaluation<'_> {
             .bytes_from_register(data.find_be32(NFTA_LOOKUP_SREG));
         let result = lookup_set(data.find_str(NFTA_LOOKUP_SET)?, key);
 
+        // An inverted lookup, as in `ip saddr != @allowed`, matches if the key is absent.
         let is_inverted = data.find_be32(NFTA_LOOKUP_FLAGS) == Some(NFT_LOOKUP_F_INV);
         self.matched.add_condition(match result {
             SetLookupResult::Absent => Some(is_inverted),
             SetLookupResult::Present(_) => Some(!is_inverted),
             SetLookupResult::Unknown => None,
         })?;
+        // A map writes its value to a register. The simulator does not read that value, so it is
+        // unknown.
         let unknown_mapped_value = None;
         self.store(data, NFTA_LOOKUP_DREG, unknown_mapped_value);
 
+        // A verdict map ends the rule with the verdict for the key. A plain set lets the rule go
+        // on.
         Some(match result {
             SetLookupResult::Present(verdict) => Step::from(verdict),
             SetLookupResult::Unknown if is_verdict_map_lookup(data) => {
@@ -221,6 +236,7 @@ impl RuleEvaluation<'_> {
                 Step::from(parse_verdict(data.find_nested(NFTA_IMMEDIATE_DATA)?))
             }
             "reject" => Step::Verdict(NftVerdict::Drop),
+            // `target` wraps an iptables target (`-j`).
             "target" if target == Some("REJECT") => Step::Verdict(NftVerdict::Drop),
             // A user-space program decides on queued packets; assume that it accepts them.
             "queue" => Step::Verdict(NftVerdict::Accept),
@@ -274,6 +290,7 @@ fn reads_conntrack_state(expression: AttributeReader<'_>) -> bool {
         Some("match") => data
             .find_str(NFTA_MATCH_NAME)
             .is_some_and(|name| STATEFUL_MATCHES.contains(&name)),
+        // A `dynset` can attach an expression to each set element, such as a `connlimit`.
         Some("dynset") => data
             .find_nested(NFTA_DYNSET_EXPR)
             .is_some_and(reads_conntrack_state),
@@ -289,6 +306,8 @@ pub(super) fn rule_may_drop_packets(rule: &[u8]) -> bool {
     expressions.any(|(_, element)| expression_may_drop_packets(AttributeReader(element)))
 }
 
+/// Returns whether the expression might stop a packet. To be safe, this includes jumps, verdict
+/// maps and queues, whose outcome is decided elsewhere.
 fn expression_may_drop_packets(expression: AttributeReader<'_>) -> bool {
     let data = expression_data(expression);
     match expression.find_str(NFTA_EXPR_NAME) {
@@ -323,6 +342,8 @@ impl NftRegisters {
         self.0.fill(None);
     }
 
+    /// Returns the bytes from the start of `register` to the end of the last register, because a
+    /// long value spans several.
     fn bytes_from_register(&self, register: Option<u32>) -> &[Option<u8>] {
         &self.0[Self::byte_offset(register)..]
     }
@@ -343,6 +364,8 @@ impl NftRegisters {
         }
     }
 
+    /// Returns `(value & mask) ^ xor` for each byte of the source register, as used to match a
+    /// subnet.
     fn evaluate_bitwise(&self, attrs: AttributeReader<'_>) -> Option<PartlyKnownBytes> {
         // Only mask-and-xor is simulated. The other operations shift, or combine two registers.
         let operation = attrs.find_be32(NFTA_BITWISE_OP);
@@ -364,12 +387,13 @@ impl NftRegisters {
         Some(result)
     }
 
-    /// Compares the register's bytes with `other`. Returns `None` if the result depends on an
+    /// Compares the register's bytes with `expected`. Returns `None` if the result depends on an
     /// unknown byte.
-    fn compare_register(&self, register: Option<u32>, other: &[u8]) -> Option<Ordering> {
-        let bytes = self.bytes_from_register(register).get(..other.len())?;
-        for (byte, other) in bytes.iter().zip(other) {
-            match (*byte)?.cmp(other) {
+    fn compare_register(&self, register: Option<u32>, expected: &[u8]) -> Option<Ordering> {
+        let bytes = self.bytes_from_register(register).get(..expected.len())?;
+        // The first byte that differs decides, so unknown bytes after it do not matter.
+        for (byte, expected_byte) in bytes.iter().zip(expected) {
+            match (*byte)?.cmp(expected_byte) {
                 Ordering::Equal => {}
                 order => return Some(order),
             }
@@ -399,14 +423,17 @@ impl NftRegisters {
         };
         let is_within = compare_with(NFTA_RANGE_FROM_DATA)?.is_ge()
             && compare_with(NFTA_RANGE_TO_DATA)?.is_le();
+        // `NFT_RANGE_EQ` matches a value inside the range, and the other operation one outside.
         Some(is_within == (attrs.find_be32(NFTA_RANGE_OP)?.cast_signed() == libc::NFT_RANGE_EQ))
     }
 }
 
+/// Returns the constant that an expression has in its attribute `kind`, such as a mask.
 fn find_nfta_data_value(attrs: AttributeReader<'_>, kind: u16) -> Option<&[u8]> {
     attrs.find_nested(kind)?.find(NFTA_DATA_VALUE)
 }
 
+/// Marks each of `bytes` as known.
 fn known(bytes: &[u8]) -> PartlyKnownBytes {
     bytes.iter().copied().map(Some).collect()
 }
@@ -434,6 +461,7 @@ fn simulate_meta_load(
     match attrs.find_be32(NFTA_META_KEY)?.cast_signed() {
         libc::NFT_META_PROTOCOL => Some(known(&flow_ether_type(flow))),
         libc::NFT_META_L4PROTO => (!flow.is_any_packet).then(|| known(&[protocol_number])),
+        // A bridged flow has its bridge as both input and output, so one name serves for both keys.
         NFT_META_BRI_IIFNAME | NFT_META_BRI_OIFNAME => Some(ifname_bytes(&flow.input)),
         // Only the keys above are known in a bridge-family table.
         _ if sees_ports => None,
@@ -460,6 +488,7 @@ fn ifindex_bytes(name: &str) -> PartlyKnownBytes {
     known(&index.to_ne_bytes())
 }
 
+/// Returns the value of `meta pkttype`: broadcast, multicast, or addressed to this host.
 fn packet_type(flow: &SimulatedFlow) -> u8 {
     let (address_type, _) = flow.destination_addr_type();
     match address_type {
@@ -476,6 +505,7 @@ fn simulate_payload_load(
 ) -> Option<PartlyKnownBytes> {
     let header = match attrs.find_be32(NFTA_PAYLOAD_BASE)?.cast_signed() {
         libc::NFT_PAYLOAD_LL_HEADER => SampleHeader::ethernet(flow),
+        // A flow that stands for all packets has no particular addresses or ports to load.
         libc::NFT_PAYLOAD_NETWORK_HEADER if !flow.is_any_packet => SampleHeader::ip(flow),
         libc::NFT_PAYLOAD_TRANSPORT_HEADER if !flow.is_any_packet => SampleHeader::transport(flow)?,
         _ => return None,
@@ -500,6 +530,7 @@ impl SampleHeader {
         }
     }
 
+    /// Fills in the known bytes `field` at `offset`.
     fn with(mut self, offset: usize, field: &[u8]) -> Self {
         self.bytes[offset..offset + field.len()].copy_from_slice(&known(field));
         self
@@ -518,6 +549,7 @@ impl SampleHeader {
         let (protocol_number, _) = flow.protocol();
         let destination = ip_to_bytes(flow.destination);
 
+        // In both IP versions, the destination address directly follows the source address.
         let header = Self::unknown()
             .with(protocol_offset, &[protocol_number])
             .with(source_offset + destination.len(), &destination);
@@ -531,6 +563,7 @@ impl SampleHeader {
     /// Builds the sample packet's transport header. Returns `None` for a protocol that has neither
     /// ports nor an ICMP header.
     fn transport(flow: &SimulatedFlow) -> Option<Self> {
+        // TCP and UDP headers both start with the source port and the destination port.
         if let Some(port) = flow.destination_port() {
             let ports = [flow.source_port().to_be_bytes(), port.to_be_bytes()].concat();
             return Some(Self::unknown().with(0, &ports));
@@ -546,6 +579,7 @@ impl SampleHeader {
 /// is unknown.
 fn simulate_ct_load(attrs: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<PartlyKnownBytes> {
     let (state_bit, _) = flow.conntrack_state();
+    // Every sample packet opens its connection, except the reply to a ping (`Pong`).
     let is_first_packet = flow.service != FlowProtocol::Pong;
     let value = match attrs.find_be32(NFTA_CT_KEY)?.cast_signed() {
         libc::NFT_CT_STATE => u32::from(state_bit),

@@ -1,7 +1,8 @@
 //! Compares one of netpipe's nftables tables, as read from the kernel, with what it should contain.
 //!
-//! This runs when netpipe changes its firewall, and when `netpipe check` looks for damage. Rules
-//! are compared by their comments, each of which ends with a digest of the rule's expressions.
+//! This runs when netpipe changes its firewall, and when `netpipe check` looks for damage. What was
+//! read from the kernel is the *snapshot*, which represents each rule by its comment. That is
+//! enough to compare rules, because each comment ends with a digest of the rule's expressions.
 //!
 //! A small table is replaced as a whole if any rule differs, so `diff_against_desired` only says
 //! whether that is needed, or whether editing set elements is enough.
@@ -35,6 +36,8 @@ impl NftTableSnapshot {
     /// equal. Ignores the owner mark, and any parts that were not read. Meant for tables that are
     /// replaced as a whole rather than patched.
     pub fn diff_against_desired(&self, desired: &NftTable) -> Option<NftTableDiff> {
+        // The kernel keeps a dormant table's rules but does not run them, so matching rules are not
+        // enough.
         if self.is_dormant || !self.has_same_rules_as(desired) {
             return Some(NftTableDiff::Definition);
         }
@@ -68,16 +71,21 @@ impl NftTableSnapshot {
                 .iter()
                 .filter(|chain| !chain.rules.is_empty())
         };
+        // If the counts are equal and each desired chain is there, the kernel has no extra chain
+        // either.
         desired_chains().count() == self.chains.len()
             && desired_chains()
                 .all(|chain| self.has_chain_with_rules(desired, chain.name, &chain.rules))
     }
 
+    /// Returns whether the kernel's chain `name` has exactly `rules`, in order. `table` is needed
+    /// to compute the digests in the rules' comments.
     fn has_chain_with_rules(&self, table: &NftTable, name: &str, rules: &[NftRule]) -> bool {
         let comments = self.chains.get(name);
         comments.is_some_and(|comments| *comments == table.rule_comments_with_digest(name, rules))
     }
 
+    /// Returns the elements to remove from the kernel and to add to it, so that it has `desired`.
     fn diff_elements(&self, desired: &BTreeSet<SetElement>) -> SetElementChanges {
         SetElementChanges {
             removed: self.elements.difference(desired).cloned().collect(),
@@ -130,6 +138,8 @@ impl NftTablePatch {
             Vec::from_iter(chains.map(|chain| (chain.name.into(), take(&mut chain.rules))));
         let elements = take(&mut table.elements);
 
+        // Start with a patch that recreates the bare layout, and then put the rules and elements
+        // back.
         let mut patch = Self::new_replacement(table, DesiredChainsAndElements::default());
         patch.written = written;
         patch.element_changes.added.extend(elements);
@@ -141,6 +151,8 @@ impl NftTablePatch {
     pub fn new_replacement(layout: NftTable, desired: DesiredChainsAndElements) -> Self {
         Self {
             recreates_table: true,
+            // A recreated table starts empty, so comparing with an empty snapshot lists everything
+            // to write.
             ..Self::from_diff(layout, &NftTableSnapshot::default(), desired)
         }
     }
@@ -152,14 +164,14 @@ impl NftTablePatch {
         snapshot: &NftTableSnapshot,
         desired: DesiredChainsAndElements,
     ) -> Self {
-        let chains = diff_chains(&layout, snapshot, desired.chains);
+        let chain_changes = diff_chains(&layout, snapshot, desired.chains);
 
         let mut element_changes = snapshot.diff_elements(&desired.elements);
-        let refilled = find_changed_interval_sets(&layout, &element_changes);
-        if !refilled.is_empty() {
+        let refilled_sets = find_changed_interval_sets(&layout, &element_changes);
+        if !refilled_sets.is_empty() {
             // An interval set with any change is emptied and filled again. Such a set needs no
             // single removals, but all of its desired elements, even those that it had before.
-            let is_refilled = |element: &SetElement| refilled.contains(&element.set);
+            let is_refilled = |element: &SetElement| refilled_sets.contains(&element.set);
             element_changes
                 .removed
                 .retain(|element| !is_refilled(element));
@@ -171,10 +183,10 @@ impl NftTablePatch {
         Self {
             table: layout,
             recreates_table: false,
-            written: chains.written,
-            deleted: chains.deleted,
-            flushed: chains.flushed,
-            refilled,
+            written: chain_changes.written,
+            deleted: chain_changes.deleted,
+            flushed: chain_changes.flushed,
+            refilled: refilled_sets,
             element_changes,
             generation: 0,
         }
@@ -211,8 +223,14 @@ struct ChainChanges {
     flushed: BTreeSet<String>,
 }
 
-/// Decides what happens to each chain. A chain that is no longer desired is emptied and deleted,
-/// one with other rules is emptied and written, and a new one is just written.
+/// Decides what happens to each chain.
+///
+/// There are four cases:
+///
+/// - A chain that has the desired rules already is left alone.
+/// - A chain with other rules, as after an edit of an access list, is `flushed` and `written`.
+/// - A chain that the kernel lacks, such as a new container's, is just `written`.
+/// - A chain that is no longer desired is `flushed` and `deleted`.
 fn diff_chains(
     layout: &NftTable,
     snapshot: &NftTableSnapshot,
@@ -242,7 +260,8 @@ fn diff_chains(
     }
 }
 
-/// Returns the names of the interval sets that `changes` add to or remove from.
+/// Returns the names of the interval sets, which hold address ranges, that `changes` add to or
+/// remove from.
 fn find_changed_interval_sets(layout: &NftTable, changes: &SetElementChanges) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for set in layout.sets.iter().filter(|set| set.has_ranges) {
@@ -265,11 +284,11 @@ impl fmt::Display for NftTablePatch {
             return write!(f, "write {table}");
         }
 
-        let chains = self.changed_chain_names().count();
-        let elements = self.element_changes.added.len() + self.element_changes.removed.len();
+        let chain_count = self.changed_chain_names().count();
+        let element_count = self.element_changes.added.len() + self.element_changes.removed.len();
         write!(
             f,
-            "change {chains} chains and {elements} elements of {table}"
+            "change {chain_count} chains and {element_count} elements of {table}"
         )
     }
 }

@@ -8,8 +8,15 @@
 //!
 //! The base chain marks each allowed connection with the table's current *generation*, a number,
 //! and accepts packets with that mark at once. Every patch that might forbid a connection rewrites
-//! that chain with a new generation in the same batch, so callers need not do that themselves. The
-//! old marks then no longer match, and each connection is checked once more.
+//! that chain with a new generation in the same batch, so callers need not do that themselves. For
+//! the connection from `api` to `db`, that means:
+//!
+//! - Its first packet goes through the filter rules, and the connection is marked with generation
+//!   7, say.
+//! - Once `db` has replied, its packets are accepted by that mark alone.
+//! - The user removes the entry, and the patch changes the generation to 8.
+//! - The mark 7 no longer matches, so the next packet is filtered again, and this time is not
+//!   allowed.
 //!
 //! The generation is stored in the rules rather than in a set, because a packet sees one consistent
 //! version of the rules, but may see newer set elements.
@@ -54,8 +61,10 @@ pub fn build_skip_if_allowed_nft_rules(
     let is_allowed = NftExpr::Connection(HasMark(MARK_PLACEHOLDER));
     let is_answered = NftExpr::Connection(Answered);
     let has_reserved_bits = NftExpr::Connection(HasBits(RESERVED_CONNMARK_BITS));
-    let allow = NftExpr::Connection(SetMark(MARK_PLACEHOLDER));
+    let mark_as_allowed = NftExpr::Connection(SetMark(MARK_PLACEHOLDER));
 
+    // The first rule is the shortcut, and the second runs the filter. The last two see the packets
+    // that come back from the filter, and mark the connection unless its mark has a reserved bit.
     let rules = [
         (
             "allowed since the last change",
@@ -66,7 +75,7 @@ pub fn build_skip_if_allowed_nft_rules(
             "its mark has another use",
             vec![has_reserved_bits, NftExpr::Accept],
         ),
-        ("allowed until the next change", vec![allow]),
+        ("allowed until the next change", vec![mark_as_allowed]),
     ];
     rules
         .map(|(description, terms)| NftRule { description, terms })
@@ -84,6 +93,7 @@ impl NftTablePatch {
         )
     }
 
+    /// Returns whether the patch changes nothing, and so serves just to start a new generation.
     fn is_generation_bump(&self) -> bool {
         self.is_empty()
     }
@@ -92,6 +102,7 @@ impl NftTablePatch {
     /// patch is assumed to be harmless: one that just adds set elements without verdicts. Interval
     /// sets may forbid traffic, but any change empties them first, and so counts as a deletion.
     fn may_deny_allowed_flows(&self) -> bool {
+        // A new element of a verdict map may send packets to a drop, or to a chain that drops them.
         let added = self.element_changes.added.iter();
         let mut added_values = added.flat_map(|element| &element.value);
         self.has_deletions()
@@ -110,24 +121,28 @@ impl NftTablePatch {
         if !needs_new_generation {
             return Ok(None);
         }
-        let Some(base) = self.table.find_marking_chain() else {
+        let Some(base_chain) = self.table.find_marking_chain() else {
             return Ok(None);
         };
 
         let mut patch = self.clone();
-        let rewrites_base = self.written.iter().any(|(name, _)| name == base.name);
+        // The generation is a constant in the base chain's rules, so the patch has to write that
+        // chain.
+        let rewrites_base = self.written.iter().any(|(name, _)| name == base_chain.name);
         if !rewrites_base {
             // Do not rewrite the base chain if the kernel's table lacks the rules that let marked
             // connections skip the filter. An earlier release wrote such a table, and it also lacks
             // the chain that those rules jump to.
             if !self
                 .table
-                .has_rule_in_kernel(nf, base.name, &base.rules[0])?
+                .has_rule_in_kernel(nf, base_chain.name, &base_chain.rules[0])?
             {
                 return Ok(None);
             }
-            patch.flushed.insert(base.name.into());
-            patch.written.push((base.name.into(), base.rules.clone()));
+            patch.flushed.insert(base_chain.name.into());
+            patch
+                .written
+                .push((base_chain.name.into(), base_chain.rules.clone()));
         }
 
         // Derive the table's generation from the kernel's own counter of ruleset changes. The table
@@ -159,6 +174,8 @@ impl NftTable {
         self.chains.iter().find(|chain| !chain.rules.is_empty())
     }
 
+    /// Returns whether the kernel's `chain` contains `rule`, judged by the rule's comment and its
+    /// digest.
     fn has_rule_in_kernel(
         &self,
         nf: &mut NfnetlinkSocket,

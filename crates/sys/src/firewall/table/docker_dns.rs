@@ -7,9 +7,17 @@
 //! rules are not needed, so it deletes Docker's `nat` table.
 //!
 //! That is safe only if nobody else has rules in the container, since those might rely on Docker's.
-//! An empty table, `netpipe-docker-dns`, notes the deletion. When netpipe's DNS server stops, or
-//! the container gets rules of its own, `restore_nat_rules` writes Docker's rules again, in a form
-//! that `iptables` can list.
+//! An empty table, `netpipe-docker-dns`, is the *marker* that notes the deletion. A container goes
+//! through these states of `DockerDnsNatRemovalState`:
+//!
+//! - `OnlyDockerRules`: as Docker has started it. `remove_nat_rules` deletes the rules.
+//! - `Removed`: the marker is there, and no other program has a table.
+//! - `RemovedButNeeded`: the marker is there, but someone has since added a table, as by running
+//!   `iptables` in the container.
+//! - `Unknown`: there is no marker, and the rules are missing or have company. They are left alone.
+//!
+//! When netpipe's DNS server stops, or the container gets rules of its own, `restore_nat_rules`
+//! writes Docker's rules again, in a form that `iptables` can list.
 //!
 //! Source: `setupIPTable` in Docker's libnetwork/resolver_unix.go; linux/netfilter/nf_nat.h.
 
@@ -73,6 +81,7 @@ pub fn read_nat_removal_state() -> KernelResult<DockerDnsNatRemovalState> {
     state
 }
 
+/// Does the work of `read_nat_removal_state`, on a socket that the caller may go on to use.
 fn read_nat_removal_state_on_socket(
     nf: &mut NfnetlinkSocket,
 ) -> KernelResult<DockerDnsNatRemovalState> {
@@ -82,6 +91,8 @@ fn read_nat_removal_state_on_socket(
 
     // Docker's `nat` table is itself a foreign table, that is, not netpipe's.
     let is_nat_the_only_foreign_table = foreign_table_count == 1;
+    // Docker's rules are tested before the marker, because Docker recreates them when it restarts,
+    // and the marker may then be stale.
     Ok(if has_only_docker_rules && is_nat_the_only_foreign_table {
         DockerDnsNatRemovalState::OnlyDockerRules
     } else if !was_removed {
@@ -112,11 +123,13 @@ fn has_only_docker_dns_rules(nf: &mut NfnetlinkSocket) -> KernelResult<bool> {
 
 /// Deletes Docker's DNS NAT rules, if no other program has rules in the namespace.
 ///
-/// `guard` names a table of netpipe's that keeps queries from reaching Docker's server through
-/// those rules. That table is deleted too, if the namespace is left without Docker's rules or any
-/// other program's table.
-pub fn remove_nat_rules(guard: &str) -> KernelResult<()> {
+/// `guard_table` names a table of netpipe's that keeps queries from reaching Docker's server
+/// through those rules. That table is deleted too, if the namespace is left without Docker's rules
+/// or any other program's table.
+pub fn remove_nat_rules(guard_table: &str) -> KernelResult<()> {
     let mut nf = NfnetlinkSocket::open()?;
+    // Note the ruleset's change counter before looking at the rules. If another program changes
+    // them in the meantime, the commit fails instead of deleting that program's rules.
     let generation = nf.get_ruleset_generation()?;
     let state = read_nat_removal_state_on_socket(&mut nf)?;
 
@@ -128,10 +141,12 @@ pub fn remove_nat_rules(guard: &str) -> KernelResult<()> {
         state,
         DockerDnsNatRemovalState::OnlyDockerRules | DockerDnsNatRemovalState::Removed
     );
-    if leaves_no_foreign_table && has_inet_table_named(&mut nf, guard)? {
-        changes.push(build_delete_table_request(NFPROTO_INET, guard));
+    if leaves_no_foreign_table && has_inet_table_named(&mut nf, guard_table)? {
+        changes.push(build_delete_table_request(NFPROTO_INET, guard_table));
     }
 
+    // Any deletion is committed together with the marker table, on which `restore_nat_rules`
+    // relies.
     let result = if changes.is_empty() {
         Ok(())
     } else {
@@ -171,6 +186,7 @@ pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> 
         changes.extend(build_rule_requests(server, L4Protocol::Tcp, tcp_port));
     }
 
+    // Generation 0 lets the batch apply even if the ruleset has changed since it was read.
     let any_generation = 0;
     let result = nf.commit_batch(any_generation, changes.into_iter());
     nf.close_in_background();
@@ -180,21 +196,25 @@ pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> 
 /// Builds the requests for Docker's DNS chains, and for the base chains that jump to them.
 fn build_chain_requests(server: Ipv4Addr) -> Vec<NetlinkRequest> {
     let mut batch = TableBatch::new(NftFamily::Ip, "nat");
-    for (chain, (base, hook, priority)) in DOCKER_DNS_CHAINS.into_iter().zip(NAT_BASE_CHAINS) {
+    for (docker_chain, (base_chain, hook, priority)) in
+        DOCKER_DNS_CHAINS.into_iter().zip(NAT_BASE_CHAINS)
+    {
         let template = NftChain {
             is_nat: true,
-            ..NftChain::new_base(base, hook, priority, Vec::new())
+            ..NftChain::new_base(base_chain, hook, priority, Vec::new())
         };
+        // Docker's chain is a regular one. The base chain sits at the hook, and jumps to it.
         let no_hook = None;
         let no_device = None;
-        batch.add_chain(chain, no_hook, no_device);
-        batch.add_chain(base, Some(&template), no_device);
+        batch.add_chain(docker_chain, no_hook, no_device);
+        batch.add_chain(base_chain, Some(&template), no_device);
 
+        // The jump is for packets to the server's address. The rule gets no comment (`None`).
         let offset = PacketSide::Destination.ip_header_offset(IpFamily::V4);
         let to_server = NftExpr::Header(offset, server.octets().into());
         batch.add_rule(
-            base,
-            &[to_server, NftExpr::Count, NftExpr::Jump(chain)],
+            base_chain,
+            &[to_server, NftExpr::Count, NftExpr::Jump(docker_chain)],
             None,
         );
     }
@@ -205,6 +225,7 @@ fn build_chain_requests(server: Ipv4Addr) -> Vec<NetlinkRequest> {
 /// and packets from that port appear to come from port 53.
 fn build_rule_requests(server: Ipv4Addr, transport: L4Protocol, port: u16) -> [NetlinkRequest; 2] {
     let address = std::net::IpAddr::from(server).into();
+    // Each rule matches the server's address and a port, both on the given `side` of the packet.
     let build_rule = |chain: &str, side: PacketSide, matched_port: u16, target: XtTarget| {
         nfnetlink::build_acked_nft_request(NFT_MSG_NEWRULE, NLM_F_CREATE, NFPROTO_IPV4, |body| {
             body.put_str(NFTA_TABLE, "nat");
@@ -226,12 +247,14 @@ fn build_rule_requests(server: Ipv4Addr, transport: L4Protocol, port: u16) -> [N
     ]
 }
 
-/// An xtables target, such as DNAT.
+/// An xtables target, such as DNAT: an action in iptables' own binary form, wrapped in an nf_tables
+/// rule.
 struct XtTarget {
     name: &'static str,
     /// The version of the layout of `info`. iptables can list only the revisions that it writes
     /// itself.
     revision: u32,
+    /// The target's options, as the bytes of a C struct.
     info: Vec<u8>,
 }
 

@@ -6,11 +6,16 @@
 //! expressions, so a snapshot holds just the comments of each chain, along with the sets and their
 //! elements.
 //!
-//! A small table, which is replaced as a whole when it differs, is read at once by
-//! `NftTableSnapshot::read`. A large table is *patched* chain by chain, and is read in parts
-//! through `OpenNftTable`, so that starting one container need not read the chains of all others.
-//! Its sets and base chains are called its *layout*. If they are damaged, a patch cannot help, and
-//! `read_snapshot` returns `None`.
+//! There are two ways to read a table:
+//!
+//! - `NftTableSnapshot::read` is for a small table, which is replaced as a whole when it differs.
+//!   It reads all rules in one dump.
+//! - `OpenNftTable` is for a large table, which is *patched* chain by chain. It reads single chains
+//!   or elements, so that starting one container need not read the chains of all others. Its
+//!   `read_snapshot` reads them all.
+//!
+//! A large table's sets and base chains are called its *layout*. If they are damaged, a patch
+//! cannot help, and `read_snapshot` returns `None`.
 //!
 //! `AgentRecheck` says whether changes made through a socket make netpipe's daemon check the
 //! firewall. It matters only if the open table is later written.
@@ -64,6 +69,8 @@ impl NftTableSnapshot {
         };
 
         let mut snapshot = Self::default();
+        // Group the table's rules by their chain. An empty chain has no rule, and so does not
+        // appear.
         let parse_rule = |rule: AttributeReader<'_>| {
             Some((
                 rule.find_str(NFTA_RULE_CHAIN)?.into(),
@@ -89,7 +96,8 @@ impl NftTableSnapshot {
         Ok(Some(snapshot))
     }
 
-    /// Returns whether the table has an owner mark that differs from `owner`.
+    /// Returns whether the table's comment names an owner other than `owner`. A table without a
+    /// comment does not count.
     pub fn has_other_owner(&self, owner: &str) -> bool {
         self.owner
             .as_ref()
@@ -115,6 +123,7 @@ impl OpenNftTable {
         Self::open_in_family(NftFamily::Inet, name, AgentRecheck::Skip)
     }
 
+    /// Like `open`, but for any family, and with a choice of whether later writes alert the daemon.
     pub(super) fn open_in_family(
         family: NftFamily,
         name: &'static str,
@@ -158,6 +167,8 @@ impl OpenNftTable {
     /// Returns `None` if the table is dormant, a set of `layout` is missing or differs, or a
     /// chain's hook differs from `layout`.
     pub fn read_snapshot(&mut self, layout: &NftTable) -> KernelResult<Option<NftTableSnapshot>> {
+        // A kernel set that `layout` does not define in the same way is skipped, so a missing or
+        // altered set makes the list too short.
         let find_in_layout = |kernel_set: AttributeReader<'_>| {
             layout
                 .sets
@@ -185,6 +196,7 @@ impl OpenNftTable {
             snapshot.chains.insert(chain.name, comments);
         }
 
+        // Sets with timeouts hold passing state, so their elements are left out.
         for set in matching_sets.into_iter().filter(|set| !set.expires) {
             snapshot.elements.extend(self.read_set_elements(set)?);
         }
@@ -200,6 +212,8 @@ impl OpenNftTable {
         Ok(exists.then_some(comments))
     }
 
+    /// Lists the comments of a chain's rules. Unlike `read_rule_comments`, this treats a missing
+    /// chain as empty.
     fn list_rule_comments(&mut self, chain: &str) -> KernelResult<Vec<String>> {
         self.reader()
             .list_rules(chain, &|rule| Some(parse_rule_comment(rule)))
@@ -221,9 +235,9 @@ impl OpenNftTable {
         set: &NftSet,
         key: &[NftValue],
     ) -> KernelResult<Option<SetElement>> {
-        let key = |attrs: &mut AttributeWriter| encode_concatenated_values(key, attrs);
+        let write_key = |attrs: &mut AttributeWriter| encode_concatenated_values(key, attrs);
         let decode = |element: AttributeReader<'_>| set.parse_element(element);
-        self.reader().get_set_element(&set.name, key, &decode)
+        self.reader().get_set_element(&set.name, write_key, &decode)
     }
 
     /// Returns the packet count of the chain's first rule that has a counter, or 0 if there is
@@ -287,6 +301,7 @@ fn has_hook_of_layout(chain: AttributeReader<'_>, name: &str, layout: &NftTable)
         .find_chain(name)
         .and_then(|base| base.hook)
         .map(|(hook, priority)| (hook as u32, priority, NF_ACCEPT));
+    // For a regular chain, both sides are `None`.
     actual == expected
 }
 

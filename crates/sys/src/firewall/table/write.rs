@@ -7,7 +7,11 @@
 //!
 //! A kernel may lack a module that some rule needs, such as `nft_connlimit`, and then rejects the
 //! whole batch. A container should still get its network, just without that limit. So `apply` tries
-//! again with such rules replaced by harmless counters.
+//! again with such rules replaced by harmless counters. Each attempt takes two steps:
+//!
+//! - `apply_without_features` opens the socket, and extends the patch if allowed connections must
+//!   be filtered again.
+//! - `build_and_commit_batch` puts the requests in the order that the kernel needs, and sends them.
 //!
 //! The *agent*, netpipe's daemon, checks the firewall again when it is notified of a change. Small,
 //! frequent patches are sent in a way that it ignores.
@@ -25,60 +29,6 @@ use crate::firewall::nft_expr::NftExpr;
 use crate::firewall::set::{NftSet, SetElementChanges};
 use crate::firewall::uapi::NFT_MSG_NEWOBJ;
 use crate::netlink::KernelResult;
-
-/// An nf_tables feature that a kernel may lack.
-#[derive(Clone, Copy)]
-enum OptionalFeature {
-    Limits,
-    HeaderRewrite,
-    ConntrackHelper,
-    Reject,
-}
-
-impl OptionalFeature {
-    const ALL: [Self; 4] = [
-        Self::Limits,
-        Self::HeaderRewrite,
-        Self::ConntrackHelper,
-        Self::Reject,
-    ];
-
-    fn is_needed_by(self, rule: &NftRule) -> bool {
-        rule.terms.iter().any(|term| match self {
-            Self::Limits => term.is_rate_or_conn_limit(),
-            Self::HeaderRewrite => term.is_header_rewrite(),
-            Self::ConntrackHelper => term.conntrack_helper().is_some(),
-            Self::Reject => term.is_reject(),
-        })
-    }
-}
-
-/// The `omitted_features` with which every rule is written as it is.
-const OMIT_NOTHING: &[OptionalFeature] = &[];
-
-/// Returns whether `errno` may mean that the kernel lacks a feature. The kernel refuses header
-/// rewrites with `EPERM`.
-fn errno_may_mean_missing_feature(errno: i32, has_rewrites: bool) -> bool {
-    matches!(errno, libc::ENOENT | libc::EOPNOTSUPP) || (errno == libc::EPERM && has_rewrites)
-}
-
-fn needs_any_feature(rule: &NftRule, features: &[OptionalFeature]) -> bool {
-    features.iter().any(|feature| feature.is_needed_by(rule))
-}
-
-/// Returns the non-empty subsets of `features` in the order `a`, `b`, `ab`, `c`, `ac` and so on.
-fn non_empty_subsets(features: &[OptionalFeature]) -> Vec<Vec<OptionalFeature>> {
-    let mut subsets: Vec<Vec<OptionalFeature>> = Vec::new();
-    for &feature in features {
-        let earlier_subsets = subsets.clone();
-        subsets.push(vec![feature]);
-        for mut subset in earlier_subsets {
-            subset.push(feature);
-            subsets.push(subset);
-        }
-    }
-    subsets
-}
 
 impl NftTablePatch {
     /// Applies the patch. The agent is notified only if the patch recreates the table.
@@ -107,6 +57,7 @@ impl NftTablePatch {
                 return Ok(());
             }
         }
+        // Omitting features did not help, so report the error of the first, complete attempt.
         Err(error)
     }
 
@@ -130,12 +81,16 @@ impl NftTablePatch {
         // again (see `connmark_cache`).
         let extended_patch = self.with_next_generation(&mut nf)?;
         let patch = extended_patch.as_ref().unwrap_or(self);
+        // An empty patch has nothing to send, unless it is to create a table without rules or
+        // elements.
         if patch.is_empty() && !patch.recreates_table {
             return Ok(());
         }
         patch.build_and_commit_batch(nf, omitted_features)
     }
 
+    /// Sends the patch as one atomic batch. The order of its requests matters, because the kernel
+    /// refuses to refer to a missing object, or to delete one that is in use.
     fn build_and_commit_batch(
         &self,
         mut nf: NfnetlinkSocket,
@@ -167,13 +122,14 @@ impl NftTablePatch {
         self.add_chains_and_rules(&mut batch, omitted_features);
 
         // An element's verdict may refer to a chain, so add elements after creating chains, and
-        // before deleting chains.
+        // before deleting chains. The elements get no timeout (`None`).
         batch.add_elements(&self.element_changes.added, None);
         for name in &self.deleted {
             batch.delete_chain(name);
         }
 
         let result = batch.commit(&mut nf);
+        // Closing the socket is slow after a deletion, so do not wait for it.
         if self.has_deletions() {
             nf.close_in_background();
         }
@@ -186,6 +142,8 @@ impl NftTablePatch {
         batch: &mut TableBatch<'_>,
         omitted_features: &[OptionalFeature],
     ) {
+        // Look just at the rules that are written in full, because a stand-in counter refers to
+        // nothing.
         let terms: Vec<&NftExpr> = self
             .rules_to_write()
             .filter(|rule| !needs_any_feature(rule, omitted_features))
@@ -223,6 +181,8 @@ impl NftTablePatch {
         for (name, _) in &self.written {
             // A chain that is being flushed exists already.
             if !self.flushed.contains(name) {
+                // A chain that the layout defines gets its hook from there. `None` binds it to no
+                // device.
                 batch.add_chain(name, self.table.find_chain(name), None);
             }
         }
@@ -230,6 +190,8 @@ impl NftTablePatch {
         for (name, rules) in &self.written {
             let comments = self.table.rule_comments_with_digest(name, rules);
             for (rule, comment) in rules.iter().zip(comments) {
+                // A stand-in counter keeps the real rule's comment, so that later comparisons find
+                // no difference.
                 let terms = if needs_any_feature(rule, omitted_features) {
                     vec![NftExpr::Count]
                 } else {
@@ -242,6 +204,65 @@ impl NftTablePatch {
             }
         }
     }
+}
+
+/// An nf_tables feature that a kernel may lack.
+#[derive(Clone, Copy)]
+enum OptionalFeature {
+    /// Rate limits and connection limits (`nft_limit`, `nft_connlimit`).
+    Limits,
+    /// Changing a header field, such as the TTL, which recent kernels refuse in a user namespace.
+    HeaderRewrite,
+    /// Assigning a conntrack helper, which follows a protocol such as FTP.
+    ConntrackHelper,
+    /// Answering a packet with an ICMP error or a TCP reset (`nft_reject_inet`).
+    Reject,
+}
+
+impl OptionalFeature {
+    const ALL: [Self; 4] = [
+        Self::Limits,
+        Self::HeaderRewrite,
+        Self::ConntrackHelper,
+        Self::Reject,
+    ];
+
+    fn is_needed_by(self, rule: &NftRule) -> bool {
+        rule.terms.iter().any(|term| match self {
+            Self::Limits => term.is_rate_or_conn_limit(),
+            Self::HeaderRewrite => term.is_header_rewrite(),
+            Self::ConntrackHelper => term.conntrack_helper().is_some(),
+            Self::Reject => term.is_reject(),
+        })
+    }
+}
+
+/// The `omitted_features` with which every rule is written as it is.
+const OMIT_NOTHING: &[OptionalFeature] = &[];
+
+/// Returns whether `errno` may mean that the kernel lacks a feature. The kernel refuses header
+/// rewrites with `EPERM`.
+fn errno_may_mean_missing_feature(errno: i32, has_rewrites: bool) -> bool {
+    matches!(errno, libc::ENOENT | libc::EOPNOTSUPP) || (errno == libc::EPERM && has_rewrites)
+}
+
+fn needs_any_feature(rule: &NftRule, features: &[OptionalFeature]) -> bool {
+    features.iter().any(|feature| feature.is_needed_by(rule))
+}
+
+/// Returns the non-empty subsets of `features` in the order `a`, `b`, `ab`, `c`, `ac` and so on.
+fn non_empty_subsets(features: &[OptionalFeature]) -> Vec<Vec<OptionalFeature>> {
+    let mut subsets: Vec<Vec<OptionalFeature>> = Vec::new();
+    // Each feature adds itself alone, and then itself combined with each subset so far.
+    for &feature in features {
+        let earlier_subsets = subsets.clone();
+        subsets.push(vec![feature]);
+        for mut subset in earlier_subsets {
+            subset.push(feature);
+            subsets.push(subset);
+        }
+    }
+    subsets
 }
 
 impl NftTable {
@@ -287,6 +308,7 @@ impl SetElementChanges {
         self.apply_in_family(NftFamily::Inet, table, recheck)
     }
 
+    /// Like `apply`, but for a table of any family.
     pub fn apply_in_family(
         &self,
         family: NftFamily,
@@ -313,6 +335,7 @@ impl NftFamily {
     /// Returns whether the kernel supports a table of this family with a rule made of `terms`. An
     /// error that does not indicate missing support, such as EPERM, gives `true`.
     pub fn supports_exprs(self, terms: &[NftExpr]) -> bool {
+        // Describe a throwaway table. The kernel validates it in a dry run, and does not create it.
         let chain = NftChain::new_base("trial", NfHook::Output, 0, Vec::new());
         let mut batch = TableBatch::new(self, "netpipe-trial");
         batch.add_table(Some(""));
@@ -326,6 +349,8 @@ impl NftFamily {
         match outcome {
             Ok(_) => true,
             Err(error) => {
+                // `ENOENT` is the kernel's answer to an expression or chain type that it does not
+                // have.
                 let is_unsupported = error.errno == libc::ENOENT || is_nftables_unsupported(&error);
                 !is_unsupported
             }
