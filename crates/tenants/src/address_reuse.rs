@@ -11,8 +11,14 @@
 //! revision that it has applied, and the block is lifted when `h2` reaches the revision of the
 //! release. The blocks are saved in a file on this host, the *blocklist*.
 //!
-//! Start at `block_for_lagging_hosts`; `unblock_caught_up_hosts` lifts the blocks.
-//! docs/design/access.md explains the design.
+//! A block comes and goes through these functions:
+//!
+//! - `block_for_lagging_hosts` adds it, before the new container's link is created. Start there.
+//! - `unblock_caught_up_hosts` lifts it when the other host has caught up, or has left the fabric.
+//! - `unblock_ip_traffic_if_same_owner` lifts it if the container turns out to be the previous
+//!   owner, as after `docker restart`.
+//!
+//! `docs/design/access.md` explains the design.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -84,7 +90,7 @@ pub(crate) fn block_for_lagging_hosts(
     add_blocks(ctx, new_blocks)?;
 
     // Check the blocked hosts again now: one may have caught up since its progress was read, and
-    // the agent would not check that host again.
+    // the agent, netpipe's daemon, would not check that host again.
     unblock_caught_up_hosts(ctx)?;
     Ok(true)
 }
@@ -142,6 +148,7 @@ fn update_services_if_this_host_lags(
     progress: &AppliedRevisionsByHost,
     release: &AddressRelease,
 ) -> Result<()> {
+    // A release on this host needs no update, because this host has carried it out itself.
     if release.owners.host != ctx.host && is_behind(progress, &ctx.host, release.revision) {
         services::converge_all_routers(ctx)?;
     }
@@ -166,8 +173,13 @@ fn add_blocks(ctx: &Context, blocks: Vec<Block<'_>>) -> Result<()> {
     Ok(())
 }
 
-/// Returns the last release of `ip`, or `None` if no previous owner is on record. During a store
-/// outage, the release's revision is `Revision::MAX`, so every host counts as lagging.
+/// Returns the last release of `ip`, or `None` if no previous owner is on record.
+///
+/// There are three cases, which differ in the revision that other hosts must reach:
+///
+/// - The store is unreachable: `Revision::MAX`, so every host counts as lagging.
+/// - The store has a record of the release: that record's revision.
+/// - The store has no such record, but has just been restored: `FIRST_REVISION`.
 fn find_release(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -207,6 +219,7 @@ fn read_pre_outage_owner(
     record: &AttachmentRecord,
     ip: IpAddr,
 ) -> Option<AttachmentRecord> {
+    // Two lookups are needed: the address's record names its owner, whose record has the details.
     let address_key = keys::address_key(record.network.as_ref()?, ip);
     let address_value = read_pre_outage_value(ctx, &address_key)?;
     let address = decode::<AddressRecord>(&address_key, &address_value).ok()?;
@@ -223,6 +236,8 @@ fn read_pre_outage_value(ctx: &Context, key: &[u8]) -> Option<Vec<u8>> {
 /// Returns whether `host` has yet to learn how the containers of other hosts have changed, up to
 /// the store revision `revision`.
 fn is_behind(progress: &AppliedRevisionsByHost, host: &str, revision: Revision) -> bool {
+    // `members` is the revision up to which the host has applied the changes to other hosts'
+    // containers.
     progress.revisions_of_host(host).members < revision
 }
 
@@ -329,10 +344,10 @@ pub(crate) fn unblock_ip_traffic_if_same_owner(
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<bool> {
-    let blocked = read_reused_ip_blocklist_file(ctx)?;
+    let blocklist = read_reused_ip_blocklist_file(ctx)?;
     let mut regained_addresses = Vec::new();
     for (tenant, ip) in record.tenant_addresses() {
-        let is_blocked = blocked
+        let is_blocked = blocklist
             .get(tenant)
             .is_some_and(|addresses| addresses.contains_key(&ip));
         if !is_blocked {
@@ -390,6 +405,8 @@ pub fn unblock_caught_up_hosts(ctx: &Context) -> Result<bool> {
                     .freed_address_record(tenant, *ip)?
                     .map_or(FIRST_REVISION, |(_, revision)| revision);
                 let lagging_hosts = hosts_behind_revision(ctx, &progress, revision)?;
+                // Keep just the hosts that still lag. One that has left the fabric is not listed at
+                // all.
                 hosts.retain(|host, _| lagging_hosts.contains_key(host));
             }
         }
@@ -430,6 +447,7 @@ fn edit_blocklist_file_and_sync_routers(
     let forwards =
         managed_networks.build_port_forwards(&ctx.registry()?.attachments_publishing_ports()?);
     let mut changes = Vec::new();
+    // Include the tenants of the old list too, because their last block may just have been lifted.
     for tenant in BTreeSet::from_iter(before.keys().chain(blocklist.keys())) {
         changes.extend(router::compare::plan_table_if_router_exists(
             ctx,
@@ -439,6 +457,7 @@ fn edit_blocklist_file_and_sync_routers(
         )?);
     }
 
+    // With `None`, a planning failure is an error for every network.
     ConvergePlan::from(changes).apply(ctx, None)?;
     Ok(true)
 }

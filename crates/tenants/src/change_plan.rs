@@ -6,9 +6,14 @@
 //! `ConvergePlan` with one `PlannedChange`, which has a sentence for the user and a step that adds
 //! the route. `netpipe check` reports the sentences, and a repair runs the steps.
 //!
-//! A change may have an error instead of steps, because it could not be planned. Such an error does
-//! not hold up the other changes. If it concerns a network that the caller is not working on, it
-//! can be reduced to a warning.
+//! One change may fail without the others. What follows depends on how it fails:
+//!
+//! - It could not be planned, and so has an error instead of steps. The other changes run, and the
+//!   error is returned afterwards.
+//! - It could not be planned, but concerns a network that the caller is not working on. That is
+//!   just a warning.
+//! - A step fails. The plan stops there.
+//! - A step fails because its container has vanished meanwhile. That is ignored.
 //!
 //! Start at `ConvergePlan::apply`, which also saves on disk what a later command needs to clean up
 //! after a crash.
@@ -35,9 +40,11 @@ pub(crate) type NetworksWithFatalErrors<'a> = Option<&'a [NetworkName]>;
 #[derive(Debug, Default)]
 pub struct ConvergePlan {
     pub(crate) changes: Vec<PlannedChange>,
-    /// What NAT's undo state file contains before and after this plan is applied. That file lists
-    /// what NAT has changed on the host's other links, so that it can be taken back. `None` means
-    /// that there is no such file.
+    /// What NAT's undo state file contains before and after this plan is applied, or `None` if
+    /// there is no such file.
+    ///
+    /// That file lists what NAT has changed on the host's other links, so that it can be taken
+    /// back.
     pub(crate) nat_undo_states: [Option<NatUndoState>; 2],
 }
 
@@ -78,6 +85,8 @@ impl ConvergePlan {
         self.changes
             .into_iter()
             .flat_map(|change| change.steps)
+            // `steps` is a `Result`. The `flat_map` above drops the errors, and this flattens the
+            // lists of steps.
             .flatten()
             .map(|step| step.to_shell_command(""))
             .collect()
@@ -106,6 +115,7 @@ impl ConvergePlan {
         }
 
         apply_with_flow_cleanup_journal(ctx, self.changes, fatal_networks)?;
+        // The old objects are gone now, so the file can shrink to the new state.
         if after != merged {
             NatUndoState::write_or_remove(ctx, after.as_ref())?;
         }
@@ -144,6 +154,8 @@ impl PlannedChange {
         Self::new(description, vec![netns.wrap_step(step)])
     }
 
+    /// Creates the change that adds `item`, an object such as a route or an address that the
+    /// namespace lacks.
     pub(crate) fn for_missing_object(netns: &HostOrRouterNetns, item: &NetnsConfigObject) -> Self {
         Self::from_step(
             item.format_missing_message(),
@@ -152,6 +164,8 @@ impl PlannedChange {
         )
     }
 
+    /// Creates the change that deletes `item`, an object that the namespace has but should not
+    /// have.
     pub(crate) fn for_extra_object(netns: &HostOrRouterNetns, item: &NetnsConfigObject) -> Self {
         let description = format!("no record requires {item}");
         Self::from_step(description, netns, RouterStep::Del(item.clone()))
@@ -191,6 +205,7 @@ impl PlannedChange {
         })
     }
 
+    /// Returns whether any `RouterStep` of this change satisfies `predicate`.
     fn has_step(&self, predicate: fn(&RouterStep) -> bool) -> bool {
         self.steps
             .iter()
@@ -237,6 +252,7 @@ fn apply_with_flow_cleanup_journal(
     outcome
 }
 
+/// Runs the steps of each change, and returns the first fatal planning error at the end.
 fn run_steps_of_changes(
     ctx: &Context,
     changes: Vec<PlannedChange>,
@@ -277,21 +293,6 @@ fn run_steps_unless_port_vanished(executor: &mut Executor<'_>, steps: &[Step]) -
     Ok(())
 }
 
-/// Returns the sysctls in `desired` that already have the desired value in this thread's network
-/// namespace. An optional sysctl that cannot be read counts as set.
-pub(crate) fn find_sysctls_already_set(
-    desired: &BTreeSet<NetnsConfigObject>,
-) -> BTreeSet<NetnsConfigObject> {
-    let is_set = |item: &&NetnsConfigObject| match item {
-        NetnsConfigObject::Setting { key, value, .. } => sysctl::get(key).map_or_else(
-            || NetnsConfigObject::is_optional_sysctl(key),
-            |current| current == *value,
-        ),
-        _ => false,
-    };
-    desired.iter().filter(is_set).cloned().collect()
-}
-
 /// Returns whether the steps configure a container's port on a router, and that port no longer
 /// exists. The kernel deletes the port together with the container's namespace, and no lock
 /// prevents that.
@@ -312,8 +313,25 @@ fn is_for_vanished_container_port(steps: &[Step]) -> bool {
         return false;
     };
 
-    let Ok(Some(mut router)) = RouterNetnsHandle::open(router) else {
+    // If the router cannot be opened, nothing shows that the port is gone, so the failure stands.
+    let Ok(Some(mut router_handle)) = RouterNetnsHandle::open(router) else {
         return false;
     };
-    matches!(links::find(&mut router.netlink, port), Ok(None))
+    matches!(links::find(&mut router_handle.netlink, port), Ok(None))
+}
+
+/// Returns the sysctls in `desired` that already have the desired value in this thread's network
+/// namespace. An optional sysctl that cannot be read counts as set.
+pub(crate) fn find_sysctls_already_set(
+    desired: &BTreeSet<NetnsConfigObject>,
+) -> BTreeSet<NetnsConfigObject> {
+    let is_set = |item: &&NetnsConfigObject| match item {
+        // A `Setting` is a sysctl. Objects of any other kind are left out of the result.
+        NetnsConfigObject::Setting { key, value, .. } => sysctl::get(key).map_or_else(
+            || NetnsConfigObject::is_optional_sysctl(key),
+            |current| current == *value,
+        ),
+        _ => false,
+    };
+    desired.iter().filter(is_set).cloned().collect()
 }

@@ -9,9 +9,17 @@
 //! the namespace through which the hosts reach each other.
 //!
 //! Comparing everything at each container's start would be slow, so the caller says in a
-//! `ConvergeScope` what has happened, and only the affected parts are compared. The functions here
-//! that converge something return whether anything changed. Start at `converge`, or at
-//! `plan_component_convergence`, which just lists the differences.
+//! `ConvergeScope` what has happened, and only the affected parts are compared. A container's
+//! attachment, for example, passes through these scopes:
+//!
+//! - `ForRequest`: before anything is recorded, the network's gateway must exist.
+//! - `NewAttachments`: the record is written, and the rules must be ready before the link is.
+//! - `Linked`: the link exists now.
+//! - `Leaving`: the link is about to be removed, so services stop using the container.
+//! - `Attachments`: the record has been changed or deleted.
+//!
+//! The functions here that converge something return whether anything changed. Start at `converge`,
+//! or at `plan_component_convergence`, which just lists the differences.
 //!
 //! The order matters. The hub's rules are installed before any tunnel, and before NAT, which would
 //! otherwise let a container send with this host's address. NAT's rules keep the uplinks away from
@@ -143,6 +151,7 @@ pub fn plan_convergence_to_depth(
     component: &ConvergeComponentId,
     depth: ComparisonDepth,
 ) -> Result<ConvergePlan> {
+    // The policy `None` is the default one, which compares the whole router.
     let policy = match depth {
         ComparisonDepth::Skeleton => RouterCreateOrRemovePolicy::SkeletonOnly,
         ComparisonDepth::Full => RouterCreateOrRemovePolicy::None,
@@ -168,6 +177,7 @@ pub fn plan_convergence_to_depth(
             host_member::compare::plan_host_filter_and_route_changes(ctx)?.into()
         }
         ConvergeComponentId::Router(name) => {
+            // The empty list says that no network has just been removed.
             router::compare::plan_router_changes(ctx, &read_networks()?, name, &[], policy)?.into()
         }
     })
@@ -186,6 +196,8 @@ pub fn converge(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
     Ok(converge_without_journal_recovery(ctx, scope)? || has_cleaned_up)
 }
 
+/// Does the work of `converge` after the journal is dealt with, by choosing the function for
+/// `scope`.
 fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
     match scope {
         ConvergeScope::Host => converge_whole_host(ctx),
@@ -271,6 +283,7 @@ fn converge_after_host_routing_change(ctx: &Context) -> Result<bool> {
 fn converge_new_attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
     // For new attachments, their networks' default access lists count too.
     let are_new = true;
+    // The steps run in this order. An array is used instead of `||`, so that none is skipped.
     let changed = [
         create_missing_routers(ctx, records)?,
         converge_host_member_if_affected(ctx, records)?,
@@ -330,6 +343,7 @@ fn update_remote_container_routes(
         if let MeshChange::Route(ip, route) = change {
             let result =
                 overlay::set_or_delete_remote_container_route(&router, *ip, route.as_ref());
+            // `and` keeps the first error, and the loop goes on.
             outcome = outcome.and(result.map(|()| true));
         }
     }
@@ -357,6 +371,7 @@ pub fn wait_for_running_commands(ctx: &Context, component: &ConvergeComponentId)
         .collect();
     drop(ctx.lock_links(&mut ctx.open_host_netlink()?, &links)?);
 
+    // Taking the locks and releasing them at once waits for whoever holds them.
     lock_and_read_networks(ctx, tenant, &[]).map(drop)
 }
 
@@ -451,6 +466,8 @@ fn remove_idle_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
         Vec::from_iter(networks.map(|(name, spec)| (name.clone(), spec.clone())));
     let router = lookup::open_router_netns(ctx, tenant)?;
     let number = managed_networks.tenants.remove(tenant);
+    // The router's conntrack statistics vanish with it, so note first whether it has hit its
+    // connection limit.
     if let (Some(router), Some(number)) = (router, number) {
         router::connection_limit::remember_if_limit_was_hit(&router, number);
     }
@@ -588,21 +605,28 @@ fn can_skip_router_repair(ctx: &Context, tenant: Option<&TenantName>) -> Result<
     }
 }
 
-/// Converges NAT and the routers after network records have changed. A network that moves to
-/// another tenant is removed from its old router first.
+/// Converges NAT and the routers after network records have changed.
+///
+/// There are three cases:
+///
+/// - Networks were added or edited: their gateway is updated.
+/// - Networks were removed: their old gateway is updated.
+/// - Networks have moved to another tenant: first the old gateway is updated, and then the new one.
 fn converge_changed_networks(
     ctx: &Context,
     before: &[NamedNetworkSpec],
     after: &[NamedNetworkSpec],
 ) -> Result<bool> {
     let is_managed = |(_, spec): &&NamedNetworkSpec| spec.is_managed();
-    let [mut removed_networks, new_networks] =
+    let [mut old_networks, new_networks] =
         [before, after].map(|networks| Vec::from_iter(networks.iter().filter(is_managed).cloned()));
 
     // Update the old tenant's router, or the host's NAT, if the networks have left it.
     let mut changed = false;
+    // `new_tenant` is `None` if no managed network remains, and `Some(None)` for networks without a
+    // tenant.
     let new_tenant = new_networks.first().map(|(_, spec)| &spec.tenant);
-    if let Some((_, old)) = removed_networks.first()
+    if let Some((_, old)) = old_networks.first()
         && Some(&old.tenant) != new_tenant
     {
         changed = converge_gateway(
@@ -610,11 +634,12 @@ fn converge_changed_networks(
             GatewayUpdate {
                 tenant: old.tenant.as_ref(),
                 fatal_networks: NO_NETWORK_FATAL,
-                removed_networks: &removed_networks,
+                removed_networks: &old_networks,
                 policy: RouterCreateOrRemovePolicy::Force,
             },
         )?;
-        removed_networks.clear();
+        // The old gateway has dealt with these networks, so the new one need not.
+        old_networks.clear();
     }
 
     // Update the router or the NAT that has the networks now.
@@ -625,7 +650,7 @@ fn converge_changed_networks(
             GatewayUpdate {
                 tenant: tenant.as_ref(),
                 fatal_networks: Some(&names),
-                removed_networks: &removed_networks,
+                removed_networks: &old_networks,
                 policy: RouterCreateOrRemovePolicy::Force,
             },
         )?;
@@ -676,13 +701,13 @@ fn create_missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
 /// are updated before the host, so that the host forwards nothing to a port that a router does not
 /// know yet.
 fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
-    let records: Vec<_> = records
+    let publishing_records: Vec<_> = records
         .iter()
         .filter(|record| attachment_publishes_ports(record))
         .flat_map(|record| [Some(*record), record.replaces.as_deref()])
         .flatten()
         .collect();
-    let tenants = BTreeSet::from_iter(records.iter().map(|record| &record.tenant));
+    let tenants = BTreeSet::from_iter(publishing_records.iter().map(|record| &record.tenant));
     if tenants.is_empty() {
         return Ok(false);
     }
@@ -694,10 +719,14 @@ fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
 
     // Plan the routers' changes.
     let mut changes = Vec::new();
+    // `flatten` skips the attachments without a tenant, which have no router.
     for tenant in tenants.into_iter().flatten() {
         // A port that is published on every host of a fabric needs extra rules, with which the
         // router answers through the host that the client has connected to.
-        if records.iter().any(|record| record.has_fabric_ports()) {
+        if publishing_records
+            .iter()
+            .any(|record| record.has_fabric_ports())
+        {
             changes.extend(fabric_ports::plan_ingress_setup_or_teardown(
                 ctx,
                 &managed_networks,
@@ -716,6 +745,8 @@ fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
     // reach a published port through the host's address.
     reservation_sockets::sync_sockets_with_published_ports(ctx, &published)?;
     let with_elements = false;
+    // That DNAT matters just if the host is itself a member of a tenant's network, which this table
+    // shows.
     if nft_diff::read_table(host_member::desired::TABLE_NAME, with_elements)?.is_some() {
         changes.extend(host_member::compare::plan_host_gateway_dnat_changes(ctx, &[])?.changes);
     }
@@ -727,6 +758,7 @@ fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
     } else {
         ConvergePlan::from(changes).apply(ctx, ALL_NETWORKS_FATAL)?
     };
+    // The routers are ready, so the host can now forward the ports to them.
     let nat_plan = nat::compare::plan_published_port_changes(
         ctx,
         &managed_networks,
@@ -781,6 +813,7 @@ fn converge_gateway(ctx: &Context, update: GatewayUpdate<'_>) -> Result<bool> {
     // NAT's rules contain.
     let range_changed = uplink_addressing::choose_and_store_range(ctx, &mut managed_networks)?;
 
+    // If the caller names networks whose failures are fatal, those are the ones being set up.
     let new_networks = fatal_networks.unwrap_or_default();
     warn_of_host_local_vlans(ctx, &managed_networks, new_networks);
 
@@ -873,6 +906,8 @@ fn lock_and_read_networks(
     let managed_networks = lookup::read_managed_networks(ctx)?;
     let number = tenant.and_then(|name| managed_networks.tenants.get(name));
     let uplink = number.copied().map(names::host_uplink_ifname);
+    // The links to lock are the networks' bridges, including those of removed networks, and the
+    // host's end of the tenant's uplink.
     let links = removed_networks
         .iter()
         .map(|(_, spec)| spec)
@@ -908,6 +943,8 @@ fn plan_full_nat_changes(
     nat::compare::plan_nat_changes(ctx, managed_networks, full_comparison)
 }
 
+/// Applies the planned changes of a tenant's router, and compares a newly created access list table
+/// once more.
 fn apply_tenant_router_changes(
     ctx: &Context,
     tenant: &TenantName,

@@ -8,9 +8,13 @@
 //! host just forwards the connection over the router's *uplink*, a veth pair, and sees the router's
 //! address and port 8080. The rule no longer matches, and the port is open.
 //!
-//! To detect that, the host's firewall is simulated for two connections: the real one, and a
-//! *direct* one to the container's own address and port. A rule that may drop the direct connection
-//! but not the real one is bypassed.
+//! To detect that, the host's firewall is simulated for up to three connections, called *flows*:
+//!
+//! - The *published* flow is the real one, to the router's address and port 8080.
+//! - The *direct* flow goes to the container's own address and port 80. A rule that may drop this
+//!   flow, but not the published one, is bypassed.
+//! - The published flow once more, but towards a link with a dummy name. If that meets fewer drop
+//!   rules, the administrator has a rule for the uplinks, and needs no warning.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -32,9 +36,11 @@ pub(crate) fn translated_protocol_and_port(forward: &PortForward) -> FlowProtoco
     }
 }
 
-/// Finds a firewall rule that a published port bypasses, and returns the rule's chain. Such a rule
-/// may drop a connection addressed directly to the container, but does not match `flow`. `flow` is
-/// the connection as the host sees it, and `router_forward` is the router's DNAT entry for it.
+/// Finds a firewall rule that a published port bypasses, and returns the rule's chain.
+///
+/// Such a rule may drop a connection addressed directly to the container, but does not match
+/// `flow`. `flow` is the connection as the host sees it, and `router_forward` is the router's DNAT
+/// entry for it.
 ///
 /// Returns `None` if a rule for the uplinks may drop `flow`, because the administrator has then
 /// accounted for tenants.
@@ -44,20 +50,21 @@ pub(crate) fn find_chain_with_bypassed_rule(
     router_forward: &PortForward,
 ) -> Result<Option<String>> {
     // Leave the client's address open, so that a rule counts whichever clients it is meant for.
-    let flow = SimulatedFlow {
+    let published_flow = SimulatedFlow {
         has_any_source: true,
         ..flow.clone()
     };
     let published_drops = DropRules {
-        reachable: find_reachable_drops(simulator, &flow)?,
-        matching: find_matching_drops(simulator, &flow)?,
+        reachable: find_reachable_drops(simulator, &published_flow)?,
+        matching: find_matching_drops(simulator, &published_flow)?,
     };
 
-    let Some(chain) = find_direct_only_drop(simulator, &flow, router_forward, &published_drops)?
+    let Some(chain) =
+        find_direct_only_drop(simulator, &published_flow, router_forward, &published_drops)?
     else {
         return Ok(None);
     };
-    if has_rule_for_uplinks(simulator, flow, published_drops.matching)? {
+    if has_rule_for_uplinks(simulator, published_flow, published_drops.matching)? {
         return Ok(None);
     }
     Ok(Some(chain))
@@ -72,10 +79,10 @@ struct DropRules {
 }
 
 /// Returns the chain of a rule that may drop a connection addressed directly to the container, but
-/// is not among `published_drops`, the rules for `flow`.
+/// is not among `published_drops`, the rules for `published_flow`.
 fn find_direct_only_drop(
     simulator: &mut FirewallSimulator,
-    flow: &SimulatedFlow,
+    published_flow: &SimulatedFlow,
     router_forward: &PortForward,
     published_drops: &DropRules,
 ) -> Result<Option<String>> {
@@ -90,9 +97,11 @@ fn find_direct_only_drop(
         let direct_flow = SimulatedFlow {
             destination,
             service: translated_protocol_and_port(router_forward),
-            ..flow.clone()
+            ..published_flow.clone()
         };
         let reachable = find_reachable_drops(simulator, &direct_flow)?;
+        // If the direct flow reaches no drop rule that the published flow misses, nothing is
+        // bypassed for this address.
         if find_chain_with_extra_rule(reachable, &published_drops.reachable).is_none() {
             continue;
         }
@@ -138,11 +147,12 @@ fn find_matching_drops(
     simulator.find_chains_that_may_drop(flow, past_accepts)
 }
 
-/// Returns a chain that occurs more often in `chains` than in `others`. Both lists name a chain
-/// once per rule, so `chains` has a rule in that chain that `others` lacks.
-fn find_chain_with_extra_rule(mut chains: Vec<String>, others: &[String]) -> Option<String> {
-    for other in others {
-        if let Some(position) = chains.iter().position(|chain| chain == other) {
+/// Returns a chain that occurs more often in `chains` than in `baseline`. Both lists name a chain
+/// once per rule, so `chains` has a rule in that chain that `baseline` lacks.
+fn find_chain_with_extra_rule(mut chains: Vec<String>, baseline: &[String]) -> Option<String> {
+    // Cross off one entry for each in `baseline`. Whatever remains is extra.
+    for baseline_chain in baseline {
+        if let Some(position) = chains.iter().position(|chain| chain == baseline_chain) {
             chains.swap_remove(position);
         }
     }

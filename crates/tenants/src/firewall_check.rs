@@ -7,12 +7,18 @@
 //! firewall. Each rule that blocks the flow yields a *finding*, which is advice for the user. The
 //! `check_*` functions add their findings to a collector.
 //!
-//! A sample flow has to look the way in which the host sees it. The containers of a *tenant*, an
-//! isolated group of networks, are behind a router. Their packets arrive on the *uplink*, the veth
-//! pair to that router, from one address that stands for the whole tenant. The packets of a bridge
-//! with `--nat` arrive on that bridge with the containers' own addresses. Both kinds are called
-//! *managed* networks, because netpipe provides their gateway. A flow to a published port is an
-//! outbound flow turned around.
+//! A sample flow has to look the way in which the host sees it. That differs between the two kinds
+//! of *managed* network, for which netpipe provides the gateway:
+//!
+//! - The containers of a *tenant*, an isolated group of networks, are behind a router. Their
+//!   packets arrive on the *uplink*, the veth pair to that router, from one address that stands for
+//!   the whole tenant.
+//! - The packets of a bridge with `--nat` arrive on that bridge, with the containers' own
+//!   addresses.
+//!
+//! A flow to a published port is an outbound flow turned around. Such a port is a *forward*, or
+//! DNAT entry. For a tenant there are two in a row: the host's leads to the router, and the
+//! router's to the container.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -75,6 +81,7 @@ pub fn check_outbound_access(
         let findings = collector.find_blocking_rules(&flow)?;
         let is_blocked = !findings.is_empty();
         collector.add_findings(findings);
+        // The replies have to get back in, too.
         collector.check_flow(&flow.reply_flow())?;
 
         // A container engine shows no warning when it publishes a port, so suggest the rule for
@@ -102,8 +109,8 @@ pub fn check_published_ports(
 
     // On this host, a port that is published on all hosts passes the same firewall rules as an
     // ordinary published port, so check it as an ordinary port.
-    let mut record = record.clone();
-    for port in &mut record.publish {
+    let mut local_record = record.clone();
+    for port in &mut local_record.publish {
         port.fabric = false;
     }
 
@@ -111,7 +118,7 @@ pub fn check_published_ports(
         collector,
         managed_networks,
         name,
-        &managed_networks.build_port_forwards(&[record]),
+        &managed_networks.build_port_forwards(&[local_record]),
     )
 }
 
@@ -127,6 +134,7 @@ pub fn check_ports_published_on_all_hosts(
         let Some(tenant_number) = managed_networks.tenant_number_of(spec) else {
             continue;
         };
+        // The host forwards a fabric-wide port to a tenant's address, which shows whose port it is.
         let leads_to_tenant = |port: &PortForward| {
             let family = IpFamily::from_ip(port.to.ip());
             port.to.ip()
@@ -185,6 +193,8 @@ fn build_outbound_sample_flows(
                 rule_link_pattern: bridge.as_str(),
                 rule_subnet: network_subnet,
             },
+            // With neither a tenant nor a bridge, there is no link on which the host would see the
+            // traffic.
             (None, None) => continue,
         };
         flows.push(build_outbound_flow(collector, &source, ipv6)?);
@@ -218,6 +228,7 @@ fn build_outbound_flow(
             "{} from {source_description} to an external network",
             IpFamily::from_ip(source.address)
         ),
+        // `scope` has the conditions of the accept rule that netpipe would suggest.
         scope: AllowRuleLinksAndSubnets {
             input: Some(source.rule_link_pattern.to_owned()),
             source: Some(source.rule_subnet),
@@ -251,6 +262,7 @@ fn build_published_port_sample_flow(outbound: &SimulatedFlow, name: &NetworkName
     let family = IpFamily::from_ip(outbound.source);
     let description = format!("{family} to the published ports of network `{name}`");
     SimulatedFlow {
+        // `is_translated` says that the host has applied DNAT to the flow.
         is_translated: true,
         ..build_reverse_flow(outbound.clone(), description, FilterHook::Forward)
     }
@@ -269,7 +281,7 @@ fn check_port_forwards(
     let public_forwards = forwards
         .host
         .iter()
-        .filter(|port| !port.address.is_some_and(|address| address.is_loopback()));
+        .filter(|forward| !forward.address.is_some_and(|address| address.is_loopback()));
     for forward in public_forwards.take(MAX_CHECKED_PORTS) {
         let Some(flow) = build_forwarded_flow(&outbound_flows, forward, name) else {
             continue;
@@ -332,13 +344,16 @@ fn find_router_forward<'f>(
     forwards: &'f PortForwardMaps,
     host_forward: &PortForward,
 ) -> Option<&'f PortForward> {
-    let local_forwards = forwards.routers.values().flatten();
-    let fabric_forwards = forwards
+    // A router has separate lists for the forwards to plain containers, and for those to service
+    // backends.
+    let container_forwards = forwards.routers.values().flatten();
+    let backend_forwards = forwards
         .backends
         .values()
         .flatten()
         .map(|(_, forward)| forward);
-    local_forwards.chain(fabric_forwards).find(|forward| {
+    // The router's entry listens on the port to which the host's entry leads.
+    container_forwards.chain(backend_forwards).find(|forward| {
         forward.transport == host_forward.transport
             && forward.port == host_forward.to.port()
             && forward.to.is_ipv6() == host_forward.to.is_ipv6()

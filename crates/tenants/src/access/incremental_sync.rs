@@ -10,6 +10,13 @@
 //! So the table also records each address's *ownership*: the attachment (a container's interface)
 //! that has the address, and its names. A late removal leaves another owner's entries alone.
 //!
+//! An update therefore compares three views of an address:
+//!
+//! - The *former* records are those that the caller passes in. They say which addresses to look at.
+//! - The *current* records are reread from the store under the lock. They say what the entries
+//!   should be, and a detaching attachment has none.
+//! - The *table* in the kernel has the actual entries, and names their owner.
+//!
 //! `converge_attachment_access_lists` handles this host's attachments, and
 //! `apply_remote_container_name_changes` those of other hosts.
 
@@ -45,14 +52,16 @@ pub(crate) fn converge_attachment_access_lists(
     are_new: bool,
 ) -> Result<bool> {
     let mut changed = false;
-    for (tenant, records) in group_attachments_by_tenant(records) {
+    for (tenant, tenant_records) in group_attachments_by_tenant(records) {
         // If the router has a table, even a container without lists gets entries, because other
         // containers' lists may name it.
-        if router_has_access_table(ctx, tenant)? || needs_access_table(ctx, &records, are_new)? {
+        if router_has_access_table(ctx, tenant)?
+            || needs_access_table(ctx, &tenant_records, are_new)?
+        {
             let _lock = ctx.lock_routes()?;
-            changed |= patch_table_for_attachments(ctx, tenant, &records)?;
+            changed |= patch_table_for_attachments(ctx, tenant, &tenant_records)?;
         } else {
-            delete_flows_of_detached(ctx, tenant, &records)?;
+            delete_flows_of_detached(ctx, tenant, &tenant_records)?;
         }
     }
     Ok(changed)
@@ -100,7 +109,8 @@ pub(crate) fn converge_renamed_attachment(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> Result<bool> {
-    // Skip a detaching attachment: it may still have its link, and so still needs its access lists.
+    // There is nothing to do if the names and the owner are the same. Also skip a detaching
+    // attachment: it may still have its link, and so still needs its access lists.
     if after.detaching
         || AttachmentIdAndAccessListNames::from_record(before)
             == AttachmentIdAndAccessListNames::from_record(after)
@@ -111,8 +121,10 @@ pub(crate) fn converge_renamed_attachment(
     converge_attachment_access_lists(ctx, &[before, after], are_new)
 }
 
-/// Returns whether any of `records` has access lists and is not being detached. If `are_new`, the
-/// default lists of their networks count too, because the agent may not have written those yet.
+/// Returns whether any of `records` has access lists and is not being detached.
+///
+/// If `are_new`, the default lists of their networks count too, because the agent, netpipe's
+/// daemon, may not have written those yet.
 fn needs_access_table(ctx: &Context, records: &[&AttachmentRecord], are_new: bool) -> Result<bool> {
     let has_own_lists =
         |record: &&AttachmentRecord| record.inbound.is_some() || record.outbound.is_some();
@@ -145,6 +157,8 @@ fn read_current_attachment_records(
     tenant: &TenantName,
     records: &[&AttachmentRecord],
 ) -> Result<Vec<AttachmentRecord>> {
+    // An attachment may appear twice, as before and after a change. It is gone if either record
+    // says so.
     let is_detached = |owner: &AttachmentId| {
         records
             .iter()
@@ -182,6 +196,8 @@ fn patch_table_for_attachments(
     } else {
         lookup::read_managed_networks(ctx)?
     };
+    // Single entries cannot repair the shared chains and sets. The test is skipped if the networks
+    // were not read above.
     if managed_networks.tenants.contains_key(tenant)
         && !full_sync::is_base_ruleset_intact(ctx, &mut table, &managed_networks, tenant)?
     {
@@ -203,6 +219,7 @@ fn patch_table_for_attachments(
     let store = ctx.store_id()?;
     let mut changes =
         Vec::from_iter(ACCESS_TABLE.plan_patch(store, tenant, &entries.actual, entries.desired));
+    // The table's size is just a quick hint, so confirm from the records that no list remains.
     if removes_last_list && tenant_has_no_access_lists(ctx, tenant)? {
         changes.push(ACCESS_TABLE.plan_deletion(store, tenant));
     }
@@ -233,6 +250,7 @@ fn removes_last_access_list(
     // The table's size counts its chains and sets, so a list of another address would add to it.
     let size_without_other_lists =
         access::desired::base_chain_and_set_count() + entries.actual.chains.len();
+    // The addresses had lists, they get none now, and the table has no chain of any other list.
     had_lists && entries.desired.chains.is_empty() && table.size <= size_without_other_lists
 }
 
@@ -252,12 +270,14 @@ fn read_and_build_entries(
             ownership,
             mut entries,
         } = read_nft_entries_for_ip(table, ip).or_fail_with(ACCESS_TABLE.read_error_message())?;
+        // Leave the entries alone if another container has taken the address over.
         if let Some(ownership) = ownership
             && has_passed_to_other_owner(ctx, ip, ownership.owner, former_records, current_record)?
         {
             continue;
         }
 
+        // Without a current record, nothing is desired, so the patch deletes the address's entries.
         if let Some(record) = current_record {
             add_desired_entries_for_ip(&mut compared.desired, managed_networks, record, ip);
             hide_entries_to_keep(&mut entries, managed_networks, record, ip);
@@ -284,6 +304,7 @@ fn has_passed_to_other_owner(
         return Ok(false);
     }
     match current_record {
+        // Both the table's owner and a current record claim the address, so let the store decide.
         Some(record) => store_confirms_ip_has_other_owner(ctx, record, ip, table_owner),
         // No current record lists the address, and the table names somebody else: a new container
         // has it already.
@@ -380,9 +401,12 @@ fn store_confirms_ip_has_other_owner(
         .registry()?
         .address_record(network, ip)?
         .and_then(|address_record| address_record.owner);
+    // The owner's hash also covers whether the attachment is on this host.
     Ok(owner.is_some_and(|owner| table_owner.matches_attachment(&owner, owner.host == ctx.host)))
 }
 
+/// Returns whether neither the tenant's networks nor its remaining attachments on this host have a
+/// list.
 fn tenant_has_no_access_lists(ctx: &Context, tenant: &TenantName) -> Result<bool> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
     let has_router = true;
@@ -407,6 +431,8 @@ pub(crate) fn apply_remote_container_name_changes(
     tenant: &TenantName,
     changes: &[MeshChange],
 ) -> Result<bool> {
+    // `Named` gives an address to a remote container with its names, and `Unnamed` takes it away
+    // again.
     let is_name_change =
         |change: &MeshChange| matches!(change, MeshChange::Named(..) | MeshChange::Unnamed(..));
     if !changes.iter().any(is_name_change) || !router_has_access_table(ctx, tenant)? {
@@ -423,6 +449,8 @@ pub(crate) fn apply_remote_container_name_changes(
     let replay = replay_name_changes(&mut table, changes)?;
     drop(table);
 
+    // An address that has ended up without an owner gets no elements, so the patch deletes its old
+    // ones.
     let mut desired = DesiredChainsAndElements::default();
     for (ip, ownership) in replay.ownerships {
         if let Some(ownership) = ownership {
@@ -528,6 +556,8 @@ fn read_nft_entries_for_ip(table: &mut OpenNftTable, ip: IpAddr) -> KernelResult
         entries.elements.insert(element);
     }
 
+    // The ownership says which names the address has, and so which keys to look up in the set of
+    // names.
     let ownership = AddressOwnerAndNames::parse_map_elements(&entries.elements).remove(&ip);
     let name_keys = ownership
         .iter()
@@ -538,6 +568,7 @@ fn read_nft_entries_for_ip(table: &mut OpenNftTable, ip: IpAddr) -> KernelResult
         }
     }
 
+    // Finally, read the address's inbound and outbound chain, if it has them.
     for chain in access::desired::chain_names_for_address(ip) {
         if let Some(comments) = table.read_rule_comments(&chain)? {
             entries.chains.insert(chain, comments);

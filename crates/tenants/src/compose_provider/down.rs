@@ -4,13 +4,19 @@
 //! a *claim* on each of them. The claim also says whether the object was created for the service.
 //! Going down means giving up the claims, and removing what nobody else needs.
 //!
-//! Suppose that the bridge `br0` was created for the service. If another service uses `br0` too,
-//! the bridge stays, and that *heir* counts as its creator from now on. If no other user is left
-//! but a container is still attached, the bridge cannot be removed yet. The claim and the record
-//! then stay, so that a later detach or `netpipe gc` can try again. And if the user has meanwhile
-//! replaced `br0` by a bridge of their own, the service no longer counts as the creator.
+//! Suppose that the bridge `br0` was created for the service. What happens depends on who else is
+//! there:
 //!
-//! Start at `delete_unused_objects_and_record`.
+//! - Nobody: the bridge is removed, and the claim is dropped.
+//! - Another service uses `br0` too: the bridge stays, and that *heir* counts as its creator from
+//!   now on.
+//! - No other user is left, but a container is still attached: the bridge cannot be removed yet.
+//!   The claim and the record stay, so that a later detach or `netpipe gc` can try again.
+//! - The user has meanwhile replaced `br0` by a bridge of their own: the service no longer counts
+//!   as the creator.
+//!
+//! Start at `delete_unused_objects_and_record`. The calls to `fault_injection` mark the points at
+//! which tests can make the command fail.
 
 use ipnetwork::IpNetwork;
 
@@ -38,6 +44,7 @@ pub struct ComposeDownOutcome {
 /// What becomes of a claim after the attempt to release its object.
 #[derive(PartialEq, Eq)]
 enum ClaimFate {
+    /// The object is removed, or is no longer this service's concern.
     Dropped,
     /// The object must be removed but is still in use, so the claim stays for a later attempt.
     Kept,
@@ -75,6 +82,8 @@ pub(super) fn delete_unused_objects_and_record(
     record: &ComposeServiceRecord,
 ) -> Result<ComposeDownOutcome> {
     let (remaining, outcome) = release_claims_and_delete_unused(ctx, record)?;
+    // With nothing left in use, the service is gone. Otherwise its record keeps the remaining
+    // claims.
     if outcome.still_in_use.is_empty() {
         ctx.registry()?.delete_record(record)?;
         fault_injection::inject_if_due("the commit")?;
@@ -132,27 +141,28 @@ fn release_claims_and_delete_unused(
     record: &ComposeServiceRecord,
 ) -> Result<(ComposeServiceRecord, ComposeDownOutcome)> {
     let mut outcome = ComposeDownOutcome::default();
-    let others = super::list_other_active_services_on_host(ctx, record)?;
-    transfer_ownership_to_other_services(ctx, record, &others)?;
+    let other_services = super::list_other_active_services_on_host(ctx, record)?;
+    // Hand over to the heirs first, so that a crash cannot leave a shared object without a creator.
+    transfer_ownership_to_other_services(ctx, record, &other_services)?;
 
     let mut remaining = record.clone();
     release_reserved_addresses(ctx, record, &mut outcome)?;
 
     // Remove the tunnel before the bridge, because the tunnel may be a port of the bridge.
     if let Some(claim) = &record.tunnel
-        && release_tunnel_and_delete_if_unused(ctx, record, claim, &others, &mut outcome)?
+        && release_tunnel_and_delete_if_unused(ctx, record, claim, &other_services, &mut outcome)?
             == ClaimFate::Dropped
     {
         remaining.tunnel = None;
     }
     if let Some(claim) = &record.network
-        && release_network_and_delete_if_unused(ctx, record, claim, &others, &mut outcome)?
+        && release_network_and_delete_if_unused(ctx, record, claim, &other_services, &mut outcome)?
             == ClaimFate::Dropped
     {
         remaining.network = None;
     }
     if let Some(claim) = &record.bridge
-        && release_bridge_and_delete_if_unused(ctx, record, claim, &others, &mut outcome)?
+        && release_bridge_and_delete_if_unused(ctx, record, claim, &other_services, &mut outcome)?
             == ClaimFate::Dropped
     {
         remaining.bridge = None;
@@ -166,14 +176,14 @@ fn release_claims_and_delete_unused(
 fn transfer_ownership_to_other_services(
     ctx: &Context,
     record: &ComposeServiceRecord,
-    others: &[ComposeServiceRecord],
+    other_services: &[ComposeServiceRecord],
 ) -> Result<()> {
-    let bridge_heir = find_heir(record, others, claimed_bridge_name);
-    let network_heir = find_heir(record, others, claimed_network_name);
-    let tunnel_heir = find_heir(record, others, claimed_tunnel_name);
+    let bridge_heir = find_heir(record, other_services, claimed_bridge_name);
+    let network_heir = find_heir(record, other_services, claimed_network_name);
+    let tunnel_heir = find_heir(record, other_services, claimed_tunnel_name);
 
     // A service that inherits several objects gets them in one write.
-    for other in others {
+    for other in other_services {
         let mut updated = other.clone();
         if bridge_heir == Some(other) {
             inherit_bridge(&mut updated, record);
@@ -277,6 +287,7 @@ fn release_reserved_addresses(
         let description = format!("address {ip} of {}", claim.name);
         let freed = registry.free_compose_reservation(record, &claim.name, ip)?;
         let was_reserved = freed.is_some();
+        // The reservation is gone in any case. If an attachment has the address, it keeps it.
         if let Some(AttachmentId { target, ifname, .. }) = freed.and_then(|address| address.owner) {
             let message = format!("{description}, to `{ifname}` of `{target}`");
             outcome.handed_over.push(message);
@@ -297,6 +308,7 @@ fn release_tunnel_and_delete_if_unused(
     outcome: &mut ComposeDownOutcome,
 ) -> Result<ClaimFate> {
     let name = &claim.name;
+    // Another service still claims the tunnel, and has inherited it if it was created for this one.
     if is_claimed_by_others(others, claimed_tunnel_name, name.as_str()) {
         return Ok(ClaimFate::Dropped);
     }
@@ -315,6 +327,7 @@ fn release_tunnel_and_delete_if_unused(
         ctx,
         &object,
         &record.into(),
+        // The last argument says whether the service counts as the object's creator.
         claim.created && !is_replaced,
     );
     outcome.record_removal_result(object.to_string(), removal)
@@ -403,6 +416,8 @@ fn release_bridge_as_last_service(
     outcome: &mut ComposeDownOutcome,
 ) -> Result<ClaimFate> {
     let name = &claim.name;
+    // An existing bridge may be a replacement, so check it. For a missing one, the claim is all
+    // there is.
     let is_creator = match existing {
         Some(existing) => is_bridge_created_by_service(ctx, record, claim, existing)?,
         None => claim.created,
@@ -429,11 +444,11 @@ fn remove_unshared_bridge_addresses(
     ctx: &Context,
     record: &ComposeServiceRecord,
     claim: &BridgeClaim,
-    users: &[&ComposeServiceRecord],
+    other_services: &[&ComposeServiceRecord],
     existing: &super::ObservedBridge,
 ) -> Result<()> {
     // Leave the addresses of a bridge that no service created: the bridge had them before.
-    let mut claims = users
+    let mut claims = other_services
         .iter()
         .copied()
         .chain([record])
@@ -442,9 +457,12 @@ fn remove_unshared_bridge_addresses(
         return Ok(());
     }
 
+    // An address goes if this service has asked for it, and none of the other services has.
     let is_unshared = |ip: &IpNetwork| {
         requests_bridge_address(record, *ip)
-            && !users.iter().any(|user| requests_bridge_address(user, *ip))
+            && !other_services
+                .iter()
+                .any(|user| requests_bridge_address(user, *ip))
     };
     let mut to_remove = list_recorded_and_actual_addresses(ctx, claim, existing)?;
     to_remove.retain(is_unshared);

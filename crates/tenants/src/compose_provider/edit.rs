@@ -6,10 +6,13 @@
 //! another address. This *edit* releases the tunnel, changes the bridge in place, and finally
 //! creates any object that is new.
 //!
-//! An object may have other users. A *sibling*, which is another service of the same project, is no
-//! obstacle as long as its options agree with the old or the new ones. But an object that another
-//! project or a command uses is not changed, and the edit fails unless the object fits the new
-//! options already.
+//! An object may have other users. Whether the edit may change it depends on who they are:
+//!
+//! - None: the object is changed.
+//! - A *sibling*, which is another service of the same project: the object is changed with a
+//!   warning, as long as the sibling's options agree with the old or the new ones.
+//! - Another project, a command such as `netpipe bridge add`, or a sibling that disagrees: the
+//!   object is not changed. The edit fails unless the object fits the new options already.
 //!
 //! The record holds both the old and the new options until the edit is complete. After a failure or
 //! a crash, the edit is undone by running it in the opposite direction. Start at
@@ -82,6 +85,8 @@ pub(super) fn apply_changed_options_or_roll_back(
     edit.validate_object_changes(existing)?;
 
     let mut record = existing.clone();
+    // Save the new options next to the old ones before changing anything, so that a killed edit can
+    // be undone.
     record.edit = Some(declared.raw_options.clone());
     // The service was taken down, but its record has stayed because an object was in use. It now
     // starts again like a new service.
@@ -107,6 +112,8 @@ pub(super) fn restore_options_after_killed_edit(
         return Ok(record);
     };
 
+    // Run the edit backwards: from the new options, which may be half applied, to the recorded
+    // ones.
     let from = &resolve_link_altnames(ctx, updater.parse_options(edited)?)?;
     let to = &read_recorded_service_options(ctx, updater, &record)?;
     let edit = ServiceEdit {
@@ -130,13 +137,14 @@ impl ServiceEdit<'_> {
     /// Releases the objects that the new options drop, changes those that stay, creates the new
     /// ones, and commits the service's record.
     fn apply(&self, record: ComposeServiceRecord) -> Result<ComposeUpOutcome> {
-        let repaired = self.recreate_missing_bridge(record)?;
-        let is_dropped =
-            |object: &NetworkBridgeOrTunnelName| self.would_release_object(&repaired, object);
-        let (kept, removed) =
-            down::delete_objects_no_longer_declared(self.ctx, &repaired, is_dropped)?;
-        let changed = self.change_kept_objects(&kept)?;
-        let completed = up::create_objects_and_commit_edit(self.ctx, &kept, self.to)?;
+        let repaired_record = self.recreate_missing_bridge(record)?;
+        let is_dropped = |object: &NetworkBridgeOrTunnelName| {
+            self.would_release_object(&repaired_record, object)
+        };
+        let (kept_record, removed) =
+            down::delete_objects_no_longer_declared(self.ctx, &repaired_record, is_dropped)?;
+        let changed = self.change_kept_objects(&kept_record)?;
+        let completed = up::create_objects_and_commit_edit(self.ctx, &kept_record, self.to)?;
         Ok(ComposeUpOutcome {
             changed,
             removed,
@@ -167,6 +175,7 @@ impl ServiceEdit<'_> {
         let mut changed = Vec::new();
         for (object, is_creator) in in_removal_order.into_iter().rev() {
             self.ctx.interrupt.fail_if_interrupted()?;
+            // Skip an object whose options stay the same, or that other users keep from changing.
             if object_has_same_options_in_both(&object, self.from, self.to)
                 || !self.find_blocking_users(record, &object)?.is_empty()
             {
@@ -190,8 +199,9 @@ impl ServiceEdit<'_> {
             return false;
         };
 
-        // A bridge cannot change between Linux and Open vSwitch in place. But a new kind in the
-        // options is no change if the claimed bridge already has that kind.
+        // The bridge is released if its name changes, or if it must switch between Linux and Open
+        // vSwitch, which cannot happen in place. But a new kind in the options is no change if the
+        // claimed bridge already has that kind.
         let is_ovs = |declared| declared_bridge_config(declared).map(|bridge| bridge.ovs);
         let declares_new_kind = is_ovs(self.to) != is_ovs(self.from);
         let bridge_has_new_kind = is_ovs(self.to) == Some(claim.ovs);
@@ -237,8 +247,9 @@ impl ServiceEdit<'_> {
             return Ok(vec![ObjectUser::Command]);
         }
 
-        let mut others = usage.users();
-        others.retain(|user| match user {
+        // Start with all users outside this project. The project's own services are examined below.
+        let mut blocking_users = usage.users();
+        blocking_users.retain(|user| match user {
             ObjectUser::Provider { project, .. } => *project != record.project,
             _ => true,
         });
@@ -253,14 +264,16 @@ impl ServiceEdit<'_> {
             }
 
             let sibling_options = read_recorded_service_options(self.ctx, self.updater, &sibling)?;
+            // A sibling that declares the bridge without options has no wishes that the edit could
+            // violate.
             let agrees_with_edit = is_bridge_without_options(object, &sibling_options)
                 || object_has_same_options_in_both(object, &sibling_options, self.from)
                 || object_has_same_options_in_both(object, &sibling_options, self.to);
             if !agrees_with_edit {
-                others.push(user);
+                blocking_users.push(user);
             }
         }
-        Ok(others)
+        Ok(blocking_users)
     }
 
     /// Rejects the changes that are known to fail, before any traffic is disturbed.
@@ -280,6 +293,7 @@ impl ServiceEdit<'_> {
         Ok(())
     }
 
+    /// Fails if containers are still attached to `object`, which the edit is about to remove.
     fn require_no_attachments(
         &self,
         record: &ComposeServiceRecord,
@@ -317,8 +331,8 @@ impl ServiceEdit<'_> {
         object: &NetworkBridgeOrTunnelName,
     ) -> Result<()> {
         let ctx = self.ctx;
-        let others = self.find_blocking_users(record, object)?;
-        if others.is_empty() {
+        let blocking_users = self.find_blocking_users(record, object)?;
+        if blocking_users.is_empty() {
             return self.validate_change_of_project_object(record, object);
         }
 
@@ -334,20 +348,20 @@ impl ServiceEdit<'_> {
             }
             NetworkBridgeOrTunnelName::Tunnel(_) => self.shared_tunnel_needs_no_change(),
             NetworkBridgeOrTunnelName::Bridge(_) => {
-                self.shared_bridge_needs_no_change(record, &others)
+                self.shared_bridge_needs_no_change(record, &blocking_users)
             }
         };
 
-        let others = join_with_commas(&others);
+        let user_list = join_with_commas(&blocking_users);
         if already_matches {
             ctx.warn(format!(
-                "{object} was not changed, because it also belongs to {others}"
+                "{object} was not changed, because it also belongs to {user_list}"
             ));
             return Ok(());
         }
 
         Err(Error::conflict(format!(
-            "the new options change {object}, which also belongs to {others}"
+            "the new options change {object}, which also belongs to {user_list}"
         ))
         .with_hint(
             "change it for all its users: add --exact to its line of `netpipe compose up \
@@ -378,6 +392,7 @@ impl ServiceEdit<'_> {
             && let Some((_, new_spec)) = &self.to.network
             && let Some(network) = self.find_network_with_other_spec(name)?
         {
+            // An edit of Compose options moves no attachment along with the network.
             let moving_attachments = [];
             validate_network_change(ctx, name, &network, new_spec, &moving_attachments)
                 .map_err(|error| error.with_hint(format!("or {COMPOSE_DOWN_FIRST_HINT}")))?;
@@ -394,6 +409,8 @@ impl ServiceEdit<'_> {
         Ok(network.filter(|network| network.spec != *new_spec))
     }
 
+    /// Returns whether the tunnel fits the new options as it is: a dry run of adding it plans no
+    /// steps.
     fn shared_tunnel_needs_no_change(&self) -> bool {
         let Some(spec) = &self.to.tunnel else {
             return false;
@@ -402,6 +419,8 @@ impl ServiceEdit<'_> {
             .is_ok_and(|steps| steps.is_empty())
     }
 
+    /// Returns whether the edit can go on without changing the bridge, which `other_users` also
+    /// use.
     fn shared_bridge_needs_no_change(
         &self,
         record: &ComposeServiceRecord,
@@ -421,6 +440,8 @@ impl ServiceEdit<'_> {
         bridge::dry_run_add(self.ctx, &config).is_ok_and(|steps| steps.is_empty())
     }
 
+    /// Returns the bridge of the new options, but with the kind (Linux or Open vSwitch) that it
+    /// already has.
     fn desired_bridge(&self, record: &ComposeServiceRecord) -> Option<DesiredBridgeConfig> {
         Some(DesiredBridgeConfig {
             ovs: record.bridge.as_ref()?.ovs,
@@ -491,6 +512,7 @@ impl ServiceEdit<'_> {
     /// whether the undo has succeeded.
     fn roll_back(&self, before: &ComposeServiceRecord, error: Error) -> Error {
         let undo = ServiceEdit {
+            // Ignore signals during the undo, because a signal may be what made the edit fail.
             ctx: &self.ctx.to_uninterruptible(),
             updater: self.updater,
             from: self.to,
@@ -514,6 +536,7 @@ impl ServiceEdit<'_> {
         };
 
         let restored = self.apply(record)?.record;
+        // The service had been taken down before the edit revived it, so mark it as leaving again.
         if before.leaving {
             down::mark_service_record_for_removal(self.ctx, &restored)?;
         }
@@ -532,6 +555,7 @@ fn read_recorded_service_options(
 ) -> Result<DeclaredNetworkResources> {
     let mut options = resolve_link_altnames(ctx, updater.parse_options(&record.raw_options)?)?;
     options.raw_options.clone_from(&record.raw_options);
+    // Take the network's spec from the claim, instead of from the parsed options.
     if let Some((name, spec)) = &mut options.network
         && let Some(claim) = &record.network
         && *name == claim.name
@@ -574,6 +598,7 @@ fn fill_in_auto_addresses(
     // A reservation that an option names by its address cannot be the choice of an `auto`.
     reservations.retain(|(ip, _)| options.addresses.iter().all(|fixed| fixed.ip != Some(*ip)));
 
+    // Give each `auto` address the first remaining reservation with its label.
     for address in &mut options.addresses {
         if address.ip.is_none()
             && let Some(position) = reservations
@@ -624,6 +649,7 @@ fn object_has_same_options_in_both(
     };
     let sorted_tunnel = |declared: &DeclaredNetworkResources| {
         let mut tunnel = declared.tunnel.clone()?;
+        // A single `remote` and a list with that one peer count as the same.
         tunnel.peers.extend(tunnel.remote.take());
         tunnel.peers.sort();
         tunnel.addresses.sort_by_key(|address| address.ip);

@@ -13,9 +13,16 @@
 //! `leaving`, until the last detach or `netpipe gc` finishes the job. For users other than this
 //! host's services, see `object_claims`.
 //!
-//! A command can be killed at any point. A record is *unfinished* while its service is leaving, or
-//! has not come up completely. An `up` that changes a running service's options is an *edit*, and
-//! the record's `edit` holds the new options until it ends.
+//! A command can be killed at any point, so the next one may find the service's record in any of
+//! these states:
+//!
+//! - *Up*: the service has come up completely.
+//! - *Pending*: its `up` has not completed.
+//! - *Leaving*: its `down` has begun, or had to leave an object that is in use.
+//! - In an *edit*, which is an `up` that changes the service's options. The record's `edit` holds
+//!   the new options until that ends.
+//!
+//! A pending or leaving record is called *unfinished*.
 //!
 //! One lock per host, the claims lock, covers every change that this module makes, so services that
 //! Compose starts in parallel see each other's complete records.
@@ -60,6 +67,7 @@ pub fn ensure_service_network_objects(
             Some(record) => clean_up_interrupted_command(ctx, updater, record, declared)?,
             None => None,
         };
+        // A service that is still there with other options gets an edit, instead of a plain `up`.
         if let Some(existing) = &existing
             && has_changed_options(existing, declared)
         {
@@ -76,8 +84,10 @@ pub fn ensure_service_network_objects(
     })
 }
 
-/// Cleans up after an interrupted `up` or `down` of a Compose service. Does nothing if that command
-/// had the same options as `declared`. Returns the service's record if it still exists.
+/// Cleans up after an interrupted `up` or `down` of a Compose service. Returns the service's record
+/// if it still exists.
+///
+/// Does nothing if that command had the same options as `declared`.
 fn clean_up_interrupted_command(
     ctx: &Context,
     updater: &dyn OptionParserAndNetworkUpdater,
@@ -90,6 +100,8 @@ fn clean_up_interrupted_command(
         return Ok(Some(record));
     }
 
+    // The options differ. Take an unfinished service down first, and then undo any killed edit of
+    // what remains.
     let remaining = if record.is_unfinished() {
         take_down_unfinished_service(ctx, &record)?
     } else {
@@ -106,6 +118,7 @@ fn take_down_unfinished_service(
     ctx: &Context,
     record: &ComposeServiceRecord,
 ) -> Result<Option<ComposeServiceRecord>> {
+    // Once the record is marked as leaving, signals no longer cancel the removal.
     let uninterruptible = ctx.to_uninterruptible();
     let leaving = down::mark_service_record_for_removal(ctx, record)?;
     down::delete_unused_objects_and_record(&uninterruptible, &leaving)?;
@@ -236,6 +249,7 @@ pub fn list_services_of_all_projects(ctx: &Context) -> Result<Vec<ComposeService
 /// Runs after a detach.
 pub fn delete_all_stopped_service_leftovers(ctx: &Context) -> Result<()> {
     let records = ctx.registry()?.list_compose_records()?;
+    // `flatten` skips the unreadable records.
     for record in records.into_iter().flatten() {
         if record.leaving {
             delete_stopped_service_leftovers(&ctx.to_uninterruptible(), &record)?;
@@ -244,9 +258,10 @@ pub fn delete_all_stopped_service_leftovers(ctx: &Context) -> Result<()> {
     Ok(())
 }
 
-/// Removes the unused objects that a stopped service or a killed command has left behind. Returns
-/// true only if this call has removed the service's record, because none of its objects is still in
-/// use.
+/// Removes the unused objects that a stopped service or a killed command has left behind.
+///
+/// Returns true only if this call has removed the service's record, because none of its objects is
+/// still in use. `listed_record` was read without the lock, so the record is read again.
 pub fn delete_stopped_service_leftovers(
     ctx: &Context,
     listed_record: &ComposeServiceRecord,
@@ -332,6 +347,8 @@ pub(super) fn find_claimed_bridge(
     Ok(existing.map(|existing| ObservedBridge {
         index: existing.link.index,
         is_created_by_netpipe: linux_bridge::is_created_by_netpipe(&existing.link)
+            // A bridge that a killed command has created but not yet marked counts as netpipe's
+            // too.
             || linux_bridge::is_half_created(ctx, &existing.link, &claim.name),
         is_permanent: existing.link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK),
         addresses: existing
@@ -373,6 +390,7 @@ pub(super) fn is_bridge_created_by_service(
     // An `up` or an edit that was killed may have created the bridge without recording its index.
     let is_up_unfinished = record.state == RecordState::Pending || record.edit.is_some();
     let is_index_unrecorded = claim.index == UNKNOWN_INDEX && is_up_unfinished;
+    // An interface index identifies a bridge just within one boot, so both have to match.
     Ok(record.boot_id == ctx.boot_id()? && (is_index_unrecorded || claim.index == bridge.index))
 }
 

@@ -58,6 +58,8 @@ pub(super) fn create_missing_network_objects(
     service: &ComposeName,
     declared: &DeclaredNetworkResources,
 ) -> Result<ComposeUpOutcome> {
+    // `existing` is any record that the service has. It is `running` if the service is fully up,
+    // and is then the state to which a failure rolls back.
     let running = existing.filter(|old| old.state == RecordState::Active && !old.leaving);
     let mut record = restore_bridge_and_build_record(ctx, existing, project, service, declared)?;
     if let Some(running) = running {
@@ -131,6 +133,8 @@ pub(super) fn create_objects_and_commit_edit(
     Ok(operation.outcome)
 }
 
+/// Converts a declared bridge into the configuration that `bridge::add` takes. `ovs` selects Open
+/// vSwitch.
 pub(super) fn build_bridge_request(
     declared_bridge: &ProviderBridge,
     ovs: bool,
@@ -193,6 +197,7 @@ fn restore_bridge_and_build_record(
     }
     if let Some(spec) = &declared.tunnel {
         let claim = existing.and_then(|existing| existing.tunnel.as_ref());
+        // Check a tunnel's VLANs just when the service claims the tunnel for the first time.
         if claim.is_none() && declared.network.is_some() {
             tunnels::reject_tagged_only_trunk(ctx, spec)?;
         }
@@ -202,6 +207,8 @@ fn restore_bridge_and_build_record(
     Ok(record)
 }
 
+/// Builds the claim for the declared tunnel. The tunnel counts as created for this service if the
+/// `existing` claim says so, or if it is still missing.
 fn build_tunnel_claim(
     ctx: &Context,
     existing: Option<&TunnelClaim>,
@@ -215,14 +222,14 @@ fn build_tunnel_claim(
     })
 }
 
-/// Recreates the bridge if a reboot has removed it, unless it was created for the service
-/// `existing`. Otherwise the service would claim to have created another user's bridge.
+/// Recreates the bridge if a reboot has removed it, unless it was created for the service of
+/// `service_record`. Otherwise the service would claim to have created another user's bridge.
 fn recreate_bridge_of_other_user(
     ctx: &Context,
-    existing: Option<&ComposeServiceRecord>,
+    service_record: Option<&ComposeServiceRecord>,
     name: &IfName,
 ) -> Result<()> {
-    let old_claim = existing.and_then(|existing| existing.bridge.as_ref());
+    let old_claim = service_record.and_then(|service_record| service_record.bridge.as_ref());
     if old_claim.is_none_or(|claim| !claim.created) {
         bridge::repair::recreate_if_missing(ctx, name)?;
     }
@@ -250,6 +257,8 @@ fn build_bridge_claim(
         index: UNKNOWN_INDEX,
     };
 
+    // A missing bridge is about to be created for this service. For an existing one, its origin
+    // decides.
     match super::find_claimed_bridge(ctx, &claim)? {
         None => claim.created = true,
         Some(observed) => {
@@ -344,9 +353,10 @@ impl<'a> UpOperation<'a> {
         };
 
         let observed = super::find_claimed_bridge(self.ctx, &claim)?;
-        let others = super::list_other_active_services_on_host(self.ctx, &self.outcome.record)?;
+        let other_services =
+            super::list_other_active_services_on_host(self.ctx, &self.outcome.record)?;
         let is_created_by_compose = claim.created
-            || others
+            || other_services
                 .iter()
                 .filter_map(|other| other.bridge.as_ref())
                 .any(|other_claim| other_claim.created && other_claim.name == claim.name);
@@ -363,6 +373,8 @@ impl<'a> UpOperation<'a> {
             self.outcome.created.push(format!("bridge {}", claim.name));
         }
 
+        // Look the bridge up again, because a bridge that was just created has a new index to
+        // record.
         let index = super::find_claimed_bridge(self.ctx, &claim)?
             .map_or(UNKNOWN_INDEX, |observed| observed.index);
         if let Some(claim) = &mut self.outcome.record.bridge {
@@ -387,6 +399,7 @@ impl<'a> UpOperation<'a> {
 
     /// Marks the record active, and reserves and frees its addresses, in one transaction.
     fn commit_record_and_addresses(&mut self, declared: &DeclaredNetworkResources) -> Result<()> {
+        // The committed record is the first to have the new options and the new network spec.
         let mut active_record = self.outcome.record.clone();
         active_record.state = RecordState::Active;
         active_record.edit = None;
@@ -432,8 +445,8 @@ impl<'a> UpOperation<'a> {
 
     /// Removes the objects that this operation created, and returns the original error. A service
     /// that was already up keeps its objects, since it still declares them.
-    fn roll_back(&self, before: Option<&ComposeServiceRecord>, error: Error) -> Error {
-        match self.undo_changes(before) {
+    fn roll_back(&self, running_record: Option<&ComposeServiceRecord>, error: Error) -> Error {
+        match self.undo_changes(running_record) {
             Ok(reasons) => reasons.iter().fold(error, |error, reason| {
                 error.with_hint(format!(
                     "the rollback was incomplete: {reason}; `netpipe gc` removes it once it is \
@@ -446,18 +459,21 @@ impl<'a> UpOperation<'a> {
         }
     }
 
-    /// Restores the record `before` or, without one, removes the service. Returns a message for
-    /// each object that is still in use.
-    fn undo_changes(&self, before: Option<&ComposeServiceRecord>) -> Result<Vec<String>> {
+    /// Restores `running_record`, the record of a service that was up already, or else removes the
+    /// service. Returns a message for each object that is still in use.
+    fn undo_changes(&self, running_record: Option<&ComposeServiceRecord>) -> Result<Vec<String>> {
         let ctx = self.ctx.to_uninterruptible();
         let registry = ctx.registry()?;
-        if let Some(before) = before {
-            overwrite_record(&registry, before)?;
+        if let Some(running_record) = running_record {
+            overwrite_record(&registry, running_record)?;
             return Ok(Vec::new());
         }
 
+        // The service was not running before, so take it down as `down` would.
         let mut leaving = self.outcome.record.clone();
         if let Some(claim) = &mut leaving.bridge
+            // A known index means that the bridge existed before, or that `ensure_bridge` has
+            // finished.
             && claim.index != UNKNOWN_INDEX
         {
             // A bridge that existed before and is still automatic belongs to its attachments, so do
@@ -502,8 +518,13 @@ fn addresses_excluded_from_auto(declared: &DeclaredNetworkResources) -> Vec<IpAd
 }
 
 impl AddressSelection {
-    /// Chooses an address for each of the service's requests in the network `name`, and keeps the
-    /// existing reservations that still match a request.
+    /// Chooses an address for each of the service's `address` options in the network `name`.
+    ///
+    /// Each gets the first of these that applies:
+    ///
+    /// - An existing reservation that matches it, so that a repeated `up` keeps its addresses.
+    /// - Its fixed address, if that is free or can be reclaimed.
+    /// - For `auto`, a free address of the network.
     fn choose_for_service(
         ctx: &Context,
         record: &ComposeServiceRecord,
@@ -512,7 +533,8 @@ impl AddressSelection {
         declared: &DeclaredNetworkResources,
     ) -> Result<Self> {
         let registry = &ctx.registry()?;
-        let mut unmatched = ExistingReservations::read(registry, record, name, declared)?;
+        let mut unmatched_reservations =
+            ExistingReservations::read(registry, record, name, declared)?;
         let mut excluded_ips = addresses_excluded_from_auto(declared);
         excluded_ips.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
             ctx,
@@ -522,7 +544,9 @@ impl AddressSelection {
         let mut chosen = Self::default();
         for request in &declared.addresses {
             let label = request.label.as_deref();
-            let ip = if let Some(reserved_ip) = unmatched.take_matching(request.ip, label) {
+            let ip = if let Some(reserved_ip) =
+                unmatched_reservations.take_matching(request.ip, label)
+            {
                 reserved_ip
             } else {
                 let new_ip = match request.ip {
@@ -537,13 +561,15 @@ impl AddressSelection {
                 ));
                 new_ip
             };
+            // Nothing is reserved before the commit, so keep the next `auto` from choosing this
+            // address too.
             excluded_ips.push(ip);
             chosen.addresses.push((request.label.clone(), ip));
         }
 
         // The reservations that no request has matched belong to addresses that the user has
         // removed from the options.
-        for Reservation { ip, .. } in unmatched.reservations {
+        for Reservation { ip, .. } in unmatched_reservations.reservations {
             // An address whose label changed is overwritten, not freed.
             let is_reserved_anew = chosen.to_reserve.iter().any(|(key, _)| key.ip == ip);
             if !is_reserved_anew {
@@ -596,6 +622,8 @@ impl ExistingReservations {
         requested_label: Option<&str>,
     ) -> Option<IpAddr> {
         let position = self.reservations.iter().position(|reservation| {
+            // A fixed address needs its own reservation. `auto` takes any that no fixed address
+            // asks for. The label must match in both cases.
             let ip_matches = match requested_ip {
                 Some(requested_ip) => requested_ip == reservation.ip,
                 None => !self.fixed_ips.contains(&reservation.ip),
@@ -606,17 +634,18 @@ impl ExistingReservations {
     }
 }
 
+/// Returns a free address of the network `name` that is not in `excluded_ips`.
 fn find_free_address(
     registry: &Registry<'_>,
     name: &NetworkName,
     spec: &NetworkSpec,
-    used: &[IpAddr],
+    excluded_ips: &[IpAddr],
 ) -> Result<IpAddr> {
     let mut other_spaces = registry.network_address_spaces(name)?;
     other_spaces.retain(|space| space != name);
     let pool = pool::AddressPool {
         sibling_spaces: &other_spaces,
-        ..pool::AddressPool::new(name, spec, used)
+        ..pool::AddressPool::new(name, spec, excluded_ips)
     };
 
     let lost_races = 0;

@@ -44,6 +44,13 @@ pub const PROXY_GRACE_PERIOD: Duration = Duration::from_secs(4);
 const MAX_NAMES_IN_MESSAGE: usize = 5;
 
 /// The backends of a host, and how their services are affected when the host is drained.
+///
+/// For a host that runs the service's backend `api-2`, and a container `docs` that just discovery
+/// lists:
+///
+/// - `backends` has `api-2`.
+/// - `awaited` has `api-2` and `docs`.
+/// - `replaced` has `api-2` if a healthy `api-1` runs on another host.
 #[derive(Debug, Default)]
 pub struct HostDrainImpactOnServices {
     /// The host's backends that are not stopped.
@@ -65,14 +72,14 @@ impl HostDrainImpactOnServices {
     pub fn read(ctx: &Context, host: &str) -> Result<Self> {
         let catalog = ServiceCatalog::read(ctx.records.kv()?)?;
         let mut impact = Self::default();
-        let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
+        let unreachable_hosts = unreachable_hosts::read_from_state_file(&ctx.state_dir);
         for (name, service) in &catalog.services {
             let (on_host, elsewhere) = service
                 .backends
                 .iter()
                 .partition(|backend| backend.owner.host == host);
             let backends = SplitBackends { on_host, elsewhere };
-            impact.include_service(name, &backends, &catalog, &unreachable);
+            impact.include_service(name, &backends, &catalog, &unreachable_hosts);
         }
 
         impact.awaited.clone_from(&impact.backends);
@@ -101,6 +108,8 @@ impl HostDrainImpactOnServices {
         let mut was_serving = false;
         for backend in &backends.on_host {
             let state = catalog.backend_state(backend, unreachable);
+            // A backend that is drained already counts as serving, so that a repeated drain warns
+            // again.
             was_serving |= matches!(state, BackendState::Healthy | BackendState::Drained);
             if state == BackendState::Stopped {
                 continue;
@@ -128,17 +137,20 @@ impl HostDrainImpactOnServices {
         let listed = records
             .iter()
             .filter_map(|attachment| Some((attachment, attachment.listing.as_ref()?)));
-        let (on_host, mut others): (Vec<_>, Vec<_>) =
+        let (on_host, mut on_other_hosts): (Vec<_>, Vec<_>) =
             listed.partition(|(attachment, _)| attachment.owner.host == host);
-        others.retain(|(attachment, _)| !catalog.drained.contains_key(&attachment.owner.host));
+        // A container on another drained host is no replacement.
+        on_other_hosts
+            .retain(|(attachment, _)| !catalog.drained.contains_key(&attachment.owner.host));
 
         for (record, listing) in on_host {
+            // A container that reads discovery itself, such as a proxy, is not waited for.
             if listing.uses_discovery {
                 continue;
             }
             self.awaited.insert(record.owner.clone());
 
-            let has_replica = others.iter().any(|(other, other_listing)| {
+            let has_replica = on_other_hosts.iter().any(|(other, other_listing)| {
                 other.network == record.network
                     && other_listing.container.is_replica_of(&listing.container)
             });
@@ -151,6 +163,8 @@ impl HostDrainImpactOnServices {
         }
     }
 
+    /// Returns a warning for each service that loses its last backend, and one for the containers
+    /// without a replica.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         let container_warning = (!self.containers_without_replica.is_empty()).then(|| {
             let names = format_truncated_list(
@@ -193,6 +207,7 @@ fn has_healthy_backend(
         .any(|backend| catalog.backend_state(backend, unreachable) == BackendState::Healthy)
 }
 
+/// Joins the first few `items`, and ends with a count of the rest, such as `3 more`.
 fn format_truncated_list(items: impl ExactSizeIterator<Item = String>) -> String {
     let more = (items.len() > MAX_NAMES_IN_MESSAGE)
         .then(|| format!("{} more", items.len() - MAX_NAMES_IN_MESSAGE));
@@ -237,6 +252,8 @@ impl ConnectionsLeftOnDrainedHost {
     /// Returns one sentence for each of the first few clients, which says who the client is and why
     /// its connections are still open.
     pub fn describe_clients(&self, ctx: &Context) -> Vec<String> {
+        // The records just provide names for the clients, so if they cannot be read, addresses will
+        // do.
         let attachments = ctx
             .registry()
             .and_then(|registry| registry.read_all_hosts_records());
@@ -331,6 +348,8 @@ impl DrainWaitOptions<'_> {
             let remaining = query_remaining_connections(ctx, host, backends)?;
             let now = Instant::now();
             let are_all_closed = remaining.count() == Some(0);
+            // Stop at the timeout, or earlier once nothing is open and the proxies have had their
+            // time.
             if now >= deadline || (are_all_closed && now >= grace_end) {
                 return Ok(remaining);
             }
@@ -377,6 +396,8 @@ pub fn close_connections_on_drained_host(
         HostQueryKind::Close,
         &BTreeSet::from([host.to_owned()]),
     )?;
+    // `closed` is missing from the report of an earlier release, and is otherwise a count or an
+    // error text.
     let result = match report.into_values().next().and_then(|report| report.closed) {
         Some(result) => result,
         None => Err("the host's agent does not respond, or runs an earlier release".into()),
@@ -394,19 +415,21 @@ pub fn close_connections_on_drained_host(
 
 /// Returns the other hosts that do not confirm the drain. An agent receives store changes in order,
 /// so its response to any later query shows that it has seen the drain.
-fn find_hosts_unaware_of_drain(ctx: &Context, drained: &str) -> Result<BTreeSet<String>> {
+fn find_hosts_unaware_of_drain(ctx: &Context, drained_host: &str) -> Result<BTreeSet<String>> {
     if ctx.membership.is_none() {
         return Ok(BTreeSet::new());
     }
 
     let hosts_by_name = mesh::read_fabric_hosts(ctx)?.0;
     let mut others = BTreeSet::from_iter(hosts_by_name.into_keys());
-    others.retain(|host| *host != ctx.host && host != drained);
+    others.retain(|host| *host != ctx.host && host != drained_host);
+    // What the hosts answer does not matter, just that they do.
     let responses = ask_hosts_to_count_or_close_flows(ctx, HostQueryKind::Services, &others)?;
     others.retain(|host| !responses.contains_key(host));
     Ok(others)
 }
 
+/// Asks `host` how many connections its `backends` still have.
 fn query_remaining_connections(
     ctx: &Context,
     host: &str,

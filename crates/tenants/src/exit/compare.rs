@@ -53,12 +53,13 @@ pub(crate) fn plan_exit_changes(
 ) -> Result<ExitPlan> {
     let with_elements = true;
     let existing = nft_diff::read_table(TABLE_NAME, with_elements)?;
+    // The usual case: there are no exits and no table, so skip reading the host's routes.
     if managed_networks.exits.is_empty() && existing.is_none() && !full_comparison {
         return Ok(ExitPlan::default());
     }
 
-    let (state, existing_routes) = read_host_routing_state(ctx, managed_networks)?;
-    let exits = managed_networks.resolve_exits(&state);
+    let (routing_state, existing_routes) = read_host_routing_state(ctx, managed_networks)?;
+    let exits = managed_networks.resolve_exits(&routing_state);
     let table_changes = plan_exit_table_changes(ctx, managed_networks, nat, &exits, existing)?;
 
     // Plan the routes, and then the rules that select their tables.
@@ -89,6 +90,8 @@ fn plan_exit_table_changes(
         ))
     };
 
+    // A missing table counts as having no elements. An element that is in just one of the two
+    // tables shows that its tenant's exit has changed.
     let no_elements = BTreeSet::new();
     let old_elements = existing
         .as_ref()
@@ -102,6 +105,8 @@ fn plan_exit_table_changes(
         .collect();
     let flow_deletion = plan_stale_flow_deletion(managed_networks, exits, &changed_elements);
 
+    // The exit table's change names no subnets whose tracked connections must go. `flow_deletion`
+    // covers that.
     let translated_subnets = Vec::new();
     let table_change = match desired {
         Some(table) => nft_diff::plan_table_change(
@@ -139,6 +144,8 @@ pub(crate) fn read_host_routing_state(
     let mut host = ctx.open_host_netlink()?;
     let (mut routes, outside_main_table) = policy_routing::list_routes_and_rules(&mut host)
         .or_fail_with(|| "cannot read the host's routes".into())?;
+    // The routes in the exits' own tables are netpipe's output, so they must not count when
+    // resolving the exits.
     let (exit_routes, other_routes): (Vec<_>, Vec<_>) = outside_main_table
         .routes
         .into_iter()
@@ -149,6 +156,8 @@ pub(crate) fn read_host_routing_state(
     }
 
     routes.extend(other_routes.into_iter().map(|route| route.route));
+    // An exit names either a link or addresses, so collect the links of both kinds, and the host's
+    // own default links.
     let default_links =
         [IpFamily::V4, IpFamily::V6].map(|family| look_up_default_link(&mut host, family));
     let addresses = links::list_non_tenant_addresses(&mut host)?;
@@ -175,6 +184,7 @@ fn look_up_default_link(host: &mut NetlinkSocket, family: IpFamily) -> Option<u3
     Some(route.link)
 }
 
+/// Returns the existing links that exits name directly, as in `--exit wg0`.
 fn find_links_named_by_exits(
     host: &mut NetlinkSocket,
     managed_networks: &ManagedNetworks,
@@ -187,6 +197,7 @@ fn find_links_named_by_exits(
     Ok(found)
 }
 
+/// Returns the links that have an address which an exit names, as in `--exit 192.0.2.11`.
 fn find_links_with_exit_address(
     host: &mut NetlinkSocket,
     managed_networks: &ManagedNetworks,
@@ -254,8 +265,11 @@ fn plan_stale_flow_deletion(
             continue;
         }
         for family in IpFamily::ALL {
+            // A tenant's packets reach the host with this address as their source, one for each IP
+            // family.
             let address = managed_networks.snat_range.tenant_address(number, family);
             let exit = exits.iter().find(|exit| exit.address == address);
+            // The source is `None` if the tenant has no exit any more, or its exit is unavailable.
             let source = exit.and_then(|exit| Some(exit.egress_path.as_ref().ok()?.source));
             sources.insert(address, source);
             // Connections from before an upgrade still use the tenant's link-local address.
@@ -274,6 +288,8 @@ fn plan_stale_flow_deletion(
     Some(change.without_description())
 }
 
+/// Plans the routes in the exits' own routing tables: first deletes those that no exit needs, and
+/// then adds the missing ones.
 fn plan_exit_route_changes(
     exits: &[ResolvedExit],
     existing: &[NonMainTableRoute],
@@ -303,14 +319,15 @@ fn plan_exit_route_changes(
         ));
     }
 
-    let existing = BTreeSet::from_iter(existing.iter().map(route_key));
+    let existing_keys = BTreeSet::from_iter(existing.iter().map(route_key));
     for exit in exits {
+        // An exit that just sets the source address needs no routes.
         let Some(egress) = exit.required_egress_link() else {
             continue;
         };
         for missing in exit
             .desired_routes()
-            .filter(|route| !existing.contains(&route_key(route)))
+            .filter(|route| !existing_keys.contains(&route_key(route)))
         {
             let description = format!(
                 "the exit of tenant `{}` does not have route `{}`",
@@ -328,6 +345,7 @@ fn plan_exit_route_changes(
 fn plan_exit_ip_rule_changes(ctx: &Context, exits: &[ResolvedExit]) -> Result<Vec<PlannedChange>> {
     let mut host = ctx.open_host_netlink()?;
     let read_error = || "cannot read the routing rules".to_owned();
+    // Each desired rule is crossed off this set, so that the surplus rules remain.
     let mut unmatched_rules =
         BTreeSet::from_iter(tenant_exit_rule::list(&mut host).or_fail_with(read_error)?);
     let other_rules = if exits.is_empty() {
@@ -339,6 +357,7 @@ fn plan_exit_ip_rule_changes(ctx: &Context, exits: &[ResolvedExit]) -> Result<Ve
     let mut changes = Vec::new();
     for exit in exits {
         for rule in exit.desired_routing_rules(&other_rules) {
+            // A desired rule that cannot be crossed off is missing from the kernel.
             if !unmatched_rules.remove(&rule) {
                 let description = format!(
                     "the exit of tenant `{}` does not have the routing rule `{rule}`",

@@ -8,7 +8,14 @@
 //! link. The other is a route to each further subnet of the tenant. Tenants may choose their
 //! subnets freely, though, and a route to a tenant's `192.168.1.0/24` could cut the host off from
 //! its own LAN or DNS server. So a subnet gets no route if it overlaps anything that the host uses
-//! already. Start at `converge_host_member`.
+//! already:
+//!
+//! - its own addresses and specific routes, and those of its other members;
+//! - the address range in which it sees its tenants;
+//! - its DNS servers;
+//! - the other hosts of its fabric.
+//!
+//! Start at `converge_host_member`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -47,6 +54,7 @@ pub(crate) fn converge_host_member(ctx: &Context) -> Result<bool> {
     if plan_host_filter_and_route_changes(ctx)?.is_empty() {
         return Ok(false);
     }
+    // Plan again under the lock, because the first plan may be stale by now.
     let _lock = ctx.lock_routes()?;
     ConvergePlan::from(plan_host_filter_and_route_changes(ctx)?).apply(ctx, None)
 }
@@ -57,18 +65,19 @@ pub(crate) fn plan_host_filter_and_route_changes(ctx: &Context) -> Result<Vec<Pl
     let mut members = list_host_attachments(ctx)?;
     members.retain(|member| !member.detaching);
     let with_elements = true;
-    let existing = nft_diff::read_table(TABLE_NAME, with_elements);
+    let read_result = nft_diff::read_table(TABLE_NAME, with_elements);
     if members.is_empty() {
         // Ignore a read error on a host that is in no tenant's network: it may lack the permission
         // to read nftables.
-        let Ok(Some(table)) = existing else {
+        let Ok(Some(table)) = read_result else {
             return Ok(Vec::new());
         };
         return Ok(Vec::from_iter(plan_leftover_table_deletion(ctx, table)?));
     }
 
-    let mut changes = Vec::from_iter(plan_filter_table_change(ctx, existing?, &members)?);
+    let mut changes = Vec::from_iter(plan_filter_table_change(ctx, read_result?, &members)?);
     let managed_networks = lookup::read_managed_networks(ctx)?;
+    // Two tenants may have the same subnet. The member that comes first gets the route.
     let mut planned_subnets = Vec::new();
     for member in &members {
         changes.extend(plan_host_routes_to_tenant_subnets(
@@ -81,8 +90,10 @@ pub(crate) fn plan_host_filter_and_route_changes(ctx: &Context) -> Result<Vec<Pl
     Ok(changes)
 }
 
-/// Plans to delete the table of a host that is attached to no network. Keeps the table if it
-/// belongs to another store, or if the host still has a link into a tenant's network.
+/// Plans to delete the table of a host that is attached to no network.
+///
+/// Keeps the table if it belongs to another store, which is another netpipe database on this host,
+/// or if the host still has a link into a tenant's network.
 fn plan_leftover_table_deletion(
     ctx: &Context,
     table: NftTableSnapshot,
@@ -158,11 +169,11 @@ pub fn list_destinations_used_by_host(
     }
 
     // Add the host's specific routes and its addresses, except those on the member's link.
-    let (main, policy) = policy_routing::list_routes_and_rules(&mut host)
+    let (main_routes, other_tables) = policy_routing::list_routes_and_rules(&mut host)
         .or_fail_with(|| "cannot read the host's routes".into())?;
-    let routes = main
+    let routes = main_routes
         .into_iter()
-        .chain(policy.routes.into_iter().map(|entry| entry.route))
+        .chain(other_tables.routes.into_iter().map(|entry| entry.route))
         .filter(|route| route.destination.prefix() >= MIN_NON_DEFAULT_PREFIX_LEN)
         .filter(|route| Some(route.link) != member_link);
     destinations.extend(routes.map(|route| (route.destination, format!("its route to {route}"))));
@@ -172,6 +183,7 @@ pub fn list_destinations_used_by_host(
         .filter(|address| Some(address.link) != member_link)
         .map(|address| address.ip.ip());
     destinations.extend(host_ips.map(|ip| (ip.into(), format!("its address {ip}"))));
+    // Add the range of the routers' uplinks, through which the host forwards published ports.
     let range = tenant_snat_range::read_or_default(ctx).subnet(IpFamily::V4);
     destinations.push((range, format!("{range}, in which it sees its tenants")));
 
@@ -196,13 +208,16 @@ pub fn list_destinations_used_by_host(
     Ok(destinations)
 }
 
+/// Returns whether the host's route to `ip` leaves through the link with the index `link`.
 fn is_routed_via_link(host: &mut NetlinkSocket, ip: IpAddr, link: Option<u32>) -> bool {
     route_get::lookup_route_to_ip(host, ip, None).is_ok_and(|route| Some(route.link) == link)
 }
 
-/// Plans the `host-gateway` DNAT table in the router of each tenant to which the host is attached,
-/// and of each tenant in `changed_records`, which the host may have left. Skips routers that do not
-/// exist.
+/// Plans the `host-gateway` DNAT table, which lets containers reach the host's own ports, in the
+/// tenants' routers.
+///
+/// This covers each tenant to which the host is attached, and each tenant in `changed_records`,
+/// which the host may have left. Skips routers that do not exist.
 pub fn plan_host_gateway_dnat_changes(
     ctx: &Context,
     changed_records: &[&AttachmentRecord],
@@ -242,9 +257,9 @@ fn plan_host_routes_to_tenant_subnets(
         return Ok(Vec::new());
     };
 
-    let mut existing = static_route::list_proto_static(&mut host)
+    let mut existing_routes = static_route::list_proto_static(&mut host)
         .or_fail_with(|| "cannot read the host's routes".into())?;
-    existing.retain(|route| route.link == Some(link.index));
+    existing_routes.retain(|route| route.link == Some(link.index));
 
     // Plan no routes while the host's attachment lacks one of its recorded addresses or routes,
     // because the gateways are reached through them.
@@ -253,22 +268,28 @@ fn plan_host_routes_to_tenant_subnets(
         .iter()
         .filter(|address| address.link == link.index);
     let link_ips = Vec::from_iter(link_addresses.map(|address| address.ip));
-    if !has_recorded_addresses_and_routes(member, &link_ips, &existing) {
+    if !has_recorded_addresses_and_routes(member, &link_ips, &existing_routes) {
         return Ok(Vec::new());
     }
 
     // The routes in the attachment's record belong to the attachment, and are not compared here.
-    let recorded = Vec::from_iter(member.routes.iter().map(|route| route.destination));
-    existing.retain(|route| !recorded.contains(&route.to));
+    let recorded_destinations = Vec::from_iter(member.routes.iter().map(|route| route.destination));
+    existing_routes.retain(|route| !recorded_destinations.contains(&route.to));
 
-    let mut desired = managed_networks.host_routes_to_tenant_subnets(member, link.index);
-    if !desired.is_empty() {
+    let mut desired_routes = managed_networks.host_routes_to_tenant_subnets(member, link.index);
+    // Listing what the host uses takes several queries, so skip it if there is no route to check.
+    if !desired_routes.is_empty() {
         let used_destinations = list_destinations_used_by_host(ctx, member)?;
-        desired.retain(|route| is_subnet_free(route.to, planned_subnets, &used_destinations));
-        planned_subnets.extend(desired.iter().map(|route| route.to));
+        desired_routes
+            .retain(|route| is_subnet_free(route.to, planned_subnets, &used_destinations));
+        planned_subnets.extend(desired_routes.iter().map(|route| route.to));
     }
 
-    Ok(plan_route_differences(name, &existing, &desired))
+    Ok(plan_route_differences(
+        name,
+        &existing_routes,
+        &desired_routes,
+    ))
 }
 
 /// Returns whether a link with `ips` and `routes` has everything that `member` records.

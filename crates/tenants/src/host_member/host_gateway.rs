@@ -8,8 +8,13 @@
 //! redirects the open ports at those addresses to `10.1.0.3`, where the host's inbound list applies
 //! as usual.
 //!
-//! Two kinds of port are left alone. Port 53 of the gateway is netpipe's DNS server. And a port
-//! that netpipe or a container engine publishes has to keep leading to its container.
+//! Two terms for ports are easy to confuse:
+//!
+//! - An *open* port is one that the host's inbound list allows, such as 11434. It is redirected.
+//! - A *published* port is one that netpipe or a container engine forwards to a container. It has
+//!   to keep leading there, so it is not redirected even if it is open.
+//!
+//! Port 53 of the gateway is left alone too, because it is netpipe's DNS server.
 //!
 //! A `member` is the attachment that connects the host itself to the tenant's network. Start at
 //! `plan_router_dnat_table_change`.
@@ -59,8 +64,8 @@ impl OpenPortRange {
 /// Plans the change to the `host-gateway` DNAT table of a tenant's router. `records` must include
 /// the host's attachment, if there is one.
 ///
-/// If `is_check` is set and an agent is running, the published ports are not compared: Docker
-/// changes them in normal operation, and the agent applies those changes.
+/// If `is_check` is set and the agent, netpipe's daemon, is running, the published ports are not
+/// compared: Docker changes them in normal operation, and the agent applies those changes.
 pub(crate) fn plan_router_dnat_table_change(
     ctx: &Context,
     tenant: TenantNameAndManagedNetworks<'_>,
@@ -70,6 +75,8 @@ pub(crate) fn plan_router_dnat_table_change(
     let netns = HostOrRouterNetns::Router(names::router_netns_name(tenant.name, ctx.store_id()?));
     let existing = read_dnat_table_in_router(ctx, tenant.name)?;
 
+    // Without an attachment of the host that opens a port, there is nothing to redirect, and any
+    // table must go.
     let Some(member) = find_member_with_open_ports(records, tenant.name) else {
         return Ok(existing.is_some().then(|| plan_table_deletion(&netns)));
     };
@@ -77,6 +84,7 @@ pub(crate) fn plan_router_dnat_table_change(
     let mut desired = build_host_gateway_dnat_table(ctx, tenant, member)?;
     let agent_syncs_ports = is_check && agent::running_pid(&ctx.state_dir).is_some();
     let published_ports = match &existing {
+        // Take the kernel's own elements as the desired ones, so that they cannot differ.
         Some(existing) if agent_syncs_ports => copy_published_ports(existing),
         _ => list_published_ports_exempt_from_dnat(ctx, member)?,
     };
@@ -203,6 +211,7 @@ fn list_published_ports_exempt_from_dnat(
     let published = list_published_port_ranges(ctx)?;
 
     let mut elements = Vec::new();
+    // Intersect each open range with each published range, port by port.
     for open_range in allowed_inbound_port_ranges(member) {
         for published_range in &published {
             let protocol = published_range.protocol;
@@ -226,6 +235,7 @@ struct PublishedPortRange {
 /// Returns the ports that container engines, this host's attachments or the whole fabric publish.
 fn list_published_port_ranges(ctx: &Context) -> Result<Vec<PublishedPortRange>> {
     let mut ranges = Vec::new();
+    // The container engines' ports are found in the DNAT rules of the host's firewall.
     for (protocol, first, last) in firewall::list_dnat_ports()? {
         ranges.push(PublishedPortRange {
             protocol,
@@ -250,6 +260,7 @@ fn list_published_port_ranges(ctx: &Context) -> Result<Vec<PublishedPortRange>> 
     Ok(ranges)
 }
 
+/// Builds the table with its rules and redirect maps. The caller fills the set of published ports.
 fn build_host_gateway_dnat_table(
     ctx: &Context,
     tenant: TenantNameAndManagedNetworks<'_>,
@@ -266,6 +277,7 @@ fn build_host_gateway_dnat_table(
     table.sets = vec![NftSet::new(PUBLISHED_PORTS_SET, &port_key, &[])];
 
     let redirected_ips = list_redirected_ips(ctx, tenant)?;
+    // Map each redirected address to the host's address of the same family, if the host has one.
     for family in IpFamily::ALL {
         let map = redirect_map_name(family);
         let data_type = [NftDataType::Address(family)];
@@ -310,10 +322,12 @@ fn redirect_map_name(family: IpFamily) -> String {
 
 /// Builds the rules that redirect connections to the host's open ports, after the exceptions.
 fn build_dnat_rules(member: &AttachmentRecord) -> Vec<firewall::NftRule> {
+    // In this NAT chain, `Accept` means that the packet is not redirected.
     let from_uplink = match_ifname(Source, ROUTER_UPLINK_IFNAME);
     let mut rules = vec![rule!("from outside" => from_uplink, Accept)];
     for protocol in PortProtocol::ALL.map(to_l4_protocol) {
         let to_dns_port = NftExpr::Port(protocol, Destination, DNS_PORT);
+        // `ToLocal` matches the router's own addresses, which include the gateways.
         rules.push(rule!("the gateway's DNS" => to_dns_port, ToLocal, Accept));
     }
     let key = vec![SetKeyField::Protocol, SetKeyField::Port(Destination)];
@@ -335,6 +349,8 @@ fn build_dnat_rules(member: &AttachmentRecord) -> Vec<firewall::NftRule> {
 /// Returns the host's addresses that Docker may use as `host-gateway`. Docker's API does not report
 /// that address.
 fn find_docker_host_gateway_ips(ctx: &Context) -> Result<Vec<IpAddr>> {
+    // `host-gateway` is the address of `docker0`, unless dockerd's command line or configuration
+    // sets another.
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let dockerd_pid = read("/run/docker.pid");
     let cmdline = read(&format!("/proc/{}/cmdline", dockerd_pid.trim()));
@@ -342,10 +358,10 @@ fn find_docker_host_gateway_ips(ctx: &Context) -> Result<Vec<IpAddr>> {
     let configured_ips = parse_host_gateway_ips(&(cmdline + &config_file));
 
     let mut host = ctx.open_host_netlink()?;
-    let bridge = links::find(&mut host, &"docker0".parse()?)?.map(|link| link.index);
+    let docker_bridge = links::find(&mut host, &"docker0".parse()?)?.map(|link| link.index);
     let mut addresses = links::list_non_tenant_addresses(&mut host)?;
     addresses.retain(|address| {
-        let is_on_docker_bridge = Some(address.link) == bridge && !address.link_scope;
+        let is_on_docker_bridge = Some(address.link) == docker_bridge && !address.link_scope;
         is_on_docker_bridge || configured_ips.contains(&address.ip.ip())
     });
     Ok(addresses.iter().map(|address| address.ip.ip()).collect())

@@ -2,13 +2,13 @@
 //! WireGuard.
 //!
 //! Each other host becomes one peer, built from its two records: `node` has its number, and `vtep`
-//! has its endpoint and key. That is simple as long as one of two hosts is not behind NAT, because
-//! the other can connect to it.
+//! has its endpoint and key. The path between two hosts `h2` and `h3` is one of these:
 //!
-//! Suppose, however, that `h2` and `h3` are both behind NAT. If they share a LAN, they can use
-//! their LAN addresses. Otherwise they need a *relay*, a host such as `h1` that is not behind NAT
-//! and forwards between them. On `h2`, the tunnel address of `h3` is then among the allowed IPs of
-//! the peer `h1`.
+//! - At least one is not behind NAT: the other connects to it directly.
+//! - Both are behind NAT, but share a LAN: they use their LAN addresses.
+//! - Both are behind different NATs: they need a *relay*, a host such as `h1` that is not behind
+//!   NAT and forwards between them. On `h2`, the tunnel address of `h3` is then among the allowed
+//!   IPs of the peer `h1`.
 //!
 //! WireGuard accepts a source address from one peer only, so `h2` and `h3` must choose the same
 //! path. Each of them pings the candidates, and lists in its record who answers. Both then compute
@@ -51,9 +51,12 @@ pub fn build_desired_peers(
     let local_host = overlay.find_own_host_records(hosts);
     let relays = relay_candidate_hosts(hosts);
     let mut peers = BTreeMap::new();
+    // Each entry pairs the number of a destination host with that of the peer through which it is
+    // reached.
     let mut next_hops = Vec::new();
 
     let local_vtep = local_host.map(|(_, vtep)| vtep);
+    // First create all peers, because a host's relay may come later in the list.
     for host @ (node, _) in overlay.peer_hosts(hosts) {
         let is_relay = relays.iter().any(|(relay, _)| relay.number == node.number);
         let Some(peer) = build_peer(overlay, local_vtep, host, is_relay) else {
@@ -87,6 +90,7 @@ fn build_peer(
     is_relay: bool,
 ) -> Option<WireguardPeer> {
     let key = vtep.wireguard?;
+    // An earlier release records no port, and uses the fabric's default.
     let port = vtep.port.or(overlay.fabric_port)?;
     let endpoint = Endpoint::choose(local_vtep, vtep);
 
@@ -114,6 +118,7 @@ fn build_peer(
             keepalive: choose_keepalive(overlay, endpoint),
         },
         ping: (ping_source, ping_destination),
+        // A host that is not behind NAT needs no relay, and so has no path to decide.
         is_watched: overlay.behind_nat && ping_decides_path,
     })
 }
@@ -130,6 +135,8 @@ enum Endpoint {
 }
 
 impl Endpoint {
+    /// Chooses where `this_host` looks for `peer`. `this_host` is `None` if its own record is
+    /// missing.
     fn choose(this_host: Option<&VtepRecord>, peer: &VtepRecord) -> Self {
         if !peer.behind_nat {
             return Self::Public(peer.address);
@@ -190,22 +197,23 @@ fn may_need_relay(a: &VtepRecord, b: &VtepRecord) -> bool {
 /// Returns the relay between two hosts, or `None` if they communicate directly or no relay exists.
 /// Until both hosts reach a common relay, the first relay is the best guess.
 pub fn choose_relay_between_hosts<'h>(
-    a: &NodeAndVtepRecords,
-    b: &NodeAndVtepRecords,
+    first: &NodeAndVtepRecords,
+    second: &NodeAndVtepRecords,
     relays: &[&'h NodeAndVtepRecords],
 ) -> Option<&'h NodeAndVtepRecords> {
+    // A host's record lists the hosts that answer its pings.
     let reaches = |(_, vtep): &NodeAndVtepRecords, (target, _): &NodeAndVtepRecords| {
         vtep.reachable_hosts.contains(&target.number)
     };
-    let ((_, a_vtep), (_, b_vtep)) = (a, b);
-    let has_direct_path = reaches(a, b) && reaches(b, a);
-    if !may_need_relay(a_vtep, b_vtep) || has_direct_path {
+    let ((_, first_vtep), (_, second_vtep)) = (first, second);
+    let has_direct_path = reaches(first, second) && reaches(second, first);
+    if !may_need_relay(first_vtep, second_vtep) || has_direct_path {
         return None;
     }
 
     let common_relay = relays
         .iter()
-        .find(|relay| reaches(a, relay) && reaches(b, relay));
+        .find(|relay| reaches(first, relay) && reaches(second, relay));
     common_relay.or(relays.first()).copied()
 }
 
@@ -217,6 +225,8 @@ fn guess_peer_lan_address(this_host: &VtepRecord, peer: &VtepRecord) -> Option<I
     let peer_ip = peer.local?;
     let has_subnet_for =
         |vtep: &VtepRecord, ip| vtep.subnets.iter().any(|subnet| subnet.contains(ip));
+    // Each address must lie in a subnet of the other host. Equal addresses show that the LANs
+    // differ.
     let may_share_lan =
         own_ip != peer_ip && has_subnet_for(this_host, peer_ip) && has_subnet_for(peer, own_ip);
     may_share_lan.then_some(peer_ip)

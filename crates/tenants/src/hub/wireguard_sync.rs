@@ -48,6 +48,7 @@ pub(crate) fn plan_wireguard_change(
     mesh_snapshot: &mesh::MeshSnapshot,
 ) -> Result<Option<PlannedChange>> {
     let device = read_wireguard_device(netns)?;
+    // If the hosts' records may be outdated, do not change or remove any peer.
     let peer_changes = if mesh_snapshot.is_current {
         PeerChanges::for_all_differences(netns, hub, &device)?
     } else {
@@ -55,6 +56,8 @@ pub(crate) fn plan_wireguard_change(
     };
 
     let port = overlay.port.unwrap_or_default();
+    // A problem with this host's key is reported first. Without one, a change is needed just if the
+    // port or the peers differ.
     let description = match describe_key_problem(ctx, overlay, &device, mesh_snapshot) {
         Some(problem) => problem,
         None if device.port == port && peer_changes.is_empty() => return Ok(None),
@@ -85,10 +88,10 @@ struct PeerChanges {
 impl PeerChanges {
     /// Only adds the missing peers, which is safe even if the hosts' records are outdated.
     fn for_missing_peers(hub: &DesiredHub, device: &WireguardDevice) -> Self {
-        let mut unmatched = BTreeSet::from_iter(device.peers.keys());
+        let mut kernel_keys = BTreeSet::from_iter(device.peers.keys());
         let mut changes = Self::default();
         for peer in hub.peers.values() {
-            if !unmatched.remove(&peer.settings.key) {
+            if !kernel_keys.remove(&peer.settings.key) {
                 changes.to_set.push(peer.settings.clone());
             }
         }
@@ -106,16 +109,18 @@ impl PeerChanges {
             None => BTreeSet::new(),
         };
 
-        let mut unmatched = BTreeMap::from_iter(&device.peers);
+        // Each desired peer is crossed off this map, so that the surplus peers remain.
+        let mut unmatched_kernel_peers = BTreeMap::from_iter(&device.peers);
         let mut to_set = Vec::new();
         for (number, peer) in &hub.peers {
             let mut desired = peer.settings.clone();
-            let Some(actual) = unmatched.remove(&desired.key) else {
+            let Some(actual) = unmatched_kernel_peers.remove(&desired.key) else {
                 to_set.push(desired);
                 continue;
             };
 
-            // A peer that is set without an endpoint keeps the one that the kernel has.
+            // Leave the endpoint out if it is right already, or the peer has roamed. A peer that is
+            // set without an endpoint keeps the one that the kernel has.
             if actual.endpoint == desired.endpoint || roaming.contains(number) {
                 desired.endpoint = None;
             }
@@ -127,7 +132,7 @@ impl PeerChanges {
             }
         }
 
-        let to_remove = unmatched.into_keys().copied().collect();
+        let to_remove = unmatched_kernel_peers.into_keys().copied().collect();
         Ok(Self { to_set, to_remove })
     }
 
@@ -161,6 +166,7 @@ fn describe_key_problem(
     let own_records = overlay.find_own_host_records(&mesh_snapshot.mesh.hosts);
     let publishes_other_key =
         own_records.is_some_and(|(_, vtep)| vtep.wireguard != device.public_key);
+    // An outdated record proves nothing about what the other hosts know now.
     if mesh_snapshot.is_current && publishes_other_key {
         return Some("the other hosts know another WireGuard key of this host".into());
     }
@@ -204,12 +210,14 @@ fn ping_concurrently(peers: &[(&u16, &WireguardPeer)]) -> Vec<u16> {
     })
 }
 
-fn read_wireguard_device(hub: Option<&Netns>) -> Result<WireguardDevice> {
-    let Some(hub) = hub else {
+/// Reads the WireGuard link's key, port and peers. If the hub or the link is missing, the result is
+/// an empty device.
+fn read_wireguard_device(hub_netns: Option<&Netns>) -> Result<WireguardDevice> {
+    let Some(hub_netns) = hub_netns else {
         return Ok(WireguardDevice::default());
     };
 
-    match hub.run_inside(|| wireguard::get_device(&names::wireguard_ifname()))? {
+    match hub_netns.run_inside(|| wireguard::get_device(&names::wireguard_ifname()))? {
         Err(error) if error.errno == libc::ENODEV => Ok(WireguardDevice::default()),
         result => result.or_fail_with(|| "cannot read the WireGuard link".into()),
     }
@@ -249,8 +257,10 @@ fn find_roaming_peers(
 }
 
 /// Returns the host's fabric membership if the fabric uses WireGuard and the context's copy still
-/// matches the state directory. An agent's copy may be stale, because the agent notices late that
-/// the host has left.
+/// matches the state directory.
+///
+/// The copy of the agent, netpipe's daemon, may be stale, because the agent notices late that the
+/// host has left.
 fn read_membership_if_wireguard(ctx: &Context) -> Result<Option<FabricMembership>> {
     let membership = ctx.membership.as_deref();
     let Some(membership) =
@@ -261,8 +271,14 @@ fn read_membership_if_wireguard(ctx: &Context) -> Result<Option<FabricMembership
     Ok(FabricMembership::read(&ctx.state_dir)?.filter(|current| current == membership))
 }
 
-/// Repairs the private key file. Restores the key from the kernel if the kernel still has the key
-/// that the other hosts know, and otherwise generates a new key if the file is lost.
+/// Repairs the private key file if it is lost, or differs from the kernel's key.
+///
+/// The file gets the first of these that applies:
+///
+/// - The kernel's key, if the other hosts know that key, or if none is published and the file is
+///   lost.
+/// - Its present content, if the file is intact.
+/// - A newly generated key.
 pub(crate) fn repair_private_key_file(ctx: &Context) -> Result<()> {
     let Some(membership) = read_membership_if_wireguard(ctx)? else {
         return Ok(());
@@ -272,12 +288,13 @@ pub(crate) fn repair_private_key_file(ctx: &Context) -> Result<()> {
     let device = read_wireguard_device(lookup::open_fabric_hub_netns(ctx)?.as_ref())?;
     let is_file_intact = saved_key.is_some();
     let kernel_has_other_key = device.private_key.is_some() && device.private_key != saved_key;
+    // The usual case: the file is there, and the kernel has the same key or none yet.
     if is_file_intact && !kernel_has_other_key {
         return Ok(());
     }
 
-    // The file is lost, or the file and the kernel have different keys. Prefer the key that the
-    // other hosts know.
+    // The empty list asks for the containers of no network, because just the records of the hosts
+    // are needed.
     let hosts = mesh::read_hosts_and_container_locations(ctx, &[])?
         .mesh
         .hosts;
@@ -334,6 +351,7 @@ pub(crate) fn publish_public_key_to_store(ctx: &Context) -> Result<()> {
     }
 
     vtep.wireguard = public_key;
+    // Write the record just if nobody has changed it since it was read.
     let if_unchanged = Txn::when([Compare::mod_revision_equals(
         record_key.clone(),
         entry.mod_revision,

@@ -8,8 +8,12 @@
 //!
 //! So a request checks all address spaces of the segment, and *reclaims* an address whose owner is
 //! gone. It then writes the reservation, and finally *probes* the segment, which means asking
-//! whether another machine has the address. If an address that netpipe has chosen turns out to be
-//! taken, another one is tried.
+//! whether another machine has the address. There are three kinds of request:
+//!
+//! - `reserve_addresses` takes given addresses, and fails if one is taken.
+//! - `reserve_free_addresses` chooses addresses, and tries others if one turns out to be taken.
+//! - `reclaim_and_probe_reserved_ip` checks that an address which was kept for a stopped container
+//!   is still usable.
 
 use std::net::IpAddr;
 
@@ -80,6 +84,7 @@ impl<'a> ContainerAddressRequest<'a> {
         if let Some(link) = &host_link {
             // Cache the link's alternative names, under which networks may refer to it.
             ctx.records.link_names.insert_link(link);
+            // `None` means the link itself, without a VLAN.
             let segment = link.name.parse().ok().map(|name| Segment::new(&name, None));
             spaces.extend(address::list_segment_address_spaces(
                 ctx,
@@ -102,6 +107,8 @@ impl<'a> ContainerAddressRequest<'a> {
         })
     }
 
+    /// Describes the check of `ips` against the address spaces of the segment. The query names no
+    /// link to probe.
     fn build_conflict_query<'w>(&'w self, ips: &'w [IpAddr]) -> AddressConflictQuery<'w> {
         AddressConflictQuery {
             networks: &self.networks,
@@ -134,6 +141,7 @@ impl<'a> ContainerAddressRequest<'a> {
             }
             self.probe_for_duplicates(&mut host, &self.build_conflict_query(ips))
         };
+        // On any failure, give back the addresses that are reserved already.
         if let Err(error) = reserve_and_probe() {
             self.free_reservations(&reserved)?;
             return Err(error);
@@ -187,25 +195,25 @@ impl<'a> ContainerAddressRequest<'a> {
         address::reclaim_probe_and_check_free(self.ctx, host, &probe_query)
     }
 
-    /// Reserves a free address in each subnet, avoiding the addresses in `used` and those taken in
-    /// `other_spaces`.
+    /// Reserves a free address in each subnet, avoiding the addresses in `excluded_ips` and those
+    /// taken in `other_spaces`.
     ///
     /// # Errors
     /// Returns a conflict if a subnet is full.
     pub fn reserve_free_addresses(
         &self,
-        used: &[IpAddr],
+        excluded_ips: &[IpAddr],
         other_spaces: &[NetworkName],
     ) -> Result<Vec<IpNetwork>> {
-        let mut used = used.to_vec();
-        used.extend(self.list_host_and_gateway_ips()?);
+        let mut excluded_ips = excluded_ips.to_vec();
+        excluded_ips.extend(self.list_host_and_gateway_ips()?);
         let other_spaces = self.merge_other_spaces(other_spaces);
 
         // Choose free addresses and try to reserve them. Retry with other addresses after a
         // conflict.
         let mut lost_races = 0;
         for _ in 0..MAX_CAS_ATTEMPTS {
-            let chosen = self.choose_free_addresses(&used, &other_spaces, lost_races)?;
+            let chosen = self.choose_free_addresses(&excluded_ips, &other_spaces, lost_races)?;
             let ips: Vec<_> = chosen.iter().map(IpNetwork::ip).collect();
             match self.reserve_addresses(&ips) {
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
@@ -218,7 +226,8 @@ impl<'a> ContainerAddressRequest<'a> {
             if !ips.iter().any(|ip| probed_in_use.contains(ip)) {
                 lost_races += 1;
             }
-            used.extend(probed_in_use);
+            // Do not choose an address again that the probe has found in use.
+            excluded_ips.extend(probed_in_use);
         }
         Err(Error::failed("the chosen addresses are all in use")
             .with_hint("try again, or specify an address"))
@@ -233,6 +242,7 @@ impl<'a> ContainerAddressRequest<'a> {
                 &mut self.ctx.open_host_netlink()?,
             )?);
         }
+        // The query serves just to list the segment's gateways here, so it needs no addresses.
         ips.extend(
             self.build_conflict_query(&[])
                 .segment_gateways()
@@ -254,7 +264,7 @@ impl<'a> ContainerAddressRequest<'a> {
     /// addresses the choice is spread over.
     fn choose_free_addresses(
         &self,
-        used: &[IpAddr],
+        excluded_ips: &[IpAddr],
         other_spaces: &[NetworkName],
         lost_races: u32,
     ) -> Result<Vec<IpNetwork>> {
@@ -263,9 +273,11 @@ impl<'a> ContainerAddressRequest<'a> {
             sibling_spaces: other_spaces,
             // A restored store may have lost the records of containers with low addresses.
             from_top: ctx.records.is_awaiting_hosts_after_restore()?,
-            ..AddressPool::new(self.name, self.spec, used)
+            ..AddressPool::new(self.name, self.spec, excluded_ips)
         };
         let services_to_keep = [];
+        // If the network is full, remove its unused services to free their addresses, and search
+        // again.
         retry_after_reclaiming_addresses(ctx, self.name, &services_to_keep, || {
             pool.find_free_addresses(&ctx.registry()?, lost_races)
         })

@@ -7,10 +7,14 @@
 //! with `--gateway`, that would be its *own* setting, and would stay.
 //!
 //! To tell the two apart, the record of such a *member* of the network keeps a value that is passed
-//! around as `inherited`. Its `settings` are the network's as the attachment last saw them, and its
-//! `own_*` fields say what the user specified. An *old* attachment, from a release up to 0.5.0,
-//! lacks that value. For those, the network's record keeps its `original` settings, and whatever
-//! equals them counts as inherited.
+//! around as `inherited`. Its `own_*` fields say what the user specified. The code compares up to
+//! three versions of the network:
+//!
+//! - `network` is the new version, which the member has to follow.
+//! - `inherited.settings` is the version that the member last saw.
+//! - `original` stands in for that version if the member is *old*: from a release up to 0.5.0,
+//!   which did not record `inherited`. It is kept in the network's record, and whatever equals it
+//!   counts as inherited.
 //!
 //! Start at `build_updated_attachment_record`.
 
@@ -48,8 +52,8 @@ pub fn build_updated_attachment_record(
         if updated.addresses != record.addresses
             || find_obsolete_gateway(record, &inherited.settings, network).is_some()
         {
-            let old = inherited.settings.spec_with_addressing(network);
-            update_derived_routes_in_record(&mut updated, record, &old, network);
+            let old_network = inherited.settings.spec_with_addressing(network);
+            update_derived_routes_in_record(&mut updated, record, &old_network, network);
         }
     }
 
@@ -67,7 +71,9 @@ fn update_port_security(
         return;
     }
 
-    // `None` leaves port security at its default.
+    // Turning port security on leaves an explicit setting of the attachment alone. Turning it off
+    // clears the setting, unless the user has asked for it. `None` leaves port security at its
+    // default.
     if network.port_security {
         record.port_security.get_or_insert(true);
     } else if !inherited.own_port_security && record.port_security == Some(true) {
@@ -89,6 +95,8 @@ pub fn find_inherited_settings(
     }
 
     let original = original?;
+    // The attachment has taken its gateways from the network if either of them asks for a default
+    // route. Any other gateway is its own.
     let inherits_gateways = original.default_route || record.default_route;
     let mut own_gateways = record.gateways.clone();
     if inherits_gateways {
@@ -101,6 +109,8 @@ pub fn find_inherited_settings(
         // keeps the attachment's IP families.
         own_subnets: true,
         own_gateways,
+        // The network offered a default route, yet the attachment has no gateway, so that route did
+        // not apply to it.
         own_routes: original.default_route && record.gateways.is_empty(),
         own_port_security: record.has_port_security() && !original.port_security,
     })
@@ -120,6 +130,7 @@ pub(super) fn settings_inherited_by_old_attachments(
     }
 
     let mut current = InheritedNetworkSettings::from(&network.spec);
+    // No earlier settings are on record, so the old attachments have the present ones.
     let Some(original) = network.original.as_deref() else {
         return Some(current);
     };
@@ -147,6 +158,7 @@ fn still_has_settings(
 ) -> bool {
     let inherited = find_inherited_settings(member, Some(original)).unwrap_or_default();
     is_on_old_bridge_or_vlan(member, original, current)
+        // The member is also out of date if updating it would change its record.
         || preview_updated_attachment_record(member, &inherited, current) != *member
 }
 
@@ -173,9 +185,13 @@ pub fn includes_ip_family_of(subnets: &[IpNetwork], ip: IpAddr) -> bool {
 /// Returns whether an attachment gains and loses IP families together with its network. An
 /// attachment of a container engine never does, because the engine would not learn of the change.
 fn inherits_ip_families(record: &AttachmentRecord, inherited: &InheritedAndOwnSettings) -> bool {
+    // `auto` means that netpipe chooses the address, and `own_subnets` that the user has named the
+    // subnets for that.
     record.auto && !inherited.own_subnets && record.engine_network.is_none()
 }
 
+/// Returns whether the attachment's link can have IPv6: its MTU is large enough, and no sysctl of
+/// its own disables IPv6.
 fn member_supports_ipv6(record: &AttachmentRecord) -> bool {
     let disables_ipv6 = record
         .sysctls
@@ -244,6 +260,7 @@ fn drop_addresses_of_removed_family(
     }
 
     let mut kept = record.addresses.clone();
+    // Keep an address if the network still has its family, or if the user may have chosen it.
     kept.retain(|address| {
         includes_ip_family_of(&network.subnets, address.ip())
             || !was_chosen_by_auto(record, inherited, address.ip())
@@ -259,6 +276,7 @@ fn was_chosen_by_auto(
     inherited: &InheritedAndOwnSettings,
     ip: IpAddr,
 ) -> bool {
+    // An address that the user has specified or reserved was not chosen by `auto`.
     if inherited.own_addresses.contains(&ip) || record.reserved.contains(&ip) {
         return false;
     }
@@ -327,7 +345,9 @@ fn replace_inherited_gateways_in_record(
     inherited: &InheritedAndOwnSettings,
     network: &NetworkSpec,
 ) {
-    // A network's default route applies unless the user has specified routes.
+    // Work out which gateways the network provided before, and which it provides now. It provides
+    // them if the attachment asks for a default route, or if the network gives one and the
+    // attachment does not get all its routes from its engine (`own_routes`).
     let had_default_route =
         before.default_route || (inherited.settings.default_route && !inherited.own_routes);
     let has_default_route =

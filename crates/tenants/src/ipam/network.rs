@@ -12,6 +12,9 @@
 //! `lab` are both on `br0`, they share one layer 2 *segment*, on which `10.0.0.5` can have just one
 //! owner. So a check for a free address covers all address spaces of the segment. It also
 //! *reclaims* an address whose recorded owner no longer exists.
+//!
+//! The file has three parts, in this order: adding and deleting networks, finding the link or
+//! network that an attach request means, and reserving and listing addresses.
 
 use std::net::IpAddr;
 
@@ -56,6 +59,7 @@ pub fn add_on_behalf_of_engine(
         reject_non_bridge_link(ctx, name, &ctx.canonical_link_name(bridge)?)?;
     }
 
+    // The checks are passed as a closure, which gets the spec that is about to be stored.
     let validate = |spec: &NetworkSpec| {
         if let Some(tenant) = &spec.tenant
             && let Some(exit) = &spec.exit
@@ -127,13 +131,13 @@ fn converge_existing_network(ctx: &Context, name: &NetworkName, spec: &NetworkSp
     Ok(())
 }
 
-/// Fails unless `spec` repeats the definition of the `existing` network. Returns `spec`, completed
-/// with the access lists and the exit that it omits.
+/// Fails unless `requested` repeats the definition of the `existing` network. Returns `requested`,
+/// completed with the access lists and the exit that it omits.
 fn require_same_definition(
     ctx: &Context,
     name: &NetworkName,
     existing: NetworkSpec,
-    mut spec: NetworkSpec,
+    mut requested: NetworkSpec,
 ) -> Result<NetworkSpec> {
     // `netpipe network add shop` creates a tenant `shop`, but the same command with `--subnet` asks
     // for a network without a tenant. That is easy to miss, so it gets its own hint.
@@ -141,29 +145,33 @@ fn require_same_definition(
         .tenant
         .as_ref()
         .is_some_and(|tenant| tenant.as_str() == name.as_str());
-    if spec.tenant.is_none() && is_named_after_tenant {
+    if requested.tenant.is_none() && is_named_after_tenant {
         let hint = format!(
             "to change that network, add --tenant {name} --exact; otherwise choose another name"
         );
         return Err(owned_by_other_tenant_error(name, &existing).replace_hints(hint));
     }
-    if existing.tenant.is_some() && existing.tenant != spec.tenant {
+    if existing.tenant.is_some() && existing.tenant != requested.tenant {
         return Err(owned_by_other_tenant_error(name, &existing));
     }
 
-    spec.exit = spec.exit.or_else(|| existing.exit.clone());
-    let lists = spec
+    // A repeat may omit the exit and the access lists, so fill them in before comparing.
+    requested.exit = requested.exit.or_else(|| existing.exit.clone());
+    let lists = requested
         .default_access_lists()
         .with_defaults(existing.default_access_lists());
-    let spec = spec.with_access_lists(lists);
+    let requested = requested.with_access_lists(lists);
     let existing = resolve_bridge_altname(ctx, existing)?;
-    if existing == spec {
-        return Ok(spec);
+    if existing == requested {
+        return Ok(requested);
     }
 
-    let differences = existing.describe_differences(&spec).join("; ");
+    let differences = existing.describe_differences(&requested).join("; ");
     let message = format!("network `{name}` already exists with other settings: {differences}");
-    let hint = format!("to change it: {} --exact", spec.format_add_command(name));
+    let hint = format!(
+        "to change it: {} --exact",
+        requested.format_add_command(name)
+    );
     Err(Error::conflict(message).with_hint(hint))
 }
 
@@ -187,11 +195,14 @@ pub fn validate_new_network(ctx: &Context, name: &NetworkName, spec: &NetworkSpe
     validate_new_network_and_reclaim_ips(ctx, name, spec)
 }
 
+/// Checks a new network's access lists, exit, port security and gateway addresses, without checking
+/// its bridge.
 fn validate_new_network_and_reclaim_ips(
     ctx: &Context,
     name: &NetworkName,
     spec: &NetworkSpec,
 ) -> Result<()> {
+    // `None` says that the network has no previous spec.
     access::validate::validate_network_default_lists(ctx, name, None, spec)?;
     exit::validate::validate_network_exit(ctx, name, spec)?;
     if spec.tenant.is_some() {
@@ -200,10 +211,13 @@ fn validate_new_network_and_reclaim_ips(
     if spec.port_security {
         require_no_members(ctx, name, "port security")?;
     }
+    // `None` exempts no network's members, because the network is new.
     require_port_security_on_segment(ctx, spec, None)?;
     reclaim_and_check_gateway_ips(ctx, name, spec, &spec.gateways)
 }
 
+/// Updates the container engines' generated files, and warns of anything that will keep the new
+/// network from working.
 fn sync_cdi_and_warn_of_network_problems(
     ctx: &Context,
     name: &NetworkName,
@@ -218,6 +232,7 @@ fn sync_cdi_and_warn_of_network_problems(
     }
 
     firewall_check::warn_if_network_blocked(ctx, name, spec);
+    // Hosts that share a store without being in a fabric have no tunnels between their gateways.
     let is_in_fabric = spec.tenant.is_some() && ctx.fabric_overlay().is_some();
     if spec.is_managed() && !is_in_fabric && ctx.records.has_other_hosts_records() {
         ctx.warn(format!(
@@ -271,6 +286,8 @@ pub(super) fn require_port_security_on_segment(
                 .link_names
                 .is_on_port_security_network(record, spec)
     });
+    // Without the `is_none` test, attachments that have no network would match a `changing` of
+    // `None`.
     unsecured.retain(|record| changing.is_none() || record.network.as_ref() != changing);
     if unsecured.is_empty() {
         return Ok(());
@@ -469,9 +486,14 @@ fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedA
 /// Chooses the network for an attach request that names none, such as
 /// `netpipe attach web br0 auto`.
 ///
-/// That is the network named after the request's link and VLANs, or else the network registered for
-/// that link and VLAN. If there is neither, returns the name derived from the link, although no
-/// such network is registered.
+/// The first of these that applies is chosen:
+///
+/// - With two VLAN tags, the name `<LINK>.<SVLAN>.<VLAN>`.
+/// - A registered network that is named after the link and VLAN.
+/// - The one network that is registered for the link and VLAN.
+/// - Among several such networks, the one that contains the request's static address. Without a
+///   static address, `auto` is an error here.
+/// - The name derived from the link, although no such network is registered.
 pub fn choose_network_name_by_link_and_vlan(
     networks: &[(NetworkName, NetworkSpec)],
     request: &AttachRequest,
@@ -526,6 +548,7 @@ pub fn cache_link_altnames(
     name: &NetworkName,
     spec: Option<&NetworkSpec>,
 ) -> Result<()> {
+    // A network without a recorded bridge may be named after its link.
     let link = match spec.and_then(|spec| spec.bridge.clone()) {
         Some(bridge) => Some(bridge),
         None => name.as_str().parse().ok(),
@@ -561,6 +584,7 @@ pub fn reserve_address(
     note: Option<&str>,
 ) -> Result<()> {
     let spec = find(ctx, name)?;
+    // For a registered network, this call just checks that `ip` is in one of its subnets.
     if let Some(spec) = &spec {
         address_with_subnet_prefix(spec, name, ip)?;
     }
@@ -615,6 +639,7 @@ pub fn release_reserved_address(ctx: &Context, name: &NetworkName, ip: IpAddr) -
     if was_reserved {
         return Ok(true);
     }
+    // No reservation was ended. That is an error if a link of the host has the address.
     match registry.find_owner_on_segment(name, ip)? {
         Some((space, address_record)) if address_record.host_link.is_some() => Err(registry
             .build_address_conflict(address_record, &space, ip)
@@ -634,6 +659,7 @@ pub fn list_allocated_addresses(
     let registry = ctx.registry()?;
     let networks = registry.readable_networks()?;
     let mut used = registry.used_addresses(name)?;
+    // The host's own addresses are recorded in a separate address space, so read that too.
     if let Some(name) = name
         && let Some(space) = find_host_address_space(&registry, &networks, name)
     {
@@ -644,6 +670,8 @@ pub fn list_allocated_addresses(
     for (space, ip, address_record) in used {
         // An address that is claimed more than once has a record for each owner.
         for owner_record in address_record.into_owners() {
+            // An address of the host is listed under the network that it lies in, which may not be
+            // the one asked for.
             if let Some(host_link) = &owner_record.host_link {
                 let network =
                     choose_network_for_host_ip(&registry, &networks, &host_link.segment(), ip);

@@ -2,10 +2,13 @@
 //!
 //! Suppose that `api` connects to `db`, whose *inbound list* is `5432 from api`. The packet enters
 //! the chain `forward` of the tenant's router. Unless its connection is already marked as allowed,
-//! it goes on to `judge`, which sends it to the list of `db`, or else to the default list of that
-//! container's network. If `db` runs on another host, the packet is accepted here, and judged
-//! there. If the server is outside the tenant, behind the router's *uplink* to the host, `judge`
-//! sends the packet to `leaving`, and from there to the client's *outbound list*.
+//! it goes on to `judge` (`DISPATCH_CHAIN`). What happens there depends on where the server is:
+//!
+//! - Behind this router: the packet goes to the list of `db`, or else to the default list of that
+//!   container's network.
+//! - On another host of the tenant: the packet is accepted here, and judged there.
+//! - Outside the tenant, behind the router's *uplink* to the host: the packet goes to `leaving`
+//!   (`OUTBOUND_CHAIN`), and from there to the client's *outbound list*.
 //!
 //! Client and server are taken from conntrack, so both directions of a connection meet the same
 //! list. In conntrack expressions, `Source` means the client and `Destination` the server. That
@@ -58,6 +61,7 @@ pub fn build_nft_table_skeleton(store: StoreId) -> NftTable {
         build_forward_chain_nft_rules(),
     );
     NftTable {
+        // `is_patched` means that the table is changed chain by chain, instead of being replaced.
         is_patched: true,
         sets: all_set_definitions(),
         ..build_table(TABLE_NAME, store, vec![base])
@@ -94,7 +98,7 @@ fn all_set_definitions() -> Vec<NftSet> {
     sets
 }
 
-/// Returns the `lan` and `host` sets, whose elements come from [`build_base_ruleset`].
+/// Returns the `lan` and `host` sets, whose elements come from `build_base_ruleset`.
 pub fn lan_and_host_sets() -> impl Iterator<Item = NftSet> {
     let sets_of_family = |family| [lan_subnets_nft_set(family), host_address_set(family)];
     IpFamily::ALL.into_iter().flat_map(sets_of_family)
@@ -124,14 +128,15 @@ pub fn build_base_ruleset(
         chains: build_unmatched_packet_chains(),
         elements: lan.build_set_elements().into_iter().collect(),
     };
-    let mut defaults = add_default_list_chains(&mut ruleset, managed_networks, tenant);
-    defaults.extend(
+    let mut default_lists = add_default_list_chains(&mut ruleset, managed_networks, tenant);
+    default_lists.extend(
         kept_defaults
             .iter()
             .map(|&(direction, subnet)| DefaultList { direction, subnet }),
     );
 
-    let subnets_with_inbound_list = subnets_with_list(&defaults, AccessDirection::In);
+    // The reverse check also has to know which subnets have a default inbound list.
+    let subnets_with_inbound_list = subnets_with_list(&default_lists, AccessDirection::In);
     ruleset
         .chains
         .extend(simultaneous_open::build_reverse_check_chains(
@@ -139,8 +144,14 @@ pub fn build_base_ruleset(
         ));
     ruleset.chains.extend([
         (FORWARD_CHAIN.into(), build_forward_chain_nft_rules()),
-        (DISPATCH_CHAIN.into(), build_dispatch_chain_rules(&defaults)),
-        (OUTBOUND_CHAIN.into(), build_outbound_chain_rules(&defaults)),
+        (
+            DISPATCH_CHAIN.into(),
+            build_dispatch_chain_rules(&default_lists),
+        ),
+        (
+            OUTBOUND_CHAIN.into(),
+            build_outbound_chain_rules(&default_lists),
+        ),
     ]);
     ruleset
 }
@@ -159,6 +170,8 @@ fn add_default_list_chains(
 ) -> Vec<DefaultList> {
     let mut defaults = Vec::new();
     for (_, spec) in managed_networks.networks_of_tenant(tenant) {
+        // A network may have a default list for either direction. Each subnet gets chains of its
+        // own, with the rules for its IP family.
         let lists = (spec.inbound.as_ref(), spec.outbound.as_ref());
         for &subnet in &spec.subnets {
             let family = IpFamily::from_ip(subnet.ip());
@@ -208,6 +221,7 @@ fn default_list_dispatch_rules(
 ) -> Vec<NftRule> {
     let mut rules = Vec::new();
     for subnet in subnets_with_list(defaults, direction) {
+        // An inbound list is chosen by the server's address, and an outbound list by the client's.
         let within = ConntrackExpr::Within(direction.filtered_connection_end(), subnet);
         let goto_list = goto_verdict(chain_name_for_ip_or_subnet(direction, subnet));
         rules.push(rule!("a network's list" => NftExpr::Connection(within), goto_list));
@@ -219,11 +233,13 @@ fn default_list_dispatch_rules(
 /// this router continue to those lists. Every other packet is accepted or dropped individually,
 /// either by these rules or in the outbound chain.
 fn build_rules_before_inbound_lists() -> Vec<NftRule> {
-    let overlay = names::routed_vxlan_ifname();
+    let link_to_other_hosts = names::routed_vxlan_ifname();
 
+    // First settle the packets that no list should judge in the usual way: ICMP errors, untracked
+    // packets, and simultaneous opens.
     let mut rules = Vec::from(IpFamily::ALL.map(accept_icmp_errors));
     rules.push(drop_untracked_packets());
-    rules.push(drop_simultaneous_tcp_open(overlay.as_str()));
+    rules.push(drop_simultaneous_tcp_open(link_to_other_hosts.as_str()));
     rules.extend(simultaneous_open::build_non_tcp_jumps_to_reverse_check());
 
     // Skip the inbound lists if the server is outside the tenant, or on another host.
@@ -234,10 +250,11 @@ fn build_rules_before_inbound_lists() -> Vec<NftRule> {
     ));
     rules.extend(build_rules_for_servers_behind(
         "the server's host decides",
-        overlay.as_str(),
+        link_to_other_hosts.as_str(),
         &NftExpr::Accept,
     ));
 
+    // From here on, the server is behind this router.
     rules.extend(mark_published_port_connections());
     rules.extend(IpFamily::ALL.map(accept_backend_to_itself));
     rules
@@ -271,6 +288,8 @@ fn drop_simultaneous_tcp_open(overlay_link: &str) -> NftRule {
 ///
 /// Replies set the mark too, because the connection may be older than the table.
 fn mark_published_port_connections() -> [NftRule; 2] {
+    // The first rule matches the client's packets as they arrive on the uplink, and the second the
+    // server's replies as they leave by it.
     [Source, Destination].map(|side| {
         let sent_by = NftExpr::Connection(ConntrackExpr::SentBy(side));
         let on_uplink = match_ifname(side, names::ROUTER_UPLINK_IFNAME);
@@ -294,6 +313,8 @@ fn build_rules_for_servers_behind(
     link: &str,
     verdict: &NftExpr,
 ) -> [NftRule; 2] {
+    // `sender` is the client (`Source`) or the server. `link_side` is the input link (`Source`) or
+    // the output link.
     let build_rule = |sender, link_side| {
         let sent_by = NftExpr::Connection(ConntrackExpr::SentBy(sender));
         rule!(comment => sent_by, match_ifname(link_side, link), verdict.clone())

@@ -11,8 +11,15 @@
 //! logged at a limited rate for each container, so that a port scan of one container does not crowd
 //! out everything else.
 //!
-//! The names and comments in the kernel say "note" for logging, and "pair" for a flow. Start at
-//! `build_unmatched_packet_chains`.
+//! The names and comments in the kernel say "note" for logging, and "pair" for a flow. For an
+//! inbound list and IPv4, the chains are:
+//!
+//! - `deny-in4` counts the packet, jumps to the logging chain, and then drops or rejects the
+//!   packet. `watch-in4` accepts it instead.
+//! - `note-deny-in4` adds the flow to the log, and returns.
+//! - `note-deny-in4-outside` does the same for a client that has come through a published port.
+//!
+//! Start at `build_unmatched_packet_chains`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -47,6 +54,41 @@ const OUTBOUND_FLAG: u32 = 1;
 const WATCH_MODE_FLAG: u32 = 2;
 const VIA_PUBLISHED_PORT_FLAG: u32 = 4;
 
+/// Builds the chains that deny or, in watch mode, accept a packet that matches no access list
+/// entry.
+pub(super) fn build_unmatched_packet_chains() -> BTreeMap<String, Vec<NftRule>> {
+    all_unmatched_packet_actions()
+        .map(|(action, family)| {
+            (
+                action.chain_name(family),
+                action.build_verdict_rules(family),
+            )
+        })
+        .collect()
+}
+
+/// Builds the chains that add an unmatched packet to the deny log, and give no verdict.
+pub(super) fn build_log_only_chains() -> BTreeMap<String, Vec<NftRule>> {
+    let mut chains = BTreeMap::new();
+    for (action, family) in all_unmatched_packet_actions() {
+        let name = format!("note-{}", action.chain_name(family));
+        let mut rules = Vec::new();
+        // Clients at a published port are logged with another flag, and so get a logging rate of
+        // their own. Only inbound lists see such clients.
+        if action.direction == AccessDirection::In {
+            let outside_chain = format!("{name}-outside");
+            chains.insert(
+                outside_chain.clone(),
+                action.build_logging_rules(family, ClientPath::PublishedPort),
+            );
+            rules.push(rule!("published ports" => ingress::match_published_port_connmark(), goto_verdict(outside_chain)));
+        }
+        rules.extend(action.build_logging_rules(family, ClientPath::Direct));
+        chains.insert(name, rules);
+    }
+    chains
+}
+
 /// A deny log entry: packets between two addresses that no access list entry allowed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeniedFlowLogEntry {
@@ -74,12 +116,14 @@ impl DeniedFlowLogEntry {
     /// layout.
     pub fn from_set_element(element: &ExpiringSetElement) -> Option<Self> {
         use NftValue::{Address, Number, Port, Protocol};
+        // The key is that of `deny_log_key_fields`. It ends with a port for TCP and UDP, and
+        // without one otherwise.
         let [
             Number(flags),
             Address(from),
             Address(to),
             Protocol(protocol),
-            ref port @ ..,
+            ref optional_port @ ..,
         ] = element.key[..]
         else {
             return None;
@@ -96,7 +140,11 @@ impl DeniedFlowLogEntry {
             from,
             to,
             protocol,
-            port: if let [Port(port)] = port { *port } else { 0 },
+            port: if let [Port(port)] = optional_port {
+                *port
+            } else {
+                0
+            },
             packets: element.packets,
             // Each packet resets the element's timeout, so the time that has run off is the time
             // since the last packet.
@@ -145,6 +193,7 @@ pub(super) struct UnmatchedPacketAction {
     pub is_watched: bool,
 }
 
+/// Returns each combination of direction, watch mode and IP family. Each has a chain of its own.
 fn all_unmatched_packet_actions() -> impl Iterator<Item = (UnmatchedPacketAction, IpFamily)> {
     let mut actions = Vec::new();
     for direction in AccessDirection::BOTH {
@@ -184,7 +233,9 @@ impl UnmatchedPacketAction {
         let jump_to_log = NftVerdict::Jump(format!("note-{}", self.chain_name(family)));
         let mut rules = vec![rule!("no entry" => NftExpr::Count, NftExpr::Verdict(jump_to_log))];
         let reset = rule!("ends the connection" => NftExpr::Protocol(IPPROTO_TCP), NftExpr::Reset);
-        let drop = || NftExpr::Verdict(NftVerdict::Drop);
+        // This is a bare drop. `NftExpr::Drop` would add a counter, but the first rule has counted
+        // the packet already.
+        let drop_verdict = || NftExpr::Verdict(NftVerdict::Drop);
 
         if self.is_watched {
             rules.push(rule!("watch" => NftExpr::Accept));
@@ -194,15 +245,22 @@ impl UnmatchedPacketAction {
         match self.direction {
             AccessDirection::In => {
                 // Drop a SYN without a reset: the client's name may still be on its way from
-                // another host, and then the retransmitted SYN passes.
+                // another host, and then the retransmitted SYN passes. Any other TCP segment gets
+                // the reset.
                 let [is_tcp, is_syn] = match_initial_syn();
-                rules.extend([rule!("new connections" => is_tcp, is_syn, drop()), reset]);
+                rules.extend([
+                    rule!("new connections" => is_tcp, is_syn, drop_verdict()),
+                    reset,
+                ]);
             }
             AccessDirection::Out => {
+                // The client is the container itself, so let it fail at once: with a reset for TCP,
+                // and an ICMP error otherwise.
                 rules.extend([reset, rule!("tells the client" => NftExpr::Prohibit)]);
             }
         }
-        rules.push(rule!("denied" => drop()));
+        // Whatever the rules above have not stopped is dropped.
+        rules.push(rule!("denied" => drop_verdict()));
         rules
     }
 
@@ -226,12 +284,17 @@ impl UnmatchedPacketAction {
         let flags = self.key_flags(path);
         let tcp = [NftExpr::Protocol(IPPROTO_TCP)];
         let udp = [NftExpr::Protocol(IPPROTO_UDP)];
-        let other = [IPPROTO_TCP, IPPROTO_UDP].map(NftExpr::NotProtocol);
+        let neither_tcp_nor_udp = [IPPROTO_TCP, IPPROTO_UDP].map(NftExpr::NotProtocol);
 
         let mut rules = Vec::new();
         rules.extend(self.build_protocol_logging_rules(family, flags, &tcp, FlowKind::WithPort));
         rules.extend(self.build_protocol_logging_rules(family, flags, &udp, FlowKind::WithPort));
-        rules.extend(self.build_protocol_logging_rules(family, flags, &other, FlowKind::Portless));
+        rules.extend(self.build_protocol_logging_rules(
+            family,
+            flags,
+            &neither_tcp_nor_udp,
+            FlowKind::Portless,
+        ));
         rules
     }
 
@@ -255,6 +318,8 @@ impl UnmatchedPacketAction {
             description,
             terms: [protocol_match, terms].concat(),
         };
+        // The first rule leaves the chain for a new flow that exceeds the rate. A flow that is in
+        // the log already skips the rate test, so its packets are still counted.
         [
             protocol_rule("too many pairs", &[is_new, over_rate, skip]),
             protocol_rule("note", &[add_to_log]),
@@ -276,41 +341,8 @@ impl UnmatchedPacketAction {
     }
 }
 
-/// Builds the chains that deny or, in watch mode, accept a packet that matches no access list
-/// entry.
-pub(super) fn build_unmatched_packet_chains() -> BTreeMap<String, Vec<NftRule>> {
-    all_unmatched_packet_actions()
-        .map(|(action, family)| {
-            (
-                action.chain_name(family),
-                action.build_verdict_rules(family),
-            )
-        })
-        .collect()
-}
-
-/// Builds the chains that add an unmatched packet to the deny log, and give no verdict.
-pub(super) fn build_log_only_chains() -> BTreeMap<String, Vec<NftRule>> {
-    let mut chains = BTreeMap::new();
-    for (action, family) in all_unmatched_packet_actions() {
-        let name = format!("note-{}", action.chain_name(family));
-        let mut rules = Vec::new();
-        // Clients at a published port are logged with another flag, and so get a logging rate of
-        // their own. Only inbound lists see such clients.
-        if action.direction == AccessDirection::In {
-            let outside_chain = format!("{name}-outside");
-            chains.insert(
-                outside_chain.clone(),
-                action.build_logging_rules(family, ClientPath::PublishedPort),
-            );
-            rules.push(rule!("published ports" => ingress::match_published_port_connmark(), goto_verdict(outside_chain)));
-        }
-        rules.extend(action.build_logging_rules(family, ClientPath::Direct));
-        chains.insert(name, rules);
-    }
-    chains
-}
-
+/// Returns the fields that identify a flow in the log: flags, client, server, protocol and, if
+/// there is one, the server's port.
 fn deny_log_key_fields(family: IpFamily, flags: u32, kind: FlowKind) -> Vec<SetKeyField> {
     let [from, to] = [Source, Destination].map(|side| SetKeyField::Peer(family, side));
     let mut key = vec![SetKeyField::Number(flags), from, to, SetKeyField::Protocol];

@@ -6,13 +6,26 @@
 //! names of the containers on all hosts. Two situations take more care.
 //!
 //! First, two records may list `10.1.0.5`, because a removed container's record is still there when
-//! a new container gets the address. A `ClaimRank` decides whose lists apply.
+//! a new container gets the address. A `ClaimRank` decides whose lists apply. From strongest to
+//! weakest:
+//!
+//! - The attachment is just being set up, so its link may not exist yet.
+//! - The router's route to the address leads to the attachment's port.
+//! - The attachment's port exists.
+//! - The port is gone, but the attachment is not being detached, and no other container uses the
+//!   address.
 //!
 //! Second, a record may be lost or unreadable while its container still runs. Deleting that
 //! container's lists would leave it unprotected, and they cannot be rebuilt. A patch deletes
 //! whatever the snapshot of the kernel's table has and the desired table lacks. So the code *hides*
-//! such entries: it removes them from the snapshot, and the patch never learns of them. Start at
-//! `build_desired_ruleset`.
+//! such entries: it removes them from the snapshot, and the patch never learns of them. What is
+//! hidden depends on what is lost:
+//!
+//! - An attachment's record: the chains and set elements of its address.
+//! - A network's record: the network's default lists, and the container chains that
+//!   `preserve_lost_network_chains` selects.
+//!
+//! Start at `build_desired_ruleset`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -96,17 +109,19 @@ impl AccessTableInputs<'_> {
         &self,
         snapshot: &mut NftTableSnapshot,
     ) -> Option<DesiredChainsAndElements> {
-        let local = self.find_local_addresses();
-        let records = local.attachments.values().copied();
+        let local_addresses = self.find_local_addresses();
+        let records = local_addresses.attachments.values().copied();
         let has_lists = has_access_lists(self.managed_networks, self.tenant, records);
-        let keeps_chains = self.hide_chains_without_records(snapshot, &local);
+        let keeps_chains = self.hide_chains_without_records(snapshot, &local_addresses);
         let kept_defaults = self.hide_lost_network_defaults(snapshot);
         // No record has a list, and the kernel has no list that must outlive its lost record.
         if !has_lists && !keeps_chains && kept_defaults.is_empty() {
             return None;
         }
-        hide_elements_of_addresses(snapshot, &local.unrecorded);
+        hide_elements_of_addresses(snapshot, &local_addresses.unrecorded);
 
+        // Build the shared chains first, then each local container's lists, and last the names of
+        // all containers.
         let mut ruleset = build_base_ruleset(
             self.managed_networks,
             self.tenant,
@@ -114,15 +129,16 @@ impl AccessTableInputs<'_> {
             &kept_defaults,
         );
         ruleset.chains.extend(build_log_only_chains());
-        for (&ip, record) in &local.attachments {
+        for (&ip, record) in &local_addresses.attachments {
             add_desired_chains_for_attachment_ip(&mut ruleset, self.managed_networks, record, ip);
         }
-        for (ip, ownership) in self.all_ownerships(snapshot, &local) {
+        for (ip, ownership) in self.all_ownerships(snapshot, &local_addresses) {
             ruleset.elements.extend(ownership.build_set_elements(ip));
         }
         Some(ruleset)
     }
 
+    /// Pairs each local address with its record, and notes the routed addresses that have none.
     fn find_local_addresses(&self) -> LocalAddresses<'_> {
         let attachments = self.local_attachments_by_address();
         let routed_ips = self.routes.keys().copied();
@@ -161,6 +177,8 @@ impl AccessTableInputs<'_> {
         let port = record.router_port.as_ref().map(|port| port.as_str());
         let rank = ClaimRank {
             is_starting: record.is_unfinished() && !record.detaching,
+            // Without the `is_some` test, a record without a port would match an address without a
+            // route.
             is_routed: port.is_some() && self.routes.get(&ip).map(String::as_str) == port,
             has_link: port.map_or(!record.detaching, |port| self.links.contains(port)),
         };
@@ -179,15 +197,18 @@ impl AccessTableInputs<'_> {
     fn hide_chains_without_records(
         &self,
         snapshot: &mut NftTableSnapshot,
-        local: &LocalAddresses<'_>,
+        local_addresses: &LocalAddresses<'_>,
     ) -> bool {
         let chains_before = snapshot.chains.len();
-        for ip in &local.unrecorded {
+        // The attachment's record is lost: keep all chains of its address.
+        for ip in &local_addresses.unrecorded {
             for chain in chain_names_for_address(*ip) {
                 snapshot.chains.remove(&chain);
             }
         }
-        for (ip, record) in &local.attachments {
+        // The attachment's record is there, but its network's may be lost. That matters while the
+        // router still has a route to the container.
+        for (ip, record) in &local_addresses.attachments {
             if self.routes.contains_key(ip) {
                 preserve_lost_network_chains(snapshot, self.managed_networks, record, *ip);
             }
@@ -216,6 +237,8 @@ impl AccessTableInputs<'_> {
         hidden
     }
 
+    /// Returns the addresses of local containers that are in no subnet of a recorded network, which
+    /// is the sign of a lost network record.
     fn routed_ips_outside_known_subnets(&self) -> Vec<IpAddr> {
         let networks = self.managed_networks.networks_of_tenant(self.tenant);
         let known_subnets = Vec::from_iter(networks.flat_map(|(_, spec)| &spec.subnets));
@@ -231,15 +254,15 @@ impl AccessTableInputs<'_> {
     fn all_ownerships(
         &self,
         snapshot: &NftTableSnapshot,
-        local: &LocalAddresses<'_>,
+        local_addresses: &LocalAddresses<'_>,
     ) -> BTreeMap<IpAddr, AddressOwnerAndNames> {
         let mut ownerships = self.remote_ownerships(snapshot);
         // The router leads these addresses to local containers, so they must not get the names of a
         // container on another host.
-        ownerships.retain(|ip, _| !local.unrecorded.contains(ip));
+        ownerships.retain(|ip, _| !local_addresses.unrecorded.contains(ip));
 
         let is_local = true;
-        for (&ip, record) in &local.attachments {
+        for (&ip, record) in &local_addresses.attachments {
             let member = AttachmentIdAndAccessListNames::from_record(record);
             ownerships.insert(ip, AddressOwnerAndNames::new(&member, is_local));
         }
@@ -259,6 +282,8 @@ impl AccessTableInputs<'_> {
             .map(|(ip, member)| (*ip, AddressOwnerAndNames::new(member, is_local)))
             .collect();
         if !self.is_current {
+            // The records may be stale, so let the kernel's entries for remote containers override
+            // them.
             let mut in_kernel = AddressOwnerAndNames::parse_map_elements(&snapshot.elements);
             in_kernel.retain(|_, ownership| !ownership.owner.is_local());
             ownerships.extend(in_kernel);
@@ -270,6 +295,7 @@ impl AccessTableInputs<'_> {
 /// Parses the chain name of a network's default list. Returns `None` for any other chain.
 fn parse_default_list_chain(chain: &str) -> Option<(AccessDirection, IpNetwork)> {
     let (direction, address_or_subnet) = parse_chain_direction_and_address(chain)?;
+    // A network's chain is named after a subnet, and a container's after a bare address.
     if !address_or_subnet.contains('/') {
         return None;
     }
@@ -280,6 +306,7 @@ fn parse_default_list_chain(chain: &str) -> Option<(AccessDirection, IpNetwork)>
 fn hide_elements_of_addresses(snapshot: &mut NftTableSnapshot, ips: &BTreeSet<IpAddr>) {
     snapshot.elements.retain(|element| {
         let container_ip = address_in_list_element(element).or_else(|| address_in_element(element));
+        // An element that belongs to no container, such as a `lan` subnet, stays in the snapshot.
         container_ip.is_none_or(|ip| !ips.contains(&ip))
     });
 }
@@ -329,6 +356,7 @@ pub fn describe_access_list_drift(patch: &NftTablePatch) -> String {
         .chain(&changes.removed)
         .map(describe_element);
 
+    // Name the first difference, and just count the others.
     let differences = BTreeSet::from_iter(chains.chain(elements));
     let first = differences.first().map_or("", String::as_str);
     let description =

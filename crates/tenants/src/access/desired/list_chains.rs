@@ -11,6 +11,15 @@
 //! Conntrack calls the client `Source` and the server `Destination`, so the reverse check finds
 //! each on the other side.
 //!
+//! A rule lets a packet through in one of three ways:
+//!
+//! - `build_connection_accept_rule`, for inbound entries: the whole connection is remembered as
+//!   allowed.
+//! - `build_packet_accept_rule`, for outbound entries: just this packet passes, and the next is
+//!   checked again.
+//! - `build_reverse_accept_rule`, for the reverse check: just this packet passes, and its mark is
+//!   cleared.
+//!
 //! Start at `add_desired_chains_for_attachment_ip` and `access_lists_to_nft_rules`.
 
 use std::net::IpAddr;
@@ -51,7 +60,9 @@ const ALWAYS: Condition = Vec::new();
 /// Which way round an inbound list is applied to a tracked connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Check {
+    /// The client is the end that conntrack saw sending first.
     Normal,
+    /// The ends are swapped: the end that conntrack takes for the server is judged as the client.
     Reverse,
 }
 
@@ -103,7 +114,10 @@ pub fn add_desired_chains_for_attachment_ip(
     }
 }
 
-/// Returns the attachment's lists that the chains of its network's subnets do not apply to `ip`.
+/// Returns the lists for which `ip` needs chains of its own.
+///
+/// The attachment's own lists always do. Its network's default lists do just if `ip` is outside the
+/// network's subnets, since the subnets' chains cover the other addresses.
 fn select_lists_needing_chains(
     managed_networks: &ManagedNetworks,
     record: &AttachmentRecord,
@@ -176,6 +190,7 @@ pub(super) fn parse_chain_direction_and_address(chain: &str) -> Option<(AccessDi
     let direction = AccessDirection::BOTH
         .into_iter()
         .find(|direction| direction.as_str() == prefix)?;
+    // A chain's name has `_` in place of the colons of an IPv6 address.
     Some((direction, address.replace('_', ":")))
 }
 
@@ -185,8 +200,11 @@ pub fn chain_names_for_address(ip: IpAddr) -> [String; 2] {
 }
 
 /// Keeps an address's copies of its network's default lists if the network's record is lost or
-/// unreadable. Removes those chains from `snapshot`, so that the patch does not delete them.
-/// Returns whether there were any such chains.
+/// unreadable.
+///
+/// Such copies exist for an address outside the network's subnets. This function removes their
+/// chains from `snapshot`, so that the patch does not delete them. Returns whether there were any
+/// such chains.
 pub fn preserve_lost_network_chains(
     snapshot: &mut NftTableSnapshot,
     managed_networks: &ManagedNetworks,
@@ -194,6 +212,7 @@ pub fn preserve_lost_network_chains(
     ip: IpAddr,
 ) -> bool {
     let network = record.network.as_ref();
+    // Nothing is lost if the attachment has no network, or the network's record is there.
     if network.is_none_or(|name| managed_networks.networks.contains_key(name)) {
         return false;
     }
@@ -204,12 +223,15 @@ pub fn preserve_lost_network_chains(
             AccessDirection::In => record.inbound.is_some(),
             AccessDirection::Out => record.outbound.is_some(),
         };
+        // The attachment's own list can be rebuilt from its record, so its chain needs no
+        // protection.
         if has_own_list {
             continue;
         }
         let removed_chain = snapshot
             .chains
             .remove(&chain_name_for_ip_or_subnet(direction, ip));
+        // Keep the map element that leads to the chain, too.
         if removed_chain.is_some() {
             let map = address_to_chain_map(direction, IpFamily::from_ip(ip)).name;
             snapshot
@@ -227,7 +249,8 @@ pub(super) fn access_lists_to_nft_rules(
     (inbound, outbound): (Option<&InboundList>, Option<&OutboundList>),
     family: IpFamily,
 ) -> Vec<(AccessDirection, Vec<NftRule>)> {
-    let default_rule = |direction, is_watched| {
+    // Each list ends with this rule, which hands on a packet that no entry has allowed.
+    let unmatched_rule = |direction, is_watched| {
         let action = UnmatchedPacketAction {
             direction,
             is_watched,
@@ -237,14 +260,16 @@ pub(super) fn access_lists_to_nft_rules(
 
     let mut chains = Vec::new();
     if let Some(list) = inbound {
+        // The rules for the reverse check come first, and match just the packets that are marked
+        // for it.
         let mut rules = build_udp_simultaneous_open_rules(tenant, list, family);
         rules.extend(inbound_list_to_nft_rules(tenant, list, family));
-        rules.push(default_rule(AccessDirection::In, list.watch));
+        rules.push(unmatched_rule(AccessDirection::In, list.watch));
         chains.push((AccessDirection::In, rules));
     }
     if let Some(list) = outbound {
         let mut rules = outbound_list_to_nft_rules(list, family);
-        rules.push(default_rule(AccessDirection::Out, list.watch));
+        rules.push(unmatched_rule(AccessDirection::Out, list.watch));
         chains.push((AccessDirection::Out, rules));
     }
     chains
@@ -272,10 +297,12 @@ fn build_connection_accept_rule(comment: &'static str, parts: &[&[NftExpr]]) -> 
     }
 }
 
-fn match_server_ports(ports: PortRange, server: PacketSide) -> Condition {
+/// Matches a connection to this protocol and port range. `server_side` is the end of the tracked
+/// connection that counts as the server.
+fn match_server_ports(ports: PortRange, server_side: PacketSide) -> Condition {
     vec![
         NftExpr::Protocol(to_l4_protocol(ports.protocol) as u8),
-        NftExpr::Connection(ConntrackExpr::Ports(server, ports.first, ports.last)),
+        NftExpr::Connection(ConntrackExpr::Ports(server_side, ports.first, ports.last)),
     ]
 }
 
@@ -321,6 +348,7 @@ fn client_conditions(
                 .filter_map(|subnet| subnet_match_exprs(family, side, *subnet))
                 .collect()
         }
+        // The client is a container with this name. That is one condition of one expression.
         InboundSource::Name(name) => vec![vec![match_member_name(family, side, name.as_str())]],
     }
 }
@@ -362,6 +390,7 @@ fn internet_client_conditions(family: IpFamily) -> Vec<Condition> {
 /// Matches the host as a client: at a published port, or as a member of the tenant's network.
 fn host_client_conditions(family: IpFamily, check: Check) -> Vec<Condition> {
     let as_member = vec![match_member_name(family, check.client_side(), "host")];
+    // A simultaneous open cannot come through a published port, so just the membership counts.
     if check == Check::Reverse {
         return vec![as_member];
     }
@@ -390,6 +419,7 @@ fn build_udp_simultaneous_open_rules(
     }
 
     let mut rules = Vec::new();
+    // Add one rule for each combination of a client and a UDP port range.
     for entry in &list.entries {
         let port_conditions = reverse_udp_port_conditions(&entry.ports);
         let clients = entry
@@ -402,6 +432,7 @@ fn build_udp_simultaneous_open_rules(
             }
         }
     }
+    // A marked packet that no entry has accepted ends here, and does not reach the normal rules.
     rules.push(simultaneous_open::goto_reverse_denied_chain_rule());
     rules
 }
@@ -444,6 +475,7 @@ fn inbound_list_to_nft_rules(
             .iter()
             .flat_map(|source| client_conditions(tenant, source, family, Check::Normal));
         for client in clients {
+            // An entry without ports allows everything from this client, including pings.
             if entry.ports.is_empty() {
                 rules.push(build_connection_accept_rule("entry", &[&client]));
                 continue;
@@ -460,6 +492,7 @@ fn inbound_list_to_nft_rules(
                 "ping",
                 &[&[NftExpr::Protocol(icmp_protocol_number(family))], &client],
             );
+            // Several entries may name the same client, which needs just one ping rule.
             if !ping_rules.contains(&ping) {
                 ping_rules.push(ping);
             }
@@ -469,9 +502,12 @@ fn inbound_list_to_nft_rules(
     rules
 }
 
+/// Builds the rules for an outbound list's entries. Each accepts single packets, not the
+/// connection.
 fn outbound_list_to_nft_rules(list: &OutboundList, family: IpFamily) -> Vec<NftRule> {
     let mut rules = Vec::new();
     for entry in &list.entries {
+        // An entry without ports gets the empty condition, which matches every packet.
         let ports = entry
             .ports
             .map(|range| match_server_ports(range, Destination))
@@ -482,6 +518,7 @@ fn outbound_list_to_nft_rules(list: &OutboundList, family: IpFamily) -> Vec<NftR
             OutboundDestination::Internet => Some(vec![match_not_in_lan(family, Destination)]),
             OutboundDestination::Subnet(subnet) => subnet_match_exprs(family, Destination, *subnet),
             OutboundDestination::Domain(domain) => {
+                // A domain has no fixed addresses, so it gets rules of another kind.
                 rules.extend(build_domain_accept_rules(domain, &ports, family));
                 continue;
             }

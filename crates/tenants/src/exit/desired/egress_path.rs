@@ -1,13 +1,18 @@
 //! Works out what a tenant's exit means on this host: which source address its outbound packets
 //! get, and through which link they leave.
 //!
-//! The user names either a link or addresses. `--exit wg0` means that packets must leave through
-//! `wg0`, with one of that link's addresses as their source. The tenant gets a routing table of its
-//! own for that, whose routes are derived from those that the link has.
+//! The user names either a link or addresses, which makes three cases:
 //!
-//! `--exit 192.0.2.11` usually just sets the source, and leaves the routing to the host. But if
-//! that address is on a second internet link, such as `eth1` with its own default route, the
-//! packets have to leave there too, because the provider of the first link would drop them.
+//! - `--exit wg0`: packets must leave through `wg0`, with one of that link's addresses as their
+//!   source.
+//! - `--exit 192.0.2.11`, in the usual case: this just sets the source, and leaves the routing to
+//!   the host.
+//! - `--exit 192.0.2.11`, if that address is on a second internet link, such as `eth1` with its own
+//!   default route: the packets have to leave there too, because the provider of the first link
+//!   would drop them.
+//!
+//! Where a link is required, the tenant gets a routing table of its own, whose routes are derived
+//! from those that the link has.
 //!
 //! Each IP family is resolved separately, and may be unavailable. Start at `resolve_egress_path`.
 
@@ -103,6 +108,8 @@ impl HostRoutingState {
     /// duplicate address detection counts, because NAT does not need to bind it.
     fn usable_addresses(&self, ipv6: bool) -> impl DoubleEndedIterator<Item = &InterfaceAddress> {
         self.addresses.iter().filter(move |address| {
+            // Leave out link-local addresses, and those that duplicate address detection has found
+            // on another host.
             address.ip.is_ipv6() == ipv6 && !address.link_scope && !address.duplicate
         })
     }
@@ -141,6 +148,7 @@ impl HostRoutingState {
                 .rev()
                 .min_by_key(|address| (is_deprecated(address), is_private(address.ip.ip())))
         } else {
+            // For IPv4, take the first address that the kernel lists.
             link_addresses.next()
         };
         let source = source.ok_or_else(|| ExitUnavailable::NoAddressOn(name.clone()))?;
@@ -204,6 +212,7 @@ impl HostRoutingState {
         let [ipv4_primary, ipv6_primary] = self.default_links;
         let primary_link = if ipv6 { ipv6_primary } else { ipv4_primary };
         let has_default_route = self.routes_on_link(link, ipv6).any(Route::is_default);
+        // The link is not secondary if it has no default route, or is the host's own way out.
         if !has_default_route || primary_link == Some(link.index) {
             return None;
         }
@@ -232,6 +241,8 @@ impl HostRoutingState {
             Vec::new()
         };
 
+        // The table's default route uses the next hop of the link's widest route. Without such a
+        // route, it sends packets straight onto the link.
         let everything = default_destination(ipv6);
         routes.push(match widest_route {
             Some(route) => copy_next_hop(route, everything),
@@ -261,6 +272,8 @@ impl HostRoutingState {
 
         let mut copies: Vec<Route> = Vec::new();
         for route in originals.into_iter().take(MAX_COPIED_ROUTES) {
+            // The same destination may appear with several metrics, or in several tables. Keep the
+            // first.
             if copies
                 .iter()
                 .all(|copy| copy.destination != route.destination)

@@ -16,7 +16,11 @@
 //! 5. `leaving` drops it if it still has another source address.
 //!
 //! The last three jump to `on_host`, which exempts packets to this host's own containers. The bit
-//! `EXIT_FWMARK` also serves as a connmark, for connections that have arrived through the exit.
+//! `EXIT_FWMARK` has two uses. As a packet's fwmark, it selects the exit's routing table. As a
+//! connmark, it remembers that a packet of the connection has arrived through the exit.
+//!
+//! In `rule!("text" => …)`, the text is the rule's comment, and the rest are its matches and
+//! actions. For a link, `Source` is the input link, and `Destination` the output link.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -106,6 +110,8 @@ pub fn parse_uplink_from_set_element(element: &SetElement) -> Option<&str> {
     }
 }
 
+/// Builds the first rule of most chains, which accepts the packets that do not come from a tenant
+/// with an exit.
 fn build_non_exit_accept_rule() -> NftRule {
     rule!("no tenant with an exit" => NftExpr::NotIn(TENANT_UPLINKS_SET.into(), vec![SetKeyField::Link(Source)]), Accept)
 }
@@ -135,6 +141,7 @@ fn build_fwmark_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
     let mark = || NftExpr::AddMark(EXIT_FWMARK);
     let mut rules = Vec::new();
     for exit in exits {
+        // An exit that just sets the source address has no link whose packets need marking.
         let Some(egress) = exit.required_egress_link() else {
             continue;
         };
@@ -171,6 +178,8 @@ fn build_forward_only_via_exit_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
         rule!("segments that fit" => tcp, syn, NftExpr::ClampMss),
     ];
 
+    // Accept what leaves through a working exit. An exit without a required link may use any link,
+    // and an unavailable exit gets no rule.
     for exit in exits.iter().filter(|exit| exit.egress_path.is_ok()) {
         let mut terms = vec![
             match_from_tenant_uplink(exit),
@@ -199,12 +208,14 @@ fn build_forward_only_via_exit_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
     rules
 }
 
+/// Builds the chain `translate`, which gives each tenant's packets the source address of its exit.
 fn build_snat_chain(exits: &[ResolvedExit]) -> NftChain {
     let mut rules = vec![
         build_non_exit_accept_rule(),
         build_local_container_jump_rule(),
     ];
     for exit in exits {
+        // An unavailable exit has no source address to translate to.
         let Ok(egress_path) = &exit.egress_path else {
             continue;
         };
@@ -237,6 +248,8 @@ fn build_wrong_snat_drop_rules() -> Vec<NftRule> {
         build_local_container_jump_rule(),
     ];
 
+    // Accept a packet if its uplink and source address are a known pair, and the host still has
+    // that address.
     rules.extend(IpFamily::ALL.map(|family| {
         let key = vec![
             SetKeyField::Link(Source),
@@ -257,6 +270,8 @@ fn build_wrong_snat_drop_rules() -> Vec<NftRule> {
 /// leave the host.
 fn build_local_container_accept_rules(nat: &HostNatConfig) -> Vec<NftRule> {
     let bridges = nat.gateways.iter().map(|(_, bridge, _)| bridge.as_str());
+    // Containers sit behind NAT's bridges, behind the routers' uplinks, or on the bridges of Docker
+    // and Podman.
     let link_patterns =
         BTreeSet::from_iter(bridges.chain([UPLINK_IFNAME_PATTERN, "docker*", "br-*", "podman*"]));
     let accept = |name| rule!("containers of this host" => match_ifname(Destination, name), Accept);
@@ -282,6 +297,8 @@ fn add_sets_and_elements(table: &mut NftTable, exits: &[ResolvedExit]) {
         table
             .elements
             .insert(SetElement::new(TENANT_UPLINKS_SET, &[uplink()], &[]));
+        // A tenant whose exit is unavailable is listed without a source address, so its packets are
+        // stopped.
         if let Ok(egress_path) = &exit.egress_path {
             let set = sources_set_name(IpFamily::from_ip(egress_path.source));
             let key = [uplink(), NftValue::Address(egress_path.source)];
