@@ -7,8 +7,11 @@
 //! move the host's records to another database, or store. With `--member`, the host also runs one
 //! server of such a shared store.
 //!
-//! There are two ways back. `--undo` stops the units and removes the files, but keeps the settings.
-//! `--undo --all` also removes all networks and records, after asking.
+//! The command has three modes, each with a method of its own:
+//!
+//! - `install`, without `--undo`, writes the files and starts the units.
+//! - `undo_setup`, for `--undo`, stops the units and removes the files, but keeps the settings.
+//! - `uninstall`, for `--undo --all`, also removes all networks and records, after asking.
 //!
 //! Installing and undoing first build a `SetupPlan`, with one step for each file, so a dry run can
 //! print the steps without running them. The manual pages and shell completions, "man files" below,
@@ -109,6 +112,7 @@ pub struct SetupCommand {
 
 impl SetupCommand {
     pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
+        // clap accepts `--all` just together with `--undo`.
         if self.all {
             return self.uninstall(global, out);
         }
@@ -202,6 +206,8 @@ impl SetupCommand {
         result
     }
 
+    /// Builds the plan for an installation, after checking the options that the plan itself does
+    /// not check.
     fn plan_install(
         &self,
         global: &GlobalOptions,
@@ -233,8 +239,9 @@ impl SetupCommand {
         paths: &SetupPaths,
         out: &ConsolePrinter,
     ) {
-        let installs_units = self.manages_units(paths);
-        if installs_units && !systemd::is_init_system() {
+        let should_start_units = self.manages_units(paths);
+        // The units should run, but the host has no systemd, so the user has to start the programs.
+        if should_start_units && !systemd::is_init_system() {
             let member = if plan.has_member {
                 "`netpipe kv serve` and "
             } else {
@@ -256,7 +263,7 @@ impl SetupCommand {
             print_engine_cdi_support(&plan.ctx, out);
         }
 
-        if installs_units {
+        if should_start_units {
             out.print_line(if plan.has_networks {
                 "next: check this host with `netpipe doctor`"
             } else {
@@ -282,8 +289,9 @@ impl SetupCommand {
 
         // The store gives each tenant a number, and the new store may have chosen other numbers. So
         // bring the host's networks in line with the new records.
-        let records = RecordStore::open(plan.ctx.records.config().clone(), StoreAccessMode::Claim);
-        let ctx = plan.ctx.with_record_store(records, Interrupt::default());
+        let new_store =
+            RecordStore::open(plan.ctx.records.config().clone(), StoreAccessMode::Claim);
+        let ctx = plan.ctx.with_record_store(new_store, Interrupt::default());
         let converge_result = netpipe_tenants::converge(&ctx, ConvergeScope::Host);
         ctx.records.refresh_local_copy(&converge_result);
 
@@ -300,6 +308,7 @@ impl SetupCommand {
     /// Runs `setup --undo --all`, which removes everything except netpipe's programs.
     fn uninstall(&self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         let paths = SetupPaths::under_root(&self.root);
+        // The uninstaller reports its warnings through this callback.
         let warn = |text: &str| {
             out.print_warning(text);
         };
@@ -307,6 +316,7 @@ impl SetupCommand {
 
         // List what will be removed.
         let mut removals = uninstaller.describe_removals(&warn)?;
+        // A dry run of the removal shows whether any man files are installed.
         let list_only = true;
         if !remove_man_files(&paths, list_only, out).is_empty() {
             removals.push("the manual pages and completions".into());
@@ -339,6 +349,7 @@ impl SetupCommand {
         Ok(())
     }
 
+    /// Prints one line for each file of the plan and each man file, or the whole list as JSON.
     fn print_file_changes(
         &self,
         plan_steps: &[SetupFileStep],
@@ -375,6 +386,8 @@ impl SetupCommand {
 
 /// Returns whether the step leaves a systemd unit's file alone because the user has edited it.
 fn is_edited_unit_file(step: &SetupFileStep) -> bool {
+    // `Kept` means that the file was left as it is. A symlink in place of a unit's file does not
+    // count as an edit.
     let is_unit = step.path.iter().any(|part| part == "systemd");
     step.change == SetupFileChangeKind::Kept && is_unit && !step.path.is_symlink()
 }
@@ -460,6 +473,8 @@ fn parse_kv_serve_settings(args: &[String]) -> Result<KvServeSettings> {
 
     netpipe_kv_cli::member::parse_args_to_raw_flags(args)?
         .into_iter()
+        // Any value can be made absolute, but the result is used just for an option that takes a
+        // path.
         .map(|(key, value)| match std::path::absolute(&value) {
             Ok(path) if is_path_option(key) => {
                 parse_kv_serve_option(key, &path.to_string_lossy().into())
@@ -509,11 +524,14 @@ fn print_engine_cdi_support(ctx: &Context, out: &ConsolePrinter) {
 
 /// Prints what the user must still do after these file changes.
 fn print_next_steps(out: &ConsolePrinter, steps: &[SetupFileStep]) {
+    // Find out what has happened to the file whose path ends with `suffix`.
     let change_of = |suffix: &str| {
         let step = steps.iter().find(|step| step.path.ends_with(suffix));
         step.map(|step| step.change)
     };
 
+    // Without the device file of the Container Device Interface (CDI), engines no longer know
+    // netpipe's devices.
     if change_of("cdi/netpipe.json") == Some(SetupFileChangeKind::Removed) {
         out.print_line(
             "containers with `--device netpipe/net=…` can no longer start (`unresolvable CDI \
