@@ -97,6 +97,19 @@ struct ManagerSelection<'a> {
 
 /// Returns the next step, or `None` if there is nothing to do for now. `members` is `None` for an
 /// external etcd.
+///
+/// The first rule that has something to do decides:
+///
+/// - A member belongs to no manager, as after a dismissal, or has an outdated URL: remove or move
+///   it.
+/// - A host's record names a member that is gone: forget that member.
+/// - There are too few managers, as when the third host joins: appoint more.
+/// - A manager is not needed any more, as when its replacement is there: dismiss it.
+/// - A manager's member is broken: remove the member.
+/// - A manager has no member: add a learner.
+/// - All learners have started: promote one.
+///
+/// The last three rules do not apply to an external etcd.
 pub fn plan_next_manager_or_voter_change(
     hosts: &[HostRoleState],
     members: Option<&[RaftMemberStatus]>,
@@ -158,6 +171,7 @@ fn plan_forgetting_missing_member(
 impl<'a> ManagerSelection<'a> {
     /// Decides how many managers the fabric needs, which stay, and which hosts could be added.
     fn new(hosts: &'a [HostRoleState], store: Store<'a>) -> Self {
+        // Three eligible hosts or more get three managers, and fewer get one.
         let eligible_count = hosts.iter().filter(|host| host.is_eligible).count();
         let desired_count = if eligible_count >= DESIRED_MANAGER_COUNT {
             DESIRED_MANAGER_COUNT
@@ -182,6 +196,7 @@ impl<'a> ManagerSelection<'a> {
 
     /// Appoints managers if that reaches the desired count, or if no manager would be left.
     fn plan_appointment(&self) -> Option<RoleStep> {
+        // `kept` has at most `desired_count` managers.
         let vacancies = self.desired_count - self.kept.len();
         // A fabric with one manager does not go to two, because both would be needed for every
         // write. So the vacancies are filled all at once or not at all, unless no manager stays.
@@ -198,12 +213,14 @@ impl<'a> ManagerSelection<'a> {
 
     /// Dismisses a manager that is not kept, if the store can do without it.
     fn plan_dismissal(&self) -> Option<RoleStep> {
-        let mut surplus = self.managers.clone();
-        surplus.retain(|host| !self.kept.contains(host));
+        let mut surplus_managers = self.managers.clone();
+        surplus_managers.retain(|host| !self.kept.contains(host));
         // `false` sorts first, so a dead manager goes first, and then an ineligible one.
-        surplus.sort_by_key(|host| (host.is_live, host.is_eligible));
+        surplus_managers.sort_by_key(|host| (host.is_live, host.is_eligible));
 
-        let host = surplus.iter().find(|host| self.can_do_without(host))?;
+        let host = surplus_managers
+            .iter()
+            .find(|host| self.can_do_without(host))?;
         Some(RoleStep::Dismiss(host.name.clone()))
     }
 
@@ -238,6 +255,8 @@ impl<'a> ManagerSelection<'a> {
 
     /// Returns whether `host` has an overdue learner, or a failing voter that can be removed.
     fn needs_new_member(&self, host: &HostRoleState) -> bool {
+        // A voter's member may be removed only if the others still have a majority. A learner has
+        // no vote to lose.
         if self.store.is_voter(host) {
             host.member_fails && self.can_do_without(host)
         } else {
@@ -278,6 +297,7 @@ fn choose_managers_to_keep<'a>(
     desired_count: usize,
     candidate_count: usize,
 ) -> Vec<&'a HostRoleState> {
+    // A manager that is no longer eligible, for example because it is leaving, does not stay.
     let mut kept = managers.to_vec();
     kept.retain(|host| host.is_eligible);
     // `false` sorts first: prefer managers that are not lost, then voters, then low numbers.
