@@ -46,9 +46,10 @@ const MIN_SERVICE_ROUTE_METRIC: u32 = MAX_SERVICE_ROUTE_METRIC - 256;
 /// internal networks.
 pub const BACKUP_DEFAULT_ROUTE_METRIC: u32 = 1536;
 
-/// Returns the highest metric among a container's default routes, plus one. Ignores routes whose
-/// metric is `INTERNAL_DEFAULT_ROUTE_METRIC` or more. Returns `None` if there is no other default
-/// route.
+/// Returns a metric for a new default route that ranks behind the container's existing ones, or
+/// `None` if the container has none.
+///
+/// Default routes whose metric is `INTERNAL_DEFAULT_ROUTE_METRIC` or more do not count.
 pub fn metric_after_default_routes(netns_state: &NetnsSnapshot) -> Option<u32> {
     netns_state
         .routes
@@ -58,8 +59,7 @@ pub fn metric_after_default_routes(netns_state: &NetnsSnapshot) -> Option<u32> {
         .max()
 }
 
-/// Adds routes that send replies from the request's published ports out through the requested link.
-/// Replies through another link would not get their source address translated back.
+/// Adds the reply table for published ports to `request`, if the request publishes any.
 pub fn add_reply_routes_to_request(request: &mut AttachRequest, network: &NetworkSpec) {
     if request.publish.is_empty() {
         return;
@@ -78,13 +78,16 @@ pub fn add_reply_routes_to_request(request: &mut AttachRequest, network: &Networ
     request.routes.extend(routes);
 }
 
-/// Returns the routes for a service backend's replies. A container may be a backend in several
-/// tenants, so the routing table's ID is derived from the link's network and address.
+/// Returns the routes of a service backend's reply table.
+///
+/// Unlike the table for published ports, this table has no fixed ID. A container may be a backend
+/// in several tenants, so the ID is derived from the link's network and address.
 pub fn build_backend_reply_routes(
     record: &AttachmentRecord,
     network: &NetworkSpec,
 ) -> Vec<RouteSpec> {
-    let (Some(name), Some(first_address)) = (&record.network, record.addresses.first()) else {
+    let (Some(network_name), Some(first_address)) = (&record.network, record.addresses.first())
+    else {
         return Vec::new();
     };
 
@@ -100,13 +103,13 @@ pub fn build_backend_reply_routes(
 
     // The upper half of the table's ID marks it as netpipe's. The lower half is a hash, for which
     // the function for link groups is reused: the low bits of its result come from an MD5 digest.
-    let link_hash = link_creation_group_for_owner_mark(&format!("{name} {first_address}"));
+    let link_hash = link_creation_group_for_owner_mark(&format!("{network_name} {first_address}"));
     let table = (REPLY_ROUTING_TABLE << 16) | (link_hash & 0xffff);
     build_default_routes_for_table(record.addresses.iter().copied(), network, table)
 }
 
-/// Adds the routes from [`build_backend_reply_routes`] to `record`, unless the record already has
-/// routes in a separate table.
+/// Adds a backend's reply table to `record`, unless the record already has routes in a separate
+/// table.
 pub fn add_reply_routes_to_record(record: &mut AttachmentRecord, network: &NetworkSpec) {
     if record.routes.iter().all(|route| route.table.is_none()) {
         record
@@ -184,6 +187,8 @@ pub(crate) fn update_derived_routes_in_record(
     old_network: &NetworkSpec,
     new_network: &NetworkSpec,
 ) {
+    // Each reply table is replaced if the record has any of its old routes. A record without such a
+    // table does not gain one.
     let old_tables = build_reply_tables(old_record, old_network);
     let new_tables = build_reply_tables(new_record, new_network);
     let routes = &mut new_record.routes;
@@ -198,7 +203,8 @@ pub(crate) fn update_derived_routes_in_record(
     update_gateways_of_service_routes(new_record, new_network);
 }
 
-/// The routes of both kinds of reply table.
+/// The routes that an attachment would have in each kind of reply table, whether or not it has that
+/// table.
 struct ReplyTables {
     published_ports: Vec<RouteSpec>,
     backend: Vec<RouteSpec>,
@@ -212,19 +218,29 @@ fn build_reply_tables(record: &AttachmentRecord, network: &NetworkSpec) -> Reply
     }
 }
 
-/// Puts `new` in the place of the `old` routes. Does nothing if `routes` contains none of `old`.
-fn replace_routes_in_place(routes: &mut Vec<RouteSpec>, old: &[RouteSpec], new: Vec<RouteSpec>) {
-    if let Some(start) = routes.iter().position(|route| old.contains(route)) {
-        routes.retain(|route| !old.contains(route));
-        routes.splice(start..start, new);
+/// Puts `new_routes` in the place of `old_routes`. Does nothing if `routes` contains none of
+/// `old_routes`.
+fn replace_routes_in_place(
+    routes: &mut Vec<RouteSpec>,
+    old_routes: &[RouteSpec],
+    new_routes: Vec<RouteSpec>,
+) {
+    if let Some(start) = routes.iter().position(|route| old_routes.contains(route)) {
+        routes.retain(|route| !old_routes.contains(route));
+        routes.splice(start..start, new_routes);
     }
 }
 
-/// Replaces the record's routes to the IPv6 subnets of `old` by those of `new`, as far as the
-/// attachment has an address in them.
-fn replace_ipv6_subnet_routes(record: &mut AttachmentRecord, old: &NetworkSpec, new: &NetworkSpec) {
-    let old_routes = managed_network::ipv6_subnet_routes_via_gateway(old);
-    let mut new_routes = managed_network::ipv6_subnet_routes_via_gateway(new);
+/// Replaces the routes that send a routed network's own IPv6 subnets through its gateway: those for
+/// `old_network` by those for `new_network`.
+fn replace_ipv6_subnet_routes(
+    record: &mut AttachmentRecord,
+    old_network: &NetworkSpec,
+    new_network: &NetworkSpec,
+) {
+    let old_routes = managed_network::ipv6_subnet_routes_via_gateway(old_network);
+    let mut new_routes = managed_network::ipv6_subnet_routes_via_gateway(new_network);
+    // Leave out the subnets in which the attachment has no address.
     new_routes.retain(|route| {
         record
             .addresses
@@ -273,6 +289,9 @@ fn build_default_routes_for_table(
             routes.push(route);
         }
     }
+
+    // In a routed network, IPv6 for the link's own subnet goes through the gateway too. The table
+    // needs those routes, and the route to the gateway itself.
     if routes.iter().any(|route| route.destination.is_ipv6()) {
         routes.extend(managed_network::ipv6_subnet_routes_via_gateway(network));
     }
@@ -302,6 +321,9 @@ pub fn needs_backup_route_metric(request: &AttachRequest, records: &[AttachmentR
         || request
             .static_addresses()
             .any(|address| address.gateway.is_some());
+
+    // A link that publishes ports itself gets no backup metric either. Any other link ranks behind
+    // an earlier link whose published ports depend on the default route.
     !requests_default_route
         && request.publish.is_empty()
         && port_publishers_without_reply_table(records)

@@ -7,12 +7,16 @@
 //! exists". In principle, the plan adds the facts that are only desired, and deletes those that are
 //! only in the kernel.
 //!
-//! The rest of this file deals with the exceptions. Suppose that the container `10.1.0.5` has moved
-//! to another host. The old and the new route to it have the same *replacement key*, so adding one
-//! replaces the other, and nothing must be deleted. A tunnel with wrong settings is recreated, and
-//! thereby loses its addresses and routes, which have to be added again. And while the records of
-//! other hosts may be outdated, as during an outage of the store, the entries on tunnels are only
-//! added to, because removing one could end working connections.
+//! The rest of this file deals with the exceptions:
+//!
+//! - The container `10.1.0.5` has moved to another host. The old and the new route to it have the
+//!   same *replacement key*, so adding one replaces the other, and nothing is deleted.
+//! - A tunnel has wrong settings. It is recreated, and thereby loses its addresses and routes,
+//!   which are added again.
+//! - An old address is in the way of a new one. It is deleted before the additions, unlike other
+//!   surplus objects.
+//! - The records of other hosts may be outdated, as during an outage of the store. The entries on
+//!   tunnels are then only added to, because removing one could end working connections.
 //!
 //! Start at `NetnsDiff`.
 
@@ -49,9 +53,11 @@ impl NetnsDiff {
         name: &str,
         desired: BTreeSet<NetnsConfigObject>,
         netns: Option<&Netns>,
-        router_state: &RouterNetlinkDump,
+        netns_dump: &RouterNetlinkDump,
     ) -> Result<Self> {
-        let mut actual = netlink_dump_to_config_objects(router_state);
+        let mut actual = netlink_dump_to_config_objects(netns_dump);
+        // The netlink dump has no sysctls. Read the desired ones inside the namespace, and count
+        // those that already have the right value as existing.
         if let Some(netns) = netns {
             actual.extend(netns.run_inside(|| change_plan::find_sysctls_already_set(&desired))?);
         }
@@ -77,15 +83,17 @@ impl NetnsDiff {
     /// differ.
     pub fn plan_tunnel_changes(
         &mut self,
-        desired: &[DesiredOverlayLink],
-        router_state: &RouterNetlinkDump,
+        desired_tunnels: &[DesiredOverlayLink],
+        netns_dump: &RouterNetlinkDump,
     ) -> Vec<PlannedChange> {
         let mut changes = Vec::new();
-        for tunnel in desired {
+        for tunnel in desired_tunnels {
             let name = &tunnel.name;
-            let existing = router_state.link_by_name(name);
+            let existing = netns_dump.link_by_name(name);
+            // A WireGuard link has no encapsulation parameters, so both sides are `None`. The MAC
+            // is compared only if a specific one is desired.
             let is_up_to_date = existing.is_some_and(|link| {
-                router_state.encaps.get(&link.index) == tunnel.encap.as_ref()
+                netns_dump.encaps.get(&link.index) == tunnel.encap.as_ref()
                     && link.mtu == tunnel.mtu
                     && tunnel.mac.is_none_or(|mac| link.mac == Some(mac))
             });
@@ -93,6 +101,7 @@ impl NetnsDiff {
                 continue;
             }
 
+            // `DelPort` deletes the link of that name, here the old tunnel.
             let mut steps = Vec::new();
             if existing.is_some() {
                 steps.push(self.netns.wrap_step(RouterStep::DelPort(name.clone())));
@@ -114,6 +123,8 @@ impl NetnsDiff {
     }
 
     /// Plans to delete the addresses and routes that conflict with the desired addresses.
+    ///
+    /// Takes them out of `actual`, so that the rest of the plan treats them as gone.
     fn plan_address_conflict_removal(&mut self) -> Vec<PlannedChange> {
         let is_obstacle =
             |object: &NetnsConfigObject| blocks_adding_desired_address(object, &self.desired);
@@ -141,12 +152,14 @@ impl NetnsDiff {
     }
 
     /// Plans the changes for all differences except namespace-wide sysctls and tunnels.
-    /// If the records of the other hosts are not up to date, the existing routes, neighbours and
-    /// FDB entries on tunnels are kept.
+    ///
+    /// Without `are_remote_records_current`, the existing routes, neighbours and FDB entries on
+    /// tunnels are kept.
     pub fn plan_remaining_changes(
         mut self,
         are_remote_records_current: bool,
     ) -> Vec<PlannedChange> {
+        // The objects on a recreated link vanish with the old link, so treat them as missing.
         self.actual
             .retain(|object| !is_on_any_link(object, &self.recreated_links));
 
@@ -158,7 +171,8 @@ impl NetnsDiff {
 
     /// Plans to add the missing objects, except namespace-wide sysctls.
     fn plan_additions(&self, are_remote_records_current: bool) -> Vec<PlannedChange> {
-        // Outdated records must not replace an existing entry on a tunnel.
+        // If the records of other hosts may be outdated, an entry on a tunnel must not replace
+        // anything that exists. Collect the keys that are taken.
         let protected_keys: BTreeSet<_> = if are_remote_records_current {
             BTreeSet::new()
         } else {
@@ -174,6 +188,7 @@ impl NetnsDiff {
                 && object
                     .replacement_key()
                     .is_some_and(|key| protected_keys.contains(&key));
+            // Namespace-wide sysctls are skipped because `plan_global_sysctls` has planned them.
             if object.is_global_sysctl() || replaces_protected_entry {
                 continue;
             }
@@ -210,9 +225,13 @@ impl NetnsDiff {
             let is_on_unrecorded_port = object
                 .link_name()
                 .is_some_and(|link| !desired_links.contains(link));
+            // An object that shares its key with a desired one is overwritten when that one is
+            // added.
             let is_replaced = object
                 .replacement_key()
                 .is_some_and(|key| replaced_keys.contains(&key));
+            // An entry on a tunnel that outdated records lack may lead to a container that they do
+            // not know yet.
             let may_be_newer_than_records = !are_remote_records_current && is_on_tunnel(object);
             if is_on_unrecorded_port || is_replaced || may_be_newer_than_records {
                 continue;
@@ -244,10 +263,10 @@ pub(crate) fn plan_empty_netns_creation(name: &str) -> PlannedChange {
 
 /// Returns the names of the links for which `predicate` is true.
 pub(crate) fn link_names_matching(
-    router_state: &RouterNetlinkDump,
+    netns_dump: &RouterNetlinkDump,
     predicate: fn(&str) -> bool,
 ) -> BTreeSet<IfName> {
-    router_state
+    netns_dump
         .links
         .values()
         .filter(|link| predicate(&link.name))
@@ -256,25 +275,24 @@ pub(crate) fn link_names_matching(
 }
 
 /// Returns the objects that exist in a namespace, except its sysctls.
-fn netlink_dump_to_config_objects(router_state: &RouterNetlinkDump) -> BTreeSet<NetnsConfigObject> {
+fn netlink_dump_to_config_objects(netns_dump: &RouterNetlinkDump) -> BTreeSet<NetnsConfigObject> {
     let mut objects = BTreeSet::new();
-    insert_link_settings(&mut objects, router_state);
-    insert_addresses(&mut objects, router_state);
-    insert_routes(&mut objects, router_state);
-    insert_fdb_and_neighbour_entries(&mut objects, router_state);
+    insert_link_settings(&mut objects, netns_dump);
+    insert_addresses(&mut objects, netns_dump);
+    insert_routes(&mut objects, netns_dump);
+    insert_fdb_and_neighbour_entries(&mut objects, netns_dump);
     objects
 }
 
-fn link_name_by_index(router_state: &RouterNetlinkDump, index: u32) -> Option<IfName> {
-    router_state.links.get(&index)?.name.parse().ok()
+fn link_name_by_index(netns_dump: &RouterNetlinkDump, index: u32) -> Option<IfName> {
+    netns_dump.links.get(&index)?.name.parse().ok()
 }
 
-fn insert_link_settings(
-    objects: &mut BTreeSet<NetnsConfigObject>,
-    router_state: &RouterNetlinkDump,
-) {
-    let name_of = |index| link_name_by_index(router_state, index);
-    for link in router_state.links.values() {
+/// Inserts the facts about each link itself: its bridge, whether it is a bridge, and whether it is
+/// up.
+fn insert_link_settings(objects: &mut BTreeSet<NetnsConfigObject>, netns_dump: &RouterNetlinkDump) {
+    let name_of = |index| link_name_by_index(netns_dump, index);
+    for link in netns_dump.links.values() {
         let Some(ifname) = name_of(link.index) else {
             continue;
         };
@@ -287,6 +305,8 @@ fn insert_link_settings(
         if link.is_bridge() && link.snooping == MulticastSnooping::Off {
             objects.insert(NetnsConfigObject::NoSnooping(ifname.clone()));
         }
+        // The MTU becomes an object only for a router's uplink, its veth to the host. The tunnels'
+        // MTUs are compared by `plan_tunnel_changes`.
         if link.name == names::ROUTER_UPLINK_IFNAME {
             objects.insert(NetnsConfigObject::Mtu(ifname.clone(), link.mtu));
         }
@@ -296,10 +316,10 @@ fn insert_link_settings(
     }
 }
 
-fn insert_addresses(objects: &mut BTreeSet<NetnsConfigObject>, router_state: &RouterNetlinkDump) {
-    for address in &router_state.addresses {
+fn insert_addresses(objects: &mut BTreeSet<NetnsConfigObject>, netns_dump: &RouterNetlinkDump) {
+    for address in &netns_dump.addresses {
         if is_not_loopback_or_link_local6(address)
-            && let Some(link) = link_name_by_index(router_state, address.link)
+            && let Some(link) = link_name_by_index(netns_dump, address.link)
         {
             objects.insert(NetnsConfigObject::Address(link, address.ip));
         }
@@ -307,16 +327,18 @@ fn insert_addresses(objects: &mut BTreeSet<NetnsConfigObject>, router_state: &Ro
 }
 
 /// Inserts the ordinary routes, and the routes for packets with a firewall mark.
-fn insert_routes(objects: &mut BTreeSet<NetnsConfigObject>, router_state: &RouterNetlinkDump) {
-    let name_of = |index| link_name_by_index(router_state, index);
-    for route in &router_state.routes {
+fn insert_routes(objects: &mut BTreeSet<NetnsConfigObject>, netns_dump: &RouterNetlinkDump) {
+    let name_of = |index| link_name_by_index(netns_dump, index);
+    for route in &netns_dump.routes {
+        // A route need not have a link at all. Skip a route only if it has a link whose name cannot
+        // be found.
         let link = route.link.and_then(name_of);
         let has_unknown_link = route.link.is_some() && link.is_none();
         if !has_unknown_link {
             objects.insert(NetnsConfigObject::Route(route.with_link(link)));
         }
     }
-    for (mark, route) in &router_state.marked {
+    for (mark, route) in &netns_dump.marked {
         if let Some(link) = route.link.and_then(name_of) {
             objects.insert(NetnsConfigObject::MarkedRoute(
                 *mark,
@@ -328,15 +350,15 @@ fn insert_routes(objects: &mut BTreeSet<NetnsConfigObject>, router_state: &Route
 
 fn insert_fdb_and_neighbour_entries(
     objects: &mut BTreeSet<NetnsConfigObject>,
-    router_state: &RouterNetlinkDump,
+    netns_dump: &RouterNetlinkDump,
 ) {
-    for (index, mac, destination) in &router_state.fdb {
-        if let Some(link) = link_name_by_index(router_state, *index) {
+    for (index, mac, destination) in &netns_dump.fdb {
+        if let Some(link) = link_name_by_index(netns_dump, *index) {
             objects.insert(NetnsConfigObject::Fdb(link, *mac, *destination));
         }
     }
-    for (index, ip, mac) in &router_state.neighbours {
-        if let Some(link) = link_name_by_index(router_state, *index) {
+    for (index, ip, mac) in &netns_dump.neighbours {
+        if let Some(link) = link_name_by_index(netns_dump, *index) {
             objects.insert(NetnsConfigObject::Neighbour(link, *ip, *mac));
         }
     }
@@ -350,12 +372,15 @@ fn blocks_adding_desired_address(
     if desired.contains(object) {
         return false;
     }
-    let mut desired_addresses = desired.iter().filter_map(|object| match object {
-        NetnsConfigObject::Address(link, address) => Some((link, *address)),
-        _ => None,
-    });
+    let mut desired_addresses = desired
+        .iter()
+        .filter_map(|desired_object| match desired_object {
+            NetnsConfigObject::Address(link, address) => Some((link, *address)),
+            _ => None,
+        });
 
     match object {
+        // An address on the same link that cannot coexist with a desired one.
         NetnsConfigObject::Address(old_link, old) => desired_addresses
             .any(|(link, new)| link == old_link && do_addresses_conflict(*old, new)),
         // Delete a route without a link to the new address's subnet first. Otherwise the new route

@@ -41,6 +41,7 @@ pub fn lock_all_claims_on_host(ctx: &Context) -> Result<FileLock> {
 }
 
 /// Records the topology that is being applied as a user of `objects`, no matter who created them.
+///
 /// If no topology is being applied, records that a command uses them instead. Skips objects that
 /// have no record.
 pub fn claim_for_topology_or_command(
@@ -55,7 +56,8 @@ pub fn claim_for_topology_or_command(
             continue;
         };
         let usage = usage_reader.read_usage_for_record(object, Some(&record))?;
-        // The claim would change nothing, as when the same file is applied a second time.
+        // Skip a claim that would change nothing, as when the same file is applied a second time.
+        // `usage.recorded` are the users that the object's record names now.
         if usage.users_after_claim(topology) == usage.recorded {
             continue;
         }
@@ -100,6 +102,7 @@ fn update_object_users_with_retry(
     object: &NetworkBridgeOrTunnelName,
     update: impl Fn(&ObjectUsage) -> RecordedObjectUsers,
 ) -> Result<()> {
+    // Each round is a compare-and-swap: read the record, and write it back unless it has changed.
     for _ in 0..MAX_CAS_ATTEMPTS {
         let Some(record) = NetworkBridgeOrTunnelRecord::find(ctx, object)? else {
             break;
@@ -112,9 +115,15 @@ fn update_object_users_with_retry(
     Err(concurrent_change_error(object))
 }
 
-/// Releases one user's claim on an object, and removes the object if
-/// [`ObjectUsage::is_removed_when_released_by`] says so. `is_creator` says whether `user` created
-/// the object. Returns whether the object was removed.
+/// Releases one user's claim on an object, and returns whether that removed the object.
+///
+/// `is_creator` says whether `user` created the object. The cases are:
+///
+/// - `user` is the last user, and is the creator or uses an inherited object: the object is
+///   removed.
+/// - The creator leaves while others remain: the object stays, and becomes inherited unless it is
+///   permanent.
+/// - Another user leaves: the object stays. A topology is taken off the object's record.
 ///
 /// The caller must hold [`lock_all_claims_on_host`], unless the object is a network. If `user` is a
 /// Compose service or a Docker network, it must already be marked as leaving.
@@ -128,6 +137,8 @@ pub fn release_and_delete_if_last_user(
     user: &ObjectUser,
     is_creator: bool,
 ) -> Result<bool> {
+    // Networks are shared between hosts, so a cached or local copy of the records cannot show that
+    // a network is unused.
     if let NetworkBridgeOrTunnelName::Network(name) = object
         && ctx.records.up_to_date_registry()?.is_none()
     {
@@ -162,7 +173,8 @@ fn attempt_release(
     user: &ObjectUser,
     is_creator: bool,
 ) -> Result<ReleaseAttempt> {
-    // A user that did not create the object has nothing to release unless the object is shared.
+    // A user that did not create the object has nothing to release if the record says nothing about
+    // sharing: the object is then not inherited, and lists no further topologies.
     let record = NetworkBridgeOrTunnelRecord::find(ctx, object)?;
     let recorded_users = record
         .as_ref()
@@ -178,6 +190,7 @@ fn attempt_release(
         return attempt_removal(ctx, object, record.as_ref(), &usage_reader);
     }
 
+    // The object stays. Update its record if the release changes the recorded users.
     let remaining_users = usage.users_after_release(user, is_creator);
     if let Some(record) = record
         && remaining_users != recorded_users
@@ -203,8 +216,9 @@ fn attempt_removal(
         return Ok(ReleaseAttempt::NothingRemoved);
     }
 
-    // A network whose gateway netpipe does not provide is only a record. Deleting it fails if any
-    // host has started to use the network since its usage was read.
+    // An unmanaged network, whose gateway netpipe does not provide, is only a record. Deleting it
+    // fails if any host has started to use the network since `all_hosts_records`, the Compose and
+    // Docker records of all hosts, were read.
     if let Some(NetworkBridgeOrTunnelRecord::Network(name, network)) = record
         && !network.spec.is_managed()
         && let Some(usage_on_all_hosts) = &usage_reader.all_hosts_records
@@ -219,8 +233,8 @@ fn attempt_removal(
         return Ok(ReleaseAttempt::Removed);
     }
 
-    let has_existed = delete_object_despite_claims(ctx, object)?;
-    Ok(if has_existed {
+    let existed = delete_object_despite_claims(ctx, object)?;
+    Ok(if existed {
         ReleaseAttempt::Removed
     } else {
         ReleaseAttempt::NothingRemoved
@@ -243,8 +257,10 @@ pub fn delete_object_despite_claims(
     }
 }
 
-/// Writes `users` into the object's record, whose field `topology` holds the owner. Returns false
-/// if the record has changed since it was read.
+/// Writes `users` into the object's record. Returns false if the record has changed since it was
+/// read.
+///
+/// Each kind of record stores the owning topology in its field `topology`.
 fn write_object_users_if_unchanged(
     ctx: &Context,
     record: &NetworkBridgeOrTunnelRecord,
@@ -299,6 +315,7 @@ fn write_network_users_if_unchanged(
     }
 
     let is_written = registry.update_network_users(name, before, &after)?;
+    // The Podman networks and CDI files may now have to include the network.
     if is_taken_over_from_docker {
         setup::sync_cdi_and_podman_networks_or_warn(ctx);
     }

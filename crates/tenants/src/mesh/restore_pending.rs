@@ -42,11 +42,15 @@ impl MeshStateFileContents {
         serde_json::from_str(&FabricFileName::Mesh.read_if_exists(state_dir).ok()??).ok()
     }
 
-    /// Returns whether the mesh was saved after the backup and before `restore`, as far as known.
+    /// Returns whether the saved mesh may know something that the backup lacks, because the mesh
+    /// was saved after the backup and before `restore`.
     fn may_add_to_backup(&self, restore: &RestoreRecord) -> bool {
+        // A file from an earlier release does not say when it was saved, so assume that the file is
+        // useful.
         let Some((last_restore_time, revision)) = self.moment else {
             return true;
         };
+        // A mesh that was saved after this restore carries the restore's own time.
         let predates_restore = last_restore_time != restore.at;
         predates_restore && restore.backup_is_older_than((last_restore_time, revision))
     }
@@ -84,7 +88,8 @@ impl HostsPendingRepublish {
         serde_json::from_str(&text.ok().flatten()?).ok()
     }
 
-    /// Starts to wait for all hosts of the `saved` mesh, if that mesh is of any use.
+    /// Starts to wait for all hosts of the `saved` mesh. Waits for none if that mesh is no newer
+    /// than the backup, or was saved after the restore.
     fn new(saved: MeshStateFileContents, restore: &RestoreRecord) -> Self {
         let mesh = if saved.may_add_to_backup(restore) {
             saved.mesh
@@ -110,7 +115,15 @@ impl HostsPendingRepublish {
     /// Stops waiting for the hosts that have republished their records, were removed or replaced,
     /// or have been missing from the store for too long.
     ///
-    /// `stored` are the hosts in the store, and `now` is in seconds since the Unix epoch.
+    /// `stored` are the hosts in the store, and `now` is in seconds since the Unix epoch. A pending
+    /// host is in one of these situations:
+    ///
+    /// - In the store with the same key, like a host that joined before the backup: stays pending
+    ///   until it has republished.
+    /// - In the store with another key: a different machine has taken the name, so the wait ends.
+    /// - Not seen in the store since the restore, like a host that joined after the backup: stays
+    ///   pending for `LOSS_RECOVERY_PERIOD_SECS`, unless another host has taken its number.
+    /// - Seen in the store since the restore, but gone now: the host was removed, so the wait ends.
     pub fn drop_resolved_hosts(
         &mut self,
         stored: &FabricHosts,
@@ -118,22 +131,26 @@ impl HostsPendingRepublish {
         now: u64,
     ) {
         let FabricHosts(stored) = stored;
+        // Note which hosts have appeared in the store, so that their later absence counts as a
+        // removal.
         self.unknown.retain(|name| !stored.contains_key(name));
 
         let stored_numbers = BTreeSet::from_iter(stored.values().map(|(node, _)| node.number));
-        let is_recent = now < self.restored.saturating_add(LOSS_RECOVERY_PERIOD_SECS);
-        let is_still_pending = |name: &str, before: &NodeRecord| {
+        let restore_is_recent = now < self.restored.saturating_add(LOSS_RECOVERY_PERIOD_SECS);
+        let is_still_pending = |name: &str, saved_node: &NodeRecord| {
             if let Some((node, _)) = stored.get(name) {
-                // Another key means that a different machine now has this name.
-                let is_same_host = node.key == before.key;
+                // `key` is the digest of the host's public key. Another key means that a different
+                // machine now has the name.
+                let is_same_host = node.key == saved_node.key;
                 return is_same_host && !has_republished(name);
             }
-            // The host has joined after the backup, unless it has appeared and was removed again.
-            let is_replaced = stored_numbers.contains(&before.number);
-            is_recent && self.unknown.contains(name) && !is_replaced
+            // The store lacks the host. Keep waiting if the host has yet to appear there, the
+            // restore is recent, and no other host has taken its number.
+            let number_is_taken = stored_numbers.contains(&saved_node.number);
+            restore_is_recent && self.unknown.contains(name) && !number_is_taken
         };
         let FabricHosts(pending) = &mut self.mesh.hosts;
-        pending.retain(|name, (before, _)| is_still_pending(name, before));
+        pending.retain(|name, (saved_node, _)| is_still_pending(name, saved_node));
 
         self.forget_data_of_resolved_hosts();
     }
@@ -148,6 +165,8 @@ impl HostsPendingRepublish {
         } = &mut self.mesh;
 
         self.unknown.retain(|name| pending.contains_key(name));
+        // `locations` has the host of each address, by network, and `members` has the container at
+        // each address, by tenant. Drop the networks and tenants that become empty too.
         locations.retain(|_, entries| {
             entries.retain(|_, host| pending.contains_key(host));
             !entries.is_empty()
@@ -157,6 +176,7 @@ impl HostsPendingRepublish {
             !entries.is_empty()
         });
 
+        // Of the services, keep just the backends: `merge_into_mesh` uses nothing else.
         let mut backends = std::mem::take(&mut services.backends);
         backends.retain(|backend| pending.contains_key(&backend.owner.host));
         *services = MeshServices {
@@ -168,11 +188,12 @@ impl HostsPendingRepublish {
     /// Adds the hosts that have not republished their records, and their containers, to `mesh`.
     /// `mesh` comes from the store, and must still include this host's own addresses.
     pub fn merge_into_mesh(&self, mesh: &mut Mesh) {
-        // A host keeps the store's `node` record, if it has one. Its tunnel endpoint from before
-        // the restore is newer than the backup's.
-        let FabricHosts(awaited) = &self.mesh.hosts;
+        // Add the pending hosts that the store lacks. A host that the store has keeps the store's
+        // `node` record, but gets its saved tunnel endpoint (`vtep`), which is newer than the
+        // backup's.
+        let FabricHosts(pending) = &self.mesh.hosts;
         let FabricHosts(hosts) = &mut mesh.hosts;
-        for (name, (node, vtep)) in awaited {
+        for (name, (node, vtep)) in pending {
             if let Some((_, stored_vtep)) = hosts.get_mut(name) {
                 stored_vtep.clone_from(vtep);
             } else {
@@ -182,12 +203,12 @@ impl HostsPendingRepublish {
 
         // Prefer each address's host from before the restore, unless the store assigns the address
         // to a host whose records are up to date.
-        for (network, before) in &self.mesh.locations {
+        for (network, saved_locations) in &self.mesh.locations {
             let locations = mesh.locations.entry(network.clone()).or_default();
-            for (ip, host) in before {
+            for (ip, host) in saved_locations {
                 if locations
                     .get(ip)
-                    .is_none_or(|current| awaited.contains_key(current))
+                    .is_none_or(|stored_host| pending.contains_key(stored_host))
                 {
                     locations.insert(*ip, host.clone());
                 }
@@ -197,15 +218,17 @@ impl HostsPendingRepublish {
         // For hosts that have not republished their records, use the backends known before the
         // restore. The restored backup may list backends that have stopped since.
         let backends = &mut mesh.services.backends;
-        backends.retain(|backend| !awaited.contains_key(&backend.owner.host));
+        backends.retain(|backend| !pending.contains_key(&backend.owner.host));
         backends.extend_from_slice(&self.mesh.services.backends);
 
-        for (tenant, before) in &self.mesh.members {
+        // Merge the containers' names by the same rule as their locations: the saved entry wins,
+        // unless the store's entry belongs to a host that is not pending.
+        for (tenant, saved_members) in &self.mesh.members {
             let members = mesh.members.entry(tenant.clone()).or_default();
-            for (ip, member) in before {
+            for (ip, member) in saved_members {
                 if members
                     .get(ip)
-                    .is_none_or(|current| awaited.contains_key(&current.owner.host))
+                    .is_none_or(|stored_member| pending.contains_key(&stored_member.owner.host))
                 {
                     members.insert(*ip, member.clone());
                 }

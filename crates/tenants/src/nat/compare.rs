@@ -7,10 +7,17 @@
 //! again, but a sysctl that the administrator had turned on must stay on. So a file, the *undo
 //! state*, lists the addresses and sysctls that netpipe itself has changed.
 //!
-//! There are two depths. The quick comparison reads no attachments or tunnels, and only tells
-//! whether something is wrong. The full one also covers the published ports, and the *tunnel
-//! guard*, the set elements that keep containers' packets out of the host's tunnels. Start at
-//! `plan_nat_changes`.
+//! There are four ways to compare:
+//!
+//! - `plan_nat_changes`, full (start reading here): covers all of the above, the published ports,
+//!   and the *tunnel guard*, the set elements that keep containers' packets out of the host's
+//!   tunnels.
+//! - `plan_nat_changes`, quick: reads no attachments or tunnels, and only tells whether something
+//!   is wrong.
+//! - `plan_published_port_changes`: covers the table and the sysctls that published ports need, for
+//!   example when a container starts.
+//! - `plan_container_to_tunnel_drop_rules`: covers the table alone, to bring the tunnel guard up to
+//!   date.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,15 +49,14 @@ use netpipe_sys::{addr, sysctl};
 
 /// Plans the changes to the host's NAT.
 ///
-/// Without `full_comparison`, reads no attachments or tunnels, and the plan only shows whether any
-/// change is needed. Unneeded NAT is kept as long as a router exists whose tenant has no network
-/// records.
+/// Without `is_full`, reads no attachments or tunnels, and the plan only shows whether any change
+/// is needed. Unneeded NAT is kept as long as a router exists whose tenant has no network records.
 pub(crate) fn plan_nat_changes(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
-    full_comparison: bool,
+    is_full: bool,
 ) -> Result<ConvergePlan> {
-    match NatComparison::start(ctx, managed_networks, full_comparison)? {
+    match NatComparison::start(ctx, managed_networks, is_full)? {
         Some(comparison) => comparison.into_plan(),
         None => Ok(ConvergePlan::default()),
     }
@@ -81,12 +87,16 @@ impl<'a> NatComparison<'a> {
         let old_undo_state = NatUndoState::read(ctx)?;
         let with_elements = is_full;
         let read_result = nft_diff::read_table(NAT_TABLE, with_elements);
-        // Ignore a read error on a host without NAT: it may lack the permission to read nftables.
+        // If no network needs NAT and there is no trace of an earlier setup, there is nothing to
+        // do. A read error is ignored in that case: the process may lack the permission to read
+        // nftables.
         let has_table = matches!(read_result, Ok(Some(_)));
         if !nat.is_needed() && old_undo_state.is_none() && !has_table {
             return Ok(None);
         }
 
+        // The table's comment names the state directory that owns it. A table of another state
+        // directory is treated as absent, and is an error if NAT is needed here too.
         let mut existing_table = read_result?;
         let owner = table_owner_comment(ctx.store_id()?);
         let foreign_table = existing_table.take_if(|table| table.has_other_owner(&owner));
@@ -123,10 +133,14 @@ impl<'a> NatComparison<'a> {
         };
         let host = &mut ctx.open_host_netlink()?;
 
+        // First the bridges' gateway addresses: remove the obsolete ones, then add the missing
+        // ones.
         let mut changes = plan_obsolete_gateway_removal(host, &self.nat, &mut undo_state)?;
         let gateways = plan_gateway_setup(ctx, host, &self.nat, &mut undo_state)?;
         changes.extend(gateways.changes);
 
+        // Then forwarding: the sysctls for NAT and for the tenants' exits, iptables' accept rules,
+        // and the exits' routing.
         let mut sysctls = self.list_required_sysctls(host, &forwards)?;
         let exits = self.plan_exits()?;
         sysctls.extend(exits.sysctls);
@@ -154,6 +168,8 @@ impl<'a> NatComparison<'a> {
             ));
         }
 
+        // Keep the undo state's file while NAT is in use, or while the file lists a sysctl that has
+        // yet to be restored. `None` stands for no file.
         let has_sysctls_to_restore =
             !undo_state.enabled_sysctls.is_empty() || !undo_state.ipv6.is_empty();
         let new_undo_state = (self.nat.is_needed() || has_sysctls_to_restore).then_some(undo_state);
@@ -187,6 +203,7 @@ impl<'a> NatComparison<'a> {
         Ok(sysctls)
     }
 
+    /// Plans the tenants' exits, unless another state directory owns the host's NAT table.
     fn plan_exits(&self) -> Result<exit::compare::ExitPlan> {
         if self.is_table_foreign {
             return Ok(exit::compare::ExitPlan::default());
@@ -227,9 +244,12 @@ impl<'a> NatComparison<'a> {
         host: &mut NetlinkSocket,
     ) -> Result<Vec<PlannedChange>> {
         let mut changes = Vec::new();
-        if let Some(before) = &self.old_undo_state {
+        if let Some(old_undo_state) = &self.old_undo_state {
             changes.extend(plan_former_bridge_deletions(
-                self.ctx, host, &self.nat, before,
+                self.ctx,
+                host,
+                &self.nat,
+                old_undo_state,
             )?);
         }
         if !self.is_table_foreign {
@@ -237,6 +257,7 @@ impl<'a> NatComparison<'a> {
                 &self.nat,
             )?);
         }
+        // A change without steps just reports the problem.
         if uplink_addressing::needs_range_choice(self.ctx, self.managed_networks) {
             let description = "the range of the tenants' addresses on the host is not chosen";
             changes.push(PlannedChange::new(description.into(), Vec::new()));
@@ -244,8 +265,7 @@ impl<'a> NatComparison<'a> {
         Ok(changes)
     }
 
-    /// Builds the desired NAT table. A partial comparison trusts the existing table's bridges, and
-    /// leaves out the tunnel guard.
+    /// Builds the desired NAT table. A quick comparison leaves out the tunnel guard.
     fn build_table(
         &self,
         undo_state: &NatUndoState,
@@ -253,6 +273,8 @@ impl<'a> NatComparison<'a> {
     ) -> Result<NftTable> {
         let ctx = self.ctx;
         let existing = self.existing_table.as_ref();
+        // The filter decides into which of the host's bridges containers may open connections. A
+        // quick comparison trusts the filter in the existing table.
         let bridges = match existing {
             Some(existing) if !self.is_full => EngineBridgeFilter::from_nft_table(existing),
             _ => {
@@ -269,6 +291,7 @@ impl<'a> NatComparison<'a> {
     }
 }
 
+/// Returns whether a tenant has a router on this host, but no network in `managed_networks`.
 fn has_router_without_networks(ctx: &Context, managed_networks: &ManagedNetworks) -> Result<bool> {
     let tenants = lookup::list_tenants_with_router(ctx)?;
     Ok(tenants
@@ -289,13 +312,15 @@ fn required_route_localnet_sysctls(
     nat: &HostNatConfig,
     forwards: &BTreeSet<PortForward>,
 ) -> BTreeMap<String, IfName> {
+    // `address` is the host's address on which a port is published, with `None` for all addresses.
+    // `to` is where the connections are forwarded.
     let loopback_forwards = forwards.iter().filter(|forward| {
         forward.to.is_ipv4() && forward.address.is_none_or(|address| address.is_loopback())
     });
     let has_loopback_forward = |subnet: &IpNetwork| {
         loopback_forwards
             .clone()
-            .any(|port| subnet.contains(port.to.ip()))
+            .any(|forward| subnet.contains(forward.to.ip()))
     };
     nat.gateways
         .iter()
@@ -337,6 +362,8 @@ fn list_host_port_forwards(
 
 /// Plans only the NAT changes that published ports need. These changes touch no bridge, so they
 /// need no bridge lock.
+///
+/// The fabric-wide ports are added to `forwards` here.
 pub(crate) fn plan_published_port_changes(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -354,10 +381,13 @@ pub(crate) fn plan_published_port_changes(
     };
 
     let mut sysctls = required_route_localnet_sysctls(&nat, &forwards);
+    // Skip the sysctls that cannot be read, such as those of a missing bridge. The call below turns
+    // off no sysctl other than `route_localnet`.
     sysctls.retain(|key, _| sysctl::get(key).is_some());
     let sysctl_changes =
         forwarding::plan_sysctl_changes(ctx, &sysctls, &mut undo_state, is_route_localnet_sysctl)?;
 
+    // Build the table with the bridge filter that the kernel's table already has.
     let existing = read_nat_table_with_elements()?;
     forwards.extend(
         LocalFabricPorts::new(ctx, managed_networks, published, existing.as_ref())?.forwards,
@@ -368,7 +398,7 @@ pub(crate) fn plan_published_port_changes(
     let mut table = build_table_with(existing_filter.unwrap_or_default())?;
 
     // Read the tunnels and bridges only if the table has to be rewritten, so that starting a
-    // container stays cheap.
+    // container stays cheap. A table is intact if at most its set elements differ.
     let is_intact = |existing: &&NftTableSnapshot| {
         existing.diff_against_desired(&table) != Some(NftTableDiff::Definition)
     };
@@ -411,6 +441,7 @@ pub(crate) fn plan_container_to_tunnel_drop_rules(ctx: &Context) -> Result<Conve
     table
         .elements
         .extend(desired_tunnel_guard_elements(ctx, Some(&existing))?);
+    // `Vec::from_iter` turns the optional change into a list of one change or none.
     Ok(ConvergePlan::from(Vec::from_iter(plan_nat_table_change(
         &nat,
         Some(existing),
@@ -423,6 +454,7 @@ fn read_nat_table_with_elements() -> Result<Option<NftTableSnapshot>> {
     nft_diff::read_table(NAT_TABLE, with_elements)
 }
 
+/// Builds the NAT table with the port `forwards`, but without the tunnel guard's elements.
 fn build_desired_nat_table(
     ctx: &Context,
     nat: &HostNatConfig,
@@ -441,15 +473,22 @@ fn build_desired_nat_table(
     Ok(table)
 }
 
+/// Plans to turn the `existing` NAT table into `table`. Returns `None` if they do not differ.
 fn plan_nat_table_change(
     nat: &HostNatConfig,
     existing: Option<NftTableSnapshot>,
     table: NftTable,
 ) -> Option<PlannedChange> {
-    let translated = nat.sources.iter().map(|(_, subnet)| *subnet).collect();
-    nft_diff::plan_table_change(&HostOrRouterNetns::Host, existing, table, translated)
+    let masqueraded_subnets = nat.sources.iter().map(|(_, subnet)| *subnet).collect();
+    nft_diff::plan_table_change(
+        &HostOrRouterNetns::Host,
+        existing,
+        table,
+        masqueraded_subnets,
+    )
 }
 
+/// Returns the tunnel guard's set elements that the kernel's table has now.
 fn existing_tunnel_guard_elements(existing: &NftTableSnapshot) -> impl Iterator<Item = SetElement> {
     existing
         .elements
@@ -465,6 +504,7 @@ fn desired_tunnel_guard_elements(
     existing: Option<&NftTableSnapshot>,
 ) -> Result<Vec<SetElement>> {
     let mut elements = Vec::new();
+    // While a tunnel is being changed, its record includes the one that it replaces. Guard both.
     for record in ctx
         .registry()?
         .tunnels()?
@@ -477,6 +517,7 @@ fn desired_tunnel_guard_elements(
         ));
     }
 
+    // Add the tunnel ports that netpipe owns in Open vSwitch. The empty slice is the list of peers.
     match ovs_tunnel::list(ctx) {
         Ok(ports) => {
             let owned_ports = ports.iter().filter(|port| port.owned);
@@ -493,6 +534,7 @@ fn desired_tunnel_guard_elements(
     Ok(elements)
 }
 
+/// Returns the addresses of the host's link `name`, or none if there is no such link.
 fn read_link_addresses(host: &mut NetlinkSocket, name: &IfName) -> Result<Vec<IpNetwork>> {
     let Some(link) = links::find(host, name)? else {
         return Ok(Vec::new());
@@ -573,6 +615,8 @@ fn plan_gateway_setup(
         let steps = match vlan_link::plan_bridge_setup(ctx, host, link, &mut planned_bridges) {
             Ok((bridge, mut steps)) => {
                 if !read_link_addresses(host, link)?.contains(ip) {
+                    // A bridge without a link on the host is missing, so netpipe is about to create
+                    // it.
                     let is_netpipe_bridge = bridge.host_link().is_none_or(is_created_by_netpipe);
                     steps.extend(plan_gateway_addition(link, *ip, is_netpipe_bridge));
                     undo_state.addresses.insert((link.clone(), *ip));

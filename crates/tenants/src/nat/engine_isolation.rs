@@ -61,6 +61,7 @@ impl EngineBridgeFilter {
             .iter()
             .filter(|element| element.set == BRIDGES_SET);
         Self {
+            // The drop chain's name shows which kind of list the table has.
             has_unguarded_docker: table.chains.contains_key(BRIDGE_ALLOWLIST_CHAIN),
             elements: elements.cloned().collect(),
         }
@@ -80,6 +81,8 @@ impl EngineBridgeFilter {
         let podman_bridges =
             LazyCell::new(|| PodmanNetworkDirs::detect_under_root(Path::new("/")).list_bridges());
 
+        // Identify each bridge's engine, first by the firewall's rules and then by the bridge's
+        // name.
         let nat_bridges = Vec::from_iter(nat.gateways.iter().map(|(_, link, _)| link.to_string()));
         let mut bridges = Vec::new();
         for link in
@@ -95,7 +98,8 @@ impl EngineBridgeFilter {
                 has_subnets: !sample_ips.is_empty(),
             };
 
-            // Failing that, identify the engine by the bridge's ports or by Podman's files.
+            // If rules and name reveal no engine, and netpipe has not marked the bridge as its own,
+            // look at the bridge's ports and at Podman's files.
             if bridge.may_have_unknown_engine() && !links::has_owner_mark(&link) {
                 if has_docker_veth_port(&mut host, &link)? {
                     bridge.owner = Some(BridgeOwner::UnguardedDocker);
@@ -126,6 +130,7 @@ impl EngineBridgeFilter {
         }
         listed.extend(bridges.into_iter().map(|bridge| bridge.name));
 
+        // The set has keys but no values, hence the empty slice.
         let element = |name| SetElement::new(BRIDGES_SET, &[NftValue::Link(name)], &[]);
         Self {
             has_unguarded_docker,
@@ -148,8 +153,14 @@ impl EngineBridgeFilter {
     }
 }
 
-/// What is known about one of the host's bridges. A bridge that belongs on neither list is blocked
-/// only when the allowlist is in use.
+/// What is known about one of the host's bridges. The first case that applies decides whether
+/// containers may connect into the bridge:
+///
+/// - Shared, like a `br0` that has the host's default route: allowed.
+/// - Owned by a guarded Docker: allowed, because Docker's own rules decide.
+/// - Owned by an unguarded Docker or another engine, such as Podman: blocked.
+/// - No engine, but subnets, like an administrator's bridge for virtual machines: allowed.
+/// - No engine and no subnets: on neither list, and so blocked only when the allowlist is in use.
 struct HostBridge {
     name: String,
     /// The engine that uses the bridge, if any.
@@ -157,16 +168,19 @@ struct HostBridge {
     /// Whether the bridge has the host's default route or a gateway of netpipe. Such a bridge is
     /// never blocked, even if an engine uses it too.
     is_shared: bool,
+    /// Whether the host has an address on the bridge or a route through it, apart from netpipe's
+    /// gateways and IPv6's link-local subnet.
     has_subnets: bool,
 }
 
 impl HostBridge {
+    /// Returns whether the bridge needs a closer look: it has subnets and is not shared, but no
+    /// engine has been identified so far.
     fn may_have_unknown_engine(&self) -> bool {
         self.owner.is_none() && self.has_subnets && !self.is_shared
     }
 
-    /// Returns whether containers may connect into the bridge: it is shared, or has subnets and
-    /// belongs to no engine, or Docker guards it itself.
+    /// Returns whether containers may connect into the bridge.
     fn belongs_on_allowlist(&self) -> bool {
         self.is_shared
             || match self.owner {
@@ -175,6 +189,8 @@ impl HostBridge {
             }
     }
 
+    /// Returns whether the bridge is an engine's that must be blocked, and needs a set element for
+    /// that.
     fn belongs_on_blocklist(&self) -> bool {
         // The NAT table already blocks `docker*` and `podman*` by name.
         let is_blocked_by_name = ["docker", "podman"]
@@ -208,6 +224,8 @@ impl HostSubnets {
                 }
             }
 
+            // Add the addresses of CNI's containers. Any address of this IP family serves to find
+            // out whether CNI is active.
             if let Some(first_address) = addresses.first() {
                 for ip in list_cni_container_ips(simulator, first_address.ip.ip())? {
                     subnets.add_container_ip(ip, &addresses);
@@ -219,11 +237,11 @@ impl HostSubnets {
 
     /// Puts a container's `ip` behind the link of the narrowest host subnet that contains it.
     fn add_container_ip(&mut self, ip: IpAddr, host_addresses: &[InterfaceAddress]) {
-        let nearest = host_addresses
+        let narrowest = host_addresses
             .iter()
             .filter(|address| address.ip.contains(ip))
             .max_by_key(|address| address.ip.prefix());
-        if let Some(address) = nearest {
+        if let Some(address) = narrowest {
             self.by_link.push((address.link, ip.into()));
         }
     }
@@ -284,15 +302,15 @@ enum BridgeOwner {
     OtherEngine,
 }
 
-/// Identifies the engine that owns a bridge by the firewall rules that match `samples`, which are
-/// addresses on the bridge.
+/// Identifies the engine that owns a bridge by the firewall rules that match `sample_ips`, which
+/// are addresses on the bridge.
 fn identify_bridge_owner_by_rules(
     simulator: &mut FirewallSimulator,
     bridge: &str,
-    samples: &[IpAddr],
+    sample_ips: &[IpAddr],
 ) -> Result<Option<BridgeOwner>> {
     let mut owners = Vec::new();
-    for &ip in samples {
+    for &ip in sample_ips {
         if let Some(owner) = identify_owner_of_ip(simulator, bridge, ip)? {
             owners.push(owner);
         } else if ip.is_ipv6() && owners.contains(&BridgeOwner::GuardedDocker) {
@@ -302,7 +320,8 @@ fn identify_bridge_owner_by_rules(
         }
     }
 
-    // The bridge counts as guarded only if no sample says otherwise.
+    // The bridge counts as guarded only if no sample says otherwise. So prefer any other owner, and
+    // fall back to the first.
     let needs_blocking = |owner: &&BridgeOwner| **owner != BridgeOwner::GuardedDocker;
     Ok(owners
         .iter()
@@ -320,6 +339,8 @@ fn identify_owner_of_ip(
     let to_docker = NftVerdict::Jump("DOCKER".into());
     let docker_nft_chain = format!("filter-forward-in__{bridge}");
     let flow = SimulatedFlow::new_routed(bridge, ip, bridge, ip);
+    // The closure returns the verdicts of those rules in a table's chain that certainly match the
+    // flow.
     let mut verdicts_in = |table, chain| simulator.certain_verdicts_in_chain(&flow, table, chain);
 
     // Docker before 28 jumps to its chain straight from FORWARD.
@@ -339,8 +360,11 @@ fn identify_owner_of_ip(
     Ok(is_accepted.then_some(BridgeOwner::OtherEngine))
 }
 
-/// Identifies the engine that owns a bridge by the bridge's name. libvirt's bridges are left out,
-/// because its own rules protect them.
+/// Identifies the engine that owns a bridge by the bridge's name, such as `docker0`, `podman1`, or
+/// `br-` with a Docker network's ID.
+///
+/// libvirt's `virbr` bridges are left out, because its own rules protect them. A name does not show
+/// whether Docker guards the bridge, so Docker counts as unguarded.
 fn identify_bridge_owner_by_name(bridge: &str) -> Option<BridgeOwner> {
     if !is_engine_bridge(bridge) || bridge.starts_with("virbr") {
         None

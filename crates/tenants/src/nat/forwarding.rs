@@ -36,10 +36,12 @@ use netpipe_sys::{link, sysctl};
 const IPV4: bool = false;
 const IPV6: bool = true;
 
+/// Returns whether the sysctl `key` exists and is 0. A missing sysctl does not count as off.
 fn is_sysctl_off(key: &str) -> bool {
     sysctl::get(key).is_some_and(|value| value == "0")
 }
 
+/// Returns whether the kernel has a forwarding sysctl for individual links in this IP family.
 fn supports_per_link_forwarding(ipv6: bool) -> bool {
     sysctl::get(&link_sysctl_key(ipv6, DEFAULT_CONF_INTERFACE)).is_some()
 }
@@ -55,6 +57,7 @@ fn list_links_needing_forwarding(
     undo_state: Option<&NatUndoState>,
 ) -> Result<BTreeSet<IfName>> {
     let (mut addresses, mut routes) = links::list_addresses_and_routes(host, ipv6)?;
+    // A route's `link` is 0 if its output link is unknown, or if the route has several next hops.
     routes.retain(|route| route.is_default() && route.link != 0);
 
     let gateways: BTreeSet<_> = undo_state
@@ -63,14 +66,19 @@ fn list_links_needing_forwarding(
         .map(|(_, ip)| ip)
         .collect();
     addresses.retain(|address| !gateways.contains(&address.ip));
-    let uplinks = names::uplink_supernet(IpFamily::from_is_ipv6(ipv6));
-    addresses.retain(|address| !address.link_scope && !uplinks.contains(address.ip.ip()));
+
+    // Also ignore the addresses with link scope, and those on the uplinks, the veth pairs between
+    // the host and the tenants' routers.
+    let uplink_supernet = names::uplink_supernet(IpFamily::from_is_ipv6(ipv6));
+    addresses.retain(|address| !address.link_scope && !uplink_supernet.contains(address.ip.ip()));
 
     let mut link_names = BTreeSet::new();
     let address_links = addresses.iter().map(|address| address.link);
     for index in BTreeSet::from_iter(address_links.chain(routes.iter().map(|route| route.link))) {
         let link = link::get_by_index(host, index)
             .or_fail_with(|| "cannot look up the host's links".into())?;
+        // Skip `lo`, the links through which the host itself is a member of a tenant's network, and
+        // any link that has vanished or whose name is not a valid `IfName`.
         if let Some(link) = link
             && !link.is_loopback()
             && !names::is_host_member_ifname(&link.name)
@@ -100,6 +108,7 @@ pub(crate) fn required_forwarding_sysctls(
             continue;
         }
 
+        // The bridges that have a NAT network's gateway need forwarding in any case.
         let gateways = nat.gateways.iter().filter(|(.., ip)| ip.is_ipv6() == ipv6);
         let mut link_names: BTreeSet<_> = gateways.map(|(_, bridge, _)| bridge.clone()).collect();
         // If the global sysctl is on, another program has enabled forwarding, so leave the other
@@ -116,8 +125,8 @@ pub(crate) fn required_forwarding_sysctls(
     Ok(needed)
 }
 
-fn sysctl_write_steps(new: Sysctl, value_before: &str) -> Vec<Step> {
-    vec![Step::new_set_sysctl(NetnsSide::Host, new, value_before)]
+fn sysctl_write_steps(sysctl: Sysctl, value_before: &str) -> Vec<Step> {
+    vec![Step::new_set_sysctl(NetnsSide::Host, sysctl, value_before)]
 }
 
 fn plan_sysctl_enable(key: &str) -> PlannedChange {
@@ -144,6 +153,8 @@ pub(crate) fn plan_sysctl_changes(
     may_turn_off: impl Fn(&str) -> bool,
 ) -> Result<Vec<PlannedChange>> {
     let mut changes = Vec::new();
+    // `route_sysctls` has the sysctls that direct routes need, each with whether it was off before
+    // those routes.
     let route_sysctls = direct_route::list_forwarding_sysctls(ctx)?;
 
     for (key, link) in needed {
@@ -158,6 +169,7 @@ pub(crate) fn plan_sysctl_changes(
         }
     }
 
+    // Forget the sysctls that nothing needs any more, and turn off those that are still on.
     let is_obsolete = |key: &String, _: &mut IfName| {
         may_turn_off(key) && !needed.contains_key(key) && !route_sysctls.contains_key(key)
     };
@@ -188,8 +200,8 @@ fn is_forced_by_global_forwarding(key: &str) -> bool {
         && !is_sysctl_off(global_sysctl_key(IPV4))
 }
 
-/// Plans to turn forwarding back on for the tenants' uplinks, which lose it when the global sysctl
-/// is turned off.
+/// Plans to turn forwarding back on for the tenants' uplinks, the veth pairs to their routers,
+/// which lose it when the global sysctl is turned off.
 ///
 /// This is part of the NAT plan because comparing all routers at each change of the host's routing
 /// would be too expensive.
@@ -224,6 +236,8 @@ pub(crate) fn find_links_forwarding_only_for_nat(
     let mut nat_only = LinksForwardingOnlyForNat::default();
     let route_sysctls = direct_route::list_forwarding_sysctls(ctx)?;
     for (key, link) in &undo_state.enabled_sysctls {
+        // `enabled_sysctls` also has keys such as `route_localnet`. A bridge with a NAT gateway and
+        // a link that a direct route uses are meant to forward, so they are left out too.
         if key.ends_with("forwarding")
             && !nat.has_gateway_on_bridge(link)
             && !route_sysctls.contains_key(key)
@@ -258,14 +272,19 @@ fn is_ipv6_forwarding_set_by_netpipe(undo_state: &NatUndoState) -> bool {
 
 /// Plans to turn global IPv6 forwarding on or off. Does nothing on Linux 6.17 and later, which can
 /// enable IPv6 forwarding for individual links.
+///
+/// - NAT needs IPv6 forwarding, and it is off: turns it on, and saves the old values.
+/// - Neither NAT nor a direct route needs it: restores the saved values.
+/// - Otherwise: leaves the sysctls as they are.
 pub(crate) fn plan_global_ipv6_forwarding(
     ctx: &Context,
     host: &mut NetlinkSocket,
     nat: &HostNatConfig,
     undo_state: &mut NatUndoState,
 ) -> Result<Option<PlannedChange>> {
-    // Check the kernel's support last: a lookup in /proc/sys/net gets slower with each network
-    // namespace on the machine.
+    // There is nothing to do if NAT needs no IPv6 forwarding and has nothing to restore. Check the
+    // kernel's support last: a lookup in `/proc/sys/net` gets slower with each network namespace on
+    // the machine.
     let is_needed_by_nat = nat.needs_forwarding(IPV6);
     if (!is_needed_by_nat && undo_state.ipv6.is_empty()) || supports_per_link_forwarding(IPV6) {
         return Ok(None);
@@ -298,6 +317,8 @@ fn plan_global_ipv6_enable(
 ) -> Result<PlannedChange> {
     let steps = with_ipv6_planner(host, |planner| {
         undo_state.ipv6 = planner.sysctls_to_save();
+        // The planner was made for direct routes. NAT has no route, so it passes a stand-in for the
+        // route's link, and no saved values.
         planner.plan_enable(RouteUplinkAndSavedSysctls::new(DEFAULT_CONF_INTERFACE, &[]))
     })?;
     let description = "the host does not forward IPv6".into();
@@ -311,6 +332,8 @@ fn plan_global_ipv6_disable(
 ) -> Result<Option<PlannedChange>> {
     let steps = with_ipv6_planner(host, |planner| {
         let saved = std::mem::take(&mut undo_state.ipv6);
+        // The final empty slice lists the other direct routes that still need forwarding: there are
+        // none.
         planner.plan_disable(
             RouteUplinkAndSavedSysctls::new(DEFAULT_CONF_INTERFACE, &saved),
             &[],

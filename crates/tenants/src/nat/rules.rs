@@ -78,18 +78,26 @@ fn ipv6_link_local_subnet() -> IpNetwork {
 }
 
 impl HostNatConfig {
+    /// Builds the whole table, except for the set elements of published ports and tunnels.
+    ///
+    /// In the builders below, `rule!("text" => …)` is a rule with the comment `text`, followed by
+    /// its matches and its action. Applied to a link, `Source` means the link on which a packet has
+    /// arrived, and `Destination` the link on which it leaves.
     pub fn build_nft_table(
         &self,
         store: StoreId,
         nat_only: &LinksForwardingOnlyForNat,
-        bridges: &EngineBridgeFilter,
+        engine_filter: &EngineBridgeFilter,
     ) -> NftTable {
         let rate_limit = self
             .rates
             .as_ref()
             .map(|rates| rates.build_chains_and_sets());
+
+        // The regular chains, to which the base chains jump. The one for IPv6 between bridges
+        // exists only if netpipe has enabled IPv6 forwarding globally.
         let tunnel_chain = tunnel_guard::build_drop_from_containers_chain();
-        let engine_chain = bridges.build_drop_chain();
+        let engine_chain = engine_filter.build_drop_chain();
         let inter_bridge_chain = nat_only
             .all_ipv6_but
             .as_ref()
@@ -147,6 +155,8 @@ impl HostNatConfig {
             chains.push(chain);
         }
 
+        // The maps for published ports and the sets for tunnels are declared without elements here.
+        // The set of bridges has keys but no values, hence the empty slice.
         let mut sets = DnatPortMapKind::build_all_nft_maps();
         sets.extend(tunnel_guard::build_nft_sets());
         sets.push(NftSet::new(BRIDGES_SET, &[NftDataType::Link], &[]));
@@ -157,7 +167,7 @@ impl HostNatConfig {
 
         NftTable {
             sets,
-            elements: bridges.elements.iter().cloned().collect(),
+            elements: engine_filter.elements.iter().cloned().collect(),
             ..build_table(NAT_TABLE, store, chains)
         }
     }
@@ -189,11 +199,15 @@ impl HostNatConfig {
         inter_bridge_chain: Option<&NftChain>,
     ) -> Vec<NftRule> {
         let mut rules = Vec::new();
+        // Send the containers' packets, except TCP, through the chain that keeps them out of the
+        // host's tunnels.
         for name in self.uplink_and_bridge_names() {
             let is_not_tcp = NftExpr::NotProtocol(L4Protocol::Tcp as u8);
             let from = match_ifname(Source, name);
             rules.push(rule!("tunnels" => is_not_tcp, from, NftExpr::Jump(tunnel_chain.name)));
         }
+        // IPv6 from one bridge to another, which the `forward` chain has let through, gets its
+        // verdict here.
         if let Some(chain) = inter_bridge_chain {
             let [from_bridge, to_bridge] = [Source, Destination].map(match_link_kind_bridge);
             let jump = NftExpr::Jump(chain.name);
@@ -202,12 +216,15 @@ impl HostNatConfig {
         rules
     }
 
-    /// Returns the uplinks' name pattern, and the names of the bridges that have a gateway.
+    /// Returns the links on which packets from netpipe's containers arrive: the uplinks' name
+    /// pattern, and the names of the bridges that have a gateway.
     fn uplink_and_bridge_names(&self) -> BTreeSet<&str> {
         let bridges = self.gateways.iter().map(|(_, bridge, _)| bridge.as_str());
         bridges.chain([UPLINK_IFNAME_PATTERN]).collect()
     }
 
+    /// Returns the subnets of the NAT networks, each with its bridge. Leaves out the tenants, which
+    /// are behind uplinks.
     fn masqueraded_bridge_subnets(&self) -> impl Iterator<Item = (&str, IpNetwork)> {
         self.sources
             .iter()
@@ -219,6 +236,8 @@ impl HostNatConfig {
     /// loopback address, and leave tenants' bridged frames untracked.
     fn build_raw_prerouting_rules(&self) -> Vec<NftRule> {
         let mut rules = Vec::new();
+        // Each rule is built twice: for the packet's source address, and for its destination
+        // address.
         for side in [Source, Destination] {
             for name in self.uplink_and_bridge_names() {
                 let loopback_precheck = NftExpr::MayBeLoopback(side);
@@ -247,19 +266,26 @@ impl HostNatConfig {
         nat_only: &LinksForwardingOnlyForNat,
         engine_chain: &'static str,
     ) -> Vec<NftRule> {
+        // The first matching rule decides. Replies and connections to published ports (`Translated`
+        // matches after DNAT) pass, before anything else that is bound for a tenant is dropped.
         let mut rules = vec![
             rule!("answers" => NftExpr::Established, Accept),
             rule!("published ports" => Translated, Accept),
             rule!("no way in" => match_ifname(Destination, UPLINK_IFNAME_PATTERN), Drop),
         ];
 
+        // Close the NAT networks to connections from other links.
         for (bridge, subnet) in self.masqueraded_bridge_subnets() {
             rules.extend(self.build_inbound_block_rules(bridge, subnet));
         }
+
+        // Restrict what netpipe's containers send.
         for link in self.uplink_and_bridge_names() {
             rules.push(build_invalid_packet_drop_rule(link));
             rules.extend(build_engine_isolation_rules(link, engine_chain));
         }
+
+        // Finally, stop the host from routing for anyone else where forwarding is on only for NAT.
         rules.extend(build_nat_only_link_drop_rules(nat_only));
         if let Some(direct_route_links) = &nat_only.all_ipv6_but {
             rules.extend(self.build_global_ipv6_rules(direct_route_links));
@@ -267,8 +293,7 @@ impl HostNatConfig {
         rules
     }
 
-    /// Builds the rules that block new connections into a NAT network's `subnet` on `bridge`. Other
-    /// machines may route into a network of CNI, but tenants may not.
+    /// Builds the rules that block new connections into a NAT network's `subnet` on `bridge`.
     fn build_inbound_block_rules(&self, bridge: &str, subnet: IpNetwork) -> Vec<NftRule> {
         let inbound_rule = |comment, from, verdict| {
             let to = match_ifname(Destination, bridge);
@@ -279,6 +304,8 @@ impl HostNatConfig {
             return vec![inbound_rule("no way in", from_other_link, Drop)];
         }
 
+        // The subnet is open to connections that other machines route to it, as for a network of
+        // CNI. Tenants are still kept out.
         let from_tenant = match_ifname(Source, UPLINK_IFNAME_PATTERN);
         vec![
             inbound_rule("no way in", from_tenant, Drop),
@@ -290,7 +317,8 @@ impl HostNatConfig {
     /// forward only for containers and direct routes.
     fn build_global_ipv6_rules(&self, direct_route_links: &BTreeSet<IfName>) -> Vec<NftRule> {
         let mut rules = self.build_container_ipv6_rules(direct_route_links);
-        // A packet between bridges may only be bridged. If it is routed, a later chain decides.
+        // In the `forward` chain, a packet from a bridge to a bridge may be just a bridged frame,
+        // so let it pass. If the packet is routed, the `between_bridges` chain decides later.
         let [from_bridge, to_bridge] = [Source, Destination].map(match_link_kind_bridge);
         rules.push(rule!("perhaps bridged" => match_ipv6(), from_bridge, to_bridge, Accept));
         rules.push(rule!("the host is no router" => match_ipv6(), Drop));
@@ -333,9 +361,10 @@ impl HostNatConfig {
     /// Builds the rules that stop other programs from masquerading a tenant's clients, because the
     /// access lists need the clients' real addresses. The first matching rule decides.
     fn build_keep_source_ip_rules(&self) -> Vec<NftRule> {
-        let allow_masquerade = |term| rule!("may be masqueraded" => term, Accept);
-        let keep_source =
-            |term, family| rule!("keeps its address" => term, NftExpr::KeepSource(family));
+        // In this chain, `Accept` leaves a packet to the later NAT chains. `KeepSource` translates
+        // the source to itself, which stops later chains from translating it.
+        let allow_masquerade = |condition| rule!("may be masqueraded" => condition, Accept);
+        let keep_source = |condition, family| rule!("keeps its address" => condition, NftExpr::KeepSource(family));
 
         // Leave alone what is not for a tenant, or comes from this host or its containers.
         let mut rules = vec![
@@ -367,6 +396,8 @@ impl HostNatConfig {
         rules
     }
 
+    /// Builds the rules of the `translate` chain: source NAT for the containers' outbound traffic,
+    /// and for the clients of published ports that could not get a reply otherwise.
     fn build_masquerade_rules(&self) -> Vec<NftRule> {
         let mut rules =
             vec![rule!("way out" => match_ifname(Source, UPLINK_IFNAME_PATTERN), Masquerade)];
@@ -389,6 +420,8 @@ impl HostNatConfig {
         let from_loopback = Within(Source, ipv4_loopback_subnet());
         rules.push(rule!("ports at 127.0.0.1" => to, from_loopback, NftExpr::Snat(access::desired::HOST_LOOPBACK_SNAT_ADDRESS)));
 
+        // A container on a bridge cannot reply to `127.0.0.1` either, so masquerade the loopback
+        // clients of its ports.
         for name in self
             .uplink_and_bridge_names()
             .into_iter()

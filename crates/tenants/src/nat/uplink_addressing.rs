@@ -83,6 +83,8 @@ pub(crate) fn release_range_if_unused(
 ) -> Result<()> {
     let is_unused = tenant_snat_range::read_saved(ctx).is_some()
         && !managed_networks.nat_config().has_ipv4_tenant_uplinks();
+    // A router whose tenant has no network records may still use the range, so every router must
+    // belong to a known tenant.
     if is_unused
         && lookup::list_tenants_with_router(ctx)?
             .iter()
@@ -96,21 +98,30 @@ pub(crate) fn release_range_if_unused(
 /// Returns the destinations of the host's routes in all tables, except default routes and routes to
 /// tenants.
 pub fn list_host_route_destinations(ctx: &Context) -> Result<Vec<IpNetwork>> {
-    let (main, policy) = policy_routing::list_routes_and_rules(&mut ctx.open_host_netlink()?)
-        .or_fail_with(|| "cannot read the host's routes".into())?;
+    let (main_table_routes, policy) =
+        policy_routing::list_routes_and_rules(&mut ctx.open_host_netlink()?)
+            .or_fail_with(|| "cannot read the host's routes".into())?;
+    // `policy.routes` are the routes of the other tables, except `local`.
     Ok(policy
         .routes
         .into_iter()
         .map(|entry| entry.route)
-        .chain(main)
+        .chain(main_table_routes)
         .filter(|route| !is_tenant_router_address(route.gateway))
         .map(|route| route.destination)
         .filter(|destination| destination.prefix() >= MIN_NON_DEFAULT_PREFIX_LEN)
         .collect())
 }
 
-/// Chooses an unused private range for the tenants' source addresses, or the link-local range if
-/// the administrator's rules depend on that.
+/// Chooses the range for the tenants' source addresses. The first case that applies decides:
+///
+/// - One of the administrator's rules mentions the link-local range: keep that range.
+/// - netpipe has not set up NAT on this host yet: take an unused private range.
+/// - More firewall rules would block the tenants in the private range than in the link-local range:
+///   keep the link-local range.
+/// - Otherwise: take the private range.
+///
+/// The comparison of the firewall rules overwrites `managed_networks.snat_range`.
 fn choose_tenant_snat_range(
     ctx: &Context,
     managed_networks: &mut ManagedNetworks,
@@ -168,11 +179,14 @@ fn list_subnets_used_on_host(
             .map(|address| address.ip),
     );
     used.extend(UpstreamDnsConfig::read_nameserver_ips().map(IpNetwork::from));
+    // In a fabric, add the addresses at which the hosts reach each other.
     if ctx.fabric_overlay().is_some() {
         let hosts = mesh::read_fabric_hosts(ctx)?.0.into_values();
         used.extend(hosts.map(|(_, vtep)| IpNetwork::from(vtep.address)));
     }
 
+    // Add the networks that belong to no tenant. A tenant's own subnets do not count, because they
+    // are behind its router.
     let host_networks = managed_networks
         .networks
         .values()
@@ -189,6 +203,8 @@ fn list_subnets_used_on_host(
 fn admin_rules_use_link_local_range(ctx: &Context) -> Result<bool> {
     let range = names::uplink_supernet(IpFamily::V4);
     let had_nat = has_used_nat(ctx);
+    // Addresses are compared without their prefix length, so `169.254.0.0` stands for
+    // `169.254.0.0/16`.
     let all_link_local = IpAddr::from([169, 254, 0, 0]);
     let refers_to_range = |(side, ip): (PacketSide, IpAddr)| {
         let is_any_link_local_source = side == PacketSide::Source && ip == all_link_local;
@@ -221,7 +237,8 @@ fn list_addresses_in_routing_rules(ctx: &Context) -> Result<Vec<(PacketSide, IpA
     Ok(addresses)
 }
 
-/// Plans the host's missing routes to the addresses of tenants whose uplinks are up.
+/// Plans the host's missing routes to the tenants' private source addresses, for the tenants whose
+/// uplinks are up. The link-local range needs no such routes.
 pub(crate) fn plan_missing_routes_to_snat_ips(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -231,21 +248,23 @@ pub(crate) fn plan_missing_routes_to_snat_ips(
     }
 
     let mut host = ctx.open_host_netlink()?;
-    let existing = static_route::list_proto_static(&mut host)
+    let static_routes = static_route::list_proto_static(&mut host)
         .or_fail_with(|| "cannot read the host's routes".into())?;
-    let existing = BTreeSet::from_iter(existing.iter().map(|route| route.to));
+    let routed_destinations = BTreeSet::from_iter(static_routes.iter().map(|route| route.to));
 
     let mut changes = Vec::new();
     let addresses = links::list_addresses(&mut host)?;
     let link_by_address =
         BTreeMap::from_iter(addresses.iter().map(|address| (address.ip, address.link)));
-    for number in managed_networks.tenants.values().copied() {
-        let Some(route) = managed_networks.snat_range.host_route_to_tenant(number) else {
+    for tenant_number in managed_networks.tenants.values().copied() {
+        let Some(route) = managed_networks
+            .snat_range
+            .host_route_to_tenant(tenant_number)
+        else {
             continue;
         };
-        let is_missing =
-            matches!(&route, NetnsConfigObject::Route(route) if !existing.contains(&route.to));
-        if is_missing && is_uplink_ready(&mut host, number, &link_by_address)? {
+        let is_missing = matches!(&route, NetnsConfigObject::Route(route) if !routed_destinations.contains(&route.to));
+        if is_missing && is_uplink_ready(&mut host, tenant_number, &link_by_address)? {
             changes.push(PlannedChange::for_missing_object(
                 &HostOrRouterNetns::Host,
                 &route,

@@ -1,11 +1,15 @@
 //! Finds out who uses a network, bridge or tunnel (an *object*), so that it is not removed too
 //! early.
 //!
-//! No single record has the answer. The record of the bridge `br0` lists the topologies (files for
-//! `netpipe apply`) that declare it, and says whether a command has made it permanent. But a
-//! Compose service or a Docker network notes what it uses in its own record, so those records have
-//! to be searched. For a network, that includes the records of all hosts, whereas bridges and
-//! tunnels belong to one host.
+//! No single record has the answer. For the bridge `br0` or the network `shop`, the users are found
+//! in these places:
+//!
+//! - A topology (a file for `netpipe apply`), or a command that has made the object permanent: in
+//!   the object's own record.
+//! - A Compose service or a Docker network: in its own record, so those records have to be
+//!   searched. For a network, that includes the records of all hosts, whereas bridges and tunnels
+//!   belong to one host.
+//! - A container engine's address pool: in the list `users` of the network's record.
 //!
 //! A user that is just being removed no longer counts. An unreadable record that mentions the
 //! object's name does count, to be safe. An *inherited* object is one that its last user removes,
@@ -39,6 +43,7 @@ impl NetworkBridgeOrTunnelRecord {
                 record.map(|record| Self::Network(name.clone(), Box::new(record)))
             }
             NetworkBridgeOrTunnelName::Bridge(name) => {
+                // Ignore a record that only describes the VLANs of the bridge's ports.
                 let record =
                     bridge_record::find(ctx, name)?.filter(BridgeRecord::records_bridge_itself);
                 record.map(Box::new).map(Self::Bridge)
@@ -49,6 +54,8 @@ impl NetworkBridgeOrTunnelRecord {
         })
     }
 
+    /// Returns the users that the record itself names: the owning topology, and those who share the
+    /// object.
     pub(crate) fn recorded_users(&self) -> RecordedObjectUsers {
         let (owner, sharing) = match self {
             Self::Network(_, record) => (&record.topology, &record.sharing),
@@ -61,7 +68,9 @@ impl NetworkBridgeOrTunnelRecord {
             sharing: sharing.clone(),
         };
         if let Self::Network(_, record) = self {
-            // These marks in a network's record also mean that the network goes with its last user.
+            // Three marks in a network's record also mean that the network goes with its last user:
+            // an earlier release's `compose` flag, the placeholder that remains after Docker has
+            // released its address pools, and a declaration by a Docker network.
             let is_temporary = record.compose
                 || record.users == [NetworkRecord::PLACEHOLDER_USER]
                 || record.is_declared_by_docker();
@@ -100,6 +109,7 @@ impl<'a> ObjectUsageReader<'a> {
         }
     }
 
+    /// Reads the record of `object`, and finds all users of the object.
     pub fn read_usage(&mut self, object: &NetworkBridgeOrTunnelName) -> Result<ObjectUsage> {
         self.read_usage_for_record(
             object,
@@ -107,6 +117,8 @@ impl<'a> ObjectUsageReader<'a> {
         )
     }
 
+    /// Works like `read_usage`, for a caller that has read the object's `record` already. `None`
+    /// means that the object has no record.
     pub(crate) fn read_usage_for_record(
         &mut self,
         object: &NetworkBridgeOrTunnelName,
@@ -138,10 +150,13 @@ impl<'a> ObjectUsageReader<'a> {
         Ok(usage)
     }
 
+    /// Returns the Compose and Docker records that may refer to `object`, and reads them on first
+    /// use.
     fn read_engine_records(
         &mut self,
         object: &NetworkBridgeOrTunnelName,
     ) -> Result<&ComposeAndDockerRecords> {
+        // For a network, the host `None` selects the records of all hosts.
         let (cached, host) = match object {
             NetworkBridgeOrTunnelName::Network(_) => (&mut self.all_hosts_records, None),
             _ => (&mut self.local_records, Some(self.ctx.host.as_str())),
@@ -162,6 +177,8 @@ fn object_name(object: &NetworkBridgeOrTunnelName) -> &str {
     }
 }
 
+/// Adds the Docker networks that use `object` to `usage`, and notes whether one of them has created
+/// the object.
 fn add_docker_users(
     ctx: &Context,
     usage: &mut ObjectUsage,
@@ -169,33 +186,46 @@ fn add_docker_users(
     object: &NetworkBridgeOrTunnelName,
     record: Option<&NetworkBridgeOrTunnelRecord>,
 ) -> Result<()> {
-    for docker in docker_networks {
-        if is_created_by_docker_network(docker, object) {
+    for docker_network in docker_networks {
+        if is_created_by_docker_network(docker_network, object) {
             usage.is_created_by_engine = true;
         }
-        if docker_network_uses_object(ctx, docker, object, record)? && !docker.unfinished {
-            usage.engines.push(ObjectUser::Driver(docker.id.clone()));
+        // An `unfinished` Docker network is just being created or removed, and does not count as a
+        // user.
+        if docker_network_uses_object(ctx, docker_network, object, record)?
+            && !docker_network.unfinished
+        {
+            usage
+                .engines
+                .push(ObjectUser::Driver(docker_network.id.clone()));
         }
     }
     Ok(())
 }
 
-/// Returns whether `docker` uses `object`. A network without a `record` has no users.
+/// Returns whether `docker_network` uses `object`. A netpipe network without a `record` has no
+/// users.
 fn docker_network_uses_object(
     ctx: &Context,
-    docker: &DockerNetworkRecord,
+    docker_network: &DockerNetworkRecord,
     object: &NetworkBridgeOrTunnelName,
     record: Option<&NetworkBridgeOrTunnelRecord>,
 ) -> Result<bool> {
     if let Some(NetworkBridgeOrTunnelRecord::Network(name, network)) = record {
-        return Ok(docker_network_uses_netpipe_network(docker, name, network));
+        return Ok(docker_network_uses_netpipe_network(
+            docker_network,
+            name,
+            network,
+        ));
     }
     if matches!(object, NetworkBridgeOrTunnelName::Network(_)) {
         return Ok(false);
     }
-    Ok(links_of_docker_network(ctx, docker)?.contains(object))
+    Ok(links_of_docker_network(ctx, docker_network)?.contains(object))
 }
 
+/// Adds the Compose services that have claimed `object` to `usage`, except those that are leaving.
+/// Notes whether one of them has created the object.
 fn add_compose_users(
     usage: &mut ObjectUsage,
     services: &[ComposeServiceRecord],
@@ -215,10 +245,13 @@ fn add_compose_users(
     }
 }
 
+/// Adds the engines' address pools that the network's record lists to `usage`.
 fn add_address_pool_users(usage: &mut ObjectUsage, network: &NetworkRecord) {
     for user in &network.users {
         // Only a network that was created for an engine lists users.
         usage.is_created_by_engine = true;
+        // The list also has entries that are no pools: the placeholder, and the Docker networks
+        // that declared the network, which `add_docker_users` counts.
         let is_pool = user != NetworkRecord::PLACEHOLDER_USER
             && DockerNetworkRecord::user_id_to_key(user).is_none();
         if is_pool {
@@ -258,29 +291,37 @@ pub fn network_objects_of_compose_service(
 /// created for the Docker network. That flag is always false for a network.
 pub fn links_and_networks_of_docker_network(
     ctx: &Context,
-    docker: &DockerNetworkRecord,
+    docker_network: &DockerNetworkRecord,
 ) -> Result<Vec<(NetworkBridgeOrTunnelName, bool)>> {
-    let mut objects = links_of_docker_network(ctx, docker)?;
+    let mut objects = links_of_docker_network(ctx, docker_network)?;
+    // Add the netpipe networks. Those whose records cannot be read are skipped.
     for (name, network) in ctx.registry()?.network_record_results()? {
-        if network.is_ok_and(|network| docker_network_uses_netpipe_network(docker, &name, &network))
-        {
+        if network.is_ok_and(|network| {
+            docker_network_uses_netpipe_network(docker_network, &name, &network)
+        }) {
             objects.push(NetworkBridgeOrTunnelName::Network(name));
         }
     }
     Ok(objects
         .iter()
-        .map(|object| (object.clone(), is_created_by_docker_network(docker, object)))
+        .map(|object| {
+            (
+                object.clone(),
+                is_created_by_docker_network(docker_network, object),
+            )
+        })
         .collect())
 }
 
 fn is_created_by_docker_network(
-    docker: &DockerNetworkRecord,
+    docker_network: &DockerNetworkRecord,
     object: &NetworkBridgeOrTunnelName,
 ) -> bool {
+    // The fields `bridge` and `tunnel` are set for links that were created for the Docker network.
     match object {
         NetworkBridgeOrTunnelName::Network(_) => false,
-        NetworkBridgeOrTunnelName::Bridge(name) => docker.bridge.as_ref() == Some(name),
-        NetworkBridgeOrTunnelName::Tunnel(name) => docker.tunnel.as_ref() == Some(name),
+        NetworkBridgeOrTunnelName::Bridge(name) => docker_network.bridge.as_ref() == Some(name),
+        NetworkBridgeOrTunnelName::Tunnel(name) => docker_network.tunnel.as_ref() == Some(name),
     }
 }
 
@@ -288,13 +329,15 @@ fn is_created_by_docker_network(
 /// bridge, whatever its kind.
 fn links_of_docker_network(
     ctx: &Context,
-    docker: &DockerNetworkRecord,
+    docker_network: &DockerNetworkRecord,
 ) -> Result<Vec<NetworkBridgeOrTunnelName>> {
-    let bridge = match docker.link_arg() {
+    // The Docker network's LINK argument names either a link of the host, or a netpipe network.
+    let bridge = match docker_network.link_arg() {
         Ok(LinkArg::Link(link)) => Some(link.name),
         // A Docker network that refers to a plain registered network, one without netpipe's
-        // gateway, uses that network's bridge.
-        Ok(LinkArg::Network(name)) if docker.declaration.is_none() => {
+        // gateway, uses that network's bridge. A `declaration` would mean that the Docker network
+        // declares a tenant's network instead.
+        Ok(LinkArg::Network(name)) if docker_network.declaration.is_none() => {
             let network = ctx.registry()?.network(&name)?;
             network
                 .filter(|spec| !spec.is_managed())
@@ -304,42 +347,50 @@ fn links_of_docker_network(
     };
 
     // `tunnel` was created for the Docker network, and `joined_tunnel` existed before.
-    let tunnels = docker.tunnel.iter().chain(&docker.joined_tunnel).cloned();
+    let tunnels = docker_network
+        .tunnel
+        .iter()
+        .chain(&docker_network.joined_tunnel)
+        .cloned();
     Ok(tunnels
         .map(NetworkBridgeOrTunnelName::Tunnel)
         .chain(bridge.map(NetworkBridgeOrTunnelName::Bridge))
         .collect())
 }
 
+/// Returns whether `docker_network` counts as a user of the netpipe network called `name`, whose
+/// record is `network`.
 fn docker_network_uses_netpipe_network(
-    docker: &DockerNetworkRecord,
+    docker_network: &DockerNetworkRecord,
     name: &NetworkName,
     network: &NetworkRecord,
 ) -> bool {
     if network.spec.is_managed() {
-        // netpipe creates a Docker network for every managed network, and that copy must not
-        // prevent the original's removal. So count only Docker networks that declared the network.
-        return docker.tenant_network_name().as_ref() == Some(name)
-            || network.users.contains(&docker.network_user_id());
+        // netpipe creates a Docker network for every managed network (one whose gateway netpipe
+        // provides), and that copy must not prevent the original's removal. So count only Docker
+        // networks that declared the network.
+        return docker_network.tenant_network_name().as_ref() == Some(name)
+            || network.users.contains(&docker_network.network_user_id());
     }
 
     // The Docker network may name the network as its link, or in its `network` option.
-    if let Ok(LinkArg::Network(named)) = docker.link_arg() {
-        return named == *name;
+    if let Ok(LinkArg::Network(referenced_name)) = docker_network.link_arg() {
+        return referenced_name == *name;
     }
-    if let Some(named) = docker
+    if let Some(referenced_name) = docker_network
         .link_config()
         .ok()
         .and_then(|options| options.network)
     {
-        return named == *name;
+        return referenced_name == *name;
     }
 
-    // As a last resort, match the Docker network to this network by subnet. Skip that if the
-    // network lists its users, because any address pools that use it are then already in the list.
-    let has_subnet = docker
+    // As a last resort, match by subnet, if netpipe allocates the Docker network's addresses
+    // (`gives_addresses`). Skip that if the network lists its users, because any address pools that
+    // use it are then already in the list.
+    let has_subnet = docker_network
         .subnets
         .iter()
         .any(|subnet| network.spec.subnets.contains(subnet));
-    docker.gives_addresses && has_subnet && network.users.is_empty()
+    docker_network.gives_addresses && has_subnet && network.users.is_empty()
 }

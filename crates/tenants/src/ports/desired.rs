@@ -54,6 +54,8 @@ impl ManagedNetworks {
                 continue;
             };
 
+            // A container that is a service's backend publishes its ports for that service. Ports
+            // that every host of the fabric opens are not handled here.
             let tenant = spec.tenant.as_ref();
             let service = record.published_ports_service();
             let local_ports = record.publish.iter().filter(|port| !port.fabric);
@@ -70,8 +72,8 @@ impl ManagedNetworks {
                     service,
                     forwards: Vec::new(),
                 });
-                // Several containers may share a port only if they are backends of the same
-                // service.
+                // The first container to publish a port gets it. Later ones may share the port only
+                // if they are backends of the same service in the same tenant.
                 let is_same_service = service.is_some()
                     && (publishers.tenant, publishers.service) == (tenant, service);
                 if publishers.forwards.is_empty() || is_same_service {
@@ -90,25 +92,30 @@ impl ManagedNetworks {
 
         let mut maps = PortForwardMaps::default();
         for (&host_port, publishers) in &publishers_by_port {
-            let (_, direct) = publishers.forwards[0];
+            // All publishers of a port have the same host side, so the first one stands for all.
+            // Its forward leads straight to the container.
+            let (_, direct_forward) = publishers.forwards[0];
             let numbered_tenant = publishers
                 .tenant
                 .and_then(|tenant| self.tenants.get_key_value(tenant));
             let Some((tenant, &tenant_number)) = numbered_tenant else {
                 // Without a tenant, the host forwards directly to the container.
-                maps.host.insert(direct);
+                maps.host.insert(direct_forward);
                 continue;
             };
             let Some(uplink_port) = uplink_ports.assign(tenant, host_port) else {
                 continue;
             };
 
+            // Step one: the host forwards to the address that stands for the tenant.
             let family = IpFamily::from_is_ipv6(host_port.ipv6);
-            let uplink_ip = self.snat_range.tenant_address(tenant_number, family);
+            let tenant_ip = self.snat_range.tenant_address(tenant_number, family);
             maps.host.insert(PortForward {
-                to: SocketAddr::new(uplink_ip, uplink_port),
-                ..direct
+                to: SocketAddr::new(tenant_ip, uplink_port),
+                ..direct_forward
             });
+
+            // Step two: the tenant's router forwards to the containers.
             maps.add_router_forwards(tenant, uplink_port, publishers);
         }
         maps
@@ -170,6 +177,7 @@ fn build_forwards_of_mapping(
     // The container's ports count up from `container_port`, in step with the host's.
     let port_pairs = mapping.host_ports().zip(mapping.container_port..=u16::MAX);
     port_pairs.map(move |(port, container_port)| PortForward {
+        // `0.0.0.0` and `::` mean all of the host's addresses, which a forward expresses as `None`.
         address: mapping.address.filter(|ip| !ip.is_unspecified()),
         transport: to_l4_protocol(mapping.protocol),
         port,
@@ -206,6 +214,8 @@ struct UplinkPort<'u> {
 }
 
 impl<'u> UplinkPort<'u> {
+    /// Returns the port on the tenant's uplink that has the same family, protocol and number as
+    /// `host_port`.
     fn with_number_of(tenant: &'u TenantName, host_port: HostPort) -> Self {
         Self {
             tenant,
@@ -240,6 +250,8 @@ impl<'u> UplinkPortAllocator<'u> {
 
     /// Returns the number of the uplink port for `host_port`, or `None` if no port is left.
     fn assign(&mut self, tenant: &'u TenantName, host_port: HostPort) -> Option<u16> {
+        // Take the host port's own number if that is still free. Otherwise count down from 65535 to
+        // a free port that no other host port prefers.
         let same_number = UplinkPort::with_number_of(tenant, host_port);
         let substitutes = (1..=u16::MAX)
             .rev()
@@ -264,11 +276,13 @@ impl PortForwardMaps {
         uplink_port: u16,
         publishers: &PortPublishers<'_>,
     ) {
-        for &(owner, direct) in &publishers.forwards {
+        for &(owner, direct_forward) in &publishers.forwards {
+            // The packet arrives with the tenant's address, not the host's, so the router matches
+            // the port on any address.
             let forward = PortForward {
                 address: None,
                 port: uplink_port,
-                ..direct
+                ..direct_forward
             };
             if publishers.service.is_some() {
                 let backends = self.backends.entry(tenant.clone()).or_default();

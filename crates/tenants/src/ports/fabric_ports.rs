@@ -1,11 +1,15 @@
 //! Works out which of the fabric-wide ports this host can open.
 //!
 //! With the label `netpipe.publish: fabric:443:8000`, port 443 of every host in the fabric should
-//! lead to one service. But no host knows the others' sockets, so on this host a web server may be
-//! listening on 443 already. The local program then keeps the port, and the conflict is reported.
-//! So does a container that publishes the port on this host only. If the service had the port
-//! first, however, a socket that is bound later does not take it away. Start at
-//! `LocalFabricPorts::new`.
+//! lead to one service. But no host knows the others' sockets, so each host decides for itself:
+//!
+//! - Nothing else uses the port: the port leads to the service.
+//! - A container publishes the port on this host only: the container keeps it.
+//! - A program, such as a web server, has bound a socket before the port was opened: the program
+//!   keeps it.
+//! - A program binds a socket afterwards: the service keeps the port.
+//!
+//! The last three cases are reported as conflicts. Start at `LocalFabricPorts::new`.
 //!
 //! This module also plans the *ingress table* of a tenant's router, which lets a client that has
 //! connected to one host be served by a container on another: see the module `ingress`.
@@ -87,32 +91,36 @@ pub struct LocalFabricPorts {
 }
 
 impl LocalFabricPorts {
-    /// Works out the state of each fabric-wide port. `published` are this host's attachments with
-    /// published ports, and `nat` is the host's NAT table, read with its elements.
+    /// Works out the state of each fabric-wide port.
+    ///
+    /// `publishers` are this host's attachments with published ports, and `nat_table` is the host's
+    /// NAT table, read with its elements.
     pub(crate) fn new(
         ctx: &Context,
         managed_networks: &ManagedNetworks,
-        published: &[AttachmentRecord],
-        nat: Option<&NftTableSnapshot>,
+        publishers: &[AttachmentRecord],
+        nat_table: Option<&NftTableSnapshot>,
     ) -> Result<Self> {
+        // The claims say which tenant's service has each fabric-wide port.
         let mut claims = port_claims::read_fabric_port_claims(ctx)?;
         let mut local_ports = Self::default();
         // A backend on this host may have a port that the store does not list yet, as during an
         // outage.
-        claims.add_unclaimed(FabricPortClaims::from_backends(published));
+        claims.add_unclaimed(FabricPortClaims::from_backends(publishers));
         if claims.is_empty() {
             return Ok(local_ports);
         }
 
         let bound_ports = find_bound_ports(&claims);
         let is_in_nat_table = |forward: &PortForward| {
-            nat.is_some_and(|nat| nat.elements.contains(&forward.nft_map_element()))
+            nat_table
+                .is_some_and(|nat_table| nat_table.elements.contains(&forward.nft_map_element()))
         };
 
         let FabricPortClaims(service_by_port) = claims;
         for ((protocol, port), (tenant, service)) in service_by_port {
             let forwards = managed_networks.port_forwards_to_router(&tenant, protocol, port);
-            let local_user = LocalPortUser::find(published, &bound_ports, protocol, port);
+            let local_user = LocalPortUser::find(publishers, &bound_ports, protocol, port);
             let is_open = match local_user {
                 None => true,
                 Some(LocalPortUser::Attachment(_)) => false,
@@ -139,6 +147,7 @@ impl LocalFabricPorts {
         Ok(local_ports)
     }
 
+    /// Works like `new`, but reads the networks, the attachments and the NAT table itself.
     pub fn read_for_host(ctx: &Context) -> Result<Self> {
         if !has_fabric_ports(ctx)? {
             return Ok(Self::default());
@@ -163,13 +172,15 @@ enum LocalPortUser<'r> {
 }
 
 impl<'r> LocalPortUser<'r> {
+    /// Finds what else uses `port` on this host. An attachment that publishes the port takes
+    /// precedence over a bound socket.
     fn find(
-        published: &'r [AttachmentRecord],
+        publishers: &'r [AttachmentRecord],
         bound_ports: &BTreeSet<(PortProtocol, u16)>,
         protocol: PortProtocol,
         port: u16,
     ) -> Option<Self> {
-        let mut records = published.iter();
+        let mut records = publishers.iter();
         if let Some(record) = records.find(|record| publishes_on_this_host(record, protocol, port))
         {
             return Some(Self::Attachment(record));
@@ -218,6 +229,8 @@ pub fn has_fabric_ports(ctx: &Context) -> Result<bool> {
 /// socket.
 pub fn find_ports_taken_on_this_host(ctx: &Context) -> Result<Vec<FabricPortConflict>> {
     let mut conflicts = LocalFabricPorts::read_for_host(ctx)?.conflicts;
+    // A conflict with a socket has just a placeholder as its `holder`. Replace that with a
+    // description of the process.
     for conflict in conflicts
         .iter_mut()
         .filter(|conflict| conflict.holder == UNNAMED_SOCKET_OWNER_TEXT)
@@ -257,12 +270,15 @@ pub(crate) fn plan_ingress_table_change(
 
     let step_netns = HostOrRouterNetns::Router(names::router_netns_name(tenant.name, store));
     let managed_networks = tenant.managed_networks;
+    // The tenant needs no table if it has no fabric-wide port, or if this host is in no fabric.
+    // Delete a leftover table then.
     let desired =
         hosts.and_then(|hosts| managed_networks.build_ingress_table(tenant.name, hosts, store));
     let Some(desired) = desired else {
         return Ok(existing.is_some().then(|| plan_table_deletion(&step_netns)));
     };
 
+    // These would be the subnets behind the table's NAT. The ingress table declares none.
     let translated_subnets = Vec::new();
     Ok(nft_diff::plan_table_change(
         &step_netns,
@@ -280,6 +296,7 @@ fn read_ingress_chains(netns: &Netns) -> Result<Option<NftTableSnapshot>> {
 
 fn plan_table_deletion(netns: &HostOrRouterNetns) -> PlannedChange {
     let description = format!("no port on every host needs the nftables table `{TABLE_NAME}`");
+    // The empty set stands for the table's elements: the ingress table has none.
     let step = RouterStep::DelTable(TABLE_NAME, BTreeSet::new());
     PlannedChange::from_step(description, netns, step)
 }
@@ -294,6 +311,7 @@ pub(crate) fn plan_ingress_setup_or_teardown(
     let Some(netns) = lookup::open_router_netns(ctx, tenant)? else {
         return Ok(Vec::new());
     };
+    // A host without an `overlay` is in no fabric, and so has no fabric-wide ports.
     if managed_networks.overlay.is_none() {
         return Ok(Vec::new());
     }
@@ -304,10 +322,11 @@ pub(crate) fn plan_ingress_setup_or_teardown(
         return Ok(Vec::new());
     }
 
+    // The empty slice asks for no network's container locations: the list of hosts is enough.
     let mesh_snapshot = mesh::read_hosts_and_container_locations(ctx, &[])?;
     let hosts = needs_table.then_some(&mesh_snapshot.mesh.hosts);
     let tenant_networks = managed_networks.for_tenant(tenant);
-    let Some(table) = plan_ingress_table_change(
+    let Some(table_change) = plan_ingress_table_change(
         ctx,
         tenant_networks,
         Some(&netns),
@@ -318,6 +337,7 @@ pub(crate) fn plan_ingress_setup_or_teardown(
         return Ok(Vec::new());
     };
 
+    // The routes that lead replies back to the other hosts come and go together with the table.
     let step_netns = HostOrRouterNetns::Router(names::router_netns_name(tenant, ctx.store_id()?));
     let plan_route = if needs_table {
         PlannedChange::for_missing_object
@@ -326,5 +346,5 @@ pub(crate) fn plan_ingress_setup_or_teardown(
     };
     let routes = managed_networks.reply_routes_via_ingress_hosts(tenant, &mesh_snapshot.mesh.hosts);
     let routes = routes.iter().map(|route| plan_route(&step_netns, route));
-    Ok(routes.chain([table]).collect())
+    Ok(routes.chain([table_change]).collect())
 }

@@ -8,7 +8,9 @@
 //! And the replies must go back through `h1`, which alone can undo the translation, instead of
 //! straight to the client.
 //!
-//! The chains of `build_ingress_table` solve both in the backend's router:
+//! The chains of `build_ingress_table` solve both in the backend's router. They use the *fwmark*, a
+//! number on a single packet, and the *connmark*, a number that conntrack keeps for a whole
+//! connection:
 //!
 //! 1. `source` recognises an external client's packet from another host, and sets its fwmark.
 //!    `zones` then puts it into the conntrack zone of the ingress host.
@@ -54,38 +56,6 @@ const BEFORE_SOURCE_CHECK_PRIORITY: i32 = RAW_PRIORITY - 1;
 /// The bit that keeps the addresses of local clients apart from those of the uplinks.
 const LOCAL_CLIENT_ADDRESS_BIT: u128 = 1 << 32;
 
-fn connmark_for_ingress_host(host: u16) -> u32 {
-    PUBLISHED_PORT_CONNMARK | u32::from(host)
-}
-
-/// Matches a connection that has arrived through a published port on any host.
-pub(crate) fn match_published_port_connmark() -> NftExpr {
-    NftExpr::Mark(FwmarkExpr::ConnectionLike(PUBLISHED_PORT_CONNMARK))
-}
-
-fn match_overlay_link(side: PacketSide) -> NftExpr {
-    match_ifname(side, names::routed_vxlan_ifname().as_str())
-}
-
-/// Builds the rule that exempts packets marked by the nftables table `TABLE_NAME` from the router's
-/// source address check.
-///
-/// The mark cannot be forged, because the kernel clears marks when a packet enters a namespace.
-pub(crate) fn source_check_exemption_rule() -> NftRule {
-    rule!("clients at other hosts' ports" => match_overlay_link(Source), NftExpr::Mark(FwmarkExpr::Is(PUBLISHED_PORT_CONNMARK)), Accept)
-}
-
-/// Returns the IPv6 source address that a host's local clients have when they reach backends on
-/// other hosts. No uplink has this address.
-fn local_client_snat_address(host: u16) -> Ipv6Addr {
-    let uplinks_prefix = match names::uplink_supernet(IpFamily::V6).network() {
-        IpAddr::V6(first) => first.to_bits(),
-        // The IPv6 supernet is never IPv4.
-        IpAddr::V4(_) => 0,
-    };
-    Ipv6Addr::from_bits(uplinks_prefix | LOCAL_CLIENT_ADDRESS_BIT | u128::from(host))
-}
-
 impl ManagedNetworks {
     /// Returns the host's port forwards for a tenant's fabric-wide port, one for each IP family in
     /// which the tenant has outbound access.
@@ -95,7 +65,7 @@ impl ManagedNetworks {
         protocol: PortProtocol,
         port: u16,
     ) -> Vec<PortForward> {
-        let Some(number) = self.tenants.get(tenant) else {
+        let Some(tenant_number) = self.tenants.get(tenant) else {
             return Vec::new();
         };
 
@@ -106,10 +76,11 @@ impl ManagedNetworks {
             port,
             to: SocketAddr::new(
                 self.snat_range
-                    .tenant_address(*number, IpFamily::from_is_ipv6(ipv6)),
+                    .tenant_address(*tenant_number, IpFamily::from_is_ipv6(ipv6)),
                 port,
             ),
         };
+        // The booleans are the values of `ipv6`: first IPv4, then IPv6.
         [false, true]
             .into_iter()
             .filter(has_outbound_access)
@@ -128,6 +99,8 @@ impl ManagedNetworks {
             return Vec::new();
         };
 
+        // `0.0.0.0` and `::` stand for the IP families that need a default route: IPv4, and IPv6 if
+        // the tenant has an IPv6 subnet.
         let mut subnets = self
             .networks_of_tenant(tenant)
             .flat_map(|(_, spec)| &spec.subnets);
@@ -136,6 +109,8 @@ impl ManagedNetworks {
             unspecified_ips.push(Ipv6Addr::UNSPECIFIED.into());
         }
 
+        // For each other host, build a default route for the packets with that host's mark. The
+        // route has the same next hop as the routes to that host's containers.
         let mut routes = Vec::new();
         for peer @ (node, _) in overlay.peer_hosts(hosts) {
             let mark = connmark_for_ingress_host(node.number);
@@ -159,19 +134,22 @@ impl ManagedNetworks {
         store: StoreId,
     ) -> Option<NftTable> {
         let overlay = self.overlay.as_ref()?;
-        let connmark_chain = build_ingress_connmark_chain(overlay, hosts);
-        let zone_chain = build_conntrack_zone_chain(overlay, hosts);
-        let source_check_chain = self.build_member_source_check_chain(tenant);
+        // The regular chains `senders`, `zones` and `members`, to which the base chains jump.
+        let senders_chain = build_ingress_connmark_chain(overlay, hosts);
+        let zones_chain = build_conntrack_zone_chain(overlay, hosts);
+        let members_chain = self.build_member_source_check_chain(tenant);
 
-        let external_client_rules = build_external_client_rules(zone_chain.name);
-        let mark_rules = build_prerouting_set_mark_nft_rules(connmark_chain.name);
+        let source_rules = build_external_client_rules(zones_chain.name);
+        let arriving_rules = build_prerouting_set_mark_nft_rules(senders_chain.name);
         let own_reply_rules = vec![build_reply_fwmark_rule()];
         let snat_rules = build_local_client_snat_rules(overlay);
 
+        // A packet to another host that did not arrive through the uplink comes from a container,
+        // and has its source address checked.
         let to_other_host = || match_overlay_link(Destination);
         let from_container = match_not_ifname(Source, ROUTER_UPLINK_IFNAME);
         let forward_rules = vec![
-            rule!("to other hosts" => to_other_host(), from_container, Jump(source_check_chain.name)),
+            rule!("to other hosts" => to_other_host(), from_container, Jump(members_chain.name)),
         ];
         // Clear the fwmark, which would otherwise influence the host's route for the tunnel packet.
         let clear_fwmark = NftExpr::Mark(FwmarkExpr::Set(0));
@@ -182,9 +160,14 @@ impl ManagedNetworks {
                 "source",
                 NfHook::Prerouting,
                 BEFORE_SOURCE_CHECK_PRIORITY,
-                external_client_rules,
+                source_rules,
             ),
-            base_chain("arriving", NfHook::Prerouting, MANGLE_PRIORITY, mark_rules),
+            base_chain(
+                "arriving",
+                NfHook::Prerouting,
+                MANGLE_PRIORITY,
+                arriving_rules,
+            ),
             base_chain("own", NfHook::Output, MANGLE_PRIORITY, own_reply_rules),
             base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward_rules),
             base_chain(
@@ -199,9 +182,9 @@ impl ManagedNetworks {
                 SRCNAT_PRIORITY,
                 snat_rules,
             ),
-            connmark_chain,
-            zone_chain,
-            source_check_chain,
+            senders_chain,
+            zones_chain,
+            members_chain,
         ];
         Some(build_table(TABLE_NAME, store, chains))
     }
@@ -219,9 +202,44 @@ impl ManagedNetworks {
     }
 }
 
+fn connmark_for_ingress_host(host_number: u16) -> u32 {
+    PUBLISHED_PORT_CONNMARK | u32::from(host_number)
+}
+
+/// Matches a connection that has arrived through a published port on any host.
+pub(crate) fn match_published_port_connmark() -> NftExpr {
+    NftExpr::Mark(FwmarkExpr::ConnectionLike(PUBLISHED_PORT_CONNMARK))
+}
+
+/// Matches packets that arrive from (`Source`) or leave for (`Destination`) another host, through
+/// the router's VXLAN link.
+fn match_overlay_link(side: PacketSide) -> NftExpr {
+    match_ifname(side, names::routed_vxlan_ifname().as_str())
+}
+
+/// Builds the rule that exempts packets marked by the nftables table `TABLE_NAME` from the router's
+/// source address check.
+///
+/// The mark cannot be forged, because the kernel clears marks when a packet enters a namespace.
+pub(crate) fn source_check_exemption_rule() -> NftRule {
+    rule!("clients at other hosts' ports" => match_overlay_link(Source), NftExpr::Mark(FwmarkExpr::Is(PUBLISHED_PORT_CONNMARK)), Accept)
+}
+
+/// Returns the IPv6 source address that a host's local clients have when they reach backends on
+/// other hosts. No uplink has this address.
+fn local_client_snat_address(host_number: u16) -> Ipv6Addr {
+    let uplinks_prefix = match names::uplink_supernet(IpFamily::V6).network() {
+        IpAddr::V6(first) => first.to_bits(),
+        // The IPv6 supernet is never IPv4.
+        IpAddr::V4(_) => 0,
+    };
+    // The address is the uplinks' prefix, plus a bit that no uplink has, plus the host's number.
+    Ipv6Addr::from_bits(uplinks_prefix | LOCAL_CLIENT_ADDRESS_BIT | u128::from(host_number))
+}
+
 /// Builds the rules that mark the packets of external clients that arrive from another host, and
 /// send them to the chain `zones`.
-fn build_external_client_rules(zones: &'static str) -> Vec<NftRule> {
+fn build_external_client_rules(zones_chain: &'static str) -> Vec<NftRule> {
     let from_other_host = || match_overlay_link(Source);
     // A client is external if the route to its address leads through the uplink. No address of the
     // tenant, not even an unassigned one, is routed that way.
@@ -230,21 +248,23 @@ fn build_external_client_rules(zones: &'static str) -> Vec<NftRule> {
     let has_mark = NftExpr::Mark(FwmarkExpr::Is(PUBLISHED_PORT_CONNMARK));
     vec![
         rule!("clients at other hosts' ports" => from_other_host(), is_external, set_mark),
-        rule!("each host's clients" => from_other_host(), has_mark, Jump(zones)),
+        rule!("each host's clients" => from_other_host(), has_mark, Jump(zones_chain)),
     ]
 }
 
 /// Builds the rule that copies a published port's connmark to the fwmark of each reply, which
 /// selects the route back to the ingress host.
 fn build_reply_fwmark_rule() -> NftRule {
+    // `SentBy(Destination)` matches the packets that the connection's server sends.
     let is_reply = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
     rule!("the way back" => is_reply, match_published_port_connmark(), NftExpr::Mark(FwmarkExpr::FromConnection), Accept)
 }
 
 /// Builds the rules that mark replies, and that send the packets of other hosts' clients to the
 /// chain `senders`.
-fn build_prerouting_set_mark_nft_rules(senders: &'static str) -> Vec<NftRule> {
+fn build_prerouting_set_mark_nft_rules(senders_chain: &'static str) -> Vec<NftRule> {
     let sent_by_client = || NftExpr::Connection(ConntrackExpr::SentBy(Source));
+    // The subnet of all hosts' next hop addresses, starting at the address for the host number 0.
     let next_hops = names::build_ip_network(
         names::overlay_next_hop_ip_of_host(0, IpFamily::V4),
         names::NEXT_HOP_PREFIX_LEN,
@@ -259,7 +279,7 @@ fn build_prerouting_set_mark_nft_rules(senders: &'static str) -> Vec<NftRule> {
     let external_client = NftExpr::Mark(FwmarkExpr::Is(PUBLISHED_PORT_CONNMARK));
     let client_on_ingress_host = Within(Source, next_hops);
     for client in [external_client, client_on_ingress_host] {
-        rules.push(rule!("other hosts' ports" => match_overlay_link(Source), sent_by_client(), client, Jump(senders)));
+        rules.push(rule!("other hosts' ports" => match_overlay_link(Source), sent_by_client(), client, Jump(senders_chain)));
     }
     rules
 }
@@ -267,9 +287,9 @@ fn build_prerouting_set_mark_nft_rules(senders: &'static str) -> Vec<NftRule> {
 /// Builds the chain that records, in the connmark, which host has sent a packet. The frame's source
 /// MAC identifies the host. Drops packets from unknown hosts, to which no reply could be routed.
 fn build_ingress_connmark_chain(overlay: &LocalOverlayConfig, hosts: &FabricHosts) -> NftChain {
-    let record_sender = |number| {
-        let from = NftExpr::Mark(FwmarkExpr::SentFrom(names::host_overlay_mac(number)));
-        rule!("a host" => from, NftExpr::Connection(ConntrackExpr::SetMark(connmark_for_ingress_host(number))), Accept)
+    let record_sender = |host_number| {
+        let from = NftExpr::Mark(FwmarkExpr::SentFrom(names::host_overlay_mac(host_number)));
+        rule!("a host" => from, NftExpr::Connection(ConntrackExpr::SetMark(connmark_for_ingress_host(host_number))), Accept)
     };
     let mut rules = Vec::from_iter(
         overlay
@@ -286,9 +306,9 @@ fn build_ingress_connmark_chain(overlay: &LocalOverlayConfig, hosts: &FabricHost
 /// addresses and ports at one backend. Separate zones keep them apart, and the kernel gives the
 /// second connection another port.
 fn build_conntrack_zone_chain(overlay: &LocalOverlayConfig, hosts: &FabricHosts) -> NftChain {
-    let zone = |number| {
-        let from = NftExpr::Mark(FwmarkExpr::SentFrom(names::host_overlay_mac(number)));
-        rule!("a host" => from, NftExpr::Mark(FwmarkExpr::ClientZone(number)), Accept)
+    let zone = |host_number| {
+        let from = NftExpr::Mark(FwmarkExpr::SentFrom(names::host_overlay_mac(host_number)));
+        rule!("a host" => from, NftExpr::Mark(FwmarkExpr::ClientZone(host_number)), Accept)
     };
     let rules = overlay.peer_hosts(hosts).map(|(node, _)| zone(node.number));
     regular_chain("zones", rules.collect())
@@ -299,6 +319,8 @@ fn build_conntrack_zone_chain(overlay: &LocalOverlayConfig, hosts: &FabricHosts)
 /// The host's loopback and its containers have the same source addresses on every host, so a
 /// backend could not otherwise distinguish their connections.
 fn build_local_client_snat_rules(overlay: &LocalOverlayConfig) -> Vec<NftRule> {
+    // A client on this host arrives through the uplink, with a source address from the uplinks' own
+    // range.
     let snat_rule = |family, translation| {
         let to_other_host = match_overlay_link(Destination);
         let from_uplink = match_ifname(Source, ROUTER_UPLINK_IFNAME);

@@ -48,10 +48,17 @@ use netpipe_sys::{addr, sysctl};
 
 /// Controls whether a plan may create or remove a router, and how thoroughly it compares the
 /// router.
+///
+/// The variants differ in three questions, which the methods below answer:
+///
+/// - Is a missing router created although nothing on this host needs it yet? Only with `Create`.
+/// - Is a router without networks removed although it has containers? With `Force` and `Repair`.
+/// - Are the two large tables compared in full, or just their *skeleton*, the base rules? `None`
+///   and `Force` compare both in full, `Create` only the service table, and the others neither.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RouterCreateOrRemovePolicy {
-    /// Checks the router's whole kernel state against the records. A router without networks is
-    /// kept while it has containers, because the wrong store may be in use.
+    /// The default comparison: checks the router's whole kernel state against the records. A router
+    /// without networks is kept while it has containers, because the wrong store may be in use.
     None,
     /// Keeps a router without networks as `None` does, but treats the access list table and the
     /// service table as correct if their base rules are intact.
@@ -100,9 +107,9 @@ pub(crate) fn plan_router_changes(
     policy: RouterCreateOrRemovePolicy,
 ) -> Result<Vec<PlannedChange>> {
     let store = ctx.store_id()?;
-    let name = names::router_netns_name(tenant, store);
-    let mark = names::router_owner_mark(tenant, store);
-    let mut handle = RouterNetnsHandle::open(&name)?;
+    let netns_name = names::router_netns_name(tenant, store);
+    let owner_mark = names::router_owner_mark(tenant, store);
+    let mut handle = RouterNetnsHandle::open(&netns_name)?;
     // In a fabric, a host has routers only for the tenants that it serves, so a missing router is
     // not necessarily a fault.
     if handle.is_none()
@@ -119,30 +126,37 @@ pub(crate) fn plan_router_changes(
         None => RouterNetlinkDump::default(),
     };
 
-    // Delete the surplus links first, and the whole router if the tenant has no networks.
+    // Delete the surplus links first. `desired` is `None` if the tenant has no networks, and then
+    // the whole router goes.
     let desired = managed_networks.build_desired_router(tenant, store);
     let mut changes = plan_extra_link_deletion(
         ctx,
-        &name,
-        &mark,
+        &netns_name,
+        &owner_mark,
         &router_state,
         desired.as_ref(),
         removed_networks,
     );
     let Some(desired) = desired else {
         let force = policy.removes_router_with_containers();
-        return Ok(plan_router_removal(name, &router_state, changes, force));
+        return Ok(plan_router_removal(
+            netns_name,
+            &router_state,
+            changes,
+            force,
+        ));
     };
 
     // Create the namespace if it is missing, and plan its contents.
     if handle.is_none() {
-        changes.push(netns_diff::plan_empty_netns_creation(&name));
+        changes.push(netns_diff::plan_empty_netns_creation(&netns_name));
     }
     let snapshot = RouterSnapshot {
         managed_networks,
         tenant,
         netns: handle.as_ref().map(|handle| &handle.netns),
         router_state: &router_state,
+        // The containers on the router's ports. The last argument says whether the router exists.
         routed_attachments: &router_snapshot::list_routed_attachments(
             ctx,
             managed_networks.for_tenant(tenant),
@@ -152,7 +166,9 @@ pub(crate) fn plan_router_changes(
 
     let router_changes = plan_router_contents(ctx, &snapshot, desired, policy)?;
     for change in router_changes {
-        // If the namespace is missing, that explains all other differences, so do not describe them.
+        // If the namespace is missing, that explains all other differences, so do not describe
+        // them. A change that could not be planned has an error as its `steps`, and keeps its
+        // description.
         if handle.is_none() && change.steps.is_ok() {
             changes.push(change.without_description());
         } else {
@@ -195,12 +211,15 @@ fn insert_before_last_table_write(changes: &mut Vec<PlannedChange>, additions: V
 /// needs.
 fn plan_extra_link_deletion(
     ctx: &Context,
-    netns: &str,
-    mark: &str,
+    netns_name: &str,
+    owner_mark: &str,
     router_state: &RouterNetlinkDump,
     desired: Option<&DesiredRouter>,
     removed_networks: &[NamedNetworkSpec],
 ) -> Vec<PlannedChange> {
+    // Start with all such links in the router. Add the VLAN links of the removed networks, whose
+    // ports may remain in Open vSwitch after the links are gone. Then spare every link that should
+    // be up.
     let present =
         netns_diff::link_names_matching(router_state, names::is_uplink_vlan_tunnel_or_bridge);
     let mut surplus =
@@ -212,11 +231,11 @@ fn plan_extra_link_deletion(
     let plan_deletion = |name: IfName| {
         let mut steps = Vec::new();
         if names::is_vlan_link_ifname(name.as_str()) {
-            steps.extend(vlan_link::plan_ovs_port_removal(ctx, &name, mark));
+            steps.extend(vlan_link::plan_ovs_port_removal(ctx, &name, owner_mark));
         }
         if present.contains(&name) {
             steps.push(
-                HostOrRouterNetns::Router(netns.to_owned())
+                HostOrRouterNetns::Router(netns_name.to_owned())
                     .wrap_step(RouterStep::DelPort(name.clone())),
             );
         }
@@ -231,19 +250,20 @@ fn plan_extra_link_deletion(
 /// The veth pairs are deleted before the namespace, because an open socket in the namespace would
 /// keep them alive.
 fn plan_router_removal(
-    name: String,
+    netns_name: String,
     router_state: &RouterNetlinkDump,
     link_deletions: Vec<PlannedChange>,
     force: bool,
 ) -> Vec<PlannedChange> {
-    if !named_netns::exists(&name) {
+    if !named_netns::exists(&netns_name) {
         return link_deletions;
     }
 
     let mut change = PlannedChange::new(
         "its tenant has no network".into(),
-        vec![Step::DelNetns { name }],
+        vec![Step::DelNetns { name: netns_name }],
     );
+    // A veth that is none of the router's own links leads to a container.
     let has_containers = router_state.links.values().any(|link| {
         link.peer_in_other_netns && !names::is_uplink_vlan_tunnel_or_bridge(&link.name)
     });
@@ -256,6 +276,7 @@ fn plan_router_removal(
         return vec![change];
     }
 
+    // The removal of the router explains the deletion of its links, so do not describe those.
     link_deletions
         .into_iter()
         .map(PlannedChange::without_description)
@@ -267,15 +288,15 @@ fn plan_router_removal(
 /// missing port is skipped, because its attachment creates it.
 fn desired_container_veth_config(
     managed_networks: &ManagedNetworks,
-    routed: &[AttachmentRecord],
+    routed_attachments: &[AttachmentRecord],
     router_state: &RouterNetlinkDump,
 ) -> BTreeSet<NetnsConfigObject> {
-    let present = netns_diff::link_names_matching(router_state, |_| true);
+    let existing_links = netns_diff::link_names_matching(router_state, |_| true);
     let mut objects = BTreeSet::new();
-    for record in routed.iter().filter(|record| !record.detaching) {
-        if let (Some(port), Some(name)) = (&record.router_port, &record.network)
-            && present.contains(port)
-            && let Some(spec) = managed_networks.networks.get(name)
+    for record in routed_attachments.iter().filter(|record| !record.detaching) {
+        if let (Some(port), Some(network_name)) = (&record.router_port, &record.network)
+            && existing_links.contains(port)
+            && let Some(spec) = managed_networks.networks.get(network_name)
         {
             // Use the network's current prefix length, not the one in the attachment's record.
             // After a subnet is enlarged, the record may be outdated, but the attachment's port
@@ -291,7 +312,10 @@ fn desired_container_veth_config(
                 }
             }
 
-            let bridge = spec.layer2.then(|| names::layer2_bridge_ifname(name));
+            // In a layer 2 network, the port belongs to that network's bridge in the router.
+            let bridge = spec
+                .layer2
+                .then(|| names::layer2_bridge_ifname(network_name));
             objects.extend(desired_objects_for_container_port(
                 port,
                 &addresses,
@@ -308,7 +332,7 @@ fn desired_container_veth_config(
 fn plan_links_routes_and_tables(
     ctx: &Context,
     snapshot: &RouterSnapshot<'_>,
-    router: DesiredRouter,
+    desired_router: DesiredRouter,
 ) -> Result<Vec<PlannedChange>> {
     let RouterSnapshot {
         managed_networks,
@@ -319,25 +343,31 @@ fn plan_links_routes_and_tables(
     } = *snapshot;
     let mut host = ctx.open_host_netlink()?;
 
-    let mut desired =
-        &router.inside | &desired_container_veth_config(managed_networks, routed, router_state);
+    // The desired objects are the router's own, plus those of the containers' ports.
+    let mut desired = &desired_router.inside
+        | &desired_container_veth_config(managed_networks, routed, router_state);
     // Keep the existing routes of service addresses: they are compared together with the service
     // table.
     desired.extend(services::existing_service_routes(router_state));
     let fabric = add_desired_routes_to_other_hosts(ctx, snapshot, &mut desired)?;
 
-    let mut diff = NetnsDiff::new(&router.netns, desired, netns, router_state)?;
+    let mut diff = NetnsDiff::new(&desired_router.netns, desired, netns, router_state)?;
     let mut changes = diff.plan_global_sysctls();
     changes.extend(plan_veth_pairs_to_host(
         ctx,
         &mut host,
-        &router,
+        &desired_router,
         router_state,
         &mut diff,
     )?);
-    changes.extend(diff.plan_tunnel_changes(&router.tunnels, router_state));
+    changes.extend(diff.plan_tunnel_changes(&desired_router.tunnels, router_state));
     changes.extend(diff.plan_remaining_changes(fabric.is_current));
-    changes.extend(plan_small_nft_tables(ctx, snapshot, router, &fabric)?);
+    changes.extend(plan_small_nft_tables(
+        ctx,
+        snapshot,
+        desired_router,
+        &fabric,
+    )?);
     Ok(changes)
 }
 
@@ -414,6 +444,8 @@ fn plan_veth_pairs_to_host(
     if let Some(pair) = &router.uplink {
         let mtu = RouterToHostVethPair::DEFAULT_MTU;
         let host_end = veth_pair::plan_veth_pair(host, router, router_state, pair, mtu)?;
+        // Without an existing end on the host, the pair is about to be created, and its inner end
+        // starts without any settings.
         if host_end.link.is_none() {
             diff.recreated_links.insert(pair.inside.clone());
         }
@@ -515,8 +547,9 @@ fn adapt_rules_to_outdated_agent(ctx: &Context, router: &mut DesiredRouter) {
     }
 }
 
-/// Plans to turn off IPv6 forwarding on the uplink of a tenant without IPv6. An interrupted change
-/// may have turned on the forwarding and nothing else.
+/// Plans to turn off IPv6 forwarding on the uplink of a tenant without IPv6.
+///
+/// An interrupted change may have turned on the forwarding and nothing else.
 fn plan_ipv6_forwarding_reset(router: &DesiredRouter, uplink: &IfName) -> Option<PlannedChange> {
     let ipv6_sysctl =
         |name, value| NetnsConfigObject::new_link_sysctl("ipv6/conf", uplink, name, value);
@@ -524,6 +557,8 @@ fn plan_ipv6_forwarding_reset(router: &DesiredRouter, uplink: &IfName) -> Option
         sysctl::get(&format!("net/ipv6/conf/{link}/force_forwarding"))
             .is_some_and(|value| value == "1")
     };
+    // IPv6 should be disabled on the uplink, yet the uplink forwards it, and that is not just the
+    // host's default for new links.
     let needs_reset = router.outside.contains(&ipv6_sysctl("disable_ipv6", "1"))
         && is_forwarding(uplink.as_str())
         && !is_forwarding("default");
@@ -560,6 +595,7 @@ fn plan_uplink_changes(
         return Ok(changes);
     };
 
+    // The link exists: add what it lacks, and delete its surplus addresses and routes.
     let name: IfName = link.name.parse()?;
     let actual = UplinkState::read(host, router, &link, &name)?;
     changes.extend(plan_ipv6_forwarding_reset(router, &name));
@@ -617,6 +653,8 @@ fn read_routes_to_tenant(
 ) -> Result<BTreeSet<NetnsConfigObject>> {
     let mut routes = static_route::list_proto_static(host)
         .or_fail_with(|| "cannot read the host's routes".into())?;
+    // `private_to_link_local` serves as a test here: it returns `Some` for an address in any of the
+    // private ranges that can stand for tenants.
     routes.retain(|route| {
         route.link == Some(uplink.index)
             && tenant_snat_range::private_to_link_local(route.to.ip()).is_some()
@@ -654,17 +692,17 @@ fn plan_surplus_deletion(
     changes
 }
 
-/// Returns all of the host's attachments that publish ports. `number` is the tenant's number.
+/// Returns all of the host's attachments that publish ports.
 ///
 /// Returns an empty list without reading them if no attachment uses the router's uplink or bridges,
 /// which keeps creating a tenant fast.
 fn read_port_publishing_attachments(
     ctx: &Context,
-    number: Option<&u16>,
+    tenant_number: Option<&u16>,
     router: &DesiredRouter,
 ) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
-    let uplink = number.copied().map(names::host_uplink_ifname);
+    let uplink = tenant_number.copied().map(names::host_uplink_ifname);
     for link in router
         .vlan_links
         .iter()
@@ -692,6 +730,7 @@ pub(crate) fn router_has_links_and_nft_table(
         return Ok(false);
     };
 
+    // Each veth pair to the host must have a carrier, which shows that both of its ends are up.
     let mut host = ctx.open_host_netlink()?;
     let vlan_pairs = desired.vlan_links.iter().map(|vlan_link| &vlan_link.pair);
     for pair in desired.uplink.iter().chain(vlan_pairs) {
@@ -739,6 +778,8 @@ pub fn is_container_veth_or_lo_in_sync(
     drop(handle.netlink);
 
     let link = &router_state.links[&index];
+    // The loopback has the routes to the service addresses. With no attachments, the last call
+    // checks just those routes, and no backend's port.
     if link.is_loopback() {
         let no_attachments = [];
         return Ok(link.up
@@ -750,6 +791,8 @@ pub fn is_container_veth_or_lo_in_sync(
             )?);
     }
 
+    // Any other link should be a container's port. Find its attachment by the link's name, and
+    // compare that one port.
     let routed = ctx
         .registry()?
         .find_attachments(&[AttachmentFilter::HostEnd(&link.name)])?;

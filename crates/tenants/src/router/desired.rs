@@ -1,11 +1,17 @@
 //! Computes what a tenant's *router* should look like: the network namespace that is the gateway of
 //! all the tenant's networks.
 //!
-//! Take a network with the subnet `10.1.0.0/24`. By default it is *routed*: it has no bridge, and
-//! each container has a veth pair of its own to the router. The gateway `10.1.0.1` is on the
-//! router's loopback, and a blackhole route covers the unused addresses. With `--layer2`, the
-//! router has a bridge with the gateway instead. With `--bridge` and `--vlan`, the router gets a
-//! veth pair into that VLAN of a host bridge.
+//! Take a network with the subnet `10.1.0.0/24`. Where its gateway `10.1.0.1` goes depends on the
+//! kind of network:
+//!
+//! - *Routed*, the default: there is no bridge, and each container has a veth pair of its own to
+//!   the router. The gateway is on the router's loopback, and a blackhole route covers the unused
+//!   addresses.
+//! - With `--layer2`: the gateway is on a bridge inside the router.
+//! - With `--bridge` and `--vlan`: the gateway is on a veth pair from the router into that VLAN of
+//!   a host bridge.
+//! - *Stretched*, one layer 2 segment across several hosts: the gateway is on a bridge inside the
+//!   router, whose ports include a VXLAN link, and the veth pair into the VLAN if there is one.
 //!
 //! Unless all its networks are `--internal`, the router also has an *uplink*, a veth pair to the
 //! host with the default route. In a *fabric* of several hosts, VXLAN links join it to the same
@@ -46,8 +52,10 @@ impl RouterToHostVethPair {
     /// reports that to containers by ICMP.
     pub const DEFAULT_MTU: u32 = 1500;
 
-    fn new(mark: &str, inside: IfName, outside: IfName) -> Self {
-        let mac = |end| Mac::from_seed(format!("{end} {mark} {outside}").as_bytes());
+    /// Creates a pair whose MACs are derived from the owner mark and the name of the host's end, so
+    /// that they are the same each time.
+    fn new(owner_mark: &str, inside: IfName, outside: IfName) -> Self {
+        let mac = |end| Mac::from_seed(format!("{end} {owner_mark} {outside}").as_bytes());
         Self {
             inside_mac: mac("router"),
             outside_mac: mac("host"),
@@ -58,10 +66,12 @@ impl RouterToHostVethPair {
 
     /// Creates a pair whose host end becomes a bridge port. That end's MAC is chosen so that it
     /// does not change the bridge's MAC.
-    fn for_bridge_port(mark: &str, name: IfName) -> Self {
+    fn for_bridge_port(owner_mark: &str, name: IfName) -> Self {
         Self {
-            outside_mac: Mac::from_seed_for_bridge_port(format!("host {mark} {name}").as_bytes()),
-            ..Self::new(mark, name.clone(), name)
+            outside_mac: Mac::from_seed_for_bridge_port(
+                format!("host {owner_mark} {name}").as_bytes(),
+            ),
+            ..Self::new(owner_mark, name.clone(), name)
         }
     }
 }
@@ -124,6 +134,238 @@ struct NetworkParts {
     vlan_links: Vec<RouterVlanLink>,
 }
 
+impl ManagedNetworks {
+    /// Builds the links, addresses and routes that a tenant's networks need inside the router.
+    fn build_network_parts(
+        &self,
+        tenant: &TenantName,
+        tenant_number: u16,
+        owner_mark: &str,
+        store: StoreId,
+    ) -> NetworkParts {
+        let mut parts = NetworkParts::default();
+        // In a fabric, one VXLAN link carries the routed traffic of all the tenant's networks.
+        if let Some(overlay) = &self.overlay {
+            let (tunnel, objects) = overlay.desired_routed_vxlan(tenant_number, store);
+            parts.tunnels.push(tunnel);
+            parts.inside.extend(objects);
+        }
+
+        for (network, spec) in self.networks_of_tenant(tenant) {
+            // A network is stretched if this host is in a fabric and the network has a segment
+            // number. Like a layer 2 network, it has a bridge in the router.
+            let stretched = self.overlay.as_ref().zip(self.segments.get(network));
+            let router_bridge =
+                (spec.layer2 || stretched.is_some()).then(|| names::layer2_bridge_ifname(network));
+            if let Some(bridge) = &router_bridge {
+                parts
+                    .inside
+                    .extend(desired_in_router_bridge_objects(bridge, spec));
+            }
+            if let Some(bridge) = &router_bridge
+                && let Some((overlay, &segment)) = stretched
+            {
+                let vni = names::tenant_segment_to_vni(tenant_number, segment);
+                parts.add_layer2_tunnel(network, bridge, vni, overlay, store);
+            }
+
+            parts.add_vlan_link(network, spec, router_bridge.as_ref(), owner_mark);
+            // `is_routed` only means that the network has no bridge on the host, which also holds
+            // with `--layer2`.
+            if spec.is_routed() && !spec.layer2 {
+                parts.add_routed_network(spec);
+            }
+        }
+        parts
+    }
+
+    /// Builds the desired state of a tenant's router. Returns `None` if the tenant has no networks.
+    pub fn build_desired_router(
+        &self,
+        tenant: &TenantName,
+        store: StoreId,
+    ) -> Option<DesiredRouter> {
+        let tenant_number = *self.tenants.get(tenant)?;
+        let mark = names::router_owner_mark(tenant, store);
+        let NetworkParts {
+            mut inside,
+            tunnels,
+            vlan_links,
+        } = self.build_network_parts(tenant, tenant_number, &mark, store);
+        inside.insert(NetnsConfigObject::Up(names::lo_ifname()));
+
+        // Sort the subnets by whether they have outbound access: `translated` ones do, through NAT.
+        let mut translated = Vec::new();
+        let mut internal = Vec::new();
+        for (_, spec) in self.networks_of_tenant(tenant) {
+            if spec.internal {
+                internal.extend(&spec.subnets);
+            } else {
+                translated.extend(&spec.subnets);
+            }
+        }
+
+        let has_ipv6 = translated.iter().chain(&internal).any(IpNetwork::is_ipv6);
+        inside.extend(desired_sysctls(has_ipv6));
+
+        // Add the uplink, if any subnet has outbound access.
+        let new_uplink = || {
+            RouterToHostVethPair::new(
+                &mark,
+                names::router_uplink_ifname(),
+                names::host_uplink_ifname(tenant_number),
+            )
+        };
+        let uplink = (!translated.is_empty()).then(new_uplink);
+        let mut outside = BTreeSet::new();
+        if let Some(pair) = &uplink {
+            let objects = self.build_uplink_objects(pair, tenant, tenant_number, &translated);
+            inside.extend(objects.inside);
+            outside = objects.outside;
+        }
+
+        let inputs = RouterTableInputs {
+            translated: &translated,
+            internal: &internal,
+            // `private` is the source address for the router's IPv4 NAT, and `helpers` are the
+            // host's conntrack helpers.
+            private: self.snat_range.tenant_private_ipv4(tenant_number),
+            helpers: &self.helpers,
+            overlay: self.overlay.as_ref(),
+            limit: self.build_connection_limit_chain(tenant),
+        };
+        Some(DesiredRouter {
+            netns: names::router_netns_name(tenant, store),
+            table: build_router_nft_table(store, inputs),
+            rules_only_tables: self.build_arp_and_bridge_tables(tenant, store),
+            mark,
+            uplink,
+            vlan_links,
+            tunnels,
+            inside,
+            outside,
+            translated,
+        })
+    }
+
+    /// Builds the uplink's addresses, routes and settings. `subnets` are those with outbound access.
+    fn build_uplink_objects(
+        &self,
+        pair: &RouterToHostVethPair,
+        tenant: &TenantName,
+        tenant_number: u16,
+        outbound_subnets: &[IpNetwork],
+    ) -> UplinkObjects {
+        let mut objects = UplinkObjects::with_ip_config(pair, tenant_number, outbound_subnets);
+
+        // Give the uplink the fabric's MTU, so that containers can use jumbo frames as far as the
+        // host.
+        let mtu = self
+            .overlay
+            .map(|overlay| overlay.inner_mtu())
+            .unwrap_or_default()
+            .max(RouterToHostVethPair::DEFAULT_MTU);
+        objects
+            .inside
+            .insert(NetnsConfigObject::Mtu(pair.inside.clone(), mtu));
+        objects
+            .outside
+            .insert(NetnsConfigObject::Mtu(pair.outside.clone(), mtu));
+
+        // The host needs a route to the address that stands for the tenant, if that is a private
+        // IPv4 address. A link-local one needs no route.
+        let has_ipv4 = outbound_subnets.iter().any(IpNetwork::is_ipv4);
+        let host_route = if has_ipv4 {
+            self.snat_range.host_route_to_tenant(tenant_number)
+        } else {
+            None
+        };
+
+        if self.exits.contains_key(tenant) {
+            // The tenant has an exit, a fixed link or source address that its outbound traffic must
+            // not bypass. These neighbour entries give the host a multicast MAC. The host forwards
+            // such frames only while it has the exit's rules.
+            for subnet in outbound_subnets {
+                objects
+                    .inside
+                    .insert(exit::desired::kill_switch_multicast_mac_neighbour(
+                        &pair.inside,
+                        tenant_number,
+                        subnet.is_ipv6(),
+                    ));
+            }
+        } else if host_route.is_some() {
+            // Add a static neighbour entry: the host ignores ARP from a link-local address that a
+            // VPN's rules route elsewhere.
+            let [host, _] = names::uplink_address_pair(tenant_number, IpFamily::V4);
+            let neighbour =
+                NetnsConfigObject::Neighbour(pair.inside.clone(), host.ip(), pair.outside_mac);
+            objects.inside.insert(neighbour);
+        }
+        objects.outside.extend(host_route);
+        objects
+    }
+
+    /// Builds the router's `rules_only_tables`: those for proxy ARP in the routed networks and,
+    /// with a stretched network, the one that checks the senders of VXLAN frames.
+    fn build_arp_and_bridge_tables(&self, tenant: &TenantName, store: StoreId) -> Vec<NftTable> {
+        let routed_networks = self
+            .networks_of_tenant(tenant)
+            .map(|(_, spec)| spec)
+            .filter(|spec| spec.is_routed() && !spec.layer2);
+        let mut tables = Vec::from(proxy_arp_mac_rewrite::build_nft_tables(
+            store,
+            routed_networks,
+        ));
+
+        let has_stretched_network = self
+            .networks_of_tenant(tenant)
+            .any(|(name, _)| self.segments.contains_key(name));
+        if has_stretched_network && let Some(overlay) = &self.overlay {
+            tables.push(
+                underlay_firewall::desired::build_unverified_vxlan_bridge_table(overlay, store),
+            );
+        }
+        tables
+    }
+
+    /// Returns the routes, neighbour entries and FDB entries that lead from a tenant's router to
+    /// the other hosts and their containers.
+    pub fn build_remote_routing_objects(
+        &self,
+        tenant: &TenantName,
+        mesh: &Mesh,
+    ) -> Vec<NetnsConfigObject> {
+        let Some(overlay) = &self.overlay else {
+            return Vec::new();
+        };
+
+        let has_ipv6 = self
+            .networks_of_tenant(tenant)
+            .flat_map(|(_, spec)| &spec.subnets)
+            .any(IpNetwork::is_ipv6);
+        let mut objects =
+            overlay.desired_next_hop_entries(&names::routed_vxlan_ifname(), &mesh.hosts, has_ipv6);
+
+        for (network, _) in self.networks_of_tenant(tenant) {
+            // Add routes for layer 2 networks too, so that both directions of a connection pass
+            // through both routers.
+            objects.extend(
+                mesh.routes_to_remote_containers(overlay, network)
+                    .map(NetnsConfigObject::Route),
+            );
+            // A stretched network also floods frames for unknown MACs to all other hosts.
+            if self.segments.contains_key(network) {
+                objects.extend(
+                    overlay
+                        .desired_flood_entries(&names::layer2_vxlan_ifname(network), &mesh.hosts),
+                );
+            }
+        }
+        objects
+    }
+}
+
 impl NetworkParts {
     /// Adds the router's link into a network's VLAN, if the network has a VLAN. The link gets the
     /// gateway addresses, unless it becomes a port of `router_bridge`.
@@ -132,9 +374,9 @@ impl NetworkParts {
         network: &NetworkName,
         spec: &NetworkSpec,
         router_bridge: Option<&IfName>,
-        mark: &str,
+        owner_mark: &str,
     ) {
-        let (Some(bridge), Some(vlan)) = (&spec.bridge, spec.vlan) else {
+        let (Some(host_bridge), Some(vlan)) = (&spec.bridge, spec.vlan) else {
             return;
         };
 
@@ -150,8 +392,8 @@ impl NetworkParts {
         self.inside.insert(NetnsConfigObject::Up(name.clone()));
         self.vlan_links.push(RouterVlanLink {
             network: network.clone(),
-            pair: RouterToHostVethPair::for_bridge_port(mark, name),
-            bridge: bridge.clone(),
+            pair: RouterToHostVethPair::for_bridge_port(owner_mark, name),
+            bridge: host_bridge.clone(),
             vlan,
         });
     }
@@ -193,224 +435,6 @@ impl NetworkParts {
     }
 }
 
-impl ManagedNetworks {
-    /// Builds the links, addresses and routes that a tenant's networks need inside the router.
-    fn build_network_parts(
-        &self,
-        tenant: &TenantName,
-        number: u16,
-        mark: &str,
-        store: StoreId,
-    ) -> NetworkParts {
-        let mut parts = NetworkParts::default();
-        if let Some(overlay) = &self.overlay {
-            let (tunnel, objects) = overlay.desired_routed_vxlan(number, store);
-            parts.tunnels.push(tunnel);
-            parts.inside.extend(objects);
-        }
-
-        for (network, spec) in self.networks_of_tenant(tenant) {
-            // A stretched network is one layer 2 segment across all hosts of the fabric. Like a
-            // layer 2 network, it has a bridge in the router.
-            let stretched = self.overlay.as_ref().zip(self.segments.get(network));
-            let router_bridge =
-                (spec.layer2 || stretched.is_some()).then(|| names::layer2_bridge_ifname(network));
-            if let Some(bridge) = &router_bridge {
-                parts
-                    .inside
-                    .extend(desired_in_router_bridge_objects(bridge, spec));
-            }
-            if let Some(bridge) = &router_bridge
-                && let Some((overlay, &segment)) = stretched
-            {
-                let vni = names::tenant_segment_to_vni(number, segment);
-                parts.add_layer2_tunnel(network, bridge, vni, overlay, store);
-            }
-
-            parts.add_vlan_link(network, spec, router_bridge.as_ref(), mark);
-            if spec.is_routed() && !spec.layer2 {
-                parts.add_routed_network(spec);
-            }
-        }
-        parts
-    }
-
-    /// Builds the desired state of a tenant's router. Returns `None` if the tenant has no networks.
-    pub fn build_desired_router(
-        &self,
-        tenant: &TenantName,
-        store: StoreId,
-    ) -> Option<DesiredRouter> {
-        let number = *self.tenants.get(tenant)?;
-        let mark = names::router_owner_mark(tenant, store);
-        let NetworkParts {
-            mut inside,
-            tunnels,
-            vlan_links,
-        } = self.build_network_parts(tenant, number, &mark, store);
-        inside.insert(NetnsConfigObject::Up(names::lo_ifname()));
-
-        // Sort the subnets by whether they have outbound access.
-        let mut translated = Vec::new();
-        let mut internal = Vec::new();
-        for (_, spec) in self.networks_of_tenant(tenant) {
-            if spec.internal {
-                internal.extend(&spec.subnets);
-            } else {
-                translated.extend(&spec.subnets);
-            }
-        }
-
-        let has_ipv6 = translated.iter().chain(&internal).any(IpNetwork::is_ipv6);
-        inside.extend(desired_sysctls(has_ipv6));
-
-        // Add the uplink, if any subnet has outbound access.
-        let new_uplink = || {
-            RouterToHostVethPair::new(
-                &mark,
-                names::router_uplink_ifname(),
-                names::host_uplink_ifname(number),
-            )
-        };
-        let uplink = (!translated.is_empty()).then(new_uplink);
-        let mut outside = BTreeSet::new();
-        if let Some(pair) = &uplink {
-            let objects = self.build_uplink_objects(pair, tenant, number, &translated);
-            inside.extend(objects.inside);
-            outside = objects.outside;
-        }
-
-        let inputs = RouterTableInputs {
-            translated: &translated,
-            internal: &internal,
-            private: self.snat_range.tenant_private_ipv4(number),
-            helpers: &self.helpers,
-            overlay: self.overlay.as_ref(),
-            limit: self.build_connection_limit_chain(tenant),
-        };
-        Some(DesiredRouter {
-            netns: names::router_netns_name(tenant, store),
-            table: build_router_nft_table(store, inputs),
-            rules_only_tables: self.build_arp_and_bridge_tables(tenant, store),
-            mark,
-            uplink,
-            vlan_links,
-            tunnels,
-            inside,
-            outside,
-            translated,
-        })
-    }
-
-    /// Builds the uplink's addresses, routes and settings. `subnets` are those with outbound access.
-    fn build_uplink_objects(
-        &self,
-        pair: &RouterToHostVethPair,
-        tenant: &TenantName,
-        number: u16,
-        subnets: &[IpNetwork],
-    ) -> UplinkObjects {
-        let mut objects = UplinkObjects::with_ip_config(pair, number, subnets);
-
-        // Give the uplink the fabric's MTU, so that containers can use jumbo frames as far as the
-        // host.
-        let mtu = self
-            .overlay
-            .map(|overlay| overlay.inner_mtu())
-            .unwrap_or_default()
-            .max(RouterToHostVethPair::DEFAULT_MTU);
-        objects
-            .inside
-            .insert(NetnsConfigObject::Mtu(pair.inside.clone(), mtu));
-        objects
-            .outside
-            .insert(NetnsConfigObject::Mtu(pair.outside.clone(), mtu));
-
-        // The host has a route to the tenant if the tenant's IPv4 address on the host is private.
-        let has_ipv4 = subnets.iter().any(IpNetwork::is_ipv4);
-        let host_route = if has_ipv4 {
-            self.snat_range.host_route_to_tenant(number)
-        } else {
-            None
-        };
-        if self.exits.contains_key(tenant) {
-            // Traffic must not bypass the tenant's exit. These entries stop it from leaving while
-            // the host lacks the exit's rules.
-            for subnet in subnets {
-                objects
-                    .inside
-                    .insert(exit::desired::kill_switch_multicast_mac_neighbour(
-                        &pair.inside,
-                        number,
-                        subnet.is_ipv6(),
-                    ));
-            }
-        } else if host_route.is_some() {
-            // Add a static neighbour entry: the host ignores ARP from a link-local address that a
-            // VPN's rules route elsewhere.
-            let [host, _] = names::uplink_address_pair(number, IpFamily::V4);
-            let neighbour =
-                NetnsConfigObject::Neighbour(pair.inside.clone(), host.ip(), pair.outside_mac);
-            objects.inside.insert(neighbour);
-        }
-        objects.outside.extend(host_route);
-        objects
-    }
-
-    fn build_arp_and_bridge_tables(&self, tenant: &TenantName, store: StoreId) -> Vec<NftTable> {
-        let routed = self
-            .networks_of_tenant(tenant)
-            .map(|(_, spec)| spec)
-            .filter(|spec| spec.is_routed() && !spec.layer2);
-        let mut tables = Vec::from(proxy_arp_mac_rewrite::build_nft_tables(store, routed));
-
-        let is_stretched = self
-            .networks_of_tenant(tenant)
-            .any(|(name, _)| self.segments.contains_key(name));
-        if is_stretched && let Some(overlay) = &self.overlay {
-            tables.push(
-                underlay_firewall::desired::build_unverified_vxlan_bridge_table(overlay, store),
-            );
-        }
-        tables
-    }
-
-    /// Returns the routes, neighbour entries and FDB entries that lead from a tenant's router to
-    /// the other hosts and their containers.
-    pub fn build_remote_routing_objects(
-        &self,
-        tenant: &TenantName,
-        mesh: &Mesh,
-    ) -> Vec<NetnsConfigObject> {
-        let Some(overlay) = &self.overlay else {
-            return Vec::new();
-        };
-
-        let has_ipv6 = self
-            .networks_of_tenant(tenant)
-            .flat_map(|(_, spec)| &spec.subnets)
-            .any(IpNetwork::is_ipv6);
-        let mut objects =
-            overlay.desired_next_hop_entries(&names::routed_vxlan_ifname(), &mesh.hosts, has_ipv6);
-
-        for (network, _) in self.networks_of_tenant(tenant) {
-            // Add routes for layer 2 networks too, so that both directions of a connection pass
-            // through both routers.
-            objects.extend(
-                mesh.routes_to_remote_containers(overlay, network)
-                    .map(NetnsConfigObject::Route),
-            );
-            if self.segments.contains_key(network) {
-                objects.extend(
-                    overlay
-                        .desired_flood_entries(&names::layer2_vxlan_ifname(network), &mesh.hosts),
-                );
-            }
-        }
-        objects
-    }
-}
-
 /// Returns the desired state of a network's bridge inside the router, which has the gateway
 /// address.
 fn desired_in_router_bridge_objects(bridge: &IfName, spec: &NetworkSpec) -> Vec<NetnsConfigObject> {
@@ -436,6 +460,7 @@ fn address_and_subnet_route(link: &IfName, ip: IpNetwork) -> [NetnsConfigObject;
     let subnet = names::build_ip_network(ip.network(), ip.prefix());
     [
         NetnsConfigObject::Address(link.clone(), ip),
+        // `None` is the gateway: the subnet is directly on the link.
         build_route_object(subnet, Some(link), None),
     ]
 }
@@ -529,17 +554,19 @@ impl UplinkObjects {
         tenant_number: u16,
         unspecified: IpAddr,
     ) {
-        let [host, router] =
+        let [host_address, router_address] =
             names::uplink_address_pair(tenant_number, IpFamily::from_ip(unspecified));
-        self.outside
-            .insert(NetnsConfigObject::Address(pair.outside.clone(), host));
+        self.outside.insert(NetnsConfigObject::Address(
+            pair.outside.clone(),
+            host_address,
+        ));
         self.inside
-            .extend(address_and_subnet_route(&pair.inside, router));
-        let default = names::build_ip_network(unspecified, 0);
+            .extend(address_and_subnet_route(&pair.inside, router_address));
+        let default_destination = names::build_ip_network(unspecified, 0);
         self.inside.insert(build_route_object(
-            default,
+            default_destination,
             Some(&pair.inside),
-            Some(host.ip()),
+            Some(host_address.ip()),
         ));
     }
 }

@@ -1,8 +1,8 @@
 //! Connects a tenant's router to a VLAN of a host bridge, and creates and deletes the bridges that
 //! networks need.
 //!
-//! After `netpipe network add office --tenant acme --bridge br0 --vlan
-//! 10`, the machines in VLAN 10 of `br0` should have the *router* of `acme`, a network namespace,
+//! Suppose that the network `office` of the tenant `acme` is added with `--bridge br0 --vlan 10`.
+//! The machines in VLAN 10 of `br0` should then have the *router* of `acme`, a network namespace,
 //! as their gateway. So the router gets a veth pair whose host end is an untagged port of `br0` in
 //! VLAN 10. A new port of a Linux bridge starts in the default VLAN, so the link is brought up only
 //! after it has been moved.
@@ -58,21 +58,26 @@ pub(crate) fn plan_bridge_setup(
         kind: Some(kind),
         name: name.clone(),
     };
+    // `None` means that there is no earlier lookup of the link to reuse.
     let attach_point =
         attach_point::resolve_from_link_spec(host, &spec, None, &ctx.ovs_connect_options())?;
 
     let store = Some(ctx.store_id()?);
+    // Several networks may share a bridge. Only the first of them gets the steps.
     let is_first_use = planned_bridges.insert(name.clone());
     if !is_first_use {
         return Ok((attach_point, Vec::new()));
     }
 
+    // `accept_ra` reads the value of that sysctl with which a new link starts. The `None` passed to
+    // both `create_bridge_steps` means that no particular MTU is requested.
     let accept_ra = linux_bridge::read_default_accept_ra;
     let is_down = attach_point.host_link().is_some_and(|link| !link.up);
     let steps = match &attach_point {
         AttachPoint::Bridge(ExistingOrMissingBridge::Missing(_)) => {
             bridge::create_bridge_steps(name, store, &ctx.host, None, accept_ra().as_deref())
         }
+        // A command was killed after it had created the bridge, but before it set the owner mark.
         AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link))
             if bridge::is_half_created(link, store) =>
         {
@@ -89,8 +94,11 @@ pub(crate) fn plan_bridge_setup(
     Ok((attach_point, steps))
 }
 
-/// Plans the veth pair that connects a router to a bridge's VLAN. Also returns a flag that is true
-/// if the pair will be created or recreated, or if planning failed before the pair was examined.
+/// Plans the veth pair that connects a router to a bridge's VLAN. The change is `None` if nothing
+/// needs to be done.
+///
+/// The returned flag is true if the pair will be created or recreated, or if planning failed before
+/// the pair was examined. The caller then treats the router's end as having no settings.
 pub(crate) fn plan_veth_into_bridge_vlan(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -99,7 +107,7 @@ pub(crate) fn plan_veth_into_bridge_vlan(
     vlan_link: &RouterVlanLink,
     planned_bridges: &mut AlreadyPlannedBridges,
 ) -> (Option<PlannedChange>, bool) {
-    let mut is_new = true;
+    let mut is_new_pair = true;
     let steps = plan_vlan_link_steps(
         ctx,
         host,
@@ -107,12 +115,13 @@ pub(crate) fn plan_veth_into_bridge_vlan(
         router_state,
         vlan_link,
         planned_bridges,
-        &mut is_new,
+        &mut is_new_pair,
     );
 
     let network = &vlan_link.network;
     let bridge = &vlan_link.bridge;
     let vlan = vlan_link.vlan;
+    // If the only steps add firewall rules, the link itself is fine, so report the rules instead.
     let description = match &steps {
         Ok(steps) if steps.iter().all(|step| matches!(step, Step::AddRules(_))) => {
             format!("a firewall rule of bridge `{bridge}` is missing")
@@ -121,8 +130,8 @@ pub(crate) fn plan_veth_into_bridge_vlan(
     };
 
     let change = PlannedChange::for_network(network, description, steps);
-    let is_new = is_new && change.is_some();
-    (change, is_new)
+    let is_new_pair = is_new_pair && change.is_some();
+    (change, is_new_pair)
 }
 
 /// Returns the steps that set up the bridge, the veth pair and its VLAN. Once the pair has been
@@ -134,19 +143,25 @@ fn plan_vlan_link_steps(
     router_state: &RouterNetlinkDump,
     vlan_link: &RouterVlanLink,
     planned_bridges: &mut AlreadyPlannedBridges,
-    is_new: &mut bool,
+    is_new_pair: &mut bool,
 ) -> Result<Vec<Step>> {
     let (attach_point, mut steps) =
         plan_bridge_setup(ctx, host, &vlan_link.bridge, planned_bridges)?;
     let requested_mtu = None;
     let mtu = link_kind::choose_link_mtu(&attach_point, requested_mtu);
     let host_end = veth_pair::plan_veth_pair(host, router, router_state, &vlan_link.pair, mtu)?;
-    *is_new = host_end.link.is_none();
+    *is_new_pair = host_end.link.is_none();
 
+    // `host_end.steps` create the veth pair, if necessary. For Open vSwitch, the port is added
+    // after them. A Linux bridge may need steps both before and after them.
     if let AttachPoint::Ovs(switch) = &attach_point {
         steps.extend(host_end.steps);
         steps.extend(add_veth_to_ovs_vlan_steps(
-            ctx, router, vlan_link, switch, *is_new,
+            ctx,
+            router,
+            vlan_link,
+            switch,
+            *is_new_pair,
         )?);
     } else {
         steps.extend(prepare_linux_bridge_steps(
@@ -180,6 +195,9 @@ fn prepare_linux_bridge_steps(
 ) -> Result<Vec<Step>> {
     let existing = attach_point.host_link();
     let mut steps = Vec::new();
+    // Turn on VLAN filtering, unless the bridge has it already. For a bridge that netpipe did not
+    // create, the check asks for the option `--vlan-filtering`. No such option is passed here, so
+    // the hint shows how to turn filtering on by hand.
     if !existing.is_some_and(|link| link.vlan_filtering) {
         let has_filtering_option = false;
         vlan_filtering::check_can_enable(host, attach_point, has_filtering_option).map_err(
@@ -194,6 +212,8 @@ fn prepare_linux_bridge_steps(
         steps.push(Step::Vlan(VlanStep::new_enable_filtering(name)));
     }
 
+    // `nf_call` says whether the bridge passes its frames to iptables. Add the accept rules that
+    // the bridge then lacks.
     let nf_call = existing.map(|link| link.nf_call).unwrap_or_default();
     let rules = firewall::missing_bridge_accept_rules(name.as_str(), nf_call)?;
     if !rules.is_empty() {
@@ -231,6 +251,8 @@ fn linux_bridge_port_steps(
         return Ok(steps);
     }
 
+    // The link joins the bridge, and so starts in the bridge's default VLAN, which is 1 for a new
+    // bridge. Move it from there.
     steps.after_creation.push(Step::SetMaster {
         name: port.clone(),
         master: Some(vlan_link.bridge.clone()),
@@ -256,7 +278,8 @@ fn linux_bridge_port_steps(
     Ok(steps)
 }
 
-/// Returns the step that puts the link's host end into its VLAN only, unless `current` does that.
+/// Returns the step that makes the link's host end an untagged port of its VLAN alone, or `None` if
+/// its `current` VLANs are like that already.
 fn set_access_vlan_step(vlan_link: &RouterVlanLink, current: PortVlans) -> Option<Step> {
     let desired = PortVlans::for_access_port(vlan_link.vlan);
     if current == desired {
@@ -277,27 +300,31 @@ fn add_veth_to_ovs_vlan_steps(
     router: &DesiredRouter,
     vlan_link: &RouterVlanLink,
     switch: &OvsBridge,
-    is_new: bool,
+    is_new_pair: bool,
 ) -> Result<Vec<Step>> {
     let name = &vlan_link.pair.outside;
     let vlan = Some(PortVlanMode::Access(vlan_link.vlan));
-    let existing = ovsdb::find_port_and_bridge(&mut ctx.connect_ovsdb()?, name.as_str())?;
+    let existing_port = ovsdb::find_port_and_bridge(&mut ctx.connect_ovsdb()?, name.as_str())?;
     let matches_config = |(bridge, port): &(String, ovsdb::OvsPortRow)| {
         bridge == vlan_link.bridge.as_str() && port.matches_vlan_config(vlan.as_ref())
     };
-    if !is_new && existing.as_ref().is_some_and(matches_config) {
+    if !is_new_pair && existing_port.as_ref().is_some_and(matches_config) {
         return Ok(Vec::new());
     }
 
     let mut steps = Vec::new();
+    // Open vSwitch's userspace datapath reads frames as they are, so a checksum that is left to
+    // hardware would never be filled in.
     if switch.is_userspace() {
         let step = RouterStep::DisableChecksumOffload(vlan_link.pair.inside.clone());
         steps.push(HostOrRouterNetns::Router(router.netns.clone()).wrap_step(step));
     }
-    if existing.is_some() {
+    if existing_port.is_some() {
         steps.push(delete_ovs_port_step(ctx, name, &router.mark));
     }
 
+    // `kind: None` adds an existing link of the host. A `protected` port would be isolated from
+    // other such ports.
     let port = OvsPortConfig {
         bridge: vlan_link.bridge.clone(),
         name: name.clone(),
@@ -356,6 +383,7 @@ pub(crate) fn delete_unused_bridges(
     for name in bridges {
         let mut host = ctx.open_host_netlink()?;
         let steps = plan_unused_bridge_deletion(ctx, &mut host, name)?;
+        // `None` means that the steps touch no container's namespace.
         Executor::new(&mut host, None, &ctx.interrupt).run_steps(&steps)?;
     }
     Ok(())
@@ -377,6 +405,8 @@ pub(crate) fn plan_unused_bridge_deletion(
         return Ok(steps);
     }
 
+    // Both deletion steps look for the owner mark of an automatic bridge, and check when they run
+    // that the bridge is unused.
     let name = name.clone();
     let mark = auto_bridge_owner_mark(Some(ctx.store_id()?));
     if link.is_bridge() {

@@ -8,8 +8,11 @@
 //!
 //! The service outlives its last backend, so that its address stays the same when the containers
 //! are recreated. It is removed later, for example by `netpipe gc`, or when the network is full and
-//! the address is needed. Code that makes an attachment a backend must call
-//! `ensure_backend_services`.
+//! the address is needed.
+//!
+//! Code that makes an attachment a backend must call `ensure_backend_services`. The `check_…`
+//! functions change nothing. They tell beforehand whether a network allows backends at all and, for
+//! a dry run, whether it has addresses for the new services.
 
 use std::net::IpAddr;
 
@@ -48,6 +51,8 @@ impl CreatedServiceIds {
         if self.is_empty() {
             return;
         }
+        // Clean up even if the user has interrupted the command. The empty slice means that no
+        // recorded backend is to be disregarded.
         if let Err(error) =
             remove_unused_services(&ctx.to_uninterruptible(), |id| self.0.contains(id), &[])
         {
@@ -97,6 +102,7 @@ pub fn ensure_backend_services(
         }
     }
 
+    // Copy the addresses into the record only now that every service has them.
     let services = record
         .backend
         .iter_mut()
@@ -114,10 +120,12 @@ pub fn recreate_services_if_removed(ctx: &Context, record: &AttachmentRecord) ->
         return Ok(());
     }
 
-    let mut current = record.clone();
-    ensure_backend_services(ctx, &mut current)?;
-    let mut pairs = record.services().zip(current.services());
-    match pairs.find(|(before, current)| before != current) {
+    // Find or create the services again, on a copy of the record. If that gives a service other
+    // addresses, the record that was just written is wrong.
+    let mut refreshed_record = record.clone();
+    ensure_backend_services(ctx, &mut refreshed_record)?;
+    let mut pairs = record.services().zip(refreshed_record.services());
+    match pairs.find(|(recorded, current)| recorded != current) {
         None => Ok(()),
         Some((service, _)) => Err(Error::conflict(format!(
             "another process has given service `{}` other addresses",
@@ -127,8 +135,15 @@ pub fn recreate_services_if_removed(ctx: &Context, record: &AttachmentRecord) ->
     }
 }
 
-/// Returns the addresses of one service, creating the service if necessary and then adding it to
+/// Returns the addresses of one service. Creates the service if necessary, and then adds it to
 /// `created`.
+///
+/// - The store has the service, as for its second container: its addresses are returned.
+/// - The service is new: free addresses are chosen in the backend's network.
+/// - The store has lost the service, but the backend's record has its addresses: those are tried
+///   first.
+/// - The store is unreachable: a backend keeps the addresses in its record, and no service can be
+///   created.
 fn find_or_create_service(
     ctx: &Context,
     backend: &AttachmentRecord,
@@ -154,6 +169,8 @@ fn find_or_create_service(
         if let Some(outage) = ctx.records.outage_error() {
             return Err(outage.with_prefix(&format!("cannot create service `{name}`")));
         }
+        // Refuse to create a service while a host of the fabric runs a release that does not
+        // support services.
         if is_new_backend {
             FabricHosts::require_service_support(&find_hosts_on_older_release(ctx)?, name)?;
         }
@@ -161,7 +178,7 @@ fn find_or_create_service(
         let networks = registry.readable_networks()?;
         // Reuse the service addresses in the backend's record only on the first attempt. After a
         // conflict, choose new ones, because the recorded addresses may be taken.
-        let record = if lost_races == 0
+        let service_record = if lost_races == 0
             && let Some(restored) =
                 ServiceRecord::from_addresses(&networks, tenant, &service.addresses)
         {
@@ -170,9 +187,11 @@ fn find_or_create_service(
             choose_addresses_near_backend(ctx, backend, name, &networks, lost_races)?
         };
 
-        if registry.add_service(&id, &record)? {
+        // The write fails if another process has created the service or taken one of the addresses
+        // meanwhile. The next round then looks again.
+        if registry.add_service(&id, &service_record)? {
             created.0.push(id);
-            return Ok(record.addresses);
+            return Ok(service_record.addresses);
         }
     }
     Err(Error::failed("other processes keep taking the chosen addresses").with_hint("try again"))
@@ -194,10 +213,12 @@ fn choose_addresses_near_backend(
         return Err(Error::conflict(reason).with_hint("see `netpipe network list`"));
     };
 
-    let used = Vec::from_iter(backend.addresses.iter().map(IpNetwork::ip));
+    let backend_ips = Vec::from_iter(backend.addresses.iter().map(IpNetwork::ip));
+    // The backend's other services may still look unused, because its record may not have been
+    // written yet. Keep them when making room.
     let backend_services = Vec::from_iter(backend.service_ids());
     retry_after_reclaiming_addresses(ctx, network_name, &backend_services, || {
-        choose_service_addresses(ctx, name, (network_name, spec), &used, lost_races)
+        choose_service_addresses(ctx, name, (network_name, spec), &backend_ips, lost_races)
     })
 }
 
@@ -238,6 +259,8 @@ pub fn check_network_allows_backends(
     };
     ServiceName::check_count_and_duplicates(names)?;
 
+    // A service is balanced in the tenant's router, so the network's traffic must pass through that
+    // router.
     let reason = match network {
         Some((name, spec)) => spec
             .router_bypass_reason()
@@ -270,12 +293,12 @@ pub fn check_named_network_allows_backends(
 }
 
 /// Checks, for a dry run, that [`ensure_backend_services`] could create the missing services in
-/// `network`. `used` has the backend's own addresses.
+/// `network`.
 pub fn check_services_can_be_allocated(
     ctx: &Context,
     names: &[ServiceName],
     network: Option<NamedNetworkRef<'_>>,
-    used: &[IpNetwork],
+    backend_addresses: &[IpNetwork],
 ) -> Result<()> {
     check_network_allows_backends(ctx, names, network)?;
     let Some(network @ (network_name, spec)) = network else {
@@ -285,18 +308,20 @@ pub fn check_services_can_be_allocated(
         return Ok(());
     };
 
-    let mut used = Vec::from_iter(used.iter().map(IpNetwork::ip));
+    // Choose an address for each missing service as a real run would, and count it as taken for the
+    // next one.
+    let mut taken_ips = Vec::from_iter(backend_addresses.iter().map(IpNetwork::ip));
     for name in names {
         if ctx.registry()?.service(tenant, name)?.is_none() {
             FabricHosts::require_service_support(&find_hosts_on_older_release(ctx)?, name)?;
             let lost_races = 0;
-            let chosen = choose_service_addresses(ctx, name, network, &used, lost_races);
+            let chosen = choose_service_addresses(ctx, name, network, &taken_ips, lost_races);
             // Do not fail the dry run if the full network has unused services: a real run would
             // free their addresses.
             if is_full(&chosen) && has_unused_services(ctx, network_name)? {
                 continue;
             }
-            used.extend(chosen?.addresses);
+            taken_ips.extend(chosen?.addresses);
         }
     }
     Ok(())
@@ -325,16 +350,18 @@ fn find_attachment_network<'n>(
 
 /// Chooses a service's addresses: one free address of each IP family, from the top of its subnet.
 ///
-/// That is far from the addresses that `auto` and most users choose. `lost_races` counts the
-/// earlier choices that another process took first.
+/// That is far from the addresses that `auto` and most users choose. `taken_ips` are avoided,
+/// besides those in the store. `lost_races` counts the earlier choices that another process took
+/// first.
 fn choose_service_addresses(
     ctx: &Context,
     service: &ServiceName,
     (network_name, spec): NamedNetworkRef<'_>,
-    used: &[IpAddr],
+    taken_ips: &[IpAddr],
     lost_races: u32,
 ) -> Result<ServiceRecord> {
     let registry = ctx.registry()?;
+    // The closure gives the address pool a copy of the network that has just the one subnet.
     let choose_in_subnet = |subnet: IpNetwork| {
         let network = NetworkSpec {
             subnets: vec![subnet],
@@ -342,7 +369,7 @@ fn choose_service_addresses(
         };
         let pool = AddressPool {
             from_top: true,
-            ..AddressPool::new(network_name, &network, used)
+            ..AddressPool::new(network_name, &network, taken_ips)
         };
         pool.find_free_addresses(&registry, lost_races)
     };
@@ -424,6 +451,7 @@ pub fn has_unused_services(ctx: &Context, network: &NetworkName) -> Result<bool>
     Ok(!list_unused_services(ctx, network)?.is_empty())
 }
 
+/// Returns the services in `network` that have no backend on any host.
 fn list_unused_services(ctx: &Context, network: &NetworkName) -> Result<Vec<ServiceId>> {
     // Report no unused services during a store outage or just after a restore: neither the local
     // copy nor a restored store has all backends of other hosts.

@@ -6,10 +6,16 @@
 //! only patches its own frontends. This module does the complete comparison, as after a host is
 //! drained or becomes unreachable, or for `netpipe check`.
 //!
-//! That needs the *mesh*, the store's view of the other hosts, which is expensive to read. So cheap
-//! tests come first, to see whether the tenant has services at all. If the mesh may be outdated, as
-//! during an outage of the store, the remote backends that are in the table already are kept. Start
-//! at `plan_service_changes`.
+//! That needs the *mesh*, the store's view of the other hosts, which is expensive to read. So two
+//! cheap tests come first:
+//!
+//! - `vips_have_routes_and_backends_veths`, unless a full comparison is requested: the table agrees
+//!   with the router's routes and ports, and is then trusted.
+//! - `tenant_has_no_services`, if the router has no table: none is needed.
+//!
+//! If the mesh may be outdated, as during an outage of the store, the remote backends that are in
+//! the table already are kept. Start at `plan_service_changes`, which plans for one router, or at
+//! `converge_all_routers`, which also applies the changes.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -45,6 +51,8 @@ pub(crate) fn plan_service_changes(
         routed_attachments,
         ..
     } = *router;
+    // `netns` is `None` for a router that does not exist yet, which needs the whole comparison in
+    // any case.
     let may_skip_comparison = !full_comparison && netns.is_some();
     if may_skip_comparison
         && vips_have_routes_and_backends_veths(netns, router_state, routed_attachments)?
@@ -66,6 +74,7 @@ pub fn vips_have_routes_and_backends_veths(
     router_state: &RouterNetlinkDump,
     attachments: &[AttachmentRecord],
 ) -> Result<bool> {
+    // A router without a service table should have no service routes either.
     let Some(mut table) = SERVICES_TABLE.open_in_netns(netns)? else {
         return Ok(table::existing_service_routes(router_state).is_empty());
     };
@@ -74,8 +83,9 @@ pub fn vips_have_routes_and_backends_veths(
         return Ok(false);
     }
 
-    // Read the map of IPv4 service addresses, because only those have routes. The dummy address
-    // only selects the map's IP family.
+    // Read the table's IPv4 service addresses, because only those have routes. They are the keys of
+    // the map that counts each frontend's backends. The dummy address only selects the map's IP
+    // family.
     let (count_map, _) = Frontend::Address(Ipv4Addr::UNSPECIFIED.into()).backend_count_key();
     let counts = table
         .read_set_elements(&count_map)
@@ -90,18 +100,18 @@ fn has_backend_without_port(
     router_state: &RouterNetlinkDump,
     attachments: &[AttachmentRecord],
 ) -> Result<bool> {
-    let ports = netns_diff::link_names_matching(router_state, |_| true);
+    let router_links = netns_diff::link_names_matching(router_state, |_| true);
     for record in attachments {
         let has_port = record
             .router_port
             .as_ref()
-            .is_some_and(|port| ports.contains(port));
+            .is_some_and(|port| router_links.contains(port));
         if record.backend.is_none() || has_port {
             continue;
         }
 
-        // The table still lists the backend if one of its addresses is in the hairpin set, which
-        // holds the addresses of all active local backends.
+        // This backend has lost its port. The table still lists the backend if one of its addresses
+        // is in the *hairpin* set, which holds the addresses of all active local backends.
         for address in &record.addresses {
             let (set, key) = hairpin_set_and_key(address.ip());
             let element = table
@@ -118,6 +128,8 @@ fn has_backend_without_port(
 /// Returns whether a few small reads prove that the tenant has no services.
 fn tenant_has_no_services(ctx: &Context, router: &RouterSnapshot<'_>) -> Result<bool> {
     let kv = ctx.records.kv()?;
+    // Nothing is proven while the store is unreachable, or if this host shows traces of a service:
+    // a backend, or a route to a service address.
     let has_backends = router
         .routed_attachments
         .iter()
@@ -153,17 +165,21 @@ fn desired_frontends(
     } else {
         BackendsByFrontend::from_set_elements(&actual_table.elements)
     };
+
+    // Start with the backends on the other hosts, taking into account which hosts are unreachable.
     let mesh_services = &mesh_snapshot.mesh.services;
     let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
     let mut frontends =
         mesh_services.frontends_with_remote_backends(router.tenant, &unreachable, kept_frontends);
 
-    let ports = netns_diff::link_names_matching(router.router_state, |_| true);
-    let is_drained = mesh_services.drained.contains(&ctx.host);
+    // Add this host's backends. One gets new connections if it is healthy and its port exists,
+    // unless this host is drained.
+    let router_links = netns_diff::link_names_matching(router.router_state, |_| true);
+    let is_host_drained = mesh_services.drained.contains(&ctx.host);
     let is_eligible = |record: &AttachmentRecord| {
-        !is_drained
+        !is_host_drained
             && local_backends::router_port_if_healthy(record)
-                .is_some_and(|port| ports.contains(port))
+                .is_some_and(|port| router_links.contains(port))
     };
     // Pair each local attachment with whether it should get new connections.
     let eligibility: Vec<_> = router
@@ -174,10 +190,11 @@ fn desired_frontends(
         .collect();
     local_backends::add_to_frontends(&mut frontends, &eligibility);
 
-    let published =
+    // Finally, add the frontends for the host ports that a service's backends publish together.
+    let publishers =
         local_backends::read_port_publishing_attachments(ctx, router.routed_attachments)?;
     let tenant = router.managed_networks.for_tenant(router.tenant);
-    local_backends::add_to_shared_port_frontends(&mut frontends, tenant, &published, &eligibility);
+    local_backends::add_to_shared_port_frontends(&mut frontends, tenant, &publishers, &eligibility);
     Ok(frontends)
 }
 
@@ -198,15 +215,16 @@ fn plan_tenant_nft_table_and_routes(
     // The desired frontends depend on the table's contents, so they are only known inside the
     // callback, which passes their routes out.
     let mut desired_routes = BTreeSet::new();
-    let change = SERVICES_TABLE.plan_full_sync(store, router.tenant, table, |actual| {
+    let change = SERVICES_TABLE.plan_full_sync(store, router.tenant, table, |actual_table| {
         let mesh_snapshot = get_or_read_mesh(ctx, mesh_cache)?;
-        let frontends = desired_frontends(ctx, router, mesh_snapshot, actual)?;
+        let frontends = desired_frontends(ctx, router, mesh_snapshot, actual_table)?;
         desired_routes = frontends.service_address_routes();
+        // `None` means that the tenant needs no service table.
         if frontends.0.is_empty() {
             return Ok(None);
         }
 
-        let mut ruleset = frontends.build_chains_and_elements(actual);
+        let mut ruleset = frontends.build_chains_and_elements(actual_table);
         let base_chains = desired::build_dnat_and_hairpin_chains().chains;
         ruleset.chains.extend(base_chains);
         Ok(Some(ruleset))
@@ -233,8 +251,10 @@ fn get_or_read_mesh<'c>(
     Ok(cache.get_or_init(|| snapshot))
 }
 
-/// Converges the whole service table of a tenant's router, if the router exists. The caller must
-/// hold the services lock.
+/// Brings the whole service table of a tenant's router up to date, if the router exists, and
+/// returns whether anything had to change.
+///
+/// The caller must hold the services lock.
 pub(super) fn converge_tenant_nft_table(
     ctx: &Context,
     tenant: TenantNameAndManagedNetworks<'_>,
@@ -244,11 +264,15 @@ pub(super) fn converge_tenant_nft_table(
         let table = SERVICES_TABLE.open_in_netns(router.netns)?;
         plan_tenant_nft_table_and_routes(ctx, router, table, mesh_cache)
     })?;
+    // `None` makes a planning failure an error for every network, rather than a warning.
     ConvergePlan::from(changes).apply(ctx, None)
 }
 
-/// Converges the services in all routers of this host.
+/// Brings the services in all routers of this host up to date, and returns whether anything had to
+/// change.
 pub(crate) fn converge_all_routers(ctx: &Context) -> Result<bool> {
+    // On a host without routers, skip the lock and the records. The list is read again below, under
+    // the lock.
     if lookup::list_tenants_with_router(ctx)?.is_empty() {
         return Ok(false);
     }

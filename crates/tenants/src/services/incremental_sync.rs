@@ -35,8 +35,8 @@ use netpipe_spec::TenantName;
 use netpipe_sys::firewall::{NftTableSnapshot, NftValue, OpenNftTable};
 use netpipe_sys::netlink::KernelResult;
 
-/// Converges the services of the local attachments in `records`, and of the attachments that they
-/// replace.
+/// Brings the service tables in line with the local attachments in `records`, and with the
+/// attachments that they replace. Returns whether anything had to change.
 pub(crate) fn sync_services_of_local_attachments(
     ctx: &Context,
     records: &[&AttachmentRecord],
@@ -68,6 +68,7 @@ pub(crate) fn withdraw_backend(ctx: &Context, record: &AttachmentRecord) -> Resu
         return Ok(false);
     }
 
+    // A copy that is marked as detaching counts as removed, whatever the store still says.
     let leaving = AttachmentRecord {
         detaching: true,
         replaces: None,
@@ -82,8 +83,8 @@ pub fn has_attachment_drift(ctx: &Context, record: &AttachmentRecord) -> Result<
     let Some(tenant) = &record.tenant else {
         return Ok(false);
     };
-    // The record is no backend's, so the only possible fault is that the table still treats it as
-    // one.
+    // The attachment is not a backend, so the only possible fault is that the table still treats it
+    // as one.
     if record.backend.is_none() {
         return is_backend_in_table(ctx, tenant, record);
     }
@@ -142,16 +143,19 @@ enum IncrementalPlan {
 }
 
 impl PartialTableReader {
-    /// Compares the frontends that `read_desired` returns with a tenant's service table. Plans
-    /// nothing for a missing router, which gets its table when it is created.
+    /// Compares the frontends that `read_desired` returns with a tenant's service table.
+    ///
+    /// `read_desired` reads the frontends that it cares about through the reader, and returns an
+    /// edited copy. Just the frontends that it has read or returned are compared. Plans nothing for
+    /// a missing router, which gets its table when it is created.
     fn plan_frontend_changes(
         ctx: &Context,
         tenant: &TenantName,
         read_desired: impl FnOnce(&mut Self) -> Result<BackendsByFrontend>,
     ) -> Result<IncrementalPlan> {
         let store = ctx.store_id()?;
-        let name = names::router_netns_name(tenant, store);
-        let Some(router) = RouterNetnsHandle::open(&name)? else {
+        let netns_name = names::router_netns_name(tenant, store);
+        let Some(router) = RouterNetnsHandle::open(&netns_name)? else {
             return Ok(IncrementalPlan::Changes(Vec::new()));
         };
         let table = SERVICES_TABLE.open_in_netns(Some(&router.netns))?;
@@ -166,21 +170,24 @@ impl PartialTableReader {
             snapshot,
         };
 
-        let frontends = read_desired(&mut reader)?;
+        // The reader's snapshot keeps what `read_desired` has read, and so shows the frontends
+        // before the edit.
+        let after = read_desired(&mut reader)?;
         let before = BackendsByFrontend::from_set_elements(&reader.snapshot.elements);
         let base_chains = services::desired::build_dnat_and_hairpin_chains().chains;
         reader
-            .read_related_chains_and_elements(&before, &frontends, base_chains.keys())
+            .read_related_chains_and_elements(&before, &after, base_chains.keys())
             .or_fail_with(SERVICES_TABLE.read_error_message())?;
 
-        let mut desired = frontends.build_chains_and_elements(&reader.snapshot);
+        // Patch the part of the table that has been read, and the routes to the service addresses.
+        let mut desired = after.build_chains_and_elements(&reader.snapshot);
         desired.chains.extend(base_chains);
         let change = SERVICES_TABLE.plan_patch(store, tenant, &reader.snapshot, desired);
         let changes = table::plan_table_and_route_changes(
             change,
-            name,
+            netns_name,
             &before.service_address_routes(),
-            &frontends.service_address_routes(),
+            &after.service_address_routes(),
         );
         Ok(IncrementalPlan::Changes(changes))
     }
@@ -191,20 +198,22 @@ impl PartialTableReader {
         frontends: impl IntoIterator<Item = Frontend>,
     ) -> KernelResult<BackendsByFrontend> {
         for frontend in BTreeSet::from_iter(frontends) {
+            // A frontend has one map element with its number of backends, and further elements for
+            // each backend's position. Skip a frontend that the table lacks.
             let (set, key) = frontend.backend_count_key();
-            let Some(element) = self.table.get_element(&set, &key)? else {
+            let Some(count_element) = self.table.get_element(&set, &key)? else {
                 continue;
             };
-            let [NftValue::Number(count)] = element.value[..] else {
+            let [NftValue::Number(count)] = count_element.value[..] else {
                 continue;
             };
 
-            self.snapshot.elements.insert(element);
+            self.snapshot.elements.insert(count_element);
             for (set, key) in (0..count).flat_map(|position| frontend.backend_slot_keys(position)) {
-                let Some(element) = self.table.get_element(&set, &key)? else {
+                let Some(backend_element) = self.table.get_element(&set, &key)? else {
                     break;
                 };
-                self.snapshot.elements.insert(element);
+                self.snapshot.elements.insert(backend_element);
             }
         }
         Ok(BackendsByFrontend::from_set_elements(
@@ -230,6 +239,7 @@ impl PartialTableReader {
         after: &BackendsByFrontend,
         base_chains: impl Iterator<Item = &'f String>,
     ) -> KernelResult<()> {
+        // Collect what to read, starting with the local backends' elements in the hairpin set.
         let mut local_ips = local_backend_ips(before);
         local_ips.extend(local_backend_ips(after));
         let mut keys = Vec::from_iter(local_ips.into_iter().map(hairpin_set_and_key));
@@ -244,6 +254,8 @@ impl PartialTableReader {
             keys.push((verdict_map, jump.key));
         }
 
+        // Read the collected elements and chains, as far as they exist. A chain is represented by
+        // its rules' comments.
         for (set, key) in keys {
             if let Some(element) = self.table.get_element(&set, &key)? {
                 self.snapshot.elements.insert(element);
@@ -257,16 +269,19 @@ impl PartialTableReader {
         Ok(())
     }
 
-    /// Pairs each of the local attachments in `records` with whether it should get new connections.
+    /// Pairs each of the local attachments in `records` with whether it should get new connections:
+    /// it is healthy, its port exists in the router, and this host is not drained.
     fn check_backend_eligibility<'r>(
         &mut self,
         records: impl Iterator<Item = &'r AttachmentRecord>,
-        is_drained: bool,
+        is_host_drained: bool,
     ) -> Result<Vec<(&'r AttachmentRecord, bool)>> {
         let mut eligibility = Vec::new();
         for record in records {
             let is_eligible = match local_backends::router_port_if_healthy(record) {
-                Some(port) if !is_drained => links::find(&mut self.router.netlink, port)?.is_some(),
+                Some(port) if !is_host_drained => {
+                    links::find(&mut self.router.netlink, port)?.is_some()
+                }
                 _ => false,
             };
             eligibility.push((record, is_eligible));
@@ -316,6 +331,8 @@ fn apply_or_resync_table(
     )
 }
 
+/// Returns whether a failed patch should be followed by a full comparison. That is not the case
+/// after an interrupt, or after a fault that a test has injected.
 fn error_needs_full_sync(error: &Error) -> bool {
     !matches!(error.kind(), ErrorKind::Interrupted(_)) && !fault_injection::is_injected_error(error)
 }
@@ -327,6 +344,7 @@ fn attachment_has_non_fabric_ports(record: &AttachmentRecord) -> bool {
 
 fn is_this_host_drained(ctx: &Context) -> Result<bool> {
     let kv = ctx.records.kv()?;
+    // While the store is unreachable, use the saved copy of the fabric's state.
     if ctx.records.is_offline() {
         let services = mesh::read_with_services(ctx)?.mesh.services;
         return Ok(services.drained.contains(&ctx.host));
@@ -334,23 +352,27 @@ fn is_this_host_drained(ctx: &Context) -> Result<bool> {
     Ok(kv.get(&keys::drained_host_key(&ctx.host))?.is_some())
 }
 
-/// Returns the desired frontends of the local attachments in `records`, according to their current
-/// records in the store. An attachment that is marked as detaching in `records` counts as removed.
+/// Returns the desired frontends of the local attachments in `changed_records`, according to their
+/// current records in the store.
+///
+/// An attachment that is marked as detaching in `changed_records` counts as removed.
 fn desired_attachment_frontends(
     ctx: &Context,
     reader: &mut PartialTableReader,
     tenant: &TenantName,
-    records: &[&AttachmentRecord],
+    changed_records: &[&AttachmentRecord],
 ) -> Result<BackendsByFrontend> {
     let registry = ctx.registry()?;
-    let mut current_records = Vec::new();
-    for owner in BTreeSet::from_iter(records.iter().map(|record| &record.owner)) {
+    let mut stored_records = Vec::new();
+    for owner in BTreeSet::from_iter(changed_records.iter().map(|record| &record.owner)) {
         if let Some(record) = registry.attachment(owner)? {
-            current_records.push(record);
+            stored_records.push(record);
         }
     }
 
-    let all_versions = Vec::from_iter(records.iter().copied().chain(&current_records));
+    // Read the frontends of both versions of each attachment, the caller's and the store's: an
+    // attachment may have left one service and joined another.
+    let all_versions = Vec::from_iter(changed_records.iter().copied().chain(&stored_records));
     let has_host_ports = all_versions
         .iter()
         .any(|record| attachment_has_non_fabric_ports(record));
@@ -358,25 +380,31 @@ fn desired_attachment_frontends(
         .or_fail_with(SERVICES_TABLE.read_error_message())?;
 
     // Remove the changed attachments from their frontends, and add back those that still serve.
-    let is_drained = is_this_host_drained(ctx)?;
+    let is_host_drained = is_this_host_drained(ctx)?;
     let owners = BTreeSet::from_iter(
         all_versions
             .iter()
             .map(|record| BackendOwnerHash::for_local_attachment(record)),
     );
     frontends.remove_backends_if(|owner| owners.contains(&owner));
-    let is_live = |record: &&AttachmentRecord| {
-        record.tenant.as_ref() == Some(tenant) && !is_marked_as_detaching(record, records)
+    let stays_in_tenant = |record: &&AttachmentRecord| {
+        record.tenant.as_ref() == Some(tenant) && !is_marked_as_detaching(record, changed_records)
     };
-    let eligibility =
-        reader.check_backend_eligibility(current_records.iter().filter(is_live), is_drained)?;
+    let eligibility = reader.check_backend_eligibility(
+        stored_records.iter().filter(stays_in_tenant),
+        is_host_drained,
+    )?;
     local_backends::add_to_frontends(&mut frontends, &eligibility);
 
+    // One attachment's ports may shift the others' ports to different numbers on the router's link
+    // to the host, so rebuild all shared ports.
     if has_host_ports {
-        let published = registry.attachments_publishing_ports()?;
-        let eligibility =
-            reader.check_backend_eligibility(published.iter().filter(is_live), is_drained)?;
-        rebuild_shared_ports(ctx, &mut frontends, tenant, &published, &eligibility)?;
+        let publishers = registry.attachments_publishing_ports()?;
+        let eligibility = reader.check_backend_eligibility(
+            publishers.iter().filter(stays_in_tenant),
+            is_host_drained,
+        )?;
+        rebuild_shared_ports(ctx, &mut frontends, tenant, &publishers, &eligibility)?;
     }
     Ok(frontends)
 }
@@ -409,12 +437,13 @@ fn is_marked_as_detaching(
         .any(|changed| changed.detaching && changed.owner == record.owner)
 }
 
-/// Replaces all frontends of shared ports with those of the `published` attachments.
+/// Replaces all frontends of shared ports with those of `publishers`, which are all of the host's
+/// attachments with published ports.
 fn rebuild_shared_ports(
     ctx: &Context,
     frontends: &mut BackendsByFrontend,
     tenant: &TenantName,
-    published: &[AttachmentRecord],
+    publishers: &[AttachmentRecord],
     eligibility: &[(&AttachmentRecord, bool)],
 ) -> Result<()> {
     frontends.remove_shared_port_frontends();
@@ -422,7 +451,7 @@ fn rebuild_shared_ports(
     local_backends::add_to_shared_port_frontends(
         frontends,
         managed_networks.for_tenant(tenant),
-        published,
+        publishers,
         eligibility,
     );
     Ok(())
@@ -472,6 +501,8 @@ fn edit_frontends(ctx: &Context, frontends: &mut BackendsByFrontend, changes: &[
     }
 }
 
+/// Returns whether the cached copy of the store marks `host` as drained. Returns false if there is
+/// no cache.
 fn is_drained_in_cache(ctx: &Context, host: &str) -> bool {
     let Some(cache) = &ctx.records.config().cache else {
         return false;

@@ -21,7 +21,13 @@
 //! | `forward`, `services` | keep tenants away from the other hosts' services |
 //! | `leaving`, `routed` | drop tunnel packets that containers send through NAT |
 //!
-//! The `build_unverified_*` functions and `build_tenant_encap_drop_rule` build rules for routers.
+//! The `build_unverified_*` functions and `build_tenant_encap_drop_rule` build rules for a tenant's
+//! *router*, the network namespace that connects its containers. Its veth pair to the host is the
+//! *uplink*.
+//!
+//! `rule!("text" => …)` is a rule with the comment `text`, followed by its matches and its action.
+//! Applied to a link, `Source` means the link of arrival, and `Destination` the link on which a
+//! packet leaves.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -71,6 +77,7 @@ const MAX_CLIENT_CONNECTIONS_PER_IP: u32 = 512;
 /// The maximum number of connections from one address to the store's peer port.
 const MAX_PEER_CONNECTIONS_PER_IP: u32 = 64;
 
+/// The nftables set of the links in `ControlPlanePortsAndLanLinks::lans`.
 const LAN_LINKS_SET: &str = "lans";
 
 /// The inputs of the host's fabric table, other than the list of hosts.
@@ -105,15 +112,17 @@ pub fn build_host_nft_table(
     let from_containers_chain = build_drop_from_containers_chain();
     let tenant_to_host_chain = build_tenant_to_peer_host_chain(overlay, control_plane);
 
-    // The reverse path check asks whether "the way back" leads through the link of arrival.
+    // Keep arriving tunnel packets out of conntrack, and send them to the reverse path check. That
+    // check asks whether the route back to the sender leads through the link of arrival.
     let check_reverse_path = [NftExpr::NoTrack, Jump(anti_spoof_chain.name)];
     let source_rules = Vec::from_iter(rule_for_tunnel_packets(
         overlay,
         "the way back",
         &check_reverse_path,
     ));
-    // WireGuard authenticates its senders itself, so it has no rules that check them.
-    let checks_senders = !source_rules.is_empty();
+    // With WireGuard, which authenticates its senders itself, there is no rule for tunnel packets,
+    // and the set of senders stays empty.
+    let needs_sender_elements = !source_rules.is_empty();
 
     let mut input_rules = build_sender_check_rules(overlay, &senders_set);
     input_rules.extend(build_host_service_rules());
@@ -147,7 +156,7 @@ pub fn build_host_nft_table(
 
     let mut elements = build_host_address_elements(hosts);
     elements.extend(control_plane.lans.iter().map(build_lan_link_element));
-    if checks_senders {
+    if needs_sender_elements {
         elements.extend(build_sender_elements(overlay, hosts, &senders_set));
     }
 
@@ -173,6 +182,7 @@ fn build_lan_link_element(link: &IfName) -> SetElement {
     SetElement::new(LAN_LINKS_SET, &[NftValue::Link(link.to_string())], &[])
 }
 
+/// Builds the rule that accepts packets which have arrived on a LAN that has a host of the fabric.
 fn build_lan_accept_rule() -> NftRule {
     rule!("a LAN of the fabric" => NftExpr::In(LAN_LINKS_SET.into(), vec![SetKeyField::Link(Source)]), Accept)
 }
@@ -183,6 +193,7 @@ fn build_anti_spoof_chain() -> NftChain {
     let comment = "nobody sends as a host";
     let rules = vec![
         build_lan_accept_rule(),
+        // A forged packet for this host itself is dropped, even if it has arrived on a bridge.
         rule!(comment => NftExpr::ToLocal, NftExpr::FailsReversePath, Drop),
         // With br_netfilter, packets from a bridge may be frames that are only bridged, so accept
         // them here. The `routed` chain drops them if they are routed.
@@ -194,16 +205,20 @@ fn build_anti_spoof_chain() -> NftChain {
 
 /// Builds the chain that drops tunnel packets which the host has routed from containers' links.
 fn build_drop_from_containers_chain() -> NftChain {
-    let names = [UPLINK_IFNAME_PATTERN, "veth*"].map(|name| match_ifname(Source, name));
-    let kinds = ["bridge", "openvswitch"].map(|kind| NftExpr::LinkKind(Source, kind));
-    let links = names.into_iter().chain(kinds);
-    let drops = links.map(|link| rule!(ANTI_SPOOF_RULE_COMMENT => link, Drop));
+    // A container's link is recognised by its name or by its kind. The chain's first rule exempts
+    // the fabric's LANs, which may be bridges too.
+    let by_name = [UPLINK_IFNAME_PATTERN, "veth*"].map(|name| match_ifname(Source, name));
+    let by_kind = ["bridge", "openvswitch"].map(|kind| NftExpr::LinkKind(Source, kind));
+    let container_link_matches = by_name.into_iter().chain(by_kind);
+    let drops =
+        container_link_matches.map(|link_match| rule!(ANTI_SPOOF_RULE_COMMENT => link_match, Drop));
     regular_chain(
         "routed",
         [build_lan_accept_rule()].into_iter().chain(drops).collect(),
     )
 }
 
+/// Declares a set of addresses, whose name is `stem` with a suffix for the IP family.
 fn build_nft_address_set(stem: &str, family: IpFamily) -> NftSet {
     NftSet::new(
         NftSet::name_with_family_suffix(stem, family),
@@ -225,7 +240,9 @@ fn rule_for_tunnel_packets(
     comment: &'static str,
     extra_terms: &[NftExpr],
 ) -> Option<NftRule> {
-    let packets = match overlay.transport {
+    // `Bits` takes an offset, a mask, and the value that the masked bytes must have. It picks out
+    // the fabric's own VNIs, or its GRE key.
+    let tunnel_packet_matches = match overlay.transport {
         FabricTransport::Wireguard => return None,
         FabricTransport::Vxlan => [
             NftExpr::Port(Udp, Destination, overlay.port?),
@@ -244,7 +261,7 @@ fn rule_for_tunnel_packets(
             ),
         ],
     };
-    let terms = [&packets, extra_terms].concat();
+    let terms = [&tunnel_packet_matches, extra_terms].concat();
     Some(NftRule {
         description: comment,
         terms,
@@ -311,8 +328,8 @@ fn build_output_rules(
     overlay: &LocalOverlayConfig,
     control_plane: &ControlPlanePortsAndLanLinks,
 ) -> Vec<NftRule> {
-    // Do not track tunnel packets: NAT skips untracked packets, so a container's packets never get
-    // the host's address.
+    // Do not track tunnel packets, whose two directions have different ports anyway. NAT skips
+    // untracked packets, so a container's packets never get the host's address.
     let untracked = rule_for_tunnel_packets(
         overlay,
         "each direction has other ports",
@@ -333,6 +350,8 @@ fn build_forward_rules(
     control_plane: &ControlPlanePortsAndLanLinks,
     tenant_to_host_chain: &'static str,
 ) -> Vec<NftRule> {
+    // Let everything pass that does not come from a tenant. Send a tenant's packets for a fabric
+    // host to the `services` chain, and drop those for the external etcd.
     let mut rules =
         vec![rule!("no tenant" => match_not_ifname(Source, UPLINK_IFNAME_PATTERN), Accept)];
     for family in IpFamily::ALL {
@@ -352,11 +371,14 @@ fn build_rules_after_snat(
     overlay: &LocalOverlayConfig,
     from_containers_chain: &'static str,
 ) -> Vec<NftRule> {
-    // No tunnel runs over TCP, and a router's VXLAN link may send tunnel packets.
+    // Let two kinds of packet pass at once: TCP, over which no tunnel runs, and packets that have
+    // arrived on a VXLAN link.
     let mut rules = vec![
         rule!("no transport" => NftExpr::Protocol(Tcp as u8), Accept),
         rule!("a router's own tunnel" => NftExpr::LinkKind(Source, "vxlan"), Accept),
     ];
+    // Any other tunnel packet goes to the `routed` chain, which drops it if it comes from a
+    // container's link.
     if let Some(rule) =
         rule_for_tunnel_packets(overlay, "containers", &[Jump(from_containers_chain)])
     {
@@ -389,18 +411,21 @@ fn build_host_address_elements(hosts: &FabricHosts) -> BTreeSet<SetElement> {
     elements
 }
 
-/// Returns an element of `senders` for each other host that may send tunnel packets to this host.
+/// Returns an element of `senders_set` for each other host that may send tunnel packets to this
+/// host.
 fn build_sender_elements(
     overlay: &LocalOverlayConfig,
     hosts: &FabricHosts,
-    senders: &NftSet,
+    senders_set: &NftSet,
 ) -> Vec<SetElement> {
     let is_same_family = |ip: IpAddr| IpFamily::from_ip(ip) == IpFamily::from_ip(overlay.local);
     hosts
         .0
         .values()
         .filter(|(node, vtep)| node.number != overlay.number && is_same_family(vtep.address))
-        .map(|(_, vtep)| SetElement::new(&senders.name, &[NftValue::Address(vtep.address)], &[]))
+        .map(|(_, vtep)| {
+            SetElement::new(&senders_set.name, &[NftValue::Address(vtep.address)], &[])
+        })
         .collect()
 }
 
@@ -413,6 +438,8 @@ fn build_tenant_to_peer_host_chain(
     overlay: &LocalOverlayConfig,
     control_plane: &ControlPlanePortsAndLanLinks,
 ) -> NftChain {
+    // First drop the packets for the fabric's own ports: the store's, the control port, and the
+    // tunnel's.
     let drop_port = |(protocol, port)| rule!("the fabric's ports" => NftExpr::Port(protocol, Destination, port), Drop);
     let mut rules: Vec<_> = control_plane
         .store_ports
@@ -424,25 +451,28 @@ fn build_tenant_to_peer_host_chain(
         .map(drop_port)
         .collect();
 
+    // Mark all other packets with the special TTL, and let them pass.
     let mark =
         |family| rule!("from a tenant" => NftExpr::SetHops(family, TENANT_MARKER_TTL), Accept);
     rules.extend(IpFamily::ALL.map(mark));
-    // These two rules are reached only on a kernel that cannot set the TTL.
+
+    // The last two rules are reached only on a kernel that cannot set the TTL. A tenant then cannot
+    // open any connection to a fabric host.
     rules.push(rule!("answers" => Established, Accept));
     rules.push(rule!("the kernel cannot mark it" => Drop));
     regular_chain("services", rules)
 }
 
-/// Builds the `input` rules that accept tunnel packets from `senders`, mark them as verified, and
-/// drop all other tunnel packets.
-fn build_sender_check_rules(overlay: &LocalOverlayConfig, senders: &NftSet) -> Vec<NftRule> {
+/// Builds the `input` rules that accept tunnel packets from the hosts in `senders_set`, mark them
+/// as verified, and drop all other tunnel packets.
+fn build_sender_check_rules(overlay: &LocalOverlayConfig, senders_set: &NftSet) -> Vec<NftRule> {
     let family = IpFamily::from_ip(overlay.local);
-    let is_host = NftExpr::In(
-        senders.name.clone(),
+    let from_fabric_host = NftExpr::In(
+        senders_set.name.clone(),
         vec![SetKeyField::Address(family, Source)],
     );
     let accept_verified = [
-        is_host,
+        from_fabric_host,
         NftExpr::SetPriority(VERIFIED_SENDER_SKB_PRIORITY),
         Accept,
     ];
@@ -460,6 +490,7 @@ fn build_sender_check_rules(overlay: &LocalOverlayConfig, senders: &NftSet) -> V
 fn build_host_service_rules() -> Vec<NftRule> {
     let mut rules = vec![rule!("answers" => Established, Accept)];
     for family in IpFamily::ALL {
+        // Match a range of TTLs, because each router on the way lowers the TTL by one.
         let is_from_tenant = NftExpr::Hops(family, MIN_TENANT_MARKER_TTL, TENANT_MARKER_TTL);
         rules.push(rule!("the host's own services" => is_from_tenant, Drop));
     }
