@@ -13,7 +13,7 @@
 //! manages are left out too.
 //!
 //! Objects that came from a topology remember its name, and `--name` exports just those of one
-//! topology.
+//! topology. Start at `host_state_to_topology_yaml`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -49,6 +49,8 @@ use netpipe_tenants::ipam::network;
 /// The MTU that a new link has by default.
 const DEFAULT_MTU: u32 = 1500;
 
+/// Builds the file's sections, and keeps track of the topologies to which the exported objects
+/// belong.
 struct Exporter<'a> {
     ctx: &'a Context,
     /// The only topology to export. `None` exports all objects.
@@ -139,6 +141,8 @@ impl Exporter<'_> {
     fn bridges_section(&mut self) -> Result<MappingBuilder> {
         let ctx = self.ctx;
         let mut section = MappingBuilder::new();
+        // The bridges are listed from the kernel below. Their records only add which topology each
+        // belongs to. Records that cannot be read are skipped.
         let topology_by_bridge: HashMap<IfName, TopologyName> = ctx
             .registry()?
             .list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?
@@ -162,7 +166,8 @@ impl Exporter<'_> {
             }
         }
 
-        // Add the Open vSwitch bridges that were created explicitly.
+        // Add the Open vSwitch bridges that netpipe has created as permanent ones, rather than
+        // automatically.
         if ctx.has_ovs() {
             for state in ovs_bridge::list(ctx)? {
                 let Ok(name) = state.bridge.name.parse::<IfName>() else {
@@ -209,6 +214,8 @@ impl Exporter<'_> {
         section: &mut MappingBuilder,
         record: &BridgeRecord,
     ) -> Result<()> {
+        // Collect the links that can have VLANs in this bridge now: its ports, and the bridge's own
+        // link.
         let mut link_names = Vec::new();
         if let Some(linux_bridge) = bridge::find(self.ctx, &record.name)? {
             link_names.extend(linux_bridge.ports.into_iter().map(|port| port.name));
@@ -236,15 +243,15 @@ impl Exporter<'_> {
         Ok(())
     }
 
-    /// Builds the `tunnels` section. VLAN settings that `trunk` cannot express are added to the
-    /// `vlans` section instead.
-    fn tunnels_section(&mut self, vlans: &mut MappingBuilder) -> Result<MappingBuilder> {
+    /// Builds the `tunnels` section. VLAN settings that a tunnel's `trunk` key cannot express are
+    /// added to `vlans_section` instead.
+    fn tunnels_section(&mut self, vlans_section: &mut MappingBuilder) -> Result<MappingBuilder> {
         let ctx = self.ctx;
         let mut section = MappingBuilder::new();
-        let unrecorded = ovs_tunnel::list_unrecorded(ctx)?.into_iter().map(Ok);
+        let unrecorded_ovs_tunnels = ovs_tunnel::list_unrecorded(ctx)?.into_iter().map(Ok);
         let records = ctx.registry()?.tunnel_record_results()?;
 
-        for result in records.into_iter().chain(unrecorded) {
+        for result in records.into_iter().chain(unrecorded_ovs_tunnels) {
             let record = match result {
                 Ok(record) if record.removing => continue,
                 Ok(record) => record,
@@ -260,12 +267,14 @@ impl Exporter<'_> {
             section.add_node(&record.name, tunnel_to_yaml(&record).into());
             let needs_vlans_entry = !record.vlans.is_empty() && record.vlans.as_trunk().is_none();
             if needs_vlans_entry && let Some(bridge) = &record.bridge {
-                vlans.add_node(&record.name, port_vlans_to_yaml(bridge, &record.vlans));
+                vlans_section.add_node(&record.name, port_vlans_to_yaml(bridge, &record.vlans));
             }
         }
         Ok(section)
     }
 
+    /// Builds the `attachments` section, which lists each target's attachments. Leaves out those
+    /// that are being detached, and those that a container engine manages.
     fn attachments_section(&mut self) -> Result<MappingBuilder> {
         let ctx = self.ctx;
         let registry = ctx.registry()?;
@@ -277,7 +286,7 @@ impl Exporter<'_> {
         let networks = registry.networks()?;
         let mtus = read_inheritable_mtus(ctx)?;
 
-        let mut targets: BTreeMap<String, Vec<YamlOutputNode>> = BTreeMap::new();
+        let mut attachments_by_target: BTreeMap<String, Vec<YamlOutputNode>> = BTreeMap::new();
         for record in attachments.records {
             let is_engine_link = record.engine_network.is_some();
             if record.detaching || is_engine_link {
@@ -287,14 +296,15 @@ impl Exporter<'_> {
                 continue;
             }
 
-            let out = attachment_to_yaml(ctx, &record, &networks, &mtus)?;
-            let target = targets.entry(target_to_yaml_key(ctx, &record.owner.target)?);
-            target.or_default().push(out.into());
+            let attachment = attachment_to_yaml(ctx, &record, &networks, &mtus)?;
+            let target_entry =
+                attachments_by_target.entry(target_to_yaml_key(ctx, &record.owner.target)?);
+            target_entry.or_default().push(attachment.into());
         }
 
         let mut section = MappingBuilder::new();
-        for (target, list) in targets {
-            section.add_node(target, YamlOutputNode::List(list));
+        for (target_entry, list) in attachments_by_target {
+            section.add_node(target_entry, YamlOutputNode::List(list));
         }
         Ok(section)
     }
@@ -353,7 +363,7 @@ fn linux_bridge_to_yaml(
     name: &IfName,
     linux_bridge: &LinuxBridge,
 ) -> Result<MappingBuilder> {
-    let records = port::list_nic_port_records_of_bridge(ctx, name)?;
+    let nic_port_records = port::list_nic_port_records_of_bridge(ctx, name)?;
     let nat_gateways = list_gateways_only_for_nat(ctx, name)?;
     // Some of the bridge's addresses come back by other means: those that it took over from a NIC
     // port, and the gateways of networks with NAT. They are not listed under the bridge.
@@ -361,17 +371,17 @@ fn linux_bridge_to_yaml(
         .addresses
         .iter()
         .map(|address| address.ip)
-        .filter(|ip| !is_moved_from_port(*ip, &records) && !nat_gateways.contains(ip));
+        .filter(|ip| !is_moved_from_port(*ip, &nic_port_records) && !nat_gateways.contains(ip));
 
     let link = &linux_bridge.link;
     let custom_mac = link.mac.filter(|mac| *mac != default_mac(ctx, name));
     // Do not export the MAC of a bridge that took over a NIC's addresses, because the MAC came from
     // that NIC too.
-    let has_taken_over_nic = records.iter().any(|record| record.moved.is_some());
+    let has_taken_over_nic = nic_port_records.iter().any(|record| record.moved.is_some());
     let mac = if has_taken_over_nic { None } else { custom_mac };
     let protocol = link.vlan_filtering.then_some(link.vlan_protocol);
-    let mut out = MappingBuilder::new();
-    out.add_options(&BridgeOptions {
+    let mut entry = MappingBuilder::new();
+    entry.add_options(&BridgeOptions {
         ovs: false,
         datapath: None,
         addresses: own_addresses.map(Into::into).collect(),
@@ -385,11 +395,11 @@ fn linux_bridge_to_yaml(
         ports: Vec::new(),
     });
     add_bridge_ports_to_yaml(
-        &mut out,
-        &records,
-        list_unrecorded_ports(linux_bridge, &records),
+        &mut entry,
+        &nic_port_records,
+        list_unrecorded_ports(linux_bridge, &nic_port_records),
     );
-    Ok(out)
+    Ok(entry)
 }
 
 /// Returns whether a bridge's address came from one of its NIC ports. Such an address is exported
@@ -470,13 +480,14 @@ fn ovs_bridge_to_yaml(
     // Take the MTU from the record, because the link's current MTU may come from its ports.
     let config = bridge::bridge_record::find(ctx, name)?.and_then(|record| record.config);
     let mac = state.link.as_ref().and_then(|link| link.mac);
-    let own_ports = state
+    let netpipe_ports = state
         .bridge
         .ports_except_local()
         .filter(|port| port.owner_mark() == Some(PORT_OWNER_MARK));
 
-    let mut out = MappingBuilder::new();
-    out.add_options(&BridgeOptions {
+    let mut entry = MappingBuilder::new();
+    entry.add_options(&BridgeOptions {
+        // The `ovs` key is needed only if the bridge's name does not imply Open vSwitch.
         ovs: !has_ovs_prefix(name),
         datapath: state
             .bridge
@@ -494,11 +505,11 @@ fn ovs_bridge_to_yaml(
         stp: state.bridge.stp,
         vlan_filtering: false,
         vlan_protocol: VlanProtocol::default(),
-        ports: own_ports
+        ports: netpipe_ports
             .filter_map(|port| port.name.parse().ok())
             .collect(),
     });
-    Ok(out)
+    Ok(entry)
 }
 
 fn port_vlans_to_yaml(
@@ -524,6 +535,7 @@ fn tunnel_to_yaml(record: &TunnelRecord) -> MappingBuilder {
         .filter_map(|link| link.encap.remote);
     let has_default_port = encap.port == encap.kind.default_udp_port();
     let port = if has_default_port { None } else { encap.port };
+    // A tunnel's ID is called `key` for GRE, and `vni` for the other kinds.
     let (key, vni) = if encap.kind.is_gre() {
         (encap.id.map(TunnelKey), None)
     } else {
@@ -540,6 +552,7 @@ fn tunnel_to_yaml(record: &TunnelRecord) -> MappingBuilder {
     out.add_value("kind", encap.kind);
     out.add_options(&TunnelEncapOptions {
         local,
+        // A multicast destination is written as `group`, and any other as `remote`.
         remote: remotes.filter(|ip| !ip.is_multicast()).collect(),
         group: encap.remote.filter(IpAddr::is_multicast),
         key,
@@ -583,19 +596,22 @@ fn attachment_to_yaml(
         network.map(|(_, spec)| spec),
         specs,
     );
+    // `gateway_network` is set if the attachment is on the link that has its network's gateway.
+    // Such a link is written as `net:<NAME>`.
     let gateway_network =
         network.filter(|(_, spec)| managed_network::is_on_gateway_link(record, spec));
 
     let mut config = without_defaults.to_link_config();
     let default_network = default_network_of_link(record, &config, networks);
 
-    // The `network` key is omitted where the link implies it. That is so for the link's default
-    // network. It is also so if the attachment is on the link that has its network's gateway, which
-    // is written as `net:<NAME>` and implies the VLAN too. The VLAN stays with `vlan-filtering`,
-    // which is invalid without one.
+    // Omit the `network` key where the link implies it: with `net:<NAME>`, or if it is the link's
+    // default network.
     if gateway_network.is_some() || config.network == default_network {
         config.network = None;
     }
+
+    // `net:<NAME>` implies the VLAN too. The VLAN stays with `vlan-filtering`, which is invalid
+    // without one.
     if gateway_network.is_some() && !config.vlan_filtering {
         config.vlan = None;
         config.trunk = None;
@@ -627,6 +643,8 @@ fn default_network_of_link(
     config: &AttachLinkOptions,
     networks: &[(NetworkName, NetworkSpec)],
 ) -> Option<NetworkName> {
+    // Build a stand-in request with the attachment's link and options, but no addresses, and see
+    // which network it would get.
     let link = LinkSpec {
         kind: None,
         name: record.link.clone(),
@@ -654,6 +672,8 @@ fn format_address_args(record: &AttachmentRecord) -> Vec<String> {
 /// Formats the attachment's LINK argument, with a kind prefix if the name does not imply the kind.
 fn format_link_arg(record: &AttachmentRecord) -> String {
     let name = &record.link;
+    // A veth pair between two targets has no link on the host, and is written with its other target
+    // instead.
     if let Some(peer) = &record.peer {
         return format!("{}:{}", LinkKind::Veth, peer.target);
     }
@@ -705,6 +725,7 @@ fn is_default_mac(record: &AttachmentRecord, mac: Mac) -> bool {
     match record.kind {
         // The MAC of an InfiniBand interface cannot be set.
         LinkKind::Ipoib => true,
+        // A NIC that was moved into the container keeps the MAC that it had on the host.
         LinkKind::Phys => record
             .original_nic_state
             .as_ref()
@@ -715,6 +736,7 @@ fn is_default_mac(record: &AttachmentRecord, mac: Mac) -> bool {
 
 /// Returns the MTU that the attachment would get without `--mtu`.
 fn default_attachment_mtu(record: &AttachmentRecord, mtus: &HashMap<String, u32>) -> u32 {
+    // A NIC that was moved into the container keeps the MTU that it had on the host.
     if let Some(original) = &record.original_nic_state {
         return original.mtu;
     }

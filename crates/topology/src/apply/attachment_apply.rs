@@ -42,6 +42,8 @@ use netpipe_tenants::services;
 use netpipe_tenants::services::allocate::CreatedServiceIds;
 
 /// Runs the plans of all targets, and adds the result of each change to `report`.
+///
+/// `progress` is called with the number of finished tasks, and the total number of tasks.
 pub(super) fn apply_plans(
     ctx: &Context,
     plans: Vec<TargetChangePlan>,
@@ -54,6 +56,8 @@ pub(super) fn apply_plans(
     let (mut batch_queue, unbatchable): (VecDeque<_>, VecDeque<_>) =
         plans.into_iter().partition(is_target_plan_batchable);
 
+    // Attach the batches first. After a signal, put the current batch back, so that the loop below
+    // reports it.
     while let Some(batch) = take_next_batch(&mut batch_queue) {
         if note_pending_signal_in_report(ctx, report) {
             batch_queue.extend(batch);
@@ -87,11 +91,13 @@ fn note_pending_signal_in_report(ctx: &Context, report: &mut ApplyReport) -> boo
     report.signal.is_some()
 }
 
+/// Returns the number of the signal, such as that of Ctrl-C, that has asked the command to stop.
 fn pending_signal(ctx: &Context) -> Option<i32> {
     error_to_signal(&ctx.interrupt.fail_if_interrupted().err()?)
 }
 
-/// Returns whether the plan has only plain new attachments, and fits into one transaction.
+/// Returns whether the plan's target was found, and the plan has only plain new attachments, which
+/// fit into one transaction.
 fn is_target_plan_batchable(plan: &TargetChangePlan) -> bool {
     let is_plain_and_new = |task: &AttachmentTask| {
         matches!(task.action, AttachmentAction::New) && group::is_request_batchable(&task.request)
@@ -101,6 +107,8 @@ fn is_target_plan_batchable(plan: &TargetChangePlan) -> bool {
         && count_plan_txn_ops(plan) <= MAX_TXN_OPS
 }
 
+/// Returns how many operations the plan's attachments need in a transaction of the store, which is
+/// limited to `MAX_TXN_OPS`.
 fn count_plan_txn_ops(plan: &TargetChangePlan) -> usize {
     plan.tasks
         .iter()
@@ -168,8 +176,8 @@ fn attach_batch(
     let resolved_targets: Vec<ResolvedTarget> =
         jobs.into_iter().map(|job| job.resolved_target).collect();
 
-    // Without outcomes, the batch could not be attached as a whole, and its plans are put together
-    // again.
+    // With outcomes, the batch is done. Without them, the batch could not be attached as a whole,
+    // so put the resolved targets back into their plans.
     if let Some(outcomes) = outcomes {
         return add_batch_results_to_report(plans, outcomes, report);
     }
@@ -300,20 +308,24 @@ fn apply_target_plan(
     }
 
     let mut undos: Vec<AttachmentUndo> = Vec::new();
-    let mut results: Vec<(super::ResourceChange, ChangeResult)> = Vec::new();
+    let mut finished_changes: Vec<(super::ResourceChange, ChangeResult)> = Vec::new();
     let mut tasks = move_rejected_task_first(plan.tasks);
     while let Some(task) = tasks.pop_front() {
         let result = ctx.run_unless_interrupted(|| {
             apply_one_attachment_change(ctx, &task, options, &mut undos)
         });
         match result {
-            Ok(outcome) => results.push((task.change, ChangeResult::Attached(Box::new(outcome)))),
+            Ok(outcome) => {
+                finished_changes.push((task.change, ChangeResult::Attached(Box::new(outcome))))
+            }
             Err(error) => {
                 // A signal that arrives during the rollback must still stop the next target.
                 let (error, signal) = roll_back_target(ctx, undos, error);
                 report.signal = report.signal.or(signal);
 
-                for (change, _) in results {
+                // Report the target's tasks in order: the earlier ones as rolled back, this one as
+                // failed, and then those that did not run.
+                for (change, _) in finished_changes {
                     report.changes.push((change, ChangeResult::RolledBack));
                 }
                 report
@@ -325,12 +337,13 @@ fn apply_target_plan(
         }
     }
 
-    report.changes.extend(results);
+    report.changes.extend(finished_changes);
 }
 
 /// Reports the tasks that did not run, because an earlier task of the same target failed.
 fn add_skipped_tasks_to_report(tasks: VecDeque<AttachmentTask>, report: &mut ApplyReport) {
     for task in tasks {
+        // A task that the planner has refused is reported with its own error.
         let result = match task.action {
             AttachmentAction::Rejected(error) => ChangeResult::Failed(error),
             _ => ChangeResult::RolledBack,
@@ -368,6 +381,9 @@ fn roll_back_target(
 }
 
 /// Applies one attachment task, and pushes the matching undo steps onto `undos`.
+///
+/// The order is: access lists, the task's action on the link, and then traffic shaping. A rollback
+/// runs `undos` backwards.
 fn apply_one_attachment_change(
     ctx: &Context,
     task: &AttachmentTask,
@@ -413,6 +429,7 @@ fn set_access_lists(
     record: &AttachmentRecord,
     lists: AccessLists,
 ) -> Result<AttachmentRecord> {
+    // The closure could edit the attachment's names, and does nothing here.
     access::set_access_lists_and_names(ctx, record, lists, |_| {})
 }
 
@@ -424,13 +441,14 @@ fn run_task_action(
     options: &ApplyOptions,
     undos: &mut Vec<AttachmentUndo>,
 ) -> Result<AttachOutcome> {
+    // The actions from `Repair` on are planned for existing attachments, and fail without a record.
     let require_record = || current_record.ok_or_else(|| Error::failed("there is no record of it"));
 
     match &task.action {
         AttachmentAction::Rejected(error) => Err(clone_error(error)),
         AttachmentAction::New => attach::attach_target(ctx, &task.request, options.wait),
         AttachmentAction::Reattach => rerun_attach_and_update_services(ctx, task, options, undos),
-        // A change of services turns any of the remaining actions into an attach.
+        // A change of services needs an attach, whichever of the actions below was planned.
         _ if task.services.is_some() => rerun_attach_and_update_services(ctx, task, options, undos),
         AttachmentAction::Replace => replace_attachment(ctx, task, options),
         AttachmentAction::Repair => repair_attachment(ctx, &require_record()?),
@@ -489,6 +507,8 @@ fn rerun_attach_and_update_services(
     if let Some((before, services)) = record.zip(task.services.as_ref()) {
         request.ifname = Some(before.owner.ifname.clone());
         request.services.clone_from(services);
+        // An empty list of services alone would not ask for anything. `no_service` says that the
+        // attachment is to leave its services.
         request.no_service = services.is_empty();
         undos.push(AttachmentUndo::Rejoin(Box::new(before.clone())));
     }
@@ -497,9 +517,9 @@ fn rerun_attach_and_update_services(
 }
 
 /// Makes the kernel match the attachment's record, and returns the record as it is afterwards.
-fn repair_attachment(ctx: &Context, recorded: &AttachmentRecord) -> Result<AttachOutcome> {
+fn repair_attachment(ctx: &Context, old_record: &AttachmentRecord) -> Result<AttachOutcome> {
     let kind = netpipe_reconcile::ObjectKind::Attachment;
-    let key = keys::attachment_key(&recorded.owner);
+    let key = keys::attachment_key(&old_record.owner);
     let change = if repairs::reconcile_object_with_record(ctx, &ObjectId { kind, key })? {
         AttachChangeKind::Repaired
     } else {
@@ -511,12 +531,12 @@ fn repair_attachment(ctx: &Context, recorded: &AttachmentRecord) -> Result<Attac
     // found by its MAC.
     let records = ctx
         .registry()?
-        .attachment_list_of_target(&recorded.owner.target)?
+        .attachment_list_of_target(&old_record.owner.target)?
         .records;
     let by_name = records
         .iter()
-        .rfind(|record| record.owner == recorded.owner);
-    let by_mac = records.iter().rfind(|record| record.mac == recorded.mac);
+        .rfind(|record| record.owner == old_record.owner);
+    let by_mac = records.iter().rfind(|record| record.mac == old_record.mac);
     let record = by_name
         .or(by_mac)
         .ok_or_else(|| Error::failed("it was detached in the meantime"))?;
@@ -597,6 +617,7 @@ fn clone_error(error: &Error) -> Error {
 /// A step that undoes part of an applied attachment task.
 #[derive(Debug)]
 pub(super) enum AttachmentUndo {
+    /// Removes an interface that was newly attached.
     Detach(Target, IfName),
     /// Removes the addresses that were added to an attachment. Holds the records from before and
     /// after the addition.
@@ -618,12 +639,15 @@ pub(super) enum AttachmentUndo {
 impl AttachmentUndo {
     /// Returns the step that undoes an attach outcome, or `None` if nothing needs undoing, as after
     /// a mere repair.
+    ///
+    /// `before` is the attachment's record from before the attach, if it had one.
     pub fn from_outcome(
         outcome: &AttachOutcome,
         before: Option<&AttachmentRecord>,
     ) -> Option<Self> {
-        if let Some(before) = &outcome.changed_in_place {
-            return Some(Self::Revert(before.clone()));
+        // If the link was changed in place, the outcome itself has the earlier record.
+        if let Some(record_before_change) = &outcome.changed_in_place {
+            return Some(Self::Revert(record_before_change.clone()));
         }
 
         let record = &outcome.record;
@@ -699,15 +723,15 @@ fn roll_back_added_addresses(
 
     // Rewrite the record as if the addition had been interrupted halfway, with the new addresses
     // and leases marked as being added. Recovery then takes them away.
-    let mut pending = after.clone();
-    pending.state = RecordState::Pending;
-    pending.adding = after
+    let mut pending_record = after.clone();
+    pending_record.state = RecordState::Pending;
+    pending_record.adding = after
         .addresses
         .iter()
         .filter(|ip| !before.addresses.contains(ip))
         .copied()
         .collect();
-    pending.leasing.adding = after
+    pending_record.leasing.adding = after
         .leasing
         .requested_kinds
         .iter()
@@ -715,8 +739,8 @@ fn roll_back_added_addresses(
         .copied()
         .collect();
 
-    ctx.registry()?.update_attachment(after, &pending)?;
-    recover::roll_back_even_if_complete(ctx, &resolved_target, &pending)
+    ctx.registry()?.update_attachment(after, &pending_record)?;
+    recover::roll_back_even_if_complete(ctx, &resolved_target, &pending_record)
 }
 
 /// Restores an attachment that was replaced.
@@ -727,6 +751,7 @@ fn restore_replaced_attachment(ctx: &Context, before: &AttachmentRecord) -> Resu
         return Err(Error::failed("its record no longer exists"));
     };
 
+    // Take the new attachment away, and then set up the old one again from its record.
     remove::roll_back_replacement(
         ctx,
         TargetPresence::Here(&resolved_target),
@@ -751,6 +776,7 @@ pub(super) fn unpublish_reassigned_ports(ctx: &Context, plans: &mut [TargetChang
         plan.resolved_target.is_ok() && !plan.tasks.iter().any(|task| is_rejected(&task.action))
     };
 
+    // Collect every port that the file asks for, with the name of the attachment that asks.
     let mut requested_ports = Vec::new();
     let runnable_plans = plans.iter().filter(|plan| can_run(plan));
     for task in runnable_plans.flat_map(|plan| &plan.tasks) {
@@ -759,6 +785,8 @@ pub(super) fn unpublish_reassigned_ports(ctx: &Context, plans: &mut [TargetChang
         }
     }
 
+    // Take those ports from the attachments that have them now. Only an attachment that is about to
+    // be replaced gives any up.
     let runnable_plans = plans.iter_mut().filter(|plan| can_run(plan));
     for task in runnable_plans.flat_map(|plan| &mut plan.tasks) {
         let (AttachmentAction::Replace, Some(record)) = (&task.action, &task.record) else {
@@ -790,9 +818,10 @@ fn ports_not_reassigned(
     let keeps_service = record.published_ports_service() == task.request.services.first();
     let is_shared = |port: &PortMapping| keeps_service && task.request.publish.contains(port);
 
+    // Drop each recorded port that collides with a port that another attachment requests.
     let mut kept_ports = record.publish.clone();
-    for (name, requested_port) in requested_ports {
-        if *name != task.change.name && !is_shared(requested_port) {
+    for (requester, requested_port) in requested_ports {
+        if *requester != task.change.name && !is_shared(requested_port) {
             kept_ports.retain(|port| requested_port.conflicting_host_port(port).is_none());
         }
     }

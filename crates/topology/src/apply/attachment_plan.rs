@@ -8,11 +8,15 @@
 //!
 //! First each request is paired with a record (`match_requests_to_records`). That is easy if the
 //! file names the interface, and otherwise takes some guessing. Then `decide_attachment_action`
-//! chooses an action for each pair. Suppose `eth1` of `web` is recorded with `10.0.0.5/24`. If the
-//! file agrees, but someone has deleted the address by hand, that is *drift*, and the action is a
-//! repair. If the file adds `10.0.0.6/24`, the attach command runs again. If the file contradicts
-//! the record, as with another bridge, the attachment is replaced. That is allowed if this topology
-//! created it, or with `--replace`.
+//! chooses an action for each pair. Suppose `eth1` of `web` is recorded with `10.0.0.5/24`:
+//!
+//! - The file contradicts the record, as with another bridge: `Replace`. That is allowed if this
+//!   topology created the attachment, or with `--replace`. Otherwise: `Rejected`.
+//! - The file adds `10.0.0.6/24`: `Reattach`, which runs the attach command again.
+//! - The file agrees, but someone has deleted the address by hand, which is called *drift*:
+//!   `Repair`.
+//! - The file sets other traffic shaping, and none of the above applies: `Reshape`.
+//! - The file changes just the access lists or services: `Update`.
 //!
 //! A setting that the record has and the file omits normally stays. With `--prune` it is removed,
 //! which the code calls pruning settings. `PruneMode::Settings` is the same for the option
@@ -168,6 +172,8 @@ fn plan_attachments_of_target(
         .map(|item| build_request(host_records, item))
         .collect();
 
+    // The records are filed under the resolved target, which may be spelled differently from the
+    // file's.
     let canonical_target = resolved_target
         .as_ref()
         .map_or(target, |resolved_target| &resolved_target.target);
@@ -178,6 +184,7 @@ fn plan_attachments_of_target(
         .unwrap_or_default();
     let record_indexes = match_requests_to_records(host_records, &requests, &records);
 
+    // Read the target's state from the kernel once, for all of its attachments.
     let kernel_state = TargetKernelState::load(checker, resolved_target.as_ref().ok(), &records);
     let mut tasks = Vec::new();
     for (position, request) in requests.into_iter().enumerate() {
@@ -210,6 +217,51 @@ fn build_request(
     let mut request = file_item_to_attach_request(host_records, item)?;
     move_request_off_pruned_network(host_records, &mut request)?;
     Ok(request)
+}
+
+/// Decides the action for an attachment that has a record.
+///
+/// The first two checks come before any comparison, because in those cases the record does not
+/// describe a finished attachment of this container.
+fn decide_attachment_action(
+    host_records: &HostRecordsSnapshot<'_>,
+    checker: &mut DriftChecker<'_>,
+    resolved_target: &ResolvedTarget,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> Result<Decision> {
+    // The container has been recreated under the same name, so the record describes an interface of
+    // its predecessor.
+    if resolved_target.container != record.container {
+        return Ok(Decision {
+            action: AttachmentAction::Reattach,
+            reasons: vec!["it belongs to an earlier container".into()],
+        });
+    }
+    // An earlier command was killed while it was changing this attachment.
+    if record.is_unfinished() {
+        return Ok(decide_for_unfinished_record(host_records, request, record));
+    }
+
+    let differences = FileDifferences::find(host_records, request, record);
+    let is_replaceable = may_replace(host_records, request, record);
+    if needs_replacement(host_records, request, record, &differences) {
+        if !is_replaceable {
+            return Err(not_owned_error(record, &differences.settings.conflicts));
+        }
+        return Ok(Decision {
+            action: AttachmentAction::Replace,
+            reasons: differences.into_reasons(),
+        });
+    }
+    // Access lists and services can change without a new link, but one topology must not change
+    // those of another topology's attachment. An attachment that a plain command created is not
+    // protected in this way.
+    if !differences.lists_and_services.is_empty() && record.topology.is_some() && !is_replaceable {
+        return Err(not_owned_error(record, &differences.lists_and_services));
+    }
+
+    decide_without_replacement(checker, request, record, differences)
 }
 
 /// Whether the drift checker has loaded a target's state from the kernel.
@@ -257,6 +309,8 @@ fn plan_one_attachment(
     let request = request.and_then(|request| {
         with_label_access_lists(host_records.ctx, kernel_state.resolved_target(), request)
     });
+    // If no request could be built, reject the attachment, and use the file's entry as it stands to
+    // describe it.
     let request = match request {
         Ok(request) => request,
         Err(error) => {
@@ -271,8 +325,8 @@ fn plan_one_attachment(
 
     let decision = match (kernel_state, record) {
         (TargetKernelState::Unreadable(_, error), _) => reject(Error::failed(error.to_string())),
-        (TargetKernelState::Loaded(target), Some(record)) => {
-            decide_attachment_action(host_records, checker, target, &request, record)
+        (TargetKernelState::Loaded(resolved_target), Some(record)) => {
+            decide_attachment_action(host_records, checker, resolved_target, &request, record)
                 .unwrap_or_else(reject)
         }
         // The request has no record, or its target was not found. In the second case, the plan
@@ -325,10 +379,14 @@ fn move_request_off_pruned_network(
     let mut networks = host_records.network_specs();
     let current_network =
         network::choose_network_name_by_link_and_vlan(&networks, request, &request.link.name)?;
+    // The request would land in a network that is about to go, so choose again among the remaining
+    // ones. A veth pair to another target (`peer`) is left as it is.
     if host_records.pruned_networks.contains(&current_network) && request.peer.is_none() {
         networks.retain(|(name, _)| !host_records.pruned_networks.contains(name));
         let next_network =
             network::choose_network_name_by_link_and_vlan(&networks, request, &request.link.name)?;
+        // With no other network to choose, the lookup returns a name derived from the link, which
+        // may be the same name again. Then name no network.
         request.network =
             Some(next_network).filter(|next_network| *next_network != current_network);
     }
@@ -367,6 +425,8 @@ fn build_attachment_task(
         // that record, and then sets the access lists from the file.
         (_, Some(record)) if record.is_unfinished() => {}
         (_, Some(record)) => {
+            // `None` stands for no change, so keep the desired values only if they differ from the
+            // record's.
             lists = Some(desired_access_lists(host_records, &request, record))
                 .filter(|desired| *desired != record.own_access_lists());
             services = Some(desired_services(host_records, &request, record))
@@ -393,6 +453,8 @@ fn desired_access_lists(
     record: &AttachmentRecord,
 ) -> AccessLists {
     if host_records.should_prune_settings_of(record.topology.as_ref()) {
+        // The file's lists are all there is. If the target is the host, a missing inbound list
+        // means that nothing is allowed in.
         request
             .access_lists()
             .with_host_default_deny(&request.target)
@@ -420,6 +482,7 @@ pub(super) fn desired_services(
     }
 }
 
+/// Builds the entry that names and describes the attachment in the report or the dry run.
 fn build_attachment_report_entry(
     request: &AttachRequest,
     record: Option<&AttachmentRecord>,
@@ -478,6 +541,8 @@ impl MatchingPass {
         request: &AttachRequest,
         record: &AttachmentRecord,
     ) -> bool {
+        // A request that names its interface takes part in the first pass alone, and a request
+        // without a name in the other three.
         match (self, &request.ifname) {
             (Self::Ifname, Some(ifname)) => record.owner.ifname == *ifname,
             (Self::Satisfied, None) => compare::link_satisfies_request(request, record),
@@ -532,6 +597,7 @@ fn can_reuse_pruned_attachment(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> bool {
+    // The attachment would be pruned if left unpaired, and this apply is allowed to change it.
     host_records.should_prune_settings_of(record.topology.as_ref())
         && may_replace(host_records, request, record)
         && !blocks_other_attachment(host_records, request, record)
@@ -571,8 +637,8 @@ fn needs_freed_address(
     request: &AttachRequest,
     freed_addresses: &[IpNetwork],
 ) -> bool {
-    // A sibling is another request for the same target. Its addresses must differ, because `other`
-    // may be this very request.
+    // A sibling is another request for the same target. `other` may be `request` itself, which is
+    // told apart by having the same addresses.
     let is_sibling = other.target == request.target && other.addresses != request.addresses;
     for ip in other.static_ips_of_both_ends() {
         for freed in freed_addresses {
@@ -651,6 +717,8 @@ fn diff_including_pruned_settings(
 ) -> AttachRequestDiff {
     let mut diff = diff_request_against_record(request, record);
 
+    // When pruning, add the settings that the record has and the file omits, and the minor options,
+    // such as `--same-subnet`, that a plain attach does not compare.
     if host_records.should_prune_settings_of(record.topology.as_ref()) {
         let networks = host_records.network_specs();
         diff.conflicts
@@ -728,48 +796,6 @@ pub(super) fn will_overwrite_conflicting_settings(
             .is_empty()
 }
 
-/// Decides the action for an attachment that has a record.
-fn decide_attachment_action(
-    host_records: &HostRecordsSnapshot<'_>,
-    checker: &mut DriftChecker<'_>,
-    resolved_target: &ResolvedTarget,
-    request: &AttachRequest,
-    record: &AttachmentRecord,
-) -> Result<Decision> {
-    // The container has been recreated under the same name, so the record describes an interface of
-    // its predecessor.
-    if resolved_target.container != record.container {
-        return Ok(Decision {
-            action: AttachmentAction::Reattach,
-            reasons: vec!["it belongs to an earlier container".into()],
-        });
-    }
-    // An earlier command was killed while it was changing this attachment.
-    if record.is_unfinished() {
-        return Ok(decide_for_unfinished_record(host_records, request, record));
-    }
-
-    let differences = FileDifferences::find(host_records, request, record);
-    let is_replaceable = may_replace(host_records, request, record);
-    if needs_replacement(host_records, request, record, &differences) {
-        if !is_replaceable {
-            return Err(not_owned_error(record, &differences.settings.conflicts));
-        }
-        return Ok(Decision {
-            action: AttachmentAction::Replace,
-            reasons: differences.into_reasons(),
-        });
-    }
-    // Access lists and services can change without a new link, but one topology must not change
-    // those of another topology's attachment. An attachment that a plain command created is not
-    // protected in this way.
-    if !differences.lists_and_services.is_empty() && record.topology.is_some() && !is_replaceable {
-        return Err(not_owned_error(record, &differences.lists_and_services));
-    }
-
-    decide_without_replacement(checker, request, record, differences)
-}
-
 /// Chooses `Replace` or `Reattach` for a record with an interrupted operation, because both recover
 /// the record first.
 fn decide_for_unfinished_record(
@@ -800,8 +826,11 @@ fn gets_exact_settings(
 
 /// How an attachment's record differs from the file.
 struct FileDifferences {
+    /// The link's settings: conflicts, which need a replacement, and addresses to add.
     settings: AttachRequestDiff,
+    /// A phrase for each difference in the access lists or services.
     lists_and_services: Vec<String>,
+    /// A phrase for a difference in the traffic shaping.
     shaping: Option<String>,
 }
 
@@ -846,7 +875,8 @@ fn needs_replacement(
         return true;
     }
 
-    // Prefer an in-place change to running the attach again: an in-place change also updates the
+    // Nothing conflicts, but the file may add addresses, or change lists or services. When pruning,
+    // prefer an in-place change to running the attach again: an in-place change also updates the
     // routes of addresses and services, and is finished after a crash.
     let has_changes =
         differences.settings.adds_addresses() || !differences.lists_and_services.is_empty();
@@ -871,10 +901,10 @@ fn decide_without_replacement(
     )?;
     let mut reasons = describe_addresses_to_add(&differences.settings);
 
-    // A repair only restores what the record says, and does not know the file. So the attach runs
-    // again if the file adds addresses or turns address probing off, or if it newly fixes the
-    // interface name of a restarted container. Also, only an attach waits for the target at the
-    // other end of a veth pair.
+    // Choose between a repair and an attach, in case something needs to be done. A repair only
+    // restores what the record says, and does not know the file. So an attach is needed if the file
+    // adds addresses or turns address probing off, or if it names the interface of a restarted
+    // container whose name the user had not chosen before (`named`).
     let pins_ifname = drift.restarted && request.ifname.is_some() && record.named != Some(true);
     let turns_probing_off = request.no_probe && !record.leasing.no_probe;
     let adds_addresses = !reasons.is_empty();
@@ -882,6 +912,8 @@ fn decide_without_replacement(
     let can_repair = matches!(drift.remedy, Some(DriftRemedy::Repair)) && !needs_attach;
     reasons.extend(drift.lines);
 
+    // So far, `reasons` has the missing addresses and the drift. Without either, the link itself is
+    // fine, and only the shaping, the lists or the services can differ.
     let action = if !reasons.is_empty() {
         if can_repair {
             AttachmentAction::Repair
@@ -919,11 +951,13 @@ fn describe_list_and_service_differences(
 }
 
 /// Describes how the traffic shaping of an attachment or its peer differs from the request, or
-/// returns `None`. Shaping that the request omits is a difference only if `prunes` is set.
+/// returns `None`.
+///
+/// Shaping that the request omits is a difference only with `prunes_settings`.
 fn describe_shape_difference(
     request: &AttachRequest,
     record: &AttachmentRecord,
-    prunes: bool,
+    prunes_settings: bool,
 ) -> Option<String> {
     let describe =
         |actual: Option<TrafficShape>, desired: Option<TrafficShape>| match (actual, desired) {
@@ -931,7 +965,9 @@ fn describe_shape_difference(
                 Some(format!("its traffic shaping is {actual}, not {desired}"))
             }
             (None, Some(_)) => Some("it has no traffic shaping".to_owned()),
-            (Some(actual), None) if prunes => Some(format!("its traffic shaping is {actual}")),
+            (Some(actual), None) if prunes_settings => {
+                Some(format!("its traffic shaping is {actual}"))
+            }
             _ => None,
         };
 
@@ -965,6 +1001,8 @@ fn assign_ifnames_to_new_links(
     };
     host_records.hide_detached_links(&resolved_target.target, &mut netns_state);
 
+    // Avoid the names in the target's records, those that the file asks for, and those of the veth
+    // ends that other targets' attachments put into this target.
     let mut used_names: Vec<IfName> = records
         .iter()
         .map(|record| record.owner.ifname.clone())

@@ -5,12 +5,15 @@
 //! record and the kernel. `plan_creation_or_change` turns the differences into a `BridgeTask`,
 //! which a dry run prints and `apply_planned_bridge_change` carries out.
 //!
-//! Suppose `br0` is recorded with `10.0.0.1/24`, and the file now gives it only `10.0.1.1/24`.
-//! Normally the new address is just added. With `--prune`, what the file omits is removed too, here
-//! the old address; the code calls that an *exact* change. If the kernel no longer matches the
-//! record, say because someone took the bridge down by hand, the bridge is *repaired*. And if a
-//! container on the bridge still has the new address, but gives it up in the same file, the address
-//! is *deferred* until the containers have been changed.
+//! Suppose `br0` is recorded with `10.0.0.1/24`, and the file now gives it only `10.0.1.1/24`:
+//!
+//! - Normally the new address is just added.
+//! - With `--prune`, what the file omits is removed too, here the old address. The code calls that
+//!   an *exact* change.
+//! - If the kernel no longer matches the record, say because someone took the bridge down by hand,
+//!   the bridge is *repaired*.
+//! - If a container on the bridge still has the new address, but gives it up in the same file, the
+//!   address is *deferred* until the containers have been changed.
 //!
 //! A port can be listed in two ways. A *plain port* is only a name in the bridge's record, and its
 //! `take_address` is `None`. A *NIC port* has options, such as whether the bridge takes over the
@@ -127,7 +130,8 @@ fn build_bridge_task(
         commands: Vec::new(),
     };
 
-    // If settings are pruned, reconfigure the bridge. Otherwise add only what its record lacks.
+    // If pruning calls for an exact change, reconfigure the bridge with all of the file's settings.
+    // Otherwise add only what its record lacks.
     let is_owned =
         record.is_some_and(|record| host_records.is_owned_by_topology(record.topology.as_ref()));
     let exact_config = build_exact_config(item, record);
@@ -156,6 +160,7 @@ fn options_missing_from_record(
     recorded: &RecordedBridgeConfig,
     mut additions: DesiredBridgeConfig,
 ) -> Option<DesiredBridgeConfig> {
+    // Strike out everything that the record has already.
     additions
         .addresses
         .retain(|ip| !recorded.addresses.contains(ip));
@@ -174,6 +179,7 @@ fn options_missing_from_record(
         additions.stp = false;
     }
 
+    // Return what remains, if anything does.
     let sets_value =
         additions.mtu.is_some() || additions.mac.is_some() || additions.datapath.is_some();
     let adds_items = !additions.addresses.is_empty() || !additions.ports.is_empty();
@@ -227,10 +233,12 @@ fn plan_additions_to_record(
     // file's settings and its record is replaced.
     let additions = options_missing_from_record(recorded, DesiredBridgeConfig::from(item));
     let exists = !host_records.is_bridge_to_be_created(&item.name);
+    // With additions, the bridge is created anew unless it exists as a permanent bridge.
     let is_created_anew = if let Some(additions) = &additions {
         !exists || !bridge::is_existing_permanent_bridge(ctx, additions)?
     } else {
-        // The file adds nothing, but pruning may still remove something.
+        // The file adds nothing. The bridge is still created anew if it is missing, and pruning
+        // would remove something from its record.
         !exists
             && host_records.should_prune_settings_of(record.topology.as_ref())
             && !change::describe_options_not_in_request(recorded, exact_config).is_empty()
@@ -343,8 +351,10 @@ fn list_vanished_ports(
     Ok(vanished)
 }
 
-/// Returns the bridge's NIC ports that belong to the topology but are no longer in the file. A port
-/// from `bridge port add` is usually the host's uplink, so it stays even with `--prune=all`.
+/// Returns the bridge's NIC ports that belong to the topology but are no longer in the file, each
+/// as the request that would restore it.
+///
+/// A port from `bridge port add` is usually the host's uplink, so it stays even with `--prune=all`.
 fn list_ports_to_prune(
     host_records: &HostRecordsSnapshot<'_>,
     item: &BridgeItem,
@@ -359,6 +369,7 @@ fn list_ports_to_prune(
             && item.ports.iter().all(|port| port.name != record.nic)
     });
 
+    // A record's `moved` is set if the bridge has taken over the NIC's addresses.
     let requests = records.into_iter().map(|record| port::NicPortAddRequest {
         bridge: record.bridge,
         nic: record.nic,
@@ -380,10 +391,10 @@ fn plan_nic_port_adds_and_repairs(
     for port in &item.ports {
         if let Some(record) = records.iter().find(|record| record.nic == port.name) {
             task.repairs.add_if_drifted(ctx, ObjectKind::Port, record)?;
-            // The port is already recorded as the file wants it, and has been set up since the last
-            // boot, so at most a repair is needed.
-            let is_same = port.take_address == Some(record.moved.is_some());
-            if is_same && lifecycle::is_record_active_in_this_boot(ctx, record)? {
+            // If the port is recorded with the same choice about taking over the NIC's addresses,
+            // and has been set up since the last boot, then at most a repair is needed.
+            let is_recorded_as_desired = port.take_address == Some(record.moved.is_some());
+            if is_recorded_as_desired && lifecycle::is_record_active_in_this_boot(ctx, record)? {
                 continue;
             }
         }
@@ -416,15 +427,19 @@ fn only_restates_current_settings(
     };
     let link = links::find(&mut host_records.ctx.open_host_netlink()?, &config.name)?;
 
-    // With `--exact`, even a restated setting is recorded.
-    let is_exact = host_records.options.prune == PruneMode::Settings;
+    // The file only restates the settings if it removes nothing from the record, and its MTU is
+    // either the recorded one or the bridge's actual one. With `--exact`, even a restated setting
+    // is recorded.
+    let has_exact_option = host_records.options.prune == PruneMode::Settings;
     let removes_nothing = change::describe_options_not_in_request(recorded, config).is_empty();
     let keeps_mtu = config.mtu == recorded.mtu || config.mtu == link.map(|link| link.mtu);
-    Ok(!is_exact && removes_nothing && keeps_mtu)
+    Ok(!has_exact_option && removes_nothing && keeps_mtu)
 }
 
-/// Builds the full configuration for a bridge whose settings are pruned. A port that was recorded
-/// by name only stays in the bridge if the file now lists it with options.
+/// Builds the full configuration for a bridge whose settings are pruned.
+///
+/// A recorded plain port that the file now lists with options stays among the plain ports, so that
+/// pruning does not take it out of the bridge.
 fn build_exact_config(item: &BridgeItem, record: Option<&BridgeRecord>) -> DesiredBridgeConfig {
     let mut config = DesiredBridgeConfig::from(item);
     if let Some(recorded) = record.and_then(|record| record.config.as_ref()) {
@@ -437,7 +452,8 @@ fn build_exact_config(item: &BridgeItem, record: Option<&BridgeRecord>) -> Desir
     config
 }
 
-/// Returns the commands that are equivalent to `task`.
+/// Returns the commands that are equivalent to `task`: first those for the bridge, then the repairs
+/// and new NIC ports, and last the deferred addresses.
 fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
     let mut commands = bridge_commands(ctx, task)?;
     let changes_bridge = !commands.is_empty() || !task.repairs.is_empty();
@@ -453,6 +469,7 @@ fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
             Err(error) => return Err(error),
         }
     }
+    // Leave out a command that is in the list already.
     for command in follow_up_commands {
         if !commands.contains(&command) {
             commands.push(command);
@@ -543,6 +560,8 @@ fn restore_pruned_ports_on_error(
 /// would otherwise restore settings that are being removed.
 fn create_or_update_bridge(ctx: &Context, task: &BridgeTask) -> Result<()> {
     if let Some(settings) = &task.settings {
+        // An exact change gives the bridge all of its settings, so no separate repair of the bridge
+        // follows.
         if task.exact_change.is_some() {
             return change::create_or_reconfigure_bridge_then(ctx, settings, || {
                 add_and_repair_nic_ports(ctx, task)

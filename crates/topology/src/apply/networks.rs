@@ -1,14 +1,15 @@
 //! The part of `netpipe apply` that makes the host's networks match the file.
 //!
 //! `plan_changes` compares each of the file's networks with its record, and
-//! `apply_planned_network_change` carries out one resulting task. A network without a record is
-//! added. One whose record differs, as when the file gives `lan` another gateway, is changed, and
-//! its *members*, the attachments in it, are updated to match. That needs `--replace` if somebody
-//! else has created the network, except for a few settings.
+//! `apply_planned_network_change` carries out one resulting task:
 //!
-//! A matching record may still leave work. A *managed* network, one that has a tenant or NAT,
-//! depends on a router or on firewall rules that somebody may have removed by hand. Those are
-//! compared too, and repaired.
+//! - `Add`: the network has no record.
+//! - `Change`: the record differs, as when the file gives `lan` another gateway. The network's
+//!   *members*, the attachments in it, are updated to match. That needs `--replace` if somebody
+//!   else has created the network, except for a few settings.
+//! - `Repair`: the record matches, but there is work left. A *managed* network, one that has a
+//!   tenant or NAT, depends on a router or on firewall rules that somebody may have removed by
+//!   hand. Or members have yet to be updated to the network's settings.
 //!
 //! To *prune* is to remove what the file omits. `PruneMode::Settings` is the option `--exact`.
 
@@ -63,8 +64,10 @@ pub(super) fn is_applied_after_bridges(
     item.request.spec.is_managed() || record.is_some_and(|record| record.spec.is_managed())
 }
 
-/// Plans the networks that are applied after the bridges (if `after_bridges`), or else all other
-/// networks.
+/// Plans one of two groups of networks: with `after_bridges` those for which
+/// `is_applied_after_bridges` is true, and otherwise the rest.
+///
+/// Returns the tasks, and the number of unchanged networks.
 pub(super) fn plan_changes(
     host_records: &HostRecordsSnapshot<'_>,
     after_bridges: bool,
@@ -92,24 +95,28 @@ fn plan_network(
 ) -> Option<(ResourceChange, Result<NetworkTask>)> {
     let name = &item.name;
     let record = host_records.find_network(name);
-    let spec = with_kept_access_lists_and_excludes(host_records, record, &item.request.spec);
+    let desired_spec =
+        with_kept_access_lists_and_excludes(host_records, record, &item.request.spec);
     let mut change = ResourceChange::new(
         ChangeAction::Change,
         ResourceKind::Network,
         name,
-        join_with_commas(&spec.subnets),
+        join_with_commas(&desired_spec.subnets),
     );
 
     let Some(record) = record else {
         change.action = ChangeAction::Add;
-        return Some((change, Ok(NetworkTask::Add(name.clone(), Box::new(spec)))));
+        return Some((
+            change,
+            Ok(NetworkTask::Add(name.clone(), Box::new(desired_spec))),
+        ));
     };
 
-    let planned = if specs_match(host_records.ctx, &record.spec, &spec) {
-        plan_repairs(host_records, name, record, &spec, compared_objects)
+    let planned = if specs_match(host_records.ctx, &record.spec, &desired_spec) {
+        plan_repairs(host_records, name, record, &desired_spec, compared_objects)
     } else {
-        change.reasons = record.spec.describe_differences(&spec);
-        plan_existing_network_edit(host_records, name, record, &spec)
+        change.reasons = record.spec.describe_differences(&desired_spec);
+        plan_existing_network_edit(host_records, name, record, &desired_spec)
     };
     match planned {
         Ok(planned) if planned.changes_nothing() => None,
@@ -128,6 +135,7 @@ struct TaskWithReasons {
 }
 
 impl TaskWithReasons {
+    /// Returns whether the task is a repair that has nothing to repair and no member to update.
     fn changes_nothing(&self) -> bool {
         self.reasons.is_empty()
             && matches!(&self.task, NetworkTask::Repair(_, repairs) if repairs.is_empty())
@@ -163,10 +171,11 @@ fn plan_existing_network_edit(
 
     let mut after = record.clone();
     after.spec.clone_from(spec);
-    // Make this topology the network's owner if anything changes besides the access lists and the
-    // `exit` setting. With `--exact`, the owner stays the same.
-    let is_exact = host_records.options.prune == PruneMode::Settings;
-    if !record.spec.eq_ignoring_access_and_exit(spec) && !is_exact {
+    // Make this topology the network's owner if anything changes besides the access lists and
+    // `exit`, the link or address for the tenant's outbound traffic. With `--exact`, the owner
+    // stays the same.
+    let has_exact_option = host_records.options.prune == PruneMode::Settings;
+    if !record.spec.eq_ignoring_access_and_exit(spec) && !has_exact_option {
         after.topology = host_records.ctx.origin.topology_name().cloned();
     }
 
@@ -190,15 +199,23 @@ fn plan_existing_network_edit(
 /// them another link or removes their default route.
 pub(super) fn list_members_given_new_link_or_route(
     host_records: &HostRecordsSnapshot<'_>,
-    old: &NetworkSpec,
-    new: &NetworkSpec,
+    old_spec: &NetworkSpec,
+    new_spec: &NetworkSpec,
 ) -> Vec<AttachmentId> {
     let mut moved = Vec::new();
-    if old.is_managed() || new.is_managed() || !change_affects_attachments(old, new) {
+    // No attachment is exempt if the network is managed before or after, or if the change does not
+    // concern attachments anyway.
+    if old_spec.is_managed()
+        || new_spec.is_managed()
+        || !change_affects_attachments(old_spec, new_spec)
+    {
         return moved;
     }
 
-    let keeps_segment = old.bridge == new.bridge && old.vlan == new.vlan;
+    // An attachment is exempt if this apply may replace it, and the file moves it to another link
+    // or VLAN. Losing its default route counts only if the network stays on the same bridge and
+    // VLAN.
+    let keeps_segment = old_spec.bridge == new_spec.bridge && old_spec.vlan == new_spec.vlan;
     for (target, items) in group_by_target(host_records.topology) {
         for (request, record) in pair_requests_with_records(host_records, &target, &items) {
             let changes_link =
@@ -218,6 +235,7 @@ fn pair_requests_with_records<'r>(
     target: &Target,
     items: &[&AttachmentItem],
 ) -> Vec<(AttachRequest, &'r AttachmentRecord)> {
+    // Do not wait for a container to start. A target that cannot be found has no pairs.
     let wait = None;
     let Ok(resolved_target) = host_records.ctx.resolve_target(target, wait) else {
         return Vec::new();
@@ -264,6 +282,8 @@ pub(super) fn with_kept_access_lists_and_excludes(
         return spec;
     };
 
+    // `engine_exclusions` are the addresses that the network withholds only because a container
+    // engine's network needs them.
     for exclusion in &record.engine_exclusions {
         withhold_address(&mut spec, exclusion.ip, &record.spec);
     }
@@ -285,6 +305,7 @@ fn withhold_address(spec: &mut NetworkSpec, ip: IpAddr, recorded: &NetworkSpec) 
     if is_withheld {
         return;
     }
+    // An address outside the network's subnets cannot be allocated anyway.
     let Some(subnet) = spec.subnets.iter().find(|subnet| subnet.contains(ip)) else {
         return;
     };
@@ -331,6 +352,7 @@ fn list_unused_routers_and_nat(host_records: &HostRecordsSnapshot<'_>) -> Result
     let specs = || host_records.networks.iter().map(|(_, record)| &record.spec);
     let mut ids = Vec::new();
 
+    // A router is unused if no recorded network belongs to its tenant.
     for tenant in lookup::list_tenants_with_router(ctx)? {
         if specs().any(|spec| spec.tenant.as_ref() == Some(&tenant)) {
             continue;
@@ -347,6 +369,7 @@ fn list_unused_routers_and_nat(host_records: &HostRecordsSnapshot<'_>) -> Result
         }
     }
 
+    // NAT is unused if it has left its state file, although no managed network remains.
     if netpipe_host::nat_undo::state_file_exists(ctx) && !specs().any(NetworkSpec::is_managed) {
         let no_tenant = None;
         ids.extend(ObjectId::for_nat_and_router(no_tenant));

@@ -46,6 +46,8 @@ pub(super) fn build_plan(
     let mut host_records = HostRecordsSnapshot::read(ctx, topology, options)?;
     let to_prune = prune::select_objects_to_prune(&host_records)?;
     host_records.pruned_networks.clone_from(&to_prune.networks);
+    // Pruning happens in two rounds. The early removals come before all other changes, and the late
+    // ones after them.
     let (early_removals, late_removals) = to_prune.dry_run_commands(ctx);
     let mut plan = ApplyPlan {
         changes: early_removals,
@@ -67,11 +69,11 @@ pub(super) fn build_plan(
     let mut report = ApplyReport::default();
     let new_bridges = predict_new_bridge_links(&host_records)?;
     host_records.simulate_detach(|owner| to_prune.will_detach(owner));
-    let plans = attachment_plan::plan_attachments(&host_records, &mut report);
+    let target_plans = attachment_plan::plan_attachments(&host_records, &mut report);
     plan.unchanged += report.unchanged;
     ctx.interrupt.fail_if_interrupted()?;
 
-    for target_plan in plans {
+    for target_plan in target_plans {
         ctx.interrupt.fail_if_interrupted()?;
         plan.changes.extend(dry_run_target_changes(
             &host_records,
@@ -90,6 +92,7 @@ fn predict_new_bridge_links(
 ) -> Result<HashMap<IfName, Link>> {
     let ctx = host_records.ctx;
     let topology = host_records.topology;
+    // The closure describes a new bridge with the kernel's defaults, as netlink would report it.
     let new_bridge_link = |name: &IfName| Link {
         name: name.to_string(),
         kind: Some("bridge".into()),
@@ -101,6 +104,7 @@ fn predict_new_bridge_links(
         ..Link::default()
     };
 
+    // First the bridges that the file declares, and that do not exist yet.
     let mut bridges = HashMap::new();
     for item in topology
         .bridges
@@ -113,6 +117,7 @@ fn predict_new_bridge_links(
         bridges.insert(item.name.clone(), link);
     }
 
+    // Then the bridges of the managed networks.
     let specs = topology.networks.iter().map(|item| &item.request.spec);
     for spec in specs.filter(|spec| spec.is_managed()) {
         let Some(name) = &spec.bridge else { continue };
@@ -125,6 +130,7 @@ fn predict_new_bridge_links(
                 .entry(name.clone())
                 .or_insert_with(|| new_bridge_link(name));
         }
+        // A network in a VLAN turns on its bridge's VLAN filtering.
         if let Some(link) = bridges.get_mut(name) {
             link.vlan_filtering |= spec.vlan.is_some();
         }
@@ -132,6 +138,8 @@ fn predict_new_bridge_links(
     Ok(bridges)
 }
 
+/// Returns each of one target's changes with its commands, or with the error that it would fail
+/// with.
 fn dry_run_target_changes(
     host_records: &HostRecordsSnapshot<'_>,
     new_bridges: &HashMap<IfName, Link>,
@@ -152,6 +160,7 @@ fn dry_run_target_changes(
             Ok(simulated_target) => {
                 simulated_target.simulate_task_commands(host_records, new_bridges, &task)
             }
+            // The target's state could not be read, which fails each of its changes.
             Err(error) => Err(Error::failed(error.to_string())),
         };
         (task.change, commands)
@@ -178,11 +187,15 @@ fn list_changes_of_unresolved_target(
 /// A target's predicted state, updated as each attachment is simulated.
 struct SimulatedTarget<'a> {
     open_target: OpenTarget<'a>,
+    /// The target's attachments, including those that have been simulated so far.
     records: Vec<AttachmentRecord>,
+    /// The networks as they will be after the apply, and the host's links as far as they have been
+    /// looked up.
     host_snapshot: HostLinksAndNetworks,
 }
 
 impl<'a> SimulatedTarget<'a> {
+    /// Starts from the target's present state, minus the links that pruning will detach.
     fn new(
         host_records: &HostRecordsSnapshot<'_>,
         resolved_target: &'a ResolvedTarget,
@@ -193,18 +206,18 @@ impl<'a> SimulatedTarget<'a> {
             .get(&resolved_target.target)
             .cloned();
         let records = records.unwrap_or_default();
-        let veths = host_records
+        let veth_peer_ends = host_records
             .veth_peers
             .get(&resolved_target.target)
             .cloned();
-        let veths = veths.unwrap_or_default();
+        let veth_peer_ends = veth_peer_ends.unwrap_or_default();
 
         let mut open_target = open_target_with_known_peer_ends(
             host_records.ctx,
             resolved_target,
             requests,
             &records,
-            veths,
+            veth_peer_ends,
         )?;
 
         host_records.hide_detached_links(&resolved_target.target, &mut open_target.netns_state);
@@ -229,6 +242,8 @@ impl<'a> SimulatedTarget<'a> {
         }
 
         match task.action {
+            // A plain new attachment is planned against the simulated state, and then becomes part
+            // of it.
             AttachmentAction::New if !request.needs_peer_nic_or_lease() => {
                 self.simulate_new_attachment(host_records, new_bridges, &request)
             }
@@ -241,6 +256,8 @@ impl<'a> SimulatedTarget<'a> {
                 {
                     host_snapshot.insert_planned_link(&request, attach_point);
                 }
+                // The closure says which addresses count as free, because the apply may take them
+                // from their owners.
                 attach::dry_run_exact_attach(ctx, &request, host_snapshot, |address_record| {
                     host_records.may_free_address(address_record)
                 })
@@ -253,6 +270,8 @@ impl<'a> SimulatedTarget<'a> {
                 let owner = &record.owner;
                 shape::dry_run_shaping(ctx, &owner.target, &owner.ifname, request.shape)
             }
+            // Anything else, such as a repeated attach or a new attachment that needs a DHCP lease,
+            // gets an ordinary dry run against the real state.
             _ => attach::dry_run_attach(ctx, &request, None),
         }
     }
@@ -267,6 +286,8 @@ impl<'a> SimulatedTarget<'a> {
     ) -> Result<Vec<String>> {
         let ctx = host_records.ctx;
         let resolved_target = self.open_target.resolved_target;
+        // Use the predicted bridge or router if there is one, and otherwise look the link up on the
+        // host.
         let attach_point =
             match predict_planned_bridge_or_router(ctx, new_bridges, &self.host_snapshot, request)?
             {
@@ -278,6 +299,7 @@ impl<'a> SimulatedTarget<'a> {
                 )?,
             };
 
+        // Plan the attachment, and check that its addresses are free.
         let open_target = &mut self.open_target;
         let draft = AttachmentDraft::new(
             ctx,
@@ -295,6 +317,7 @@ impl<'a> SimulatedTarget<'a> {
             |address_record| host_records.may_free_address(address_record),
         )?;
 
+        // Add the new link to the simulated state, for the target's next attachment.
         group::add_planned_link_to_snapshot(
             &mut open_target.netns_state,
             &planned.record,
@@ -310,7 +333,7 @@ impl<'a> SimulatedTarget<'a> {
             .iter()
             .filter(|record| record.link == *bridge)
             .count();
-        let is_duplicate = |step: &Step| {
+        let creates_bridge_again = |step: &Step| {
             attachments_on_bridge > 1
                 && matches!(step, Step::AddBridge { name, .. } if name == bridge)
         };
@@ -319,7 +342,7 @@ impl<'a> SimulatedTarget<'a> {
         Ok(planned
             .steps
             .iter()
-            .filter(|step| !is_duplicate(step))
+            .filter(|step| !creates_bridge_again(step))
             .map(|step| step.to_shell_command(&nsenter_command))
             .collect())
     }
@@ -334,10 +357,12 @@ fn predict_planned_bridge_or_router(
     request: &AttachRequest,
 ) -> Result<Option<AttachPointAndMissingRules>> {
     let attach_point = match request.link.kind {
+        // A bridge that the file creates is presented as if it existed already.
         None | Some(LinkKind::Bridge) => {
             let link = new_bridges.get(&request.link.name).cloned();
             link.map(|link| AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)))
         }
+        // A routed link ends in a tenant's router, which is derived from the network's settings.
         Some(LinkKind::Routed) => {
             let spec = host_snapshot.network_by_name(request.network.as_ref())?;
             let store = ctx.store_id()?;
@@ -370,6 +395,7 @@ pub(super) fn list_prunable_objects(
         return Vec::new();
     }
 
+    // Plan a second time, with `--prune`, and report what that plan has beyond the first.
     let prune_options = ApplyOptions {
         prune: PruneMode::Own,
         ..*options
@@ -396,10 +422,10 @@ fn without_new_warnings<T>(ctx: &Context, action: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Describes the part of a change under `--prune` that the `planned` changes do not include.
+/// Describes the part of a change under `--prune` that is missing from `changes_without_prune`.
 fn describe_prune_only_changes(
     (change, commands): &ChangeWithCommands,
-    planned: &[ChangeWithCommands],
+    changes_without_prune: &[ChangeWithCommands],
 ) -> Vec<String> {
     // A section's name is the plural of its objects' kind.
     let kind_name = change.kind.section_name().trim_end_matches('s');
@@ -408,27 +434,29 @@ fn describe_prune_only_changes(
         return vec![text.trim_end().to_owned()];
     }
 
-    let planned_change = planned
+    // The object stays, but pruning may remove some of its settings. Find the same object's change
+    // in the plan without `--prune`.
+    let change_without_prune = changes_without_prune
         .iter()
         .find(|(other, _)| other.kind == change.kind && other.name == change.name);
 
     // A bridge's reasons do not cover all of its changes, and other changes may have no reasons at
     // all. Compare the commands of those instead.
-    let (details, planned_details) = if change.kind == ResourceKind::Bridge
-        || change.reasons.is_empty()
-    {
-        let planned_commands = planned_change.and_then(|(_, commands)| commands.as_deref().ok());
-        (
-            commands.as_deref().unwrap_or_default(),
-            planned_commands.unwrap_or_default(),
-        )
-    } else {
-        let planned_reasons = planned_change.map(|(other, _)| other.reasons.as_slice());
-        (
-            change.reasons.as_slice(),
-            planned_reasons.unwrap_or_default(),
-        )
-    };
+    let (details, planned_details) =
+        if change.kind == ResourceKind::Bridge || change.reasons.is_empty() {
+            let planned_commands =
+                change_without_prune.and_then(|(_, commands)| commands.as_deref().ok());
+            (
+                commands.as_deref().unwrap_or_default(),
+                planned_commands.unwrap_or_default(),
+            )
+        } else {
+            let planned_reasons = change_without_prune.map(|(other, _)| other.reasons.as_slice());
+            (
+                change.reasons.as_slice(),
+                planned_reasons.unwrap_or_default(),
+            )
+        };
 
     details
         .iter()

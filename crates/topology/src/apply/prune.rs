@@ -6,10 +6,12 @@
 //! that it needs the object too. `--prune=all` goes further, and removes objects regardless of
 //! their owners and users.
 //!
-//! `select_objects_to_prune` builds a `PruneSet`, which is removed in two phases.
-//! `remove_before_apply` takes away what could be in the way of new objects: attachments, tunnels,
-//! and unused *managed* networks, those with a tenant or NAT. `remove_after_apply` removes the
-//! rest, such as a bridge whose containers the apply first moves elsewhere.
+//! `select_objects_to_prune` builds a `PruneSet`, which is removed in two phases:
+//!
+//! - *Early*, `remove_before_apply`: what could be in the way of new objects. That is attachments,
+//!   tunnels, and then the *managed* networks (those with a tenant or NAT) that are left unused.
+//! - *Late*, `remove_after_apply`: the rest, such as a bridge whose containers the apply first
+//!   moves elsewhere. The order is managed networks, ports' VLANs, bridges, and other networks.
 
 use std::collections::BTreeMap;
 
@@ -75,15 +77,17 @@ pub(super) fn select_objects_to_prune(host_records: &HostRecordsSnapshot<'_>) ->
     let is_prunable = |topology_name: Option<&TopologyName>| {
         prunes_all || host_records.is_owned_by_topology(topology_name)
     };
+    // Of the networks, bridges and tunnels that the file no longer has, the `unused` ones are
+    // removed, and the `shared` ones stay for their other users.
     let dropped = ownership::find_objects_dropped_from_file(host_records)?;
-    let user = if prunes_all {
+    let claiming_topology = if prunes_all {
         None
     } else {
         host_records.ctx.origin.topology_name().cloned()
     };
     let mut to_prune = PruneSet {
         shared: dropped.shared,
-        user,
+        user: claiming_topology,
         attachments: select_attachments_to_prune(host_records, &is_prunable),
         vlans: select_port_vlans_to_prune(host_records, &is_prunable),
         ..PruneSet::default()
@@ -106,6 +110,8 @@ pub(super) fn select_objects_to_prune(host_records: &HostRecordsSnapshot<'_>) ->
         .bridges
         .retain(|name| !to_prune.tunnels.contains(name));
 
+    // Spare every link that the file has, whether as a bridge or as a tunnel, and list each other
+    // link once.
     for names in [&mut to_prune.tunnels, &mut to_prune.bridges] {
         names.retain(|name| !is_bridge_or_tunnel_in_file(host_records, name));
         names.sort();
@@ -190,6 +196,7 @@ fn will_network_be_unused(
 ) -> bool {
     let mut records = host_records.attachments.values().flatten();
     let mut items = host_records.topology.attachments.iter();
+    // No attachment stays in the network, and no entry of the file names it.
     !records
         .any(|record| record.network.as_ref() == Some(name) && !to_prune.will_detach(&record.owner))
         && !items.any(|item| item.request.network.as_ref() == Some(name))
@@ -199,15 +206,20 @@ fn will_network_be_unused(
 fn find_kept_records(host_records: &HostRecordsSnapshot<'_>) -> BTreeMap<Target, Vec<usize>> {
     let mut kept_by_target: BTreeMap<Target, Vec<usize>> = BTreeMap::new();
     for (target, items) in group_by_target(host_records.topology) {
+        // `None` means not to wait for the container. Records are filed under the resolved target,
+        // so use the file's spelling only if the target cannot be found.
         let resolved_target = host_records.ctx.resolve_target(&target, None);
-        let name = resolved_target
+        let canonical_target = resolved_target
             .map_or_else(|_| target.clone(), |resolved_target| resolved_target.target);
         let requests: Vec<_> = items
             .iter()
             .map(|item| file_item_to_attach_request(host_records, item))
             .collect();
 
-        let records = host_records.attachments.get(&name).map(Vec::as_slice);
+        let records = host_records
+            .attachments
+            .get(&canonical_target)
+            .map(Vec::as_slice);
         let records = records.unwrap_or_default();
         let kept: Vec<usize> = if requests.iter().all(Result::is_ok) {
             let record_indexes = match_requests_to_records(host_records, &requests, records);
@@ -218,7 +230,10 @@ fn find_kept_records(host_records: &HostRecordsSnapshot<'_>) -> BTreeMap<Target,
         };
         // Combine all matches, because the file may refer to one container by both its name and its
         // ID.
-        kept_by_target.entry(name).or_default().extend(kept);
+        kept_by_target
+            .entry(canonical_target)
+            .or_default()
+            .extend(kept);
     }
     kept_by_target
 }
@@ -394,8 +409,9 @@ impl PruneSet {
         }
     }
 
-    /// Deletes an object that was found to be unused, unless a signal is pending. Fails if the object
-    /// has gained another user since.
+    /// Deletes an object that was found to be unused, unless a signal is pending.
+    ///
+    /// Unlike `release_and_delete_if_unused`, fails if the object has gained another user since.
     fn delete_host_object(&self, ctx: &Context, object: &NetworkBridgeOrTunnelName) -> Result<()> {
         ctx.run_unless_interrupted(|| {
             if self.release_and_delete_if_unused(ctx, object)? {
@@ -415,6 +431,7 @@ impl PruneSet {
         ctx: &Context,
         object: &NetworkBridgeOrTunnelName,
     ) -> Result<bool> {
+        // `user` is `None` with `--prune=all`.
         let Some(user) = self.user.clone().map(ObjectUser::Topology) else {
             prepare_deletion(ctx, object)?;
             object_claims::delete_object_despite_claims(ctx, object)?;
@@ -428,13 +445,15 @@ impl PruneSet {
         // that owner.
         let is_owner =
             usage.recorded.owner == self.user || usage.recorded == RecordedObjectUsers::default();
-        let is_last = usage.is_removed_when_released_by(&user, is_owner);
+        let is_last_user = usage.is_removed_when_released_by(&user, is_owner);
 
-        if is_last {
+        // Prepare only if the object will really go, because the preparation takes a bridge's NIC
+        // ports out.
+        if is_last_user {
             prepare_deletion(ctx, object)?;
         }
         object_claims::release_and_delete_if_last_user(ctx, object, &user, is_owner)?;
-        Ok(is_last)
+        Ok(is_last_user)
     }
 
     /// Returns the removals as commands, in two lists: before and after new objects are created.
@@ -448,6 +467,7 @@ impl PruneSet {
         )
     }
 
+    /// Lists the changes that `remove_before_apply` would make, in the same order.
     fn dry_run_early_removals(&self, ctx: &Context) -> Vec<ChangeWithCommands> {
         let mut removals = Vec::new();
         for planned in &self.attachments {
@@ -467,6 +487,7 @@ impl PruneSet {
         removals
     }
 
+    /// Lists the changes that `remove_after_apply` would make, in the same order.
     fn dry_run_late_removals(&self, ctx: &Context) -> Vec<ChangeWithCommands> {
         let mut removals = Vec::from_iter(self.late_managed.iter().map(dry_run_network_removal));
         for (bridge, port) in &self.vlans {
@@ -482,6 +503,7 @@ impl PruneSet {
             removals.push((change, dry_run_bridge_deletion(ctx, name)));
         }
         removals.extend(self.unmanaged_networks().map(dry_run_network_removal));
+        // Releasing a claim changes only a record, so there is no command to show.
         for (_, change) in &self.shared {
             removals.push((change.clone(), Ok(Vec::new())));
         }
@@ -494,7 +516,8 @@ fn dry_run_network_removal(name: &NetworkName) -> ChangeWithCommands {
     (change, Ok(vec![format!("netpipe network del {name}")]))
 }
 
-/// Reports one result for several changes. On failure, only the first change carries the error.
+/// Reports one result for several changes. On failure, the first change carries the error, and the
+/// others count as not started.
 fn add_same_result_to_report(
     mut changes: impl Iterator<Item = ResourceChange>,
     result: Result<()>,
@@ -532,6 +555,7 @@ fn remove_recorded_port_vlans(
 fn prepare_deletion(ctx: &Context, object: &NetworkBridgeOrTunnelName) -> Result<()> {
     match object {
         NetworkBridgeOrTunnelName::Network(name) => {
+            // The closure selects the networks to check: just the one that is being deleted.
             stray_links::refuse_network_removal_if_strays(ctx, |other, _| other == name)?;
         }
         NetworkBridgeOrTunnelName::Bridge(name) => {

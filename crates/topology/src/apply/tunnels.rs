@@ -1,13 +1,16 @@
 //! Brings a host's tunnels in line with those in a topology file, for `netpipe apply`.
 //!
-//! A tunnel that does not exist is added. For one that does, the outcome depends on how it differs
-//! from the file. If the file just lists another peer or VLAN, that is added to the tunnel. If a
-//! setting contradicts the file, the tunnel is changed, provided that this topology owns it or the
-//! user has passed `--replace`.
+//! What happens to a tunnel depends on how it differs from the file:
+//!
+//! - It has no record: it is added (`Add`).
+//! - The file just lists another peer or VLAN, or the kernel no longer matches the record: the
+//!   tunnel is repaired, and gets what it lacks (`Extend`).
+//! - A setting contradicts the file: the tunnel is changed (`Exact`), provided that this topology
+//!   owns it or the user has passed `--replace`.
 //!
 //! A tunnel may also have more than the file lists, such as a peer that the user added with
 //! `netpipe tunnel peer add`. That peer stays, unless the apply *prunes settings*, which means that
-//! it removes what the file omits.
+//! it removes what the file omits. That is an `Exact` change too.
 //!
 //! `plan_change` builds a `TunnelTask`, which `apply_planned_tunnel_change` carries out and
 //! `dry_run_commands` prints.
@@ -48,11 +51,14 @@ impl TunnelTask {
         matches!(self.mode, TunnelChangeMode::Exact)
     }
 
+    /// Returns how a dry run of `tunnel add` treats the existing tunnel. An exact change ignores
+    /// it, because the change takes its place.
     fn existing_tunnel_policy(&self) -> tunnels::ExistingTunnelPolicy {
         tunnels::ExistingTunnelPolicy::ignore_if(self.is_exact())
     }
 }
 
+/// Describes a tunnel for the report, by its kind and the addresses to which it leads.
 fn describe_tunnel(spec: &TunnelSpec) -> String {
     let first_address = spec.remote.or(spec.group).or(spec.local);
     format!(
@@ -87,6 +93,7 @@ pub(super) fn plan_change(
 
     change.action = ChangeAction::Change;
     let task = plan_existing_tunnel_change(host_records, item, record, &mut change.reasons);
+    // Without any difference to report, the tunnel is unchanged.
     if task.is_ok() && change.reasons.is_empty() {
         return None;
     }
@@ -125,6 +132,8 @@ fn plan_existing_tunnel_change(
                 .with_prefix(&error_prefix)
                 .with_hint("this topology does not own it, so `apply` also needs --replace"));
         }
+        // An exact change removes what `spec` lacks. So unless settings are pruned, add the
+        // tunnel's present peers and VLANs to `spec`.
         if !prunes_settings {
             spec = with_existing_peers_and_vlans(ctx, record, &spec);
         }
@@ -196,8 +205,11 @@ fn describe_missing_peers_and_vlans(record: &TunnelRecord, spec: &TunnelSpec) ->
     reasons
 }
 
-/// Adds the tunnel's existing peers and tagged VLANs to the request, because only pruning removes
-/// them. Returns the unchanged request if the result would be invalid or the bridge changes.
+/// Returns `spec` with the tunnel's existing peers and tagged VLANs added, because only pruning
+/// removes them.
+///
+/// Returns `spec` as it is if the result would be invalid, or if the tunnel moves to another
+/// bridge.
 fn with_existing_peers_and_vlans(
     ctx: &Context,
     record: &TunnelRecord,
@@ -206,6 +218,8 @@ fn with_existing_peers_and_vlans(
     let extended = amend::with_requested_peers_and_vlans(record, spec);
     let mut merged = spec.clone();
     merged.peers.extend(extended.peers);
+    // If the file says nothing about VLANs, keep all of the tunnel's. Otherwise the file's settings
+    // apply, but with the tagged VLANs of both.
     if merged.vlans.is_empty() {
         merged.vlans = extended.vlans;
     } else {
@@ -233,6 +247,7 @@ pub(super) fn apply_planned_tunnel_change(ctx: &Context, task: &TunnelTask) -> R
     if let TunnelChangeMode::Extend(repairs) = &task.mode {
         repairs.repair_objects_of_kind(ctx, ObjectKind::Tunnel)?;
     }
+    // Adding a tunnel that exists already gives it the missing peers and VLANs.
     netpipe_tenants::guarded_host_tunnel::add_with_container_drop_rules(ctx, &task.spec).map(drop)
 }
 
@@ -246,6 +261,8 @@ pub(super) fn dry_run_commands(
     let spec = &task.spec;
     let new_bridge = find_bridge_to_be_created(host_records, spec);
 
+    // A change to a recorded tunnel is planned against its record. The remaining cases go on to the
+    // commands that create the tunnel.
     let mut commands = Vec::new();
     if let Some(record) = find_tunnel_record(host_records, spec) {
         match task.mode {
@@ -282,6 +299,7 @@ fn find_bridge_to_be_created<'r>(
         .find(|bridge| bridge.name == *name)
 }
 
+/// Returns the commands that add the missing peers and VLANs to the recorded tunnel.
 fn dry_run_extension(
     ctx: &Context,
     record: &TunnelRecord,
@@ -289,10 +307,13 @@ fn dry_run_extension(
 ) -> Result<Vec<String>> {
     let extended = amend::with_requested_peers_and_vlans(record, spec);
     let steps = PeerAndVlanChange::new(ctx, record, extended)?.plan_steps(ctx)?;
+    // The prefix for commands that run inside a container is empty, because these steps run on the
+    // host.
     let no_target = "";
     Ok(messages::steps_to_shell_commands(&steps, no_target))
 }
 
+/// Returns the commands that give the recorded tunnel exactly the settings of `spec`.
 fn dry_run_exact_change(
     ctx: &Context,
     record: &TunnelRecord,
@@ -342,6 +363,8 @@ fn dry_run_add_to_new_bridge(
 /// to be created.
 fn dry_run_add_to_new_linux_bridge(ctx: &Context, task: &TunnelTask) -> Result<Vec<String>> {
     let TunnelSpec { name, .. } = &task.spec;
+    // The bridge cannot be looked up yet. So plan the tunnel without it, and write the commands
+    // that join the bridge by hand. The caller adds those for the further VLANs and the peers.
     let without_bridge = TunnelSpec {
         bridge: None,
         vlan: None,

@@ -91,17 +91,20 @@ impl LockedProjectHooks {
         let records = restore_links_of_recreated_container(ctx, resolved_target)?;
 
         let mode = self.choose_attach_mode(position, &request_with_network, &records);
-        let reused = match mode {
+        let reused_record = match mode {
             AttachMode::Create => None,
             AttachMode::Extend(record) | AttachMode::Overwrite(record) => Some(record),
         };
-        self.remove_outdated_conflicts(position, &request_with_network, reused)?;
+        // Clear other outdated links out of the way first, sparing the one that the hook reuses.
+        self.remove_outdated_conflicts(position, &request_with_network, reused_record)?;
 
         let request = &request_with_network.request;
         let mut outcome = match mode {
             AttachMode::Overwrite(record) => {
                 self.overwrite_link(position, &request_with_network, record)?
             }
+            // Otherwise run the hook as the user wrote it, with or without `--exact`. `None` means
+            // not to wait for the container.
             _ if hook.exact => attach_with_exact_options(ctx, request.clone())?,
             _ => attach::attach_target(ctx, request, None)?,
         };
@@ -121,19 +124,24 @@ impl LockedProjectHooks {
     ) -> Result<AttachOutcome> {
         let mut request = request_with_network.request.clone();
         request.ifname = Some(record.owner.ifname.clone());
-        let additions = self.list_hooks_extending_link(position, request_with_network, record);
-        for addition in &additions {
-            copy_security_options(&mut request, parse_hook_args(addition)?.options);
+        // Other hooks may have added access lists or port security to this link. Keep those, and do
+        // not expire those hooks.
+        let extending_hooks =
+            self.list_hooks_extending_link(position, request_with_network, record);
+        for extending_hook in &extending_hooks {
+            copy_security_options(&mut request, parse_hook_args(extending_hook)?.options);
         }
 
         let outcome = attach_with_exact_options(&self.ctx, request)?;
-        self.expire_overwritten_hooks(position, &record.owner, &additions);
+        self.expire_overwritten_hooks(position, &record.owner, &extending_hooks);
         Ok(outcome)
     }
 
     /// Notes which links the hook has changed or created, so that they can be rolled back if it
     /// fails.
     fn remember_for_rollback(&mut self, outcome: &AttachOutcome) {
+        // `touched` lists every link whose settings have changed, and `created` the new ones among
+        // them.
         if !matches!(
             outcome.change,
             AttachChangeKind::Unchanged | AttachChangeKind::Repaired
@@ -172,6 +180,7 @@ impl LockedProjectHooks {
         }
 
         let current_hook = &self.record.hooks[position];
+        // Find the other `attach` hooks that claim the link, in the order of the project's record.
         let mut other_hooks = self.record.hooks.iter().filter(|hook| {
             *hook != current_hook
                 && hook.as_attach().is_some()
@@ -217,6 +226,7 @@ impl LockedProjectHooks {
         );
         let records = registry.attachments_of_target(target)?;
 
+        // Only a link that the hook would overwrite on a running container is a candidate.
         let mode = self.choose_attach_mode(position, &request_with_network, &records);
         let AttachMode::Overwrite(record) = mode else {
             return Ok(());
@@ -225,6 +235,8 @@ impl LockedProjectHooks {
         let request = &request_with_network.request;
         let is_equally_protected = request.access_lists() == record.own_access_lists()
             && (record.has_port_security() || !request.port_security);
+        // Claim the link if the hook lets netpipe choose the address, and keeps the segment and the
+        // protection. The claim is stale, so the hook is still applied to the link later.
         if request_with_network.shares_segment(record)
             && request.wants_auto_address()
             && is_equally_protected
@@ -242,6 +254,8 @@ impl LockedProjectHooks {
     /// Returns whether the project may adopt an unowned attachment of one of its containers. Hooks
     /// of earlier releases did not mark their links.
     fn may_adopt_attachment(&self, record: &AttachmentRecord) -> bool {
+        // A link has an owner if it belongs to a topology or to an engine's network, or if the
+        // container requested it when it started (`at_start`).
         let has_owner = record.topology.is_some()
             || record.engine_network.is_some()
             || record.at_start.is_some();
@@ -259,6 +273,15 @@ impl LockedProjectHooks {
 
     /// Decides whether the hook creates a link, adds to one of the target's `records`, or
     /// overwrites one.
+    ///
+    /// The first case that applies decides:
+    ///
+    /// - The hook claims a link already, as when it is repeated: see
+    ///   `choose_mode_for_claimed_link`.
+    /// - A link fits the request and is not outdated, as when two hooks describe one link: extend
+    ///   it.
+    /// - There is a link to take over, as after the user has edited the hook: overwrite it.
+    /// - Otherwise: create a link.
     fn choose_attach_mode<'r>(
         &self,
         position: usize,
@@ -267,33 +290,35 @@ impl LockedProjectHooks {
     ) -> AttachMode<'r> {
         let request = &request_with_network.request;
         // Look for an existing link that already fits the request, or would fit after additions.
-        let matching = find_matching_attachment(request, records)
+        let fitting_record = find_matching_attachment(request, records)
             .filter(|(_, diff)| diff.conflicts.is_empty())
             .map(|(record, _)| record);
 
-        if let Some(mode) = self.choose_mode_for_claimed_link(position, records, matching) {
+        if let Some(mode) = self.choose_mode_for_claimed_link(position, records, fitting_record) {
             return mode;
         }
         // The fitting link is still wanted, by another hook or by someone outside the project, so
         // its settings must stay.
-        if let Some(record) = matching
+        if let Some(record) = fitting_record
             && !self.is_attachment_outdated(position, record)
         {
             return AttachMode::Extend(record);
         }
-        match self.find_link_to_overwrite(position, request_with_network, records, matching) {
+        match self.find_link_to_overwrite(position, request_with_network, records, fitting_record) {
             Some(record) => AttachMode::Overwrite(record),
             None => AttachMode::Create,
         }
     }
 
-    /// Chooses the mode for a repeated hook, which already claims one of `records`. Returns `None` if
-    /// it claims none. `matching` is the attachment that does not conflict with the request, if any.
+    /// Chooses the mode for a repeated hook, which already claims one of `records`. Returns `None`
+    /// if it claims none.
+    ///
+    /// `fitting_record` is the attachment that does not conflict with the request, if any.
     fn choose_mode_for_claimed_link<'r>(
         &self,
         position: usize,
         records: &'r [AttachmentRecord],
-        matching: Option<&AttachmentRecord>,
+        fitting_record: Option<&AttachmentRecord>,
     ) -> Option<AttachMode<'r>> {
         let hook = &self.record.hooks[position];
         for record in records.iter().filter(|record| self.owns_attachment(record)) {
@@ -301,9 +326,10 @@ impl LockedProjectHooks {
                 continue;
             };
 
-            // A repeated hook only adds settings, because later hooks may have given the hook's link
-            // access lists or more addresses.
-            let is_intact = !claim.stale && matching == Some(record);
+            // A repeated hook normally just adds settings, because later hooks may have given its
+            // link access lists or more addresses. It overwrites the link only if its claim is
+            // stale or the link no longer fits, and no other hook is up to date on that link.
+            let is_intact = !claim.stale && fitting_record == Some(record);
             if is_intact || self.has_fresh_claim_of_other_hook(position, record) {
                 return Some(AttachMode::Extend(record));
             }
@@ -319,16 +345,21 @@ impl LockedProjectHooks {
             .any(|claim| !claim.stale)
     }
 
-    /// Returns the existing link that a new or edited hook takes over. The candidates are, best
-    /// first: the `matching` link, a link on the request's segment that blocks the request, any
-    /// other link that blocks it, and an outdated link on that segment. The link's name must fit
-    /// the request.
+    /// Returns the existing link that a new or edited hook takes over. The link's name must fit the
+    /// request.
+    ///
+    /// The candidates are, best first:
+    ///
+    /// - `fitting_record`, which does not conflict with the request.
+    /// - A link on the request's layer 2 segment that blocks the request.
+    /// - Any other link that blocks the request.
+    /// - An outdated link on the request's segment, as when the user has changed only the address.
     fn find_link_to_overwrite<'r>(
         &self,
         position: usize,
         request_with_network: &AttachRequestWithNetwork,
         records: &'r [AttachmentRecord],
-        matching: Option<&'r AttachmentRecord>,
+        fitting_record: Option<&'r AttachmentRecord>,
     ) -> Option<&'r AttachmentRecord> {
         let request = &request_with_network.request;
         // A hook without `-i` does not take over a link to which the user gave a name of their own.
@@ -336,6 +367,7 @@ impl LockedProjectHooks {
             Some(name) => *name == record.owner.ifname,
             None => !has_custom_ifname(record),
         };
+        // A link that blocks the request may be taken over if it is outdated, or has no owner.
         let blocking = records.iter().filter(|record| {
             request_with_network.is_blocked_by(record)
                 && (self.is_attachment_outdated(position, record)
@@ -343,7 +375,7 @@ impl LockedProjectHooks {
         });
         // Do not take over a link with an `auto` address. The hook that created it may still run
         // later, and might not get the same address again.
-        let on_segment = records.iter().filter(|record| {
+        let outdated_on_segment = records.iter().filter(|record| {
             !record.auto
                 && request_with_network.shares_segment(record)
                 && self.is_attachment_outdated(position, record)
@@ -353,11 +385,11 @@ impl LockedProjectHooks {
             .clone()
             .filter(|record| request_with_network.shares_segment(record));
 
-        matching
+        fitting_record
             .into_iter()
             .chain(blocking_on_segment)
             .chain(blocking)
-            .chain(on_segment)
+            .chain(outdated_on_segment)
             .find(fits_name)
     }
 
@@ -406,14 +438,17 @@ impl LockedProjectHooks {
         owner: &AttachmentId,
         kept: &[AttachHook],
     ) {
-        let run = self.record.hooks[position].run.clone();
+        // A hook's `run` is the latest start of the container that runs the hooks, among those that
+        // included the hook. A hook that claims the interface expires if the current hook's run
+        // supersedes its own.
+        let current_run = self.record.hooks[position].run.clone();
         for hook in &mut self.record.hooks {
             let is_kept = hook
                 .as_attach()
                 .is_some_and(|attach_hook| kept.contains(attach_hook));
             if !is_kept
                 && hook.find_requested_link(owner).is_some()
-                && does_run_supersede(&run, &hook.run, &self.containers)
+                && does_run_supersede(&current_run, &hook.run, &self.containers)
             {
                 hook.links.retain(|link| !link.matches_attachment(owner));
                 hook.expired = true;
@@ -468,10 +503,10 @@ fn has_custom_ifname(record: &AttachmentRecord) -> bool {
 
 /// Copies the access lists and port security from another hook of the same link, so that the link
 /// is never unprotected between the two hooks.
-fn copy_security_options(request: &mut AttachRequest, other: AttachLinkOptions) {
-    request.inbound = other.inbound.or(request.inbound.take());
-    request.outbound = other.outbound.or(request.outbound.take());
-    if other.port_security && !request.no_port_security {
+fn copy_security_options(request: &mut AttachRequest, other_options: AttachLinkOptions) {
+    request.inbound = other_options.inbound.or(request.inbound.take());
+    request.outbound = other_options.outbound.or(request.outbound.take());
+    if other_options.port_security && !request.no_port_security {
         request.port_security = true;
     }
 }
@@ -485,7 +520,7 @@ fn restore_links_of_recreated_container(
     let registry = ctx.registry()?;
     // A record that names another container ID was made for the predecessor. Links of the engine's
     // own networks are left out.
-    let is_inherited = |record: &AttachmentRecord| {
+    let is_from_predecessor = |record: &AttachmentRecord| {
         record.container != resolved_target.container && record.engine_network.is_none()
     };
     let is_fatal = |kind| matches!(kind, ErrorKind::Interrupted(_) | ErrorKind::Unreachable);
@@ -493,7 +528,7 @@ fn restore_links_of_recreated_container(
     for record in registry
         .attachments_of_target(&resolved_target.target)?
         .into_iter()
-        .filter(is_inherited)
+        .filter(is_from_predecessor)
     {
         let id = ObjectId {
             kind: netpipe_reconcile::ObjectKind::Attachment,
@@ -508,11 +543,13 @@ fn restore_links_of_recreated_container(
         }
     }
 
+    // Read the records again, and leave out the links that could not be restored.
     let mut records = registry.attachments_of_target(&resolved_target.target)?;
-    records.retain(|record| !is_inherited(record));
+    records.retain(|record| !is_from_predecessor(record));
     Ok(records)
 }
 
+/// Runs the request like `attach --exact`, which removes the settings that the request omits.
 fn attach_with_exact_options(ctx: &Context, request: AttachRequest) -> Result<AttachOutcome> {
     let result = ExactObjectRequest::for_attachment(ctx, request, None)?.apply(ctx)?;
     result.attachment.ok_or_else(|| {

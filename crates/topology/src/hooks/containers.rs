@@ -37,6 +37,7 @@ pub(super) struct HookTargets {
 }
 
 impl HookTargets {
+    /// Selects every one of `replicas`, and rejects none.
     fn all_of(replicas: &[&ProjectContainer]) -> Self {
         Self {
             selected: replicas
@@ -60,9 +61,10 @@ fn container_target(container: &ProjectContainer) -> Target {
     Target::Container(container.name.clone())
 }
 
-/// Chooses the container for a hook that only one container can have: the container that has the
-/// hook now, or else the first replica. A one-off container is chosen only if it is running and the
-/// service has no regular container.
+/// Chooses the container for a hook that only one container can have: the one among `holders`,
+/// which has the setting now, or else the first replica.
+///
+/// A one-off container is chosen only if it is running and the service has no regular container.
 fn choose_replica_for_exclusive_hook<'c>(
     replicas: &[&'c ProjectContainer],
     holders: &[Target],
@@ -86,6 +88,7 @@ impl LockedProjectHooks {
     pub fn select_targets_and_trim_links(&mut self, position: usize) -> Result<HookTargets> {
         let hook = &self.record.hooks[position];
         let mut targets = HookTargets::default();
+        // A hook names a Compose service, a single target, or no target at all, like `network add`.
         let service = match hook.target() {
             Some(HookTarget::Service(service)) => service,
             Some(HookTarget::Single(target)) => {
@@ -102,21 +105,25 @@ impl LockedProjectHooks {
         );
         replicas.dedup_by_key(|container| container.name.clone());
 
+        // Every replica gets the hook, unless it has a setting that only one container can have.
         let Some(exclusive) = self.find_exclusive_resource(position)? else {
             return Ok(HookTargets::all_of(&replicas));
         };
-        let Some(owner) = choose_replica_for_exclusive_hook(&replicas, &exclusive.holders) else {
+        // No replica can be chosen if the service has none, or just stopped one-off containers.
+        let Some(chosen_replica) = choose_replica_for_exclusive_hook(&replicas, &exclusive.holders)
+        else {
             return Ok(HookTargets::all_of(&replicas));
         };
-        let resource = exclusive.description;
+        let setting = exclusive.description;
 
-        for other in replicas
+        // Each other running replica goes without the hook, which is reported.
+        for other_replica in replicas
             .iter()
-            .filter(|container| container.is_running && container.name != owner.name)
+            .filter(|container| container.is_running && container.name != chosen_replica.name)
         {
             let message = format!(
-                "`{}` is not attached, because `{}` has {resource} of service `{service}`",
-                other.name, owner.name
+                "`{}` is not attached, because `{}` has {setting} of service `{service}`",
+                other_replica.name, chosen_replica.name
             );
             targets.rejections.push(
                 Error::conflict(message)
@@ -124,7 +131,7 @@ impl LockedProjectHooks {
             );
         }
 
-        targets.selected.push(container_target(owner));
+        targets.selected.push(container_target(chosen_replica));
         self.record.hooks[position]
             .links
             .retain(|link| targets.selected.contains(&link.target));
@@ -142,11 +149,13 @@ impl LockedProjectHooks {
             return Ok(None);
         };
 
-        for (index, hook) in self.record.hooks.iter().enumerate() {
+        // Look through the current hook and the earlier ones for the same target. The first that is
+        // for the same link and has such a setting decides.
+        for (index, sibling) in self.record.hooks.iter().enumerate() {
             if !self.is_earlier_sibling(index, position) {
                 continue;
             }
-            let Some(attach_hook) = hook.as_attach() else {
+            let Some(attach_hook) = sibling.as_attach() else {
                 continue;
             };
 
@@ -154,7 +163,11 @@ impl LockedProjectHooks {
             let is_same_link =
                 args.link == current_args.link && args.options.vlan == current_args.options.vlan;
             if is_same_link && let Some(description) = describe_single_container_option(&args) {
-                let holders = hook.links.iter().map(|link| link.target.clone()).collect();
+                let holders = sibling
+                    .links
+                    .iter()
+                    .map(|link| link.target.clone())
+                    .collect();
                 return Ok(Some(ExclusiveResource {
                     description,
                     holders,
@@ -179,9 +192,11 @@ impl LockedProjectHooks {
             && hook.target() == current_hook.target()
     }
 
-    /// Returns whether a hook has yet to be applied to a target. Once the hook has been applied,
-    /// repairs restore the link at each start, and a change made by a command stays until the hook
-    /// runs again.
+    /// Returns whether a hook has yet to be applied to a target: its link there is stale, or the
+    /// container is new.
+    ///
+    /// Once the hook has been applied, repairs restore the link at each start, and a change made by
+    /// a command stays until the hook runs again.
     pub fn is_hook_pending_for(&self, position: usize, target: &Target) -> bool {
         let mut links = self.record.hooks[position].links.iter();
         links.any(|link| link.target == *target && link.stale)
@@ -192,6 +207,8 @@ impl LockedProjectHooks {
     /// applied.
     pub fn is_container_new_to_hook(&self, position: usize, target: &Target) -> bool {
         let mut links = self.record.hooks[position].links.iter();
+        // A link counts only if it was made for this very container ID. A container that was
+        // recreated under the same name is new.
         self.find_container(target).is_some_and(|container| {
             links.all(|link| {
                 link.target != *target || link.container.as_ref() != Some(&container.id)
@@ -200,22 +217,24 @@ impl LockedProjectHooks {
     }
 
     /// Applies a hook to one target. Returns `None` if there is nothing to apply it to, as for a
-    /// container of the project that is not running. Retries if the container's process has
-    /// changed, because `docker compose restart` may stop the container while the hook runs.
+    /// container of the project that is not running.
+    ///
+    /// Retries if the container's process has changed, because `docker compose restart` may stop
+    /// the container while the hook runs.
     pub fn apply_hook(
         &mut self,
         position: usize,
         target: &Target,
     ) -> Result<Option<AttachOrShapeOutcome>> {
         // A target outside the project is not watched for restarts, and gets a single attempt.
-        let Some(id) = self
+        let Some(container_id) = self
             .find_container(target)
             .map(|container| container.id.clone())
         else {
             return self.apply_hook_to_running_target(position, target);
         };
 
-        let mut pid = self.find_container_pid(&id)?;
+        let mut pid = self.find_container_pid(&container_id)?;
         while pid.is_some() {
             let result = self.apply_hook_to_running_target(position, target);
             if result.is_ok() {
@@ -223,7 +242,7 @@ impl LockedProjectHooks {
             }
 
             // If the container still has the same process, a restart did not cause the failure.
-            let current_pid = self.find_container_pid(&id)?;
+            let current_pid = self.find_container_pid(&container_id)?;
             if current_pid == pid {
                 return result;
             }
@@ -234,11 +253,11 @@ impl LockedProjectHooks {
 
     /// Returns the PID of a running container. Checks /proc too, because the engine learns of a
     /// process's exit a moment after the kernel.
-    fn find_container_pid(&self, id: &str) -> Result<Option<u32>> {
+    fn find_container_pid(&self, container_id: &str) -> Result<Option<u32>> {
         let pid = match self
             .ctx
             .connect_engine()?
-            .find_container(id, &self.ctx.interrupt)
+            .find_container(container_id, &self.ctx.interrupt)
         {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             container => container?.pid,
@@ -286,6 +305,7 @@ impl LockedProjectHooks {
             HookCommand::Host { .. } => return Ok(None),
         };
 
+        // Replace the hook's earlier link to this target, if any, by the fresh one.
         let links = &mut self.record.hooks[position].links;
         links.retain(|link| link.target != resolved_target.target);
         links.push(HookedInterface {
@@ -306,6 +326,8 @@ impl LockedProjectHooks {
         hook: &ShapeHook,
         target: &Target,
     ) -> Result<Option<IfName>> {
+        // Consider the links that are not the project's or that a current hook requests, and the
+        // veth pairs to other targets (`peer`).
         let is_declared = |record: &AttachmentRecord| {
             !self.owns_attachment(record)
                 || self
@@ -327,9 +349,13 @@ impl LockedProjectHooks {
         let Some(name) = &hook.ifname else {
             return match interfaces.as_slice() {
                 [only] => Ok(Some(only.owner.ifname.clone())),
+                // With no candidate or several, go by all of the target's interfaces. That fails
+                // unless there is exactly one.
                 _ => shape::require_only_ifname_of_target(&self.ctx, target).map(Some),
             };
         };
+
+        // With `-i`, the name must be among the candidates, if there are any.
         let has_name = interfaces.iter().any(|record| record.owner.ifname == *name);
         if !has_name && let Some(first) = interfaces.first() {
             return Err(Error::not_found(format!(

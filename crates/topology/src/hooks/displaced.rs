@@ -46,8 +46,10 @@ pub(super) enum HostObjectReplacedByHook {
 
 impl LockedProjectHooks {
     /// Removes the host object and the links that conflict with a request, if only outdated hooks
-    /// of this project use them. Returns the removed object, so that it can be restored. The caller
-    /// must hold [`acquire_hook_objects_file_lock`].
+    /// of this project use them.
+    ///
+    /// Returns the removed object, so that it can be restored. The caller must hold
+    /// [`acquire_hook_objects_file_lock`].
     pub fn remove_conflicting_object(
         &mut self,
         position: usize,
@@ -82,6 +84,9 @@ impl LockedProjectHooks {
     }
 
     /// Removes the NIC of an `attach` hook from the bridge that an outdated hook added it to.
+    ///
+    /// This is the counterpart of `remove_conflicting_object` for hooks that attach containers, and
+    /// takes the lock itself.
     pub fn remove_conflicting_bridge_port(
         &mut self,
         position: usize,
@@ -116,14 +121,16 @@ impl LockedProjectHooks {
         position: usize,
         displaced: HostObjectReplacedByHook,
     ) -> Result<Option<HostObjectReplacedByHook>> {
-        let object = displaced.to_object();
-        if list_objects_of_hooks(self.list_other_current_hooks(position)).contains(&object)
-            || !self.is_only_user(&object)?
+        let object_id = displaced.to_object();
+        if list_objects_of_hooks(self.list_other_current_hooks(position)).contains(&object_id)
+            || !self.is_only_user(&object_id)?
         {
             return Ok(None);
         }
 
-        if let HookHostObjectId::Network(name) = &object {
+        // A network can go only if all of its members, the attachments in it, are outdated too.
+        // `None` means that one of them is not.
+        if let HookHostObjectId::Network(name) = &object_id {
             let Some(members) = self.list_outdated_members(position, name)? else {
                 return Ok(None);
             };
@@ -132,8 +139,8 @@ impl LockedProjectHooks {
             }
         }
 
-        self.release_object(&object)?;
-        self.expire_other_hooks_for_object(position, &object);
+        self.release_object(&object_id)?;
+        self.expire_other_hooks_for_object(position, &object_id);
         Ok(Some(displaced))
     }
 }
@@ -163,6 +170,7 @@ impl HostObjectReplacedByHook {
                 Self::find_conflicting_network(registry, name, &request.spec)?
             }
             HostObjectRequest::Tunnel(spec) => Self::find_conflicting_tunnel(registry, spec)?,
+            // A `bridge port add` hook conflicts with the same NIC in another bridge.
             HostObjectRequest::Part(HookHostObjectId::Port { bridge, nic }) => {
                 Self::find_conflicting_port(ctx, |old| old.nic == *nic && old.bridge != *bridge)?
             }
@@ -198,12 +206,16 @@ impl HostObjectReplacedByHook {
         Ok(None)
     }
 
+    /// Returns a tunnel with another name whose packets the kernel could not tell from those of
+    /// `spec`.
     fn find_conflicting_tunnel(registry: Registry<'_>, spec: &TunnelSpec) -> Result<Option<Self>> {
         let mut tunnels = registry.tunnels()?.into_iter();
         let conflicting = tunnels.find(|old| old.name != spec.name && tunnels_conflict(old, spec));
         Ok(conflicting.map(|old| Self::Tunnel(old.into())))
     }
 
+    /// Returns the first of this host's recorded NIC ports for which `conflicts` is true. Skips
+    /// unreadable records.
     fn find_conflicting_port(
         ctx: &Context,
         conflicts: impl Fn(&NicPortRecord) -> bool,
@@ -230,6 +242,7 @@ impl HostObjectReplacedByHook {
         }
     }
 
+    /// Creates the displaced object again from its saved record.
     fn restore(self, ctx: &Context) -> Result<()> {
         // The hook may have failed because of a signal, which must not interrupt the restoration
         // too.
@@ -237,6 +250,7 @@ impl HostObjectReplacedByHook {
         match self {
             Self::Network(name, spec) => network::add(ctx, &name, *spec).map(drop),
             Self::Tunnel(old) => {
+                // Put the record back, and let a repair build the tunnel from it.
                 ctx.registry()?.insert_record(&*old)?;
                 repairs::reconcile_object_with_record(
                     ctx,
@@ -249,6 +263,7 @@ impl HostObjectReplacedByHook {
             }
             Self::Port(old) => {
                 let request = port::NicPortAddRequest {
+                    // `moved` is set if the bridge had taken over the NIC's addresses.
                     take_addresses: old.moved.is_some(),
                     bridge: old.bridge,
                     nic: old.nic,
@@ -262,6 +277,7 @@ impl HostObjectReplacedByHook {
                     subnet: old.subnet,
                     via: old.via,
                     metric: old.metric,
+                    // Name the route's link again only if the record has it pinned.
                     dev: old.pinned.then_some(old.dev),
                     firewall: old.firewall,
                 };
@@ -274,12 +290,12 @@ impl HostObjectReplacedByHook {
 /// Returns whether the kernel could not distinguish the packets of the old tunnel and the requested
 /// tunnel.
 fn tunnels_conflict(old: &TunnelRecord, spec: &TunnelSpec) -> bool {
-    let encap = spec.encap(None);
+    let new_encap = spec.encap(None);
     // The kernel picks a VXLAN tunnel by VNI and port alone, whichever host a packet comes from.
     let has_same_endpoints =
         spec.kind == TunnelKind::Vxlan || spec.remotes().any(|host| old.has_remote(host));
     has_same_endpoints
-        && old.encap.kind == encap.kind
-        && old.encap.id == encap.id
-        && old.encap.port == encap.port
+        && old.encap.kind == new_encap.kind
+        && old.encap.id == new_encap.id
+        && old.encap.port == new_encap.port
 }

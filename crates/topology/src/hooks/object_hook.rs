@@ -27,14 +27,19 @@ use netpipe_spec::{IfName, NetworkName, NetworkRequest, TunnelSpec};
 use netpipe_tenants::object_claims::{NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser};
 
 impl LockedProjectHooks {
-    /// Records which of a hook's objects the project must release later: the objects that the hook
-    /// will create, and the objects that it shares with another project's hooks.
+    /// Adds a hook's objects to `self.record.objects`, the list of what the project must release
+    /// later.
+    ///
+    /// - A network, bridge or tunnel: tracked.
+    /// - A part that does not exist yet, and that the hook will create: tracked.
+    /// - A part that another project tracks too: tracked, because the projects share it.
+    /// - A part that exists, but that no other project tracks, as after a plain command: left to
+    ///   whoever added it.
     pub fn track_objects_as_owned(&mut self, objects: &[HookHostObjectId]) -> Result<()> {
         let other_projects = self.list_other_projects()?;
         let tracked_by_others =
             Vec::from_iter(other_projects.into_iter().flat_map(|record| record.objects));
 
-        // A part that already exists, but that no other project tracks, is left to whoever added it.
         let existing_parts = filter_existing_on_host(&self.ctx, &list_parts(objects))?;
         let added_by_commands = subtract_objects(&existing_parts, &tracked_by_others);
         let to_track = subtract_objects(objects, &added_by_commands);
@@ -61,7 +66,10 @@ impl LockedProjectHooks {
         command(&self.ctx)
     }
 
-    /// Runs the command of a new or edited hook, after removing any conflicting outdated object.
+    /// Runs the command of a new or edited hook, after removing any conflicting outdated object,
+    /// and giving the hook's subject exactly the new settings.
+    ///
+    /// On failure, the removed object is restored.
     pub fn run_new_or_edited_hook(
         &mut self,
         position: usize,
@@ -74,15 +82,16 @@ impl LockedProjectHooks {
         result.map_err(|error| restore_host_object_after_hook_error(&self.ctx, displaced, error))
     }
 
-    /// Gives an existing object exactly the settings of the request, if only this project uses the
-    /// object. Does nothing if another current hook defines the object too, because the request
-    /// then only adds to it.
+    /// Gives an existing object exactly the settings of the request, and expires the hooks that
+    /// defined it so far.
     fn apply_edited_object_settings(
         &mut self,
         position: usize,
         request: HostObjectRequest,
     ) -> Result<()> {
         let subject = request.list_objects().swap_remove(0);
+        // Leave the object as it is if another current hook defines it too, because the request
+        // then only adds to it. Also skip a part, and an object that others use.
         if self.is_defined_by_other_hook(position, &subject)
             || matches!(request, HostObjectRequest::Part(_))
             || !self.may_change_object(&subject)?
@@ -92,18 +101,20 @@ impl LockedProjectHooks {
 
         let replaced_objects = self.expire_other_hooks_for_object(position, &subject);
         match request {
-            HostObjectRequest::Network(name, mut request) => {
-                // Each expired hook has contributed its network to `replaced_objects`. If a second hook
-                // sets the network's access lists, keep the current lists, so that they do not lapse until
+            HostObjectRequest::Network(name, mut network_request) => {
+                // Each expired hook has contributed its network to `replaced_objects`, so more than
+                // one entry means that the network had several hooks. A second hook may set the
+                // network's access lists. Keep the current lists, so that they do not lapse until
                 // that hook runs.
                 let had_several_hooks = replaced_objects.len() > 1;
                 if let Some(current) = self.ctx.registry()?.network(&name)?
                     && had_several_hooks
                 {
-                    request.spec.inbound = request.spec.inbound.or(current.inbound);
-                    request.spec.outbound = request.spec.outbound.or(current.outbound);
+                    network_request.spec.inbound = network_request.spec.inbound.or(current.inbound);
+                    network_request.spec.outbound =
+                        network_request.spec.outbound.or(current.outbound);
                 }
-                self.change_network(position, &name, &request)
+                self.change_network(position, &name, &network_request)
             }
             HostObjectRequest::Bridge(item) => ExactObjectRequest::for_bridge(&self.ctx, *item)?
                 .apply(&self.ctx)
@@ -113,14 +124,17 @@ impl LockedProjectHooks {
         }
     }
 
+    /// Returns whether another current hook has `subject` as its subject too.
     fn is_defined_by_other_hook(&self, position: usize, subject: &HookHostObjectId) -> bool {
         self.list_other_current_hooks(position)
             .any(|hook| hook.objects().first() == Some(subject))
     }
 
-    /// Changes a tunnel to match `spec`. It keeps its other peers and VLANs, except those among the
-    /// `replaced_objects` of expired hooks that this project tracks and no project's hook still names.
+    /// Changes a tunnel to match `spec`, but keeps the peers and VLANs that `spec` does not
+    /// mention, unless only expired hooks wanted them.
     fn change_tunnel(&self, spec: TunnelSpec, replaced_objects: &[HookHostObjectId]) -> Result<()> {
+        // Of the expired hooks' objects, drop those that no remaining hook of this project names,
+        // that this project tracks, and that no other project's hook names.
         let no_longer_named =
             subtract_objects(replaced_objects, &list_objects_of_hooks(&self.record.hooks));
         let tracked = intersect_objects(&no_longer_named, &self.record.objects);
@@ -149,11 +163,13 @@ impl LockedProjectHooks {
                 .apply(ctx)
                 .map(drop)
         };
+        // Try the change as it is. Only a conflict leads to a second attempt.
         let conflict = match apply_change() {
             Err(error) if error.kind() == ErrorKind::Conflict => error,
             result => return result,
         };
 
+        // Detaching can help only if the network has members, and all of them are outdated.
         let members = self.list_outdated_members(position, name)?;
         let Some(members) = members.filter(|members| !members.is_empty()) else {
             return Err(conflict);
@@ -180,6 +196,8 @@ impl LockedProjectHooks {
         });
         let members = Vec::from_iter(records.into_iter().map(|record| record.owner));
 
+        // The network's addresses also show its other attachments, such as those of other projects
+        // or hosts.
         let addresses = self.ctx.registry()?.used_addresses(Some(name))?;
         let mut owners = addresses
             .iter()
@@ -189,8 +207,10 @@ impl LockedProjectHooks {
             .then_some(members))
     }
 
-    /// Returns whether this project's hooks may change an object. A network is shared by all hosts,
-    /// so the same project on another host does not count as another user.
+    /// Returns whether this project's hooks may change an object, because nobody else uses it.
+    ///
+    /// A network is shared by all hosts, so the same project on another host does not count as
+    /// another user.
     fn may_change_object(&self, subject: &HookHostObjectId) -> Result<bool> {
         let HookHostObjectId::Network(name) = subject else {
             return self.is_only_user(subject);
@@ -199,8 +219,8 @@ impl LockedProjectHooks {
         let users = ObjectUsageReader::new(&self.ctx)
             .read_usage(&NetworkBridgeOrTunnelName::Network(name.clone()))?
             .users();
-        let is_project = |user: &ObjectUser| matches!(user, ObjectUser::Topology(name) if self.is_same_project(name));
-        Ok(users.contains(&self.as_object_user()) && users.iter().all(is_project))
+        let is_this_project = |user: &ObjectUser| matches!(user, ObjectUser::Topology(name) if self.is_same_project(name));
+        Ok(users.contains(&self.as_object_user()) && users.iter().all(is_this_project))
     }
 
     /// Marks the other hooks that define the object `subject` as expired, and returns all objects
@@ -233,6 +253,8 @@ impl LockedProjectHooks {
             return Ok(());
         }
 
+        // Keep the kind of bridge, its datapath and its VLAN filtering. Clear its addresses, MTU,
+        // MAC, STP and ports.
         let item = BridgeItem {
             position: FilePosition::default(),
             name: name.clone(),
@@ -259,6 +281,8 @@ fn with_existing_peers_and_vlans(
     dropped: &[HookHostObjectId],
 ) -> Option<TunnelSpec> {
     let mut extended = spec.clone();
+    // Each remote host of the tunnel stays as a peer, unless it is dropped or the request lists it
+    // already.
     for address in record.remotes().filter(|address| !address.is_multicast()) {
         let peer = HookHostObjectId::Peer {
             tunnel: spec.name.clone(),

@@ -6,11 +6,16 @@
 //! unless somebody else needs it. Suppose that the projects `shop` and `blog` both add VLAN 10 to
 //! the tunnel `wan`. If `shop` drops its hook, the VLAN has to stay for `blog`.
 //!
-//! There are two ways to know that. Networks, bridges and tunnels list their users in their own
-//! records, so the project just gives up its claim. All other objects are called *parts*, and have
-//! no such list. For a part, the hook records of all other projects are searched. And if a plain
-//! command asks for the same part, `exempt_objects_from_hook_cleanup` makes the projects forget
-//! that they own it.
+//! How netpipe knows that depends on the kind of object:
+//!
+//! - A network, bridge or tunnel, called a *whole object* here, lists its users in its own record.
+//!   The project just gives up its claim.
+//! - Any other object is a *part*, and has no such list. The hook records of all other projects are
+//!   searched for it.
+//!
+//! A project *tracks* the objects that it must release, in `self.record.objects`. If a plain
+//! command asks for a tracked part too, `exempt_objects_from_hook_cleanup` makes the projects
+//! forget that part. Start at `LockedProjectHooks::release_object`.
 
 use std::net::IpAddr;
 use std::slice::from_ref;
@@ -117,6 +122,7 @@ fn read_port_vlans(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<Vlan
     let mut ids = vlan::read_recorded_edits_of_port(ctx, bridge, port)?
         .added
         .all_vlans();
+    // `None` lists the VLANs of all bridges.
     for listed in vlan::list(ctx, None)? {
         if listed.bridge.name == bridge.as_str() && listed.member.name == port.as_str() {
             ids.insert_all(&listed.member.vlans.all_vlans());
@@ -136,6 +142,7 @@ pub fn exempt_objects_from_hook_cleanup(
         return Ok(());
     }
 
+    // Make each project that tracks one of the parts forget it. Unreadable records are skipped.
     for record in ctx.registry()?.list_hooks()?.into_iter().flatten() {
         if !intersect_objects(&record.objects, &parts).is_empty() {
             let mut project = LockedProjectHooks::lock_and_load(ctx, &record.project)?;
@@ -182,6 +189,7 @@ impl LockedProjectHooks {
                 .read_usage(&whole_object)?
                 .users()
                 == [self.as_object_user()]),
+            // A part must be tracked by this project, and be named by no other project's hooks.
             None => Ok(self.record.objects.contains(object)
                 && !self.filter_unshared(from_ref(object))?.is_empty()),
         }
@@ -198,6 +206,7 @@ impl LockedProjectHooks {
                     .read_usage(&whole_object)?
                     .users()
                     .contains(&self.as_object_user()),
+                // A part has no list of users, so it counts as used while it exists.
                 None => true,
             };
             if is_still_used {
@@ -205,6 +214,7 @@ impl LockedProjectHooks {
             }
         }
 
+        // Keep the hooks for containers, and those that still name a tracked object.
         self.record.hooks.retain(|hook| {
             let is_for_containers = hook.target().is_some();
             is_for_containers || !intersect_objects(hook.objects(), &still_used).is_empty()
@@ -230,6 +240,7 @@ impl LockedProjectHooks {
         }
     }
 
+    /// Gives up the project's claim on a whole object. Returns whether that has removed the object.
     fn release_network_bridge_or_tunnel(&self, object: &NetworkBridgeOrTunnelName) -> Result<bool> {
         let user = self.as_object_user();
         let _lock = object_claims::lock_all_claims_on_host(&self.ctx)?;
@@ -240,7 +251,7 @@ impl LockedProjectHooks {
         }
 
         let is_creator = usage.recorded.owner.as_ref() == Some(&self.record.topology);
-        // The network is about to be deleted. That is refused while there are stray links in it,
+        // If the release would delete a network, refuse that while the network has stray links,
         // which no record accounts for.
         if let NetworkBridgeOrTunnelName::Network(name) = object
             && usage.is_removed_when_released_by(&user, is_creator)
@@ -267,6 +278,8 @@ fn remove_part(ctx: &Context, part: HookHostObjectId) -> Result<bool> {
             netpipe_tenants::guarded_host_tunnel::delete_peer(ctx, &tunnel, address)
         }
         HookHostObjectId::Vlans { bridge, port, ids } => {
+            // The port may be a tunnel, whose VLANs a Docker network or a Compose provider may
+            // need.
             if is_tunnel_used_by_engine(ctx, &port)? {
                 return Ok(false);
             }
@@ -286,8 +299,11 @@ fn is_only_remote(ctx: &Context, tunnel: &IfName, address: IpAddr) -> Result<boo
     )
 }
 
-/// Returns whether a Compose provider or a Docker network uses the tunnel. Their records do not say
-/// which peers and VLANs they need, so no peer or VLAN of such a tunnel may be removed.
+/// Returns whether the tunnel has a user other than commands and topologies, such as a Compose
+/// provider or a Docker network.
+///
+/// Their records do not say which peers and VLANs they need, so no peer or VLAN of such a tunnel
+/// may be removed.
 fn is_tunnel_used_by_engine(ctx: &Context, tunnel: &IfName) -> Result<bool> {
     let users = ObjectUsageReader::new(ctx)
         .read_usage(&NetworkBridgeOrTunnelName::Tunnel(tunnel.clone()))?
@@ -297,8 +313,10 @@ fn is_tunnel_used_by_engine(ctx: &Context, tunnel: &IfName) -> Result<bool> {
         .any(|user| !matches!(user, ObjectUser::Command | ObjectUser::Topology(_))))
 }
 
-/// Removes VLANs from a port. If the port loses its PVID and is still an untagged member of the
-/// default VLAN, the default VLAN becomes its PVID again.
+/// Removes VLANs from a port.
+///
+/// If the port loses its PVID, the VLAN for its untagged frames, and is still an untagged member of
+/// the default VLAN, then the default VLAN becomes its PVID again.
 fn remove_port_vlans(ctx: &Context, bridge: &IfName, port: &IfName, ids: &VlanSet) -> Result<()> {
     let mut edits: VlanEdits = vlan::read_recorded_edits_of_port(ctx, bridge, port)?;
     let loses_pvid = edits.added.pvid.is_some_and(|id| ids.contains(id));

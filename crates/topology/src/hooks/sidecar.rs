@@ -13,8 +13,14 @@
 //! `finish_run_and_prune` then *prunes*: it undoes the earlier hooks that the run has not repeated.
 //! The record's flag `prunes` says that this is due.
 //!
-//! Hooks can also be missing because `up` was interrupted, or because `docker restart` runs none.
-//! Much of this file is about not pruning in those cases.
+//! Hooks can also be missing for other reasons, so `wait_for_last_hook` tells these cases apart:
+//!
+//! - All hooks have run, or the user has deleted them all: prune.
+//! - Fewer hooks have run than the Compose file declares, as when `up` was interrupted: fail.
+//! - A hook has failed: fail.
+//! - No hook has run, but some did at an earlier start of this container, as with `docker restart`:
+//!   do not prune.
+//! - The sidecar is a one-off container from `docker compose run`: do not prune.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -115,12 +121,13 @@ impl OwnComposeSidecarContext {
             HookTarget::Single(_) => None,
         });
 
-        let declared = self
+        let declared_services = self
             .declared_hook_counts
             .0
             .keys()
             .chain(&self.sidecar.dependencies);
-        for name in declared.chain(hook_services) {
+        // Add the services that have no container, each with an empty list.
+        for name in declared_services.chain(hook_services) {
             services.entry(name.to_string()).or_default();
         }
         Ok(services)
@@ -171,6 +178,8 @@ impl OwnComposeSidecarContext {
         Ok(())
     }
 
+    /// Locks and loads the project's record, notes the engine's socket and the boot ID in it, and
+    /// lists the project's containers.
     fn lock_project(&self, ctx: &Context) -> Result<LockedProjectHooks> {
         let mut project = LockedProjectHooks::lock_and_load(ctx, &self.sidecar.project)?;
         project.record.engine = ctx.connect_engine()?.socket_path_on_host();
@@ -179,15 +188,23 @@ impl OwnComposeSidecarContext {
         Ok(project)
     }
 
+    /// Locks the project, and adds the hook to its record as part of the current run. The record is
+    /// not saved yet.
     fn lock_project_and_add_hook(
         &self,
         ctx: &Context,
         request: HookCommand,
     ) -> Result<HookInProgress> {
         let mut project = self.lock_project(ctx)?;
-        let before = project.record.clone();
-        let run = current_or_next_sidecar_run(&before.hooks, &self.sidecar);
-        if before.hooks.iter().filter(|hook| hook.run == run).count() >= MAX_HOOKS {
+        let record_before = project.record.clone();
+        let run = current_or_next_sidecar_run(&record_before.hooks, &self.sidecar);
+        if record_before
+            .hooks
+            .iter()
+            .filter(|hook| hook.run == run)
+            .count()
+            >= MAX_HOOKS
+        {
             return Err(
                 Error::usage(format!("a sidecar can have at most {MAX_HOOKS} hooks"))
                     .with_hint("use a topology file: netpipe apply"),
@@ -202,7 +219,7 @@ impl OwnComposeSidecarContext {
         } = upsert_hook_in_list(&mut project.record.hooks, &run, request);
         Ok(HookInProgress {
             project,
-            before,
+            before: record_before,
             position,
             is_repeat,
         })
@@ -233,7 +250,10 @@ impl OwnComposeSidecarContext {
             })
     }
 
-    /// Records a hook that adds objects to the host, and runs its `command`.
+    /// Records a hook that adds objects to the host, such as `network add`, and runs its `command`.
+    ///
+    /// `hook` is the form in which the hook is recorded, and `request` describes the objects that
+    /// it adds.
     pub fn apply_and_record_object_hook(
         &self,
         ctx: &Context,
@@ -251,6 +271,8 @@ impl OwnComposeSidecarContext {
 
         project.save_ownership_without_new_hook(request, &before)?;
 
+        // A hook that was in effect already just runs again. A new or edited one may have to change
+        // or replace an existing object first.
         let result = if is_repeat {
             project.run_hook_command(request, command)
         } else {
@@ -287,6 +309,8 @@ impl OwnComposeSidecarContext {
             return Ok(false);
         }
 
+        // The callback leaves a file in the sidecar as soon as a hook has run, so that a later
+        // start of the same container can tell.
         let marker_path = path_into_own_container_root(Path::new(HOOKS_RAN_MARKER_FILE));
         let create_marker = || drop(std::fs::File::create(&marker_path));
         match ctx.connect_engine()?.wait_for_compose_hooks(
@@ -303,6 +327,8 @@ impl OwnComposeSidecarContext {
             SidecarHooksOutcome::NoneRan if marker_path.exists() => Ok(false),
             // The sidecar was recreated with an unchanged definition, by a tool that runs no hooks.
             SidecarHooksOutcome::NoneRan if self.is_config_hash_recorded(ctx)? => Ok(true),
+            // No hook has run in a new sidecar with another definition. The user has deleted all
+            // hooks, unless the Compose files still declare some.
             SidecarHooksOutcome::NoneRan => self.check_all_hooks_ran(0).map(|()| true),
             // Use a usage error: its exit code lets `status` distinguish a failed hook from an
             // engine that has stopped.
@@ -326,13 +352,13 @@ impl OwnComposeSidecarContext {
     /// Fails if fewer hooks ran than the Compose files declare. An interrupted `up` leaves no other
     /// trace, and its remaining hooks must not be treated as removed.
     fn check_all_hooks_ran(&self, hooks_run: usize) -> Result<()> {
-        let declared = self
+        let declared_count = self
             .declared_hook_counts
             .0
             .get(&self.sidecar.service)
             .copied()
             .unwrap_or(0);
-        if hooks_run < declared {
+        if hooks_run < declared_count {
             let files = Vec::from_iter(
                 self.sidecar
                     .files
@@ -340,7 +366,7 @@ impl OwnComposeSidecarContext {
                     .map(|path| escape_and_truncate(&path.to_string_lossy())),
             );
             return Err(Error::usage(format!(
-                "Compose has run only {hooks_run} of the {declared} hooks in {}",
+                "Compose has run only {hooks_run} of the {declared_count} hooks in {}",
                 files.join(", ")
             ))
             .with_hint("run `docker compose up` again")
@@ -379,6 +405,7 @@ impl LockedProjectHooks {
         request: &HostObjectRequest,
         before: &ProjectHooksRecord,
     ) -> Result<()> {
+        // Swap the earlier hooks in for the save, and the list with the new hook back afterwards.
         let hooks_with_new = std::mem::replace(&mut self.record.hooks, before.hooks.clone());
         self.track_objects_as_owned(&request.list_objects())?;
         self.save()?;
@@ -399,23 +426,25 @@ impl LockedProjectHooks {
     /// was done to each.
     fn apply_hook_to_all_targets(&mut self, position: usize) -> Result<Vec<AttachOrShapeOutcome>> {
         let targets = self.select_targets_and_trim_links(position)?;
-        let mut effects = Vec::new();
+        let mut outcomes = Vec::new();
         for target in &targets.selected {
             match self.apply_hook(position, target)? {
-                Some(effect) => effects.push(effect),
+                Some(outcome) => outcomes.push(outcome),
                 None => self.keep_link_of_stopped_container(position, target)?,
             }
         }
-        if effects.is_empty() {
+        if outcomes.is_empty() {
             self.check_agent_can_attach_later(position)?;
         }
         self.save()?;
 
+        // The replicas that could not get the hook, such as a second one for a static address,
+        // cause only warnings.
         for error in targets.rejections {
             self.ctx
                 .warn(format!("{error}; {}", error.hints().join("; ")));
         }
-        Ok(effects)
+        Ok(outcomes)
     }
 
     /// Checks that an `attach` hook without a running container is valid, and that an agent is
@@ -424,6 +453,7 @@ impl LockedProjectHooks {
         let HookCommand::Attach(hook) = &self.record.hooks[position].request else {
             return Ok(());
         };
+        // Build the request just to validate it. The service's name stands in for a container.
         let target = match &hook.target {
             HookTarget::Service(name) => Target::Container(name.to_string()),
             HookTarget::Single(target) => target.clone(),
@@ -463,6 +493,8 @@ impl LockedProjectHooks {
 
     /// Rolls back the hook at `position`, by applying the earlier hooks again to the interfaces
     /// that the failed hook changed.
+    ///
+    /// `before` is the project's record without the failed hook.
     fn roll_back(&mut self, before: ProjectHooksRecord, position: usize) -> Result<()> {
         // The hook may have failed because of Ctrl-C or SIGTERM, which must not abort the rollback
         // as well.
@@ -470,6 +502,7 @@ impl LockedProjectHooks {
         let mut failed_record = std::mem::replace(&mut self.record, before);
         let failed_hook = failed_record.hooks.swap_remove(position);
 
+        // Take a failed `shape` hook's shaping off its links, and count those links as changed.
         if matches!(failed_hook.request, HookCommand::Shape(_)) {
             for link in &failed_hook.links {
                 self.remove_traffic_shaping(link, &self.record.hooks)?;
@@ -477,11 +510,14 @@ impl LockedProjectHooks {
                     .push(self.ctx.attachment_id(&link.target, &link.ifname));
             }
         }
+        // `touched` has the attachments that the hook has created, changed or detached. Without
+        // any, restoring the record is enough.
         if self.touched.is_empty() {
             return self.save();
         }
 
-        // Detach the links that the hook created, and apply the earlier hooks to the others.
+        // Detach the links that the hook created. Mark all touched links as stale, which makes the
+        // earlier hooks apply to them again.
         for owner in std::mem::take(&mut self.created) {
             detach_and_update_neighbour_mtus(&self.ctx, &owner)?;
         }

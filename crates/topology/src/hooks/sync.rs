@@ -6,11 +6,17 @@
 //! hooks, and its daemon, the *agent*, comes here whenever one of the project's containers starts,
 //! stops or is removed.
 //!
-//! The public functions all lead to `LockedProjectHooks::sync`, which handles three situations. If
-//! `web` has a new container, the hooks are applied to it. If the user has deleted or edited a
-//! hook, the old one is *expired*, and is undone once the record's flag `prunes` says that the last
-//! run has finished. And after `docker compose down`, the containers are detached, which frees
-//! their addresses, while tunnels and bridges that hooks have added stay.
+//! The entry points, such as `reconcile_compose_project_hooks`, all lead to
+//! `LockedProjectHooks::sync`. It handles three situations, in this order:
+//!
+//! - After `docker compose down`, the containers are detached, which frees their addresses. Tunnels
+//!   and bridges that hooks have added stay.
+//! - If the user has deleted or edited a hook, the old one is *expired*. It is undone once the
+//!   record's flag `prunes` says that the last run has finished.
+//! - If `web` has a new container, the hooks are applied to it.
+//!
+//! Each hook lists the interfaces to which it has been applied in its `links`. The project's record
+//! also *tracks* the host's objects, such as bridges, that it must release.
 
 use std::slice::from_ref;
 
@@ -38,6 +44,71 @@ pub struct SyncReport {
     pub errors: Vec<Error>,
 }
 
+/// Makes the host match one project's record. A failure for one container is added to the report,
+/// and the work continues.
+pub fn reconcile_compose_project_hooks(ctx: &Context, name: &ComposeName) -> Result<SyncReport> {
+    let mut report = SyncReport::default();
+    if let Some(mut project) = lock_and_load_project(ctx, name)? {
+        project.sync(&mut report)?;
+    }
+    Ok(report)
+}
+
+/// Runs [`reconcile_compose_project_hooks`] for all projects on this host.
+pub fn apply_hooks_of_all_compose_projects(ctx: &Context) -> Result<SyncReport> {
+    for_each_locked_project(ctx, LockedProjectHooks::sync)
+}
+
+/// Works like [`apply_hooks_of_all_compose_projects`], but only for the projects that have no
+/// containers, as after `docker compose down`.
+pub fn clean_up_removed_projects(ctx: &Context) -> Result<SyncReport> {
+    for_each_locked_project(ctx, |project, report| {
+        if project.containers.is_empty() {
+            project.sync(report)
+        } else {
+            Ok(())
+        }
+    })
+}
+
+/// Calls `visit` for each recorded project, under that project's lock. One project's error goes
+/// into the report, and does not stop the others.
+fn for_each_locked_project(
+    ctx: &Context,
+    visit: impl Fn(&mut LockedProjectHooks, &mut SyncReport) -> Result<()>,
+) -> Result<SyncReport> {
+    let mut report = SyncReport::default();
+    for record in ctx.registry()?.list_hooks()? {
+        let result = match record.and_then(|record| lock_and_load_project(ctx, &record.project)) {
+            Ok(Some(mut project)) => visit(&mut project, &mut report),
+            // Skip a project whose engine is down: its attachments report that error themselves.
+            Err(error) if error.kind() == ErrorKind::Unreachable => Ok(()),
+            // The project's record has gone meanwhile, or cannot be loaded.
+            other => other.map(drop),
+        };
+        ctx.interrupt.fail_if_interrupted()?;
+        if let Err(error) = result {
+            report.errors.push(error);
+        }
+    }
+    Ok(report)
+}
+
+/// Locks a recorded project, and lists its containers from the engine in its record. Returns `None`
+/// if the project has no record.
+fn lock_and_load_project(ctx: &Context, name: &ComposeName) -> Result<Option<LockedProjectHooks>> {
+    let mut project = LockedProjectHooks::lock_and_load(ctx, name)?;
+    if !project.is_stored() {
+        return Ok(None);
+    }
+    project.ctx.engine = Some(format!(
+        "unix://{}",
+        ctx.resolve_engine_socket(&project.record.engine)
+    ));
+    project.refresh_containers()?;
+    Ok(Some(project))
+}
+
 impl LockedProjectHooks {
     /// Cleans up if the project was taken down or has no containers, undoes the expired hooks if
     /// the last run has finished, applies the pending hooks, and saves the record.
@@ -46,9 +117,13 @@ impl LockedProjectHooks {
         if was_taken_down {
             self.detach_containers(report)?;
         }
+        // A project without containers need not have been taken down, so nothing is detached for
+        // that alone. But the hooks that have no links left can go.
         if was_taken_down || self.containers.is_empty() {
             self.remove_unused_hooks(report)?;
         }
+        // A failure to undo old hooks is reported, and does not keep new containers from getting
+        // theirs.
         if self.record.prunes
             && let Err(error) = self.undo_expired_hooks(report)
         {
@@ -60,9 +135,10 @@ impl LockedProjectHooks {
         self.save()
     }
 
-    /// Applies each hook to the running containers that it has not been applied to yet. As in
-    /// Compose, a container gets no further new hooks after a failure, because the failed hook may
-    /// have set the access lists for the next hook's link.
+    /// Applies each hook to the running containers that it has not been applied to yet.
+    ///
+    /// As in Compose, a container gets no further new hooks after a failure, because the failed
+    /// hook may have set the access lists for the next hook's link.
     pub fn apply_pending_hooks(&mut self, report: &mut SyncReport) -> Result<()> {
         let mut failed_targets = Vec::new();
         for position in 0..self.record.hooks.len() {
@@ -129,14 +205,16 @@ impl LockedProjectHooks {
         self.detach_unrequested_attachments(report)?;
         self.release_unreferenced_objects(report)?;
 
-        let (expired, valid): (Vec<_>, Vec<_>) = self
+        // What stays may still have settings from an expired hook, such as a bridge's address or a
+        // link's traffic shaping.
+        let (expired_hooks, remaining_hooks): (Vec<_>, Vec<_>) = self
             .record
             .hooks
             .iter()
             .cloned()
             .partition(|hook| hook.expired);
-        for hook in &expired {
-            self.remove_settings_of_hook(hook, &valid)?;
+        for hook in &expired_hooks {
+            self.remove_settings_of_hook(hook, &remaining_hooks)?;
         }
 
         self.record.hooks.retain(|hook| !hook.expired);
@@ -159,22 +237,25 @@ impl LockedProjectHooks {
         Ok(())
     }
 
-    /// Removes the settings of an `expired` hook from the bridge and the links that stay.
+    /// Removes the settings of `expired_hook` from the bridge and the links that stay.
     fn remove_settings_of_hook(
         &mut self,
-        expired: &RecordedHook,
-        valid: &[RecordedHook],
+        expired_hook: &RecordedHook,
+        remaining_hooks: &[RecordedHook],
     ) -> Result<()> {
-        // A hook's first object is the one that it defines.
-        let subject = expired.objects().first();
-        let is_still_defined = valid.iter().any(|other| other.objects().first() == subject);
+        // A hook's first object is the one that it defines. If that is a bridge, and no remaining
+        // hook defines the bridge, reset its settings.
+        let subject = expired_hook.objects().first();
+        let is_still_defined = remaining_hooks
+            .iter()
+            .any(|other| other.objects().first() == subject);
         if !is_still_defined && let Some(HookHostObjectId::Bridge(name)) = subject {
             self.reset_bridge_settings(name)?;
         }
 
-        for link in &expired.links {
-            match expired.request {
-                HookCommand::Shape(_) => self.remove_traffic_shaping(link, valid)?,
+        for link in &expired_hook.links {
+            match expired_hook.request {
+                HookCommand::Shape(_) => self.remove_traffic_shaping(link, remaining_hooks)?,
                 // An interface that stays may still have settings from the expired hook. Marking it
                 // as stale has the remaining hooks applied to it again.
                 _ => self.mark_link_stale(&self.ctx.attachment_id(&link.target, &link.ifname)),
@@ -206,6 +287,8 @@ impl LockedProjectHooks {
                 Ok(true) => report
                     .changes
                     .push(format!("removed: {}", describe_object(&object))),
+                // `false` means that the object was not removed, for example because others use it.
+                // The project stops tracking it all the same.
                 Ok(false) => {}
             }
             self.record.objects = subtract_objects(&self.record.objects, from_ref(&object));
@@ -213,14 +296,14 @@ impl LockedProjectHooks {
         Ok(())
     }
 
-    /// Clears an interface's traffic shaping, unless one of the `valid` hooks still shapes it.
+    /// Clears an interface's traffic shaping, unless one of `remaining_hooks` still shapes it.
     pub fn remove_traffic_shaping(
         &self,
         link: &HookedInterface,
-        valid: &[RecordedHook],
+        remaining_hooks: &[RecordedHook],
     ) -> Result<()> {
         let owner = self.ctx.attachment_id(&link.target, &link.ifname);
-        let is_still_shaped = valid
+        let is_still_shaped = remaining_hooks
             .iter()
             .filter(|hook| matches!(hook.request, HookCommand::Shape(_)))
             .flat_map(|hook| &hook.links)
@@ -229,6 +312,8 @@ impl LockedProjectHooks {
             return Ok(());
         }
 
+        // The first `None` means not to wait for the container, and the second one clears the
+        // shaping.
         match self.ctx.resolve_target(&link.target, None) {
             Ok(_) => {
                 shape::set_or_clear_shaping(&self.ctx, &link.target, &link.ifname, None).map(drop)
@@ -278,7 +363,7 @@ impl LockedProjectHooks {
     /// period of netpipe's agent applies. So does any case in which the engine cannot be asked.
     fn was_taken_down(&self) -> bool {
         let hooks = &self.record.hooks;
-        let Some(run) = hooks
+        let Some(latest_run) = hooks
             .iter()
             .map(|hook| &hook.run)
             .max_by_key(|run| run.number)
@@ -287,20 +372,21 @@ impl LockedProjectHooks {
         };
         // The project is not down while a container of the sidecar's service, or one that a hook
         // has attached, still exists: an updater tool may have replaced all the other containers.
-        let continues_run = |container: &ProjectContainer| {
+        let keeps_project_up = |container: &ProjectContainer| {
             let mut links = hooks.iter().flat_map(|hook| &hook.links);
-            container.service == run.service
+            container.service == latest_run.service
                 || links.any(|link| link.container.as_ref() == Some(&container.id))
         };
-        if self.containers.iter().any(continues_run) {
+        if self.containers.iter().any(keeps_project_up) {
             return false;
         }
 
+        // Ask the engine about the sidecar's container of the latest run.
         let ctx = &self.ctx;
         let result = ctx.connect_engine().and_then(|mut engine| {
             engine.was_project_taken_down(
                 &self.record.project,
-                &run.container,
+                &latest_run.container,
                 &self.containers,
                 &ctx.interrupt,
             )
@@ -318,6 +404,7 @@ impl LockedProjectHooks {
             }
         }
 
+        // Make the hooks forget their links to the successors, which then count as new containers.
         let successors = Vec::from_iter(
             self.containers
                 .iter()
@@ -361,66 +448,4 @@ impl LockedProjectHooks {
         self.release_unreferenced_objects(report)?;
         self.untrack_lost_objects()
     }
-}
-
-/// Locks a recorded project, and lists its containers from the engine in its record. Returns `None`
-/// if the project has no record.
-fn lock_and_load_project(ctx: &Context, name: &ComposeName) -> Result<Option<LockedProjectHooks>> {
-    let mut project = LockedProjectHooks::lock_and_load(ctx, name)?;
-    if !project.is_stored() {
-        return Ok(None);
-    }
-    project.ctx.engine = Some(format!(
-        "unix://{}",
-        ctx.resolve_engine_socket(&project.record.engine)
-    ));
-    project.refresh_containers()?;
-    Ok(Some(project))
-}
-
-/// Makes the host match one project's record. A failure for one container is added to the report,
-/// and the work continues.
-pub fn reconcile_compose_project_hooks(ctx: &Context, name: &ComposeName) -> Result<SyncReport> {
-    let mut report = SyncReport::default();
-    if let Some(mut project) = lock_and_load_project(ctx, name)? {
-        project.sync(&mut report)?;
-    }
-    Ok(report)
-}
-
-/// Runs [`reconcile_compose_project_hooks`] for all projects on this host.
-pub fn apply_hooks_of_all_compose_projects(ctx: &Context) -> Result<SyncReport> {
-    for_each_locked_project(ctx, LockedProjectHooks::sync)
-}
-
-/// Runs only the part of [`apply_hooks_of_all_compose_projects`] that cleans up after
-/// `docker compose down`.
-pub fn clean_up_removed_projects(ctx: &Context) -> Result<SyncReport> {
-    for_each_locked_project(ctx, |project, report| {
-        if project.containers.is_empty() {
-            project.sync(report)
-        } else {
-            Ok(())
-        }
-    })
-}
-
-fn for_each_locked_project(
-    ctx: &Context,
-    visit: impl Fn(&mut LockedProjectHooks, &mut SyncReport) -> Result<()>,
-) -> Result<SyncReport> {
-    let mut report = SyncReport::default();
-    for record in ctx.registry()?.list_hooks()? {
-        let result = match record.and_then(|record| lock_and_load_project(ctx, &record.project)) {
-            Ok(Some(mut project)) => visit(&mut project, &mut report),
-            // Skip a project whose engine is down: its attachments report that error themselves.
-            Err(error) if error.kind() == ErrorKind::Unreachable => Ok(()),
-            other => other.map(drop),
-        };
-        ctx.interrupt.fail_if_interrupted()?;
-        if let Err(error) = result {
-            report.errors.push(error);
-        }
-    }
-    Ok(report)
 }

@@ -53,6 +53,8 @@ pub(super) fn check_networks_and_ports(
     let networks = host_records.networks_after_apply();
     let future_host_ips = collect_bridge_tunnel_and_nat_ips(host_records.topology);
 
+    // Stop at each attachment's first problem. A clash within the file is reported for the later of
+    // the two attachments.
     let mut earlier_publishers: Vec<&RequestedAttachment<'_>> = Vec::new();
     for attachment in &requested {
         let result = check_request_fits_network(host_records.ctx, &attachment.request, &networks)
@@ -78,6 +80,7 @@ fn list_requested_attachments<'s>(
     let networks = host_records.networks_after_apply();
 
     let mut requested = Vec::new();
+    // Pair each request with its existing record, in the same way as the planner will.
     for (target, items) in group_by_target(host_records.topology) {
         let records = records_of_target(host_records, target);
         let requests: Vec<_> = items
@@ -105,6 +108,7 @@ fn list_requested_attachments<'s>(
         }
     }
 
+    // The grouping by target has changed the order, so restore that of the file.
     requested.sort_by_key(|attachment| attachment.item.position);
     requested
 }
@@ -211,7 +215,7 @@ fn list_remaining_port_owners(
             )
         })
     };
-    let replaced: Vec<_> = requested
+    let replaced_records: Vec<_> = requested
         .iter()
         .filter(is_replaced)
         .filter_map(|attachment| attachment.record)
@@ -221,11 +225,11 @@ fn list_remaining_port_owners(
     let mut port_owners = Vec::new();
     for record in registry.attachments_publishing_ports()? {
         let loses_ports = to_prune.will_detach(&record.owner)
-            || replaced
+            || replaced_records
                 .iter()
                 .any(|replaced_record| replaced_record.owner == record.owner);
-        // Also skip ports left by a crash or by a removed container, because an attach frees those
-        // ports.
+        // Keep an attachment unless the apply prunes or replaces it. Also skip ports left by a
+        // crash or by a removed container, because an attach frees those ports.
         if !loses_ports
             && !record.is_unfinished()
             && !address::is_owner_gone(host_records.ctx, &record.owner)?
@@ -238,22 +242,26 @@ fn list_remaining_port_owners(
 
 /// Returns the addresses that the file's bridges, tunnels and NAT gateways give the host.
 fn collect_bridge_tunnel_and_nat_ips(topology: &Topology) -> BTreeSet<IpAddr> {
-    let bridges = topology.bridges.iter().flat_map(|item| &item.addresses);
-    let tunnels = topology
+    let bridge_addresses = topology.bridges.iter().flat_map(|item| &item.addresses);
+    let tunnel_addresses = topology
         .tunnels
         .iter()
         .flat_map(|item| &item.spec.addresses);
-    let links = bridges.copied().chain(tunnels.map(|address| address.ip));
+    let link_addresses = bridge_addresses
+        .copied()
+        .chain(tunnel_addresses.map(|address| address.ip));
     let specs = topology.networks.iter().map(|item| &item.request.spec);
     let gateways = specs
         .filter(|spec| spec.nat)
         .flat_map(|spec| &spec.gateways);
-    links
+    link_addresses
         .map(|address| address.ip())
         .chain(gateways.copied())
         .collect()
 }
 
+/// Checks the request's options, access lists and services against its network. `networks` are the
+/// networks as they will be after the apply.
 fn check_request_fits_network(
     ctx: &Context,
     request: &AttachRequest,
@@ -262,8 +270,8 @@ fn check_request_fits_network(
     let network =
         network_name_of_request(request, networks).and_then(|name| find_network(networks, &name));
 
-    // A managed network lacks gateways only if it could not be completed. Skip it, because its own
-    // error has already been reported.
+    // A managed network's gateways are filled in before this check, so it lacks them only if that
+    // has failed. Skip such a network, because its own error has already been reported.
     if network.is_some_and(|(_, spec)| spec.is_managed() && spec.gateways.is_empty()) {
         return Ok(());
     }
@@ -312,6 +320,7 @@ fn reject_ports_in_use(
     let service = attachment.service.as_ref();
     fabric_port::validate_fabric_ports(&attachment.request.publish, service)?;
 
+    // First, this host's other attachments. Ports that the attachment has already need no check.
     let new_ports = list_new_ports(attachment);
     let own_id = attachment.record.map(|record| &record.owner);
     let other_owners = port_owners
@@ -319,9 +328,10 @@ fn reject_ports_in_use(
         .filter(|other| Some(&other.owner) != own_id);
     publish::reject_ports_of_other_attachments(ctx, &new_ports, service, other_owners)?;
 
+    // Then the other hosts, and last the programs on this host.
     let mut ports_to_probe =
         fabric_port::check_ports_against_other_hosts(ctx, &new_ports, service)?;
-    // An address that the file has yet to create cannot be checked now.
+    // A port on an address that the file has yet to give the host cannot be probed now.
     ports_to_probe.retain(|port| port.address.is_none_or(|ip| !future_host_ips.contains(&ip)));
     publish::check_host_ip_and_port_available(ctx, &ports_to_probe)
 }

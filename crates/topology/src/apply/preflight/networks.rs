@@ -50,13 +50,14 @@ pub(super) fn fill_in_subnets_vlans_and_gateways(
     let mut items = host_records.topology.networks.clone();
     copy_exit_to_tenant_specs(host_records, &mut items, problems);
     let is_new = |item: &NetworkItem| host_records.find_network(&item.name).is_none();
+    // `false` sorts before `true`, which gives the order described above.
     items.sort_by_cached_key(|item| (is_applied_after_bridges(host_records, item), is_new(item)));
 
     // Collect the networks that a choice must avoid: the existing ones, except those that are
     // pruned early, and the file's new ones.
-    let mut networks = host_records.networks.clone();
-    networks.retain(|(name, _)| !to_prune.is_network_removed_early(name));
-    networks.extend(
+    let mut known_networks = host_records.networks.clone();
+    known_networks.retain(|(name, _)| !to_prune.is_network_removed_early(name));
+    known_networks.extend(
         items
             .iter()
             .filter(|item| is_new(item))
@@ -66,14 +67,16 @@ pub(super) fn fill_in_subnets_vlans_and_gateways(
     for item in &mut items {
         // Drop the network's own placeholder, so that the network does not conflict with itself.
         if is_new(item) {
-            networks.retain(|(name, _)| *name != item.name);
+            known_networks.retain(|(name, _)| *name != item.name);
         }
-        let result = complete_and_check_spec(host_records, to_prune, item, &networks);
+        // On success, the completed network takes the place of its old record in the list, so that
+        // later networks avoid what was chosen for it.
+        let result = complete_and_check_spec(host_records, to_prune, item, &known_networks);
         if let Some(spec) =
             problems.ok_or_add(item.position, &format!("networks.{}", item.name), result)
         {
-            networks.retain(|(name, _)| *name != item.name);
-            networks.push(spec_to_named_network_record(
+            known_networks.retain(|(name, _)| *name != item.name);
+            known_networks.push(spec_to_named_network_record(
                 item.name.clone(),
                 spec.clone(),
             ));
@@ -93,8 +96,11 @@ fn copy_exit_to_tenant_specs(
 ) {
     let mut exits = collect_exits_of_file(items, problems);
 
+    // Fill in the recorded exits for the tenants to which the file gives none. One network whose
+    // settings are not pruned is enough to keep its tenant's exit.
     for (name, NetworkRecord { spec, topology, .. }) in &host_records.networks {
-        // `--exact` prunes settings only from the networks that the file lists.
+        // `--prune` reaches all networks, but `--exact` prunes settings only from those that the
+        // file lists.
         let is_in_scope = host_records.options.prune != PruneMode::Settings
             || items.iter().any(|item| item.name == *name);
         let is_pruned = is_in_scope && host_records.should_prune_settings_of(topology.as_ref());
@@ -123,10 +129,10 @@ fn collect_exits_of_file(
         let (Some(tenant), Some(exit)) = (&spec.tenant, &spec.exit) else {
             continue;
         };
-        let first = exits.entry(tenant.clone()).or_insert_with(|| exit.clone());
-        if first != exit {
+        let first_exit = exits.entry(tenant.clone()).or_insert_with(|| exit.clone());
+        if first_exit != exit {
             let error = Error::usage(format!(
-                "another network gives this tenant the exit `{first}`"
+                "another network gives this tenant the exit `{first_exit}`"
             ))
             .with_hint("an exit applies to the whole tenant, so specify it once");
             problems.add(
@@ -149,6 +155,8 @@ fn is_exit_link_or_ip_in_file(topology: &Topology, exit: &TenantExitSelector) ->
                 .iter()
                 .any(|address| exit.addresses().contains(&address.ip()))
     };
+    // The first test catches a tunnel that is a bridge port, which the list of uses has under its
+    // bridge's name.
     topology
         .tunnels
         .iter()
@@ -156,6 +164,8 @@ fn is_exit_link_or_ip_in_file(topology: &Topology, exit: &TenantExitSelector) ->
         || list_bridge_and_tunnel_uses(topology).iter().any(is_exit)
 }
 
+/// Wraps `spec` in a record that has nothing else, so that it can stand in a list of existing
+/// networks.
 fn spec_to_named_network_record(name: NetworkName, spec: NetworkSpec) -> NamedNetworkRecord {
     let record = NetworkRecord {
         segment: None,
@@ -285,6 +295,7 @@ fn complete_spec(
 ) -> Result<NetworkSpec> {
     let ctx = host_records.ctx;
     let mut request = item.request.clone();
+    // A new managed network must not overlap the addresses that the file gives to the host's links.
     if host_records.find_network(&item.name).is_none() && request.spec.is_managed() {
         use_bridge_ip_as_gateway_or_reject(host_records.topology, &mut request)?;
     }
@@ -295,11 +306,23 @@ fn complete_spec(
     if !needs_choices {
         return resolve_request::complete_network_spec(ctx, &item.name, request, networks);
     }
-    let links = placeholder_networks_for_links(host_records.topology, &request);
-    resolve_request::complete_network_spec(ctx, &item.name, request, &[networks, &links].concat())
+    let link_placeholders = placeholder_networks_for_links(host_records.topology, &request);
+    resolve_request::complete_network_spec(
+        ctx,
+        &item.name,
+        request,
+        &[networks, &link_placeholders].concat(),
+    )
 }
 
 /// Runs those checks of a network's creation or change that are possible now.
+///
+/// - A network that is managed, now or in the file, is checked in full, unless it has to wait:
+///   pruning has yet to free its addresses, or the file has yet to create its exit. The operation
+///   itself checks those cases later.
+/// - Of any other network that exists already, the members are checked, if the change is allowed at
+///   all.
+/// - A network whose record matches the file needs no check.
 fn check_spec(
     host_records: &HostRecordsSnapshot<'_>,
     to_prune: &PruneSet,
@@ -309,18 +332,16 @@ fn check_spec(
     let ctx = host_records.ctx;
     let name = &item.name;
 
-    // Skip checks that depend on addresses that pruning has yet to free, or on an exit that the
-    // file has yet to create. The operation itself checks those cases later.
-    let is_after_bridges = is_applied_after_bridges(host_records, item);
+    // A network is applied after the bridges if it is managed, now or in the file.
+    let is_managed = is_applied_after_bridges(host_records, item);
     let awaits_exit = spec
         .exit
         .as_ref()
         .is_some_and(|exit| is_exit_link_or_ip_in_file(host_records.topology, exit));
-    let can_check_now =
-        is_after_bridges && !to_prune.will_detach_from_network(name) && !awaits_exit;
+    let can_check_in_full = is_managed && !to_prune.will_detach_from_network(name) && !awaits_exit;
 
     let Some(record) = host_records.find_network(name) else {
-        if can_check_now {
+        if can_check_in_full {
             network::validate_new_network(ctx, name, spec)?;
         }
         return Ok(());
@@ -330,16 +351,14 @@ fn check_spec(
         return Ok(());
     }
 
-    if can_check_now {
+    if can_check_in_full {
         check_ownership_allows_change(host_records, name, record, &desired)?;
         return check_members_can_follow_edit(host_records, to_prune, name, record, &desired);
     }
 
     // Check an unmanaged network's attachments now too. Otherwise the file's own attachments would
     // leave the network first, and the network's change could then fail.
-    if !is_after_bridges
-        && check_ownership_allows_change(host_records, name, record, &desired).is_ok()
-    {
+    if !is_managed && check_ownership_allows_change(host_records, name, record, &desired).is_ok() {
         check_members_can_follow_edit(host_records, to_prune, name, record, &desired)?;
     }
     Ok(())
@@ -355,14 +374,18 @@ fn check_members_can_follow_edit(
     desired: &NetworkSpec,
 ) -> Result<()> {
     let ctx = host_records.ctx;
-    let mut moved = list_members_given_new_link_or_route(host_records, &record.spec, desired);
+    // Collect the attachments that need not follow the change, because the file moves or prunes
+    // them.
+    let mut leaving_members =
+        list_members_given_new_link_or_route(host_records, &record.spec, desired);
     let owners = host_records
         .attachments
         .values()
         .flatten()
         .map(|attachment| &attachment.owner);
-    moved.extend(owners.filter(|owner| to_prune.will_detach(owner)).cloned());
-    let released = network_update::validate_network_change(ctx, name, record, desired, &moved)?;
+    leaving_members.extend(owners.filter(|owner| to_prune.will_detach(owner)).cloned());
+    let released =
+        network_update::validate_network_change(ctx, name, record, desired, &leaving_members)?;
 
     // With `--exact`, refuse to make a network unmanaged while Docker uses it. The user may simply
     // have forgotten a tenant that was only implied.
@@ -372,7 +395,7 @@ fn check_members_can_follow_edit(
 
     // Check the addresses in use only if none of them may still be freed. Moving or pruning
     // attachments frees addresses, and a managed network can reclaim them from stopped containers.
-    if moved.is_empty() && !record.spec.is_managed() {
+    if leaving_members.is_empty() && !record.spec.is_managed() {
         ctx.registry()?
             .require_addresses_in_subnets(name, desired, &released)?;
         network_update::reclaim_and_check_new_gateway_ips(ctx, name, &record.spec, desired)?;
@@ -381,7 +404,8 @@ fn check_members_can_follow_edit(
 }
 
 /// Rejects a subnet that overlaps an address that the topology file gives to a bridge or tunnel.
-/// `network add` would reject it too, but only after the host has that address.
+///
+/// `network add` would reject the subnet too, but only after the host has that address.
 ///
 /// One overlap is allowed: a NAT network may contain its own bridge's address, if the prefix
 /// lengths match. That address becomes the subnet's gateway, unless the subnet already has a
