@@ -136,6 +136,8 @@ impl AgentCommand {
         let state_dir = settings.state_dir.clone();
         let is_json = out.is_json();
         let plugin_socket = self.docker_plugin.as_deref();
+        // The agent's log lines get no prefix, whereas `netpipe events` starts each line with the
+        // time.
         let no_prefix = "";
         let log_event =
             move |event: &AgentEvent| print_event(event, no_prefix, &ConsolePrinter::new(is_json));
@@ -149,6 +151,7 @@ impl AgentCommand {
             dns_mode,
         )?;
 
+        // The agent returns for one of two reasons: a termination signal, or changed settings.
         // Restoring the handlers fails exactly if a termination signal has arrived.
         let stopped_by_signal = interrupt.restore_default_handlers().is_err();
         if !stopped_by_signal {
@@ -157,6 +160,8 @@ impl AgentCommand {
             return Err(fd_store::reexec_with_stored_fds());
         }
 
+        // The agent is stopping for good. Stop the fabric's controller too, and the DNS server if
+        // it cannot outlive the agent, as in a container.
         dns::stop_server_if_agent_in_container(&state_dir);
         #[cfg(feature = "cluster")]
         netpipe_fabric::controller_process::stop(&state_dir)?;
@@ -193,8 +198,9 @@ impl AgentCommand {
 
         settings.start_cache()?;
         self.metrics.start_server_if_requested(&settings)?;
-        // The directory marks this host as using netpipe's DNS server. If another agent is already
-        // running, leave that decision to the other agent.
+
+        // Create the directory that marks this host as using netpipe's DNS server. If another agent
+        // is already running, leave that decision to the other agent.
         if !self.no_dns && netpipe_context::agent::running_pid(&settings.state_dir).is_none() {
             FallbackDnsBlockSymlinkDir::new(&settings.state_dir).create_state_dir()?;
         }
@@ -219,6 +225,7 @@ fn print_status(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         out.print_field("store", &status.store);
     }
 
+    // List each container engine that the agent watches, and whether the agent has reached it yet.
     for engine in &status.engines {
         let state = if status.connected.contains(engine) {
             "connected"
@@ -260,24 +267,25 @@ fn format_repair_pause(pause: &AgentPause) -> String {
 /// Resolves the argument of `agent pause` or `agent resume` to the object's name in the records. A
 /// container may be specified by its ID.
 fn pause_arg_to_recorded_object_name(ctx: &Context, object_arg: &str) -> Result<String> {
-    let mut names = Vec::new();
+    // Collect every name by which a user could refer to a recorded object.
+    let mut known_names = Vec::new();
     for kind in ObjectKind::ALL {
         let objects = kind.list_objects(ctx)?;
         for object in &objects {
-            names.extend(netpipe_reconcile::list_names_referring_to_object(
+            known_names.extend(netpipe_reconcile::list_names_referring_to_object(
                 ctx, &**object,
             ));
         }
     }
 
-    if names.iter().any(|name| name == object_arg) {
+    if known_names.iter().any(|name| name == object_arg) {
         return Ok(object_arg.to_owned());
     }
     // No record has the name as the user typed it. The argument may still be another way to refer
     // to a recorded container, such as its ID.
     if let Ok(target) = object_arg.parse()
         && let Ok(recorded_name) = ctx.recorded_target_name(&target)
-        && names.contains(&recorded_name.to_string())
+        && known_names.contains(&recorded_name.to_string())
     {
         return Ok(recorded_name.to_string());
     }
@@ -287,7 +295,7 @@ fn pause_arg_to_recorded_object_name(ctx: &Context, object_arg: &str) -> Result<
         escape_and_truncate(object_arg)
     ));
     Err(
-        match find_similar_name(object_arg, names.iter().map(String::as_str)) {
+        match find_similar_name(object_arg, known_names.iter().map(String::as_str)) {
             Some(similar) => error.with_hint(format!("did you mean `{similar}`?")),
             None => error.with_hint("`netpipe check` lists the objects that the agent repairs"),
         },
@@ -358,6 +366,7 @@ fn resume_repairs(
     };
 
     let (resumed, still_paused) = pause::update_pause_file(&state_dir, |pauses| {
+        // Without a name, take out all pauses. Return the ended pauses, and those that remain.
         let resumed = pauses.extract_if(.., |pause| name.is_none() || pause.name == name);
         (resumed.collect::<Vec<_>>(), pauses.clone())
     })?;
@@ -398,6 +407,7 @@ fn format_duration(seconds: u64) -> String {
 
 /// Prints an agent event as JSON, or as a line of text that starts with `prefix`.
 fn print_event(event: &AgentEvent, prefix: &str, out: &ConsolePrinter) {
+    // The text consists of whichever of these fields the event has.
     let parts = [
         &event.host,
         &event.engine,
@@ -423,12 +433,15 @@ fn init_logging_and_tune_malloc(
     global: &GlobalOptions,
 ) -> ConsolePrinter {
     netpipe_sys::heap::tune_malloc_for_low_memory();
+    // Without `--log-format`, the log is JSON unless stdout is a terminal.
     let logs_json = format.map_or_else(
         || !ConsolePrinter::is_terminal(),
         |format| format == LogFormat::Json,
     );
     let out = ConsolePrinter::new(global.json || logs_json);
 
+    // Both calls log from the level `warn` up, and have no effect if logging has been started
+    // already.
     if out.is_json() {
         logging::init_json_log("warn", ConsolePrinter::print_json_log_line);
     } else {
@@ -455,6 +468,8 @@ impl DnsServerCommand {
         netpipe_sys::process::mark_process_long_running();
 
         let result = global.load_settings().and_then(|settings| {
+            // The server returns this description of its program and settings when it is asked for
+            // its identity.
             let launch_config_json =
                 serde_json::json!(DnsLaunchConfig::new(global, &settings)).to_string();
             netpipe_dns::server::run_dns_server(
@@ -488,6 +503,7 @@ impl RunCommand for FollowEventsCommand {
         follow_events(&ctx.state_dir, &|event| {
             let time = clock::format_local_time(event.time).unwrap_or_default();
             print_event(event, &format!("{time}  "), out);
+            // Stop following once nobody reads the output, as with `netpipe events | head`.
             out.check_stdout_open()
         })
     }

@@ -12,8 +12,8 @@
 //! An address from DHCP expires unless some process renews its lease. `--hold` starts such a
 //! process, the renewer, once the attach has succeeded.
 //!
-//! Start reading at `AttachCommand::run`. The last `impl` block serves `netpipe batch` and the
-//! commands that Docker Compose runs (Compose hooks), which reuse this command's arguments.
+//! Start reading at `AttachCommand::run`. The last `impl` block serves `netpipe batch` and *Compose
+//! hooks*, the netpipe commands that Docker Compose runs. Both reuse this command's arguments.
 
 use std::time::Duration;
 
@@ -170,6 +170,7 @@ impl RunCommand for AttachCommand {
         let read_typed_args = attach_argv::find_positionals_in_process_argv;
         let ctx = &ctx.for_origin(RequestOrigin::Typed(read_typed_args));
 
+        // There are four ways to go on: with or without `--exact`, each as a dry run or for real.
         if exact {
             let exact_request = ExactObjectRequest::for_attachment(ctx, request, wait)?;
             if dry_run {
@@ -230,9 +231,12 @@ impl AttachCommand {
 
 /// The methods for Compose hooks and for `netpipe batch`.
 impl AttachCommand {
-    /// Converts this command into a request for a Compose hook: a command that netpipe runs for the
-    /// containers of a Compose project. With `--wait`, waits for the containers here, because
-    /// running the hook takes the project's lock, which must not be held during the wait.
+    /// Converts this command into the form in which a Compose hook is recorded. `argv` are the
+    /// arguments to record, and `resolve_target` decides whether TARGET names a Compose service or
+    /// a single target.
+    ///
+    /// With `--wait`, waits for the containers here, because running the hook takes the project's
+    /// lock, which must not be held during the wait.
     pub fn build_hook_request(
         &self,
         ctx: &Context,
@@ -328,6 +332,7 @@ fn apply_exact_attachment(
     out: &ConsolePrinter,
 ) -> Result<AttachOutcome> {
     let result = exact_request.apply(ctx)?;
+    // The result has no attachment if another command has got there first.
     let mut outcome = result.attachment.ok_or_else(|| {
         Error::conflict("another command has attached the container in the meantime")
             .with_hint("try again")
@@ -339,6 +344,7 @@ fn apply_exact_attachment(
         outcome.change = AttachChangeKind::Updated;
     }
 
+    // The JSON output is that of a plain attach, plus the list of corrected settings.
     let mut view = json!(AttachOutcomeView::from(&outcome));
 
     view["changes"] = json!(result.differences);
@@ -383,6 +389,7 @@ fn verb_for_change(change: AttachChangeKind) -> &'static str {
     }
 }
 
+/// Formats the addresses of the other end, if the attachment is a veth pair to another target.
 fn format_veth_peer_suffix(record: &AttachmentRecord) -> String {
     let Some(peer) = &record.peer else {
         return String::new();
@@ -433,6 +440,8 @@ fn print_dry_run(
 /// Warns if a real run would repair the attachment, or change its access lists or services. A dry
 /// run prints no commands for those changes, so its empty output could be mistaken for "unchanged".
 fn warn_about_unprinted_changes(ctx: &Context, request: &AttachRequest) {
+    // Look at the target's existing attachments, each with its drift. If they cannot be read, there
+    // are just no warnings.
     let attachments =
         check::list_attachments_with_drift(ctx, &request.target, request.ifname.as_ref())
             .unwrap_or_default();
@@ -447,17 +456,19 @@ fn warn_about_unprinted_changes(ctx: &Context, request: &AttachRequest) {
         };
         let ifname = &record.owner.ifname;
 
-        if let Some(lists) = &difference.lists {
+        // `difference.lists` and `difference.services` have the new values, and are `None` if the
+        // request leaves them as they are.
+        if let Some(requested_lists) = &difference.lists {
             let reason = record
                 .own_access_lists()
-                .describe_differences(lists)
+                .describe_differences(requested_lists)
                 .join("; ");
             ctx.warn(format!("`{ifname}` would be updated: {reason}"));
         }
 
-        if let Some(requested) = &difference.services
+        if let Some(requested_services) = &difference.services
             && let Some(reason) =
-                ServiceName::describe_list_difference(&record.service_names(), requested)
+                ServiceName::describe_list_difference(&record.service_names(), requested_services)
         {
             ctx.warn(format!("`{ifname}` would be updated: {reason}"));
         }

@@ -92,6 +92,8 @@ impl RunCommand for BridgeCommand {
         })
     }
 
+    /// Returns the bridge or port that the command would add, so that a Compose hook can keep track
+    /// of it.
     fn requested_objects(&self, ctx: &Context) -> Option<HostObjectRequest> {
         match self {
             Self::Add(add) => Some(HostObjectRequest::Bridge(Box::new(
@@ -107,9 +109,12 @@ impl RunCommand for BridgeCommand {
         match self {
             Self::Add(add) => add.run(ctx, out)?,
             Self::Del(BridgeNameArg { name }) => {
+                // The user may have given one of the link's alternative names.
                 let name = ctx.canonical_link_name(&name)?;
                 let is_ovs = ovs_bridge::exists(ctx, &name)?;
                 let removed = bridge::delete(ctx, &name, is_ovs)?;
+                // NAT enables forwarding on the links that have an address, and the bridge may have
+                // been one of them.
                 sync_nat_with_host_routing(ctx);
                 out.print_named_change("removed", removed, "bridge", name.as_str());
             }
@@ -180,7 +185,8 @@ impl BridgeAddArgs {
         Ok(())
     }
 
-    /// Returns the requested bridge in the form of a topology file's entry.
+    /// Returns the requested bridge in the form of a topology file's entry, which is what
+    /// `netpipe apply` and `--exact` work with.
     fn to_topology_item(&self, ctx: &Context) -> Result<BridgeItem> {
         let mut item = self.options.clone().into_bridge_item(&self.name)?;
         item.name = ctx.canonical_link_name(&item.name)?;
@@ -194,6 +200,7 @@ fn print_add_outcome(name: &IfName, outcome: &BridgeAddOutcome, out: &ConsolePri
     // A repeated `bridge add` can change an existing bridge. If there are no such changes to list,
     // one line says whether the bridge was created.
     if changes.is_empty() {
+        // `"made"` is the word for a new bridge, and the key of that flag in the JSON output.
         out.print_named_change("made", *created, "bridge", name.as_str());
         return;
     }
@@ -242,6 +249,8 @@ fn not_found_error(name: &IfName) -> Error {
     Error::not_found(format!("no such bridge: {name}")).with_hint("see `netpipe bridge list`")
 }
 
+/// Runs `bridge show` for a Linux bridge. Prints either the JSON view or the lines of text,
+/// depending on `--json`.
 fn print_linux_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Result<()> {
     let linux_bridge = bridge::find(ctx, name)?.ok_or_else(|| not_found_error(name))?;
     let view = BridgeView::from(&linux_bridge);
@@ -258,6 +267,7 @@ fn print_linux_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Res
     out.print_field("addresses", comma_list_or_dash(&view.addresses));
 
     for port in &linux_bridge.ports {
+        // A port's alias is shown in parentheses. netpipe keeps its owner mark there.
         let alias = port.alias.as_deref().map(netpipe_spec::escape_and_truncate);
         let alias = alias.map_or_else(String::new, |alias| format!(" ({alias})"));
         out.print_field("port", format!("{}{alias}", port.name));
@@ -265,6 +275,8 @@ fn print_linux_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Res
     Ok(())
 }
 
+// Each line is `field: Type = value`. The macro defines the struct, and its conversion from
+// `bridge: LinuxBridge`.
 define_json_view! {
     BridgeView of bridge: LinuxBridge {
         name: &'a str = &bridge.link.name,
@@ -323,9 +335,12 @@ define_json_view! {
 #[derive(Debug, Serialize)]
 struct OvsPortView<'a> {
     name: &'a str,
+    /// The type of the port's interface, such as `vxlan`. Empty for an ordinary link.
     #[serde(rename = "type")]
     kind: &'a str,
+    /// The VLAN of an access port.
     tag: Option<u16>,
+    /// The VLANs of a trunk port.
     trunks: &'a [u16],
     /// Who created the port, as text for the user. `UNKNOWN_OWNER` if that is not known.
     owner: String,
@@ -334,12 +349,15 @@ struct OvsPortView<'a> {
     /// Whether the port's link no longer exists on the host, for example because its container has
     /// stopped.
     gone: bool,
+    /// The error that Open vSwitch reports for the port's interface, if any.
     error: Option<&'a str>,
 }
 
 /// The text of `OvsPortOwner::Unknown`.
 const UNKNOWN_OWNER: &str = "-";
 
+/// Describes the bridge's ports, except its *local* port, which is the bridge's own link on the
+/// host.
 fn build_ovs_port_views(state: &ovs_bridge::OvsBridgeState) -> Vec<OvsPortView<'_>> {
     let mut views = Vec::new();
     // `state.owners` has one entry for each of these ports, in the same order.
@@ -359,6 +377,7 @@ fn build_ovs_port_views(state: &ovs_bridge::OvsBridgeState) -> Vec<OvsPortView<'
     views
 }
 
+/// Runs `bridge show` for an Open vSwitch bridge.
 fn print_ovs_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Result<()> {
     let ovs_state = ovs_bridge::find(ctx, name)?.ok_or_else(|| not_found_error(name))?;
     let view = BridgeView::from(&ovs_state);

@@ -116,6 +116,7 @@ impl RunCommand for CheckDriftCommand {
         } else {
             Ok(())
         };
+        // The hooks have run by now in any case. Remaining drift takes precedence as the error.
         self.require_no_drift(&outcomes).and(hooks_result)
     }
 }
@@ -133,6 +134,7 @@ impl CheckDriftCommand {
         scope: ReconcileScope<'_>,
         out: &ConsolePrinter,
     ) -> Result<Vec<ObjectReconcileOutcome>> {
+        // The progress bar is created at the first callback, when the total is known.
         let progress_bar = std::cell::OnceCell::new();
         let progress = |position, total| {
             let progress_bar = progress_bar.get_or_init(|| out.progress_bar(total, "checking"));
@@ -189,6 +191,7 @@ impl CheckDriftCommand {
         // Warn of faulty exits. An exit is the address or link through which a tenant's outbound
         // traffic must leave.
         if target.is_none() {
+            // `None` selects all tenants. Errors are ignored, because these are only warnings.
             let reports = diagnose::diagnose_exits_on_this_host(ctx, None).unwrap_or_default();
             for fault in reports.iter().flat_map(|report| &report.faults) {
                 out.print_warning(&fault.format_warning());
@@ -204,7 +207,8 @@ impl CheckDriftCommand {
         outcomes: &[ObjectReconcileOutcome],
         out: &ConsolePrinter,
     ) {
-        // If the target has restarted, the restart explains its drift.
+        // Consider the attachments whose remedy is a repair. Skip a target that has restarted,
+        // because the restart explains its drift.
         let needs_repair = |outcome: &&ObjectReconcileOutcome| {
             outcome.diff.remedy == Some(DriftRemedy::Repair) && !outcome.diff.restarted
         };
@@ -214,6 +218,7 @@ impl CheckDriftCommand {
             .filter_map(|outcome| outcome.object.attachment_record())
             .filter(|record| check::has_net_admin(ctx, record));
 
+        // Warn once for each target, even if several of its attachments have drifted.
         for target in BTreeSet::from_iter(records.map(|record| record.owner.target.to_string())) {
             let advice = if self.repair {
                 "if the repair has undone its VPN or its routes, restart it"
@@ -229,6 +234,7 @@ impl CheckDriftCommand {
     /// Returns one object's row of the `--json` output. Its `repaired` field is null if no repair
     /// was attempted.
     fn object_drift_to_json(&self, ctx: &Context, outcome: &ObjectReconcileOutcome) -> Value {
+        // A row starts with the host and the fields that identify the object.
         let fields = match outcome.object.attachment_record() {
             Some(record) => json!(AttachmentView::from(record)),
             None => outcome.object.json_id_fields(),
@@ -286,6 +292,7 @@ impl CheckDriftCommand {
             return "`netpipe check --repair` restores them";
         }
 
+        // The repair was attempted, and has failed.
         if drifted
             .iter()
             .any(|outcome| outcome.kind == ObjectKind::Attachment)
@@ -328,8 +335,10 @@ fn is_repaired(outcome: &ObjectReconcileOutcome) -> bool {
     matches!(outcome.repair, Some(Ok(())))
 }
 
-/// Returns whether to repeat the check because a container is starting or stopping. The check is
-/// never repeated after a successful repair, because the second check would not report that repair.
+/// Returns whether to repeat the check because a container is starting or stopping.
+///
+/// The check is never repeated after a successful repair, because the second check would not report
+/// that repair.
 fn should_retry(outcomes: &[ObjectReconcileOutcome]) -> bool {
     let is_unsettled = outcomes
         .iter()
@@ -337,8 +346,11 @@ fn should_retry(outcomes: &[ObjectReconcileOutcome]) -> bool {
     is_unsettled && !outcomes.iter().any(is_repaired)
 }
 
-/// Returns whether to list an object. Objects that the user did not ask about are listed only if
-/// they differ from the records.
+/// Returns whether to list an object. Any object is listed if it needs a remedy. Otherwise:
+///
+/// - The container engines' files (`Devices`) and the records themselves: not listed.
+/// - Bridges, NAT and tenants' routers: listed, unless the user has asked about one target.
+/// - Everything else in the scope, such as attachments and tunnels: listed.
 fn should_show(outcome: &ObjectReconcileOutcome, scope: ReconcileScope<'_>) -> bool {
     let is_requested = match outcome.kind {
         ObjectKind::Devices | ObjectKind::Records => false,

@@ -75,7 +75,7 @@ impl DrainArgs {
         let impact = HostDrainImpactOnServices::read(ctx, host)?;
         // Without a boot ID, the drain outlasts a reboot.
         let boot_id = None;
-        let changed = drain::begin_host_drain(ctx, host, boot_id)?;
+        let record_changed = drain::begin_host_drain(ctx, host, boot_id)?;
         for warning in impact.warnings() {
             out.print_warning(&warning);
         }
@@ -85,13 +85,19 @@ impl DrainArgs {
             // instead of a misleading zero.
             let not_counted = ConnectionsLeftOnDrainedHost(None);
             let name = escape_and_truncate(host);
-            out.print_json(&drain_result_to_json(host, changed, &impact, &not_counted));
+            out.print_json(&drain_result_to_json(
+                host,
+                record_changed,
+                &impact,
+                &not_counted,
+            ));
             out.print_line(&format!("draining: host {name}"));
             return Ok(());
         }
-        self.wait_and_report(ctx, host, changed, &impact, out)
+        self.wait_and_report(ctx, host, record_changed, &impact, out)
     }
 
+    /// Returns how long to wait for the connections to end, and how to print the progress.
     fn wait_options(&self) -> DrainWaitOptions<'static> {
         let mut timeout = self
             .timeout
@@ -109,38 +115,41 @@ impl DrainArgs {
     }
 
     /// Waits for the connections of a drained host to end, and with `--close` closes those that are
-    /// left. Fails if any remain or they cannot be counted. `changed` says whether this command
-    /// changed the drain record.
+    /// left. Fails if any remain or they cannot be counted.
+    ///
+    /// `record_changed` says whether this command changed the drain record.
     fn wait_and_report(
         &self,
         ctx: &Context,
         host: &str,
-        changed: bool,
+        record_changed: bool,
         impact: &HostDrainImpactOnServices,
         out: &ConsolePrinter,
     ) -> Result<()> {
         let add_hint = |error: Error| error.with_hint(still_drained_hint(host));
 
-        let mut remaining = self
+        let mut open_connections = self
             .wait_options()
             .wait_until_drained(ctx, host, &impact.awaited)
             .map_err(add_hint)?;
+        // Someone may have run `--undo` during the wait.
         require_still_drained(ctx, host)?;
 
         let mut closed_count = 0;
-        if self.close && !is_confirmed_empty(&remaining) {
+        // With `--close`, also close connections if they could not be counted.
+        if self.close && !is_confirmed_empty(&open_connections) {
             let (count, still_open) =
                 close_connections_on_drained_host(ctx, host, &impact.awaited).map_err(add_hint)?;
             print_closed_count(count);
             closed_count = count;
-            remaining = still_open;
+            open_connections = still_open;
         }
 
-        let mut view = drain_result_to_json(host, changed, impact, &remaining);
+        let mut view = drain_result_to_json(host, record_changed, impact, &open_connections);
         view["closed"] = closed_count.into();
         out.print_json(&view);
-        if !is_confirmed_empty(&remaining) {
-            return Err(self.unfinished_drain_error(ctx, host, &remaining));
+        if !is_confirmed_empty(&open_connections) {
+            return Err(self.unfinished_drain_error(ctx, host, &open_connections));
         }
 
         let name = escape_and_truncate(host);
@@ -219,6 +228,8 @@ fn undo_drain(ctx: &Context, host: &str, out: &ConsolePrinter) -> Result<()> {
     Ok(())
 }
 
+/// Builds the `--json` output of a drain. Its field `closed` is 0, and `wait_and_report` overwrites
+/// it.
 fn drain_result_to_json(
     host: &str,
     changed: bool,
@@ -297,12 +308,15 @@ fn drain_for_shutdown(
         return print_unchanged("this host is not shutting down");
     }
 
+    // Only in a fabric can another host take over. The default impact has no backends, and so ends
+    // the command below.
     let is_in_fabric = ctx.membership.is_some();
     let impact = if is_in_fabric && host_may_have_backends(ctx) {
         HostDrainImpactOnServices::read(ctx, &ctx.host)?
     } else {
         HostDrainImpactOnServices::default()
     };
+    // `replaced` are the containers that have a ready replica on another host.
     let replaceable_backends = &impact.replaced;
     if replaceable_backends.is_empty() {
         return print_unchanged("this host has no backend that another host can replace");
@@ -336,5 +350,6 @@ fn host_may_have_backends(ctx: &Context) -> bool {
             .health_tracked_attachments()
             .ok()
     });
+    // If the local copy cannot be read, assume that there are backends.
     backends.is_none_or(|backends| !backends.is_empty())
 }

@@ -149,12 +149,14 @@ fn remove_host(ctx: &Context, out: &ConsolePrinter, request: HostDelRequest<'_>)
     let registry = ctx.registry()?;
     let removal = HostRemoval::prepare(ctx, &registry, request)?;
 
-    // With `--force`, a host that no longer exists may still need its earlier removal finished.
+    // In a fabric, the host must be revoked as well. With `--force`, that applies even to a host
+    // that no longer exists, whose earlier removal may be unfinished.
     #[cfg(feature = "cluster")]
     if ctx.membership.is_some() && !request.dry_run && (removal.host_exists || request.force) {
         return removal.remove_from_fabric(ctx, out);
     }
 
+    // What remains is a shared store without a fabric, a dry run, or a host that is not there.
     if removal.host_exists && !request.dry_run {
         registry.delete_host_records(request.host, &removal.records)?;
     }
@@ -183,6 +185,8 @@ impl HostStatusInFabric {
         }
 
         let FabricHosts(fabric_hosts) = FabricHosts::read(ctx.records.kv()?)?;
+        // Removals are recorded by the host's key, not by its name, which a new machine may use
+        // again.
         let RemovedHosts(removals_by_key) = RemovedHosts::read(ctx.records.kv()?)?;
 
         let mut status = Self {
@@ -225,6 +229,7 @@ impl<'a> HostRemoval<'a> {
         // finished.
         let is_forced_in_fabric = request.force && ctx.membership.is_some();
         let allow_running = status.is_revoked || is_forced_in_fabric;
+        // `records_of_stopped_host` fails if the host's agent is running.
         let records = if allow_running {
             registry.records_of_other_host(host)?
         } else {
@@ -257,6 +262,8 @@ impl<'a> HostRemoval<'a> {
     fn remove_from_fabric(&self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let HostDelRequest { host, force, .. } = self.request;
         let admin = netpipe_fabric::FabricAdminClient::open_for_command(ctx, "remove a host")?;
+        // Both calls return the remaining hosts whose agents are not running, and which therefore
+        // do not know of the removal yet.
         let unresponsive_hosts = if self.allow_running {
             admin.force_remove_host(ctx, host)?
         } else {
@@ -356,9 +363,10 @@ fn warn_if_fabric_uses_external_etcd(ctx: &Context, out: &ConsolePrinter) {
     }
 }
 
-/// Handles the removal of a host that has the key of the fabric's certificate authority (CA). If
-/// `force` is set, rotates the CA; otherwise only prints a warning. Returns the result of the
-/// rotation as JSON, or null if the CA was not rotated.
+/// Handles the removal of a host that may have the key of the fabric's certificate authority (CA).
+///
+/// If it does, `force` rotates the CA, and without `force` there is only a warning. Returns the
+/// result of the rotation as JSON, or null if the CA was not rotated.
 #[cfg(feature = "cluster")]
 fn rotate_exposed_ca_if_forced(
     ctx: &Context,
@@ -471,6 +479,7 @@ impl HostListing {
     fn format_state_cell(&self, host: &str, out: &ConsolePrinter) -> String {
         let mut labels = Vec::new();
         if let Some(record) = self.drained.get(host) {
+            // A drain with a boot ID comes from a shutdown, and ends with the host's next boot.
             let label = if record.boot.is_some() {
                 "drained for a reboot"
             } else {

@@ -5,11 +5,14 @@
 //! `netpipe attach --reserved`.
 //!
 //! Most of this file serves `netpipe ip list`, which has to say who has each address. A record can
-//! say so in three ways. `host_link` names a link of the host itself, such as a bridge. `owner`
-//! names an attachment, which is a container's interface. Otherwise the address is a reservation,
-//! and its note may tell more. A note is usually the user's free text, but netpipe also stores the
-//! addresses of Docker containers and of services as reservations, with notes that
-//! `ReservationNote` parses.
+//! say so in three ways, checked in this order:
+//!
+//! - `host_link` (`holder` in the output) names a link of the host itself, such as a bridge.
+//! - `owner` names an attachment, which is a container's interface. The address may be reserved
+//!   too.
+//! - Otherwise the address is a reservation, and its note may tell more. A note is usually the
+//!   user's free text, but netpipe also stores the addresses of Docker containers and of services
+//!   as reservations, with notes that `ReservationNote` parses.
 //!
 //! Start reading at `IpReservationCommand::run`.
 
@@ -84,6 +87,8 @@ pub(super) struct AllocatedAddress {
     record: AddressRecord,
 }
 
+// The `--json` form of an address. Each line is `field: Type = value`, and `where` names an
+// expression that several fields share.
 define_json_view! {
     pub(super) RegisteredAddressView of allocation: AllocatedAddress where
         record = &allocation.record;
@@ -121,6 +126,8 @@ impl RunCommand for IpReservationCommand {
                 out.print_json_or_line(&view, &format!("reserved: {ip} of {network}"));
             }
             Self::Release(NetworkAndIpArgs { network, ip }) => {
+                // A container engine's addresses are stored as reservations too, and must not be
+                // released while in use.
                 stray_links::reject_ip_in_use_by_engine(ctx, &network, ip)?;
                 if !network::release_reserved_address(ctx, &network, ip)? {
                     return Err(Error::not_found(format!(
@@ -145,8 +152,10 @@ impl RunCommand for IpReservationCommand {
     }
 }
 
-/// Returns the allocated addresses with their owners. The store records all addresses of a veth
-/// pair under one end; this function attributes each address to the end that has it.
+/// Returns the allocated addresses with their owners.
+///
+/// The store records all addresses of a veth pair under one end. Unlike `read_allocations`, this
+/// function attributes each address to the end that has it.
 pub(super) fn read_allocated_ips_with_owners(
     ctx: &Context,
     network: Option<&NetworkName>,
@@ -208,6 +217,7 @@ pub(super) fn find_address_owner(
         return Ok(Some((allocation.network.clone(), owner)));
     }
 
+    // No record has the address, but it may be a network's gateway.
     let gateway_network = ctx
         .registry()?
         .readable_networks()?
@@ -256,6 +266,7 @@ fn format_address_owner(view: &RegisteredAddressView<'_>) -> String {
         };
     }
 
+    // No link or attachment has the address, so go by the reservation's note.
     match view.note.map(ReservationNote::from) {
         Some(ReservationNote::Docker(host, container)) => {
             let name = if container.name.is_empty() {

@@ -77,6 +77,8 @@ impl RunCommand for ListAttachmentsCommand {
 }
 
 impl ListAttachmentsCommand {
+    /// Returns whether `record` passes the `--tenant` filter. Without that option, every record
+    /// does.
     fn matches_tenant(&self, record: &AttachmentRecord) -> bool {
         self.tenant.is_none() || record.tenant == self.tenant
     }
@@ -88,18 +90,19 @@ impl ListAttachmentsCommand {
         ctx: &Context,
         records: Vec<AttachmentRecord>,
     ) -> Result<Vec<ListedAttachment>> {
-        let (local, remote): (Vec<_>, Vec<_>) = records
+        let (local_records, remote_records): (Vec<_>, Vec<_>) = records
             .into_iter()
             .filter(|record| self.matches_tenant(record))
             .partition(|record| record.owner.host == ctx.host);
-        let mut attachments = list::read_attachment_link_states(ctx, local)?;
+        let mut attachments = list::read_attachment_link_states(ctx, local_records)?;
 
         if self.all_hosts {
+            // `None` selects no particular target, so the closure alone picks the attachments.
             attachments.extend(list::remote_attachments(ctx, None, |record| {
-                remote.contains(record)
+                remote_records.contains(record)
             })?);
-        } else if !remote.is_empty() {
-            let hosts: BTreeSet<_> = remote
+        } else if !remote_records.is_empty() {
+            let hosts: BTreeSet<_> = remote_records
                 .iter()
                 .map(|record| escape_and_truncate(&record.owner.host))
                 .collect();
@@ -125,6 +128,8 @@ impl ListAttachmentsCommand {
         };
         let target = target.as_ref();
 
+        // If TARGET is an alias, its attachments are the whole answer. `host` is never tried as an
+        // alias.
         let alias_matches = match &self.target {
             None | Some(TargetArg::HostWord) => Vec::new(),
             Some(arg) => ctx.find_by_alias_if_no_target(&arg.clone().into_target_as_container())?,
@@ -133,6 +138,8 @@ impl ListAttachmentsCommand {
             return self.list_alias_matches(ctx, alias_matches);
         }
 
+        // Otherwise collect the attachments of the other hosts, if requested, and those of this
+        // host.
         let mut attachments = if self.all_hosts {
             list::remote_attachments(ctx, target, |record| self.matches_tenant(record))?
         } else {
@@ -148,11 +155,14 @@ impl ListAttachmentsCommand {
             Err(error) => return Err(error),
         }
 
+        // Group the rows by host. The sort is stable, so each host's rows keep their order.
         attachments.sort_by(|a, b| a.record.owner.host.cmp(&b.record.owner.host));
         Ok(attachments)
     }
 
     fn print_table(&self, ctx: &Context, attachments: &[ListedAttachment], out: &ConsolePrinter) {
+        // The fixed columns come first, followed by the optional ones that have a value in some
+        // row.
         let mut extra_columns = Vec::from(OPTIONAL_COLUMNS);
         extra_columns.retain(|column| column.has_value_for_any(attachments));
 
@@ -178,6 +188,8 @@ impl ListAttachmentsCommand {
     }
 }
 
+/// Returns an attachment's `--json` form, with the kernel's state of its link and, for a veth pair,
+/// of the other end.
 fn attachment_to_json(
     attachment: &ListedAttachment,
     lookup: &NetworkAclAndServiceStatusLookup,
@@ -258,7 +270,7 @@ fn build_rows(attachments: &[ListedAttachment]) -> Vec<AttachmentRow<'_>> {
 }
 
 /// Returns the columns that a narrow terminal may hide, least useful first.
-fn hideable_columns(rows: &[AttachmentRow<'_>], host: &str) -> Vec<&'static str> {
+fn hideable_columns(rows: &[AttachmentRow<'_>], local_host: &str) -> Vec<&'static str> {
     let mut columns = Vec::new();
 
     // The columns that tell nothing new are hidden first: those that repeat `NETWORK` in every row,
@@ -272,7 +284,7 @@ fn hideable_columns(rows: &[AttachmentRow<'_>], host: &str) -> Vec<&'static str>
     // Rows of other hosts have no kernel state, so they are no reason to keep the `KERNEL` column.
     if rows
         .iter()
-        .all(|row| row.kernel == KernelLinkState::Up || row.record.owner.host != host)
+        .all(|row| row.kernel == KernelLinkState::Up || row.record.owner.host != local_host)
     {
         columns.push("KERNEL");
     }
@@ -285,6 +297,7 @@ fn hideable_columns(rows: &[AttachmentRow<'_>], host: &str) -> Vec<&'static str>
     columns
 }
 
+/// Returns whether the attachment's `LINK` cell says no more than its `NETWORK` cell.
 fn link_repeats_network(record: &AttachmentRecord) -> bool {
     // The link of a routed attachment is shown as `net:NETWORK`.
     record.kind == LinkKind::Routed || record.link_label() == comma_list_or_dash(&record.network)

@@ -54,6 +54,8 @@ impl ManCommand {
             return write_all_pages(dir);
         }
 
+        // Walk down to the requested subcommand, and note the pages on the way for the section SEE
+        // ALSO.
         let root = build_root_command();
         let mut parents = Vec::new();
         let mut command = &root;
@@ -90,6 +92,7 @@ fn write_all_pages(dir: &Path) -> Result<()> {
 /// Shows a page with man(1). Returns false if man is missing or fails.
 fn try_display_with_man(page: &str) -> bool {
     let mut man = process::Command::new("man");
+    // `man -l -` formats a page that it reads from stdin.
     let Ok(mut man_process) = man.args(["-l", "-"]).stdin(process::Stdio::piped()).spawn() else {
         return false;
     };
@@ -101,10 +104,13 @@ fn try_display_with_man(page: &str) -> bool {
     man_process.wait().is_ok_and(|status| status.success())
 }
 
+/// Returns the name of a command's page, such as `netpipe-bridge`.
 fn page_name(command: &Command) -> &str {
     command.get_display_name().unwrap_or(command.get_name())
 }
 
+/// Returns clap's definition of all commands, laid out as for `--help`, but without the `help`
+/// subcommand.
 fn build_root_command() -> Command {
     help::with_help_layout(super::build_clap_command().disable_help_subcommand(true))
 }
@@ -131,10 +137,15 @@ fn page_file_name(command: &Command) -> String {
     format!("{}.1", page_name(command))
 }
 
-/// Returns the text of a page that only includes (`.so`) the page of `top`. A comment in it has
-/// `MAN_PAGE_TITLE`, by which `netpipe setup` recognises its own files.
-fn render_redirect_to(top: &Command) -> String {
-    format!(".so man1/{}.1\n.\\\" {MAN_PAGE_TITLE}\n", page_name(top))
+/// Returns the text of a page that only includes (`.so`) the page of `top_level_command`.
+///
+/// A roff comment in the page has `MAN_PAGE_TITLE`, by which `netpipe setup` recognises its own
+/// files.
+fn render_redirect_to(top_level_command: &Command) -> String {
+    format!(
+        ".so man1/{}.1\n.\\\" {MAN_PAGE_TITLE}\n",
+        page_name(top_level_command)
+    )
 }
 
 /// Returns a file name with the text `redirect` for each subcommand of `command`, at any depth.
@@ -210,14 +221,15 @@ fn append_subcommand_sections(command: &Command, page: &mut String) -> Result<()
         });
 
         append_section_heading(page, subcommand.get_bin_name().unwrap_or_default());
-        // The description in the body omits the summary if there is a longer text, so print the
-        // summary here.
+        // If the subcommand has a long description, the body below shows that without its first
+        // paragraph, the summary. So print the summary here.
         if subcommand.get_long_about().is_some()
             && let Some(about) = subcommand.get_about()
         {
             page.push_str(&backquotes_to_bold(&escape_roff(&about.to_string())));
         }
 
+        // The subcommand's SYNOPSIS, DESCRIPTION and so on go below its heading, one level down.
         page.push_str(&demote_sections_to_subsections(&render_page_body(
             &without_inherited,
         )?));
@@ -235,6 +247,7 @@ fn demote_sections_to_subsections(body: &str) -> String {
     demoted
 }
 
+/// One of `clap_mangen`'s methods that render a single section, such as `render_options_section`.
 type RenderSectionFn = fn(&Page, &mut dyn std::io::Write) -> std::io::Result<()>;
 
 /// Renders one section of a page with clap_mangen, listing positional arguments under "Arguments".
@@ -292,14 +305,16 @@ fn render_description(command: &Command) -> String {
     let long = command.get_long_about().map(ToString::to_string);
     let short = command.get_about().map(ToString::to_string);
     let text = long.or(short).unwrap_or_default();
+    // The long text starts with the summary, so drop its first paragraph if it has several.
     let body = text.split_once("\n\n").map_or(&*text, |(_, rest)| rest);
     let paragraphs: Vec<_> = body.split("\n\n").map(escape_roff).collect();
     paragraphs.join("\n.PP\n") + "\n"
 }
 
-/// Converts a help footer to roff, with one section for each paragraph. The text before a
-/// line-ending colon becomes the section's heading; without such a colon, the heading is "Notes".
-/// The remaining lines keep their layout.
+/// Converts a help footer to roff, with one section for each paragraph.
+///
+/// A paragraph's text before a line-ending colon, such as `Examples:`, becomes the section's
+/// heading. Without such a colon, the heading is "Notes". The remaining lines keep their layout.
 fn help_footer_to_roff(text: &str) -> String {
     let mut page = String::new();
     for block in text.split("\n\n") {
@@ -321,6 +336,8 @@ fn help_footer_to_roff(text: &str) -> String {
 /// Escapes backslashes, hyphens, and a `.` or `'` at the start of a line for roff. Hyphens must
 /// stay ASCII, so that options can be copied from the page.
 fn escape_roff(text: &str) -> String {
+    // In roff, `\e` is a backslash. `\&` has no width, and keeps a line from being read as an
+    // instruction.
     let escaped = text.replace('\\', "\\e").replace('-', "\\-");
     let lines = escaped.lines().map(|line| {
         if line.starts_with(['.', '\'']) {
@@ -339,6 +356,8 @@ fn backquotes_to_bold(text: &str) -> String {
 }
 
 fn line_backquotes_to_bold(line: &str) -> String {
+    // After splitting at the backquotes, every second part is quoted. `\fB` switches to bold, and
+    // `\fR` back.
     let parts: Vec<_> = line.split('`').collect();
     let has_unpaired_backquote = parts.len() % 2 == 0;
     if has_unpaired_backquote {

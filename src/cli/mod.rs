@@ -1,9 +1,12 @@
 //! The entry point of the `netpipe` program, and its list of subcommands.
 //!
-//! One binary plays several roles. A user types `netpipe attach web br0 10.0.0.5/24`, but a shell
-//! also calls the program for completions, and a container engine calls it as a CNI or netavark
-//! plugin, or in place of runc. `main` works out the role first. An ordinary command line then goes
-//! to `Command::dispatch`.
+//! One binary plays several roles, which `main` tries in this order:
+//!
+//! - A shell asks for completions.
+//! - A container engine runs the program as `netpipe-runc`, in place of runc.
+//! - A container engine calls the program as a CNI or netavark plugin.
+//! - A user types a command such as `netpipe attach web br0 10.0.0.5/24`, which goes to
+//!   `Command::dispatch`. Under the name `pipework`, the program runs its `pipework` subcommand.
 //!
 //! Most subcommands have one file with their arguments, help text and implementation. Most also
 //! need netpipe's records of what it has set up, which are kept in a key-value database, the store.
@@ -87,6 +90,7 @@ use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{nss, wait_notice};
 use netpipe_topology::hooks::{self, HostObjectRequest};
 
+/// The text at the end of both `-h` and `--help`. It is a macro so that `concat!` can extend it.
 macro_rules! help_footer {
     () => {
         "\
@@ -216,12 +220,14 @@ pub fn kv_server_main() -> ExitCode {
     )
 }
 
-/// Parses `args`, sets up logging and output, and calls `command`. Prints any error, and returns
-/// the process's exit code.
+/// Parses `args`, sets up logging and output, and calls `run_command`. Prints any error, and
+/// returns the process's exit code.
 fn parse_args_and_run(
     args: Vec<OsString>,
-    command: impl FnOnce(Cli, &ConsolePrinter) -> Result<()>,
+    run_command: impl FnOnce(Cli, &ConsolePrinter) -> Result<()>,
 ) -> ExitCode {
+    // Before parsing, adapt the arguments that other programs pass in their own style: etcd's
+    // options, and the empty options of a Compose provider.
     #[cfg(feature = "cluster")]
     let args = netpipe_kv_cli::member::normalize_etcd_args(args);
     let (args, called_by_compose) = compose::strip_empty_provider_options(args);
@@ -241,10 +247,12 @@ fn parse_args_and_run(
     };
 
     logging::init_cli_log(cli.global.verbose);
+    // The library code prints through this callback when it has to wait for something.
     wait_notice::set_print_callback(ConsolePrinter::print_notice);
     let out = ConsolePrinter::new(cli.global.json);
 
-    let outcome = command(cli, &out);
+    let outcome = run_command(cli, &out);
+    // A command that succeeded still fails if its output could not be written.
     match outcome.and_then(|()| out.take_write_error()) {
         Ok(()) => ExitCode::from(out.exit_status()),
         Err(error) => {
@@ -258,6 +266,8 @@ fn parse_args_and_run(
 
 /// Prints clap's usage error, help or version text, and returns the exit code.
 fn report_parse_error(args: &[OsString], error: clap::Error, called_by_compose: bool) -> ExitCode {
+    // Improve on clap's error: netpipe's help layout, harmless quotes of the user's input, and a
+    // corrected command if one can be guessed.
     let error = help::rerender_help_or_usage_error(args, error);
     let error = escape_user_input_in_clap_error(error);
     let error = suggest::add_corrected_command_hint(args, error);
@@ -465,7 +475,8 @@ impl Command {
         })
     }
 
-    /// Catches the termination signals, so that an interrupted subcommand can roll back.
+    /// Catches the termination signals, so that an interrupted subcommand can roll back. The
+    /// returned `Interrupt` tells the subcommand whether one has arrived.
     fn set_up_signal_handling(&self) -> Result<Interrupt> {
         match self {
             // These commands have nothing to roll back, so they keep the default signal handling.
@@ -491,6 +502,8 @@ pub fn build_clap_command() -> clap::Command {
 fn escape_user_input_in_clap_error(mut error: clap::Error) -> clap::Error {
     use clap::error::{ContextKind, ContextValue, ErrorKind};
 
+    // Find the parts of the error that come from the user. `InvalidArg` does so for an unknown
+    // argument, and otherwise names one of netpipe's own options.
     let mut user_input_kinds = vec![ContextKind::InvalidValue, ContextKind::InvalidSubcommand];
     if error.kind() == ErrorKind::UnknownArgument {
         user_input_kinds.push(ContextKind::InvalidArg);

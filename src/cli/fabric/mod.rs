@@ -247,6 +247,8 @@ impl FabricCommand {
         match self {
             Self::Add(add) => add.run(global, out),
             Self::Upgrade(upgrade) => upgrade.run(global, out),
+            // `fabric add` or `fabric upgrade` on another host sends its requests through SSH to
+            // stdin, and reads the replies from stdout.
             Self::Installer => {
                 netpipe_install::deploy::installer::serve_stdin_requests(global, &|reply| {
                     out.write_raw(reply.as_bytes());
@@ -316,6 +318,7 @@ fn init_fabric(
     let enrolment = enrol_and_install_man_pages(out, |interrupt| {
         netpipe_fabric::init(global, init_options, underlay.into(), interrupt)
     })?;
+    // `is_new` is false if this host was in the fabric already, as when `init` is repeated.
     if enrolment.is_new {
         warn_if_unencrypted_or_firewalled(&enrolment.ctx);
     }
@@ -372,6 +375,8 @@ fn join_fabric(
     probe_and_print_enrolment(out, &enrolment, change, token_for_other_hosts)
 }
 
+/// Runs `fabric leave`. `timeout_secs` limits the wait for the connections to this host's service
+/// backends.
 fn leave_fabric(
     global: &GlobalOptions,
     out: &ConsolePrinter,
@@ -401,6 +406,7 @@ fn leave_fabric(
 /// to its fabric.
 fn run_controller(global: &GlobalOptions) -> Result<()> {
     netpipe_sys::heap::tune_malloc_for_low_memory();
+    // The controller logs JSON, unless text is explicitly requested.
     match std::env::var("NETPIPE_LOG_FORMAT").as_deref() {
         Ok("text") => logging::init_server_log("warn", ConsolePrinter::print_json_log_line),
         _ => logging::init_json_log("warn", ConsolePrinter::print_json_log_line),
@@ -428,6 +434,7 @@ fn warn_if_unencrypted_or_firewalled(ctx: &Context) {
     // The addresses of future hosts are not known yet, so the firewall is tested with a sample
     // address.
     let sample_address = firewall_check::sample_external_address(membership.address.is_ipv6());
+    // `rules` are the commands that would open the firewall, and are empty if nothing is blocked.
     let rules = FabricPreflightConfig::from_membership(membership)
         .check_firewall(ctx, &[sample_address])
         .rules;
@@ -439,7 +446,8 @@ fn warn_if_unencrypted_or_firewalled(ctx: &Context) {
     }
 }
 
-/// Calls `enrol`, which creates or joins a fabric, and renders the manual pages meanwhile.
+/// Calls `enrol`, which creates or joins a fabric. Renders the manual pages meanwhile, and installs
+/// them afterwards.
 fn enrol_and_install_man_pages(
     out: &ConsolePrinter,
     enrol: impl FnOnce(&Interrupt) -> Result<EnrolmentOutcome>,
@@ -477,6 +485,7 @@ impl PendingManPages {
     }
 }
 
+/// Runs `fabric backup`.
 fn save_backup(global: &GlobalOptions, out: &ConsolePrinter, file: &Path) -> Result<()> {
     if file == Path::new("-") {
         return Err(
@@ -499,6 +508,8 @@ fn save_backup(global: &GlobalOptions, out: &ConsolePrinter, file: &Path) -> Res
     Ok(())
 }
 
+/// Runs `fabric restore`, which makes this host the manager of the fabric in the backup `file`.
+/// Warns of the hosts that have not reconnected yet.
 fn restore_from_backup(
     global: &GlobalOptions,
     out: &ConsolePrinter,
@@ -621,6 +632,8 @@ fn probe_and_print_enrolment(
         "port": membership.overlay_config().port,
         "mtu": membership.overlay_config().inner_mtu(),
         "changed": change != EnrolmentChange::Unchanged,
+        // `brought` counts this host's own networks and attachments that were imported into the
+        // fabric.
         "brought": enrolment.imported_count,
         "token": token.map(JoinToken::to_string),
         "faults": Vec::from_iter(faults.iter().map(Finding::to_brief_json)),
@@ -634,8 +647,9 @@ fn probe_and_print_enrolment(
     Ok(())
 }
 
-/// Probes some of the other hosts, and returns the faults that are not attributed to this host. The
-/// host has already joined, so a probe that fails yields no faults rather than an error.
+/// Probes some of the other hosts, and returns the faults that are not attributed to this host.
+///
+/// The host has already joined, so a probe that fails yields no faults rather than an error.
 fn probe_for_faults_of_other_hosts(ctx: &Context, membership: &FabricMembership) -> Vec<Finding> {
     let probe_result = fabric_view::probe_hosts_and_collect_status(
         ctx,

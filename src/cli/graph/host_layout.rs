@@ -2,11 +2,16 @@
 //! devices, and ports.
 //!
 //! Suppose the container `web` is in VLAN 10 of the bridge `br0`, and the tunnel `vx10` leads from
-//! that bridge to another host. `web` is drawn on the left. `br0` is in the middle, as a parent
-//! device, which can also be a NIC or a tenant's router. Inside the bridge's box is a smaller box
-//! for VLAN 10, a segment. A router's networks and a device's untagged traffic are segments too.
-//! `vx10` is on the right, as a port, together with any uplinks, services, and NICs without
-//! segments.
+//! that bridge to another host:
+//!
+//! - `web` is drawn on the left, with a row for each of its interfaces.
+//! - `br0` is in the middle, as a *parent* device. NICs and tenants' routers can be parents too.
+//! - VLAN 10 is a smaller box inside the bridge's, a *segment*. A router's networks and a device's
+//!   untagged traffic are segments too.
+//! - `vx10` is on the right, as a *port*, together with any uplinks, services, and NICs without
+//!   segments.
+//!
+//! The input is a graph, whose nodes become the boxes, and whose edges become the lines.
 //!
 //! Each segment is made as tall as the containers beside it, so that their lines stay short. The
 //! boxes are placed first, and their positions are remembered for the lines that are drawn between
@@ -115,11 +120,11 @@ struct HostDrawingBuilder<'g> {
     tunnel_anchors: HashMap<String, Point>,
 }
 
-/// Draws the host called `name`, with its top left corner at the origin.
+/// Draws the host called `host_name`, with its top left corner at the origin.
 pub fn draw_host<'g>(
     graph: &'g NetworkGraph,
     palette: &'g NetworkPalette<'g>,
-    name: &'g str,
+    host_name: &'g str,
 ) -> HostDrawing {
     let mut builder = HostDrawingBuilder {
         graph,
@@ -130,28 +135,30 @@ pub fn draw_host<'g>(
         tunnel_anchors: HashMap::new(),
     };
 
-    let containers = build_container_boxes(graph, name);
-    let parents = collect_parent_devices(graph, name);
+    let containers = build_container_boxes(graph, host_name);
+    let parents = collect_parent_devices(graph, host_name);
     let (container_column, parent_column) = lay_out_columns(graph, &containers, &parents);
 
+    // Place the boxes column by column, and then draw the lines that need their positions.
     let bottom =
         builder.draw_parents_and_containers(&containers, &parents, container_column, parent_column);
-    let ports = builder.draw_port_column(name, parent_column.right());
+    let port_extent = builder.draw_port_column(host_name, parent_column.right());
     builder.draw_interface_lines(&containers, container_column.x);
     builder.draw_router_vlan_links();
 
-    let title_width = FontStyle::Name.text_width(name) + 2 * PADDING_PX + CAPTION_ROOM_PX;
-    let width = (ports.right + PADDING_PX)
+    // The host's frame encloses all of that, and is at least wide enough for its title.
+    let title_width = FontStyle::Name.text_width(host_name) + 2 * PADDING_PX + CAPTION_ROOM_PX;
+    let width = (port_extent.right + PADDING_PX)
         .max(title_width)
         .max(MIN_HOST_WIDTH_PX);
     let min_bottom = HEADER_HEIGHT_PX + MIN_BODY_HEIGHT_PX;
-    let height = bottom.max(ports.bottom).max(min_bottom) + PADDING_PX;
-    builder.draw_host_frame(name, width, height);
+    let height = bottom.max(port_extent.bottom).max(min_bottom) + PADDING_PX;
+    builder.draw_host_frame(host_name, width, height);
 
     // Move each tunnel anchor to the right edge of the port column, so that no tunnel line crosses
     // the host's boxes.
     for (x, _) in builder.tunnel_anchors.values_mut() {
-        *x = (*x).max(ports.right);
+        *x = (*x).max(port_extent.right);
     }
     HostDrawing {
         diagram: builder.diagram,
@@ -375,6 +382,8 @@ impl<'g> HostDrawingBuilder<'g> {
         let rows = containers.iter().flat_map(|container| &container.edge_rows);
         for row in rows.filter(|row| !row.is_peer_end) {
             let edge = row.edge;
+            // An ordinary interface leads to a segment on the right. A veth pair joins two
+            // containers, with an arc on their left.
             if edge.kind != EdgeKind::VethPair {
                 if let Some([from, to]) = self.find_attachment_line_ends(edge) {
                     self.draw_edge_line(edge, from, to, ATTACHMENT_CURVE);
@@ -405,12 +414,14 @@ impl<'g> HostDrawingBuilder<'g> {
         Some([from, to])
     }
 
+    /// Returns the point on a container's left edge beside the row of the interface `ifname`.
     fn find_interface_anchor(&self, container_id: &'g str, ifname: Option<&str>) -> Option<Point> {
         let key = (container_id, ifname.unwrap_or_default().to_owned());
         self.interface_anchors.get(&key).copied()
     }
 
     fn draw_edge_line(&mut self, edge: &GraphEdge, from: Point, to: Point, curve: Curve) {
+        // The tooltip describes the interface at the edge's start, not the peer of a veth pair.
         let is_peer_end = false;
         self.diagram.lines.push(ConnectorLine {
             from,
@@ -441,15 +452,17 @@ impl<'g> HostDrawingBuilder<'g> {
         Some((area.right(), area.center_y()))
     }
 
-    fn draw_host_frame(&mut self, name: &str, width: i32, height: i32) {
+    /// Draws the box around the whole host, with its name and a caption, and sets the size of the
+    /// drawing.
+    fn draw_host_frame(&mut self, host_name: &str, width: i32, height: i32) {
         const BASELINE_PX: i32 = 23;
         const CAPTION_GAP_PX: i32 = 8;
         const MIN_CAPTION_ROOM_PX: i32 = 50;
 
-        let node = self.graph.nodes_on_host(name, NodeKind::Host).next();
+        let node = self.graph.nodes_on_host(host_name, NodeKind::Host).next();
         let state = node.map(|node| node.state).unwrap_or_default();
-        let text =
-            FontStyle::Name.truncate_to_width(name, width - 2 * PADDING_PX - MIN_CAPTION_ROOM_PX);
+        let title = FontStyle::Name
+            .truncate_to_width(host_name, width - 2 * PADDING_PX - MIN_CAPTION_ROOM_PX);
         let caption = match state {
             // Other hosts are known only from the records, so they are never `Up`.
             GraphElementState::Up => "this host",
@@ -459,20 +472,21 @@ impl<'g> HostDrawingBuilder<'g> {
                 .unwrap_or("host"),
         };
 
-        let x = PADDING_PX + FontStyle::Name.text_width(&text) + CAPTION_GAP_PX;
+        let x = PADDING_PX + FontStyle::Name.text_width(&title) + CAPTION_GAP_PX;
         let diagram_box = DiagramBox {
             kind: DiagramBoxKind::Host,
             area: Rect::new(0, 0, width, height),
             colour: self.palette.neutral_colour(),
             state,
-            tooltip: format!("host {name}"),
+            tooltip: format!("host {host_name}"),
             labels: vec![
-                TextLabel::normal(PADDING_PX, BASELINE_PX, FontStyle::Name, text),
+                TextLabel::normal(PADDING_PX, BASELINE_PX, FontStyle::Name, title),
                 TextLabel::faint(x, BASELINE_PX, FontStyle::Small, caption.into()),
             ],
         };
 
         (self.diagram.width, self.diagram.height) = (width, height);
+        // The frame goes first in the list, so that it is drawn behind everything else.
         self.diagram.boxes.insert(0, diagram_box);
     }
 
@@ -507,6 +521,8 @@ impl<'g> HostDrawingBuilder<'g> {
         });
     }
 
+    /// Returns the box of a parent device, and remembers its position. The caller inserts the box
+    /// into the diagram.
     fn lay_out_parent_box(&mut self, node: &'g GraphNode, area: Rect) -> DiagramBox {
         // The segment for untagged traffic has the device's own ID, and keeps its entry so that
         // lines lead to that segment.
@@ -554,6 +570,8 @@ impl<'g> HostDrawingBuilder<'g> {
         };
         let left = parents_right + gap;
 
+        // Go down the column. A port moves down to its preferred height, but never up into the
+        // previous port.
         let mut y = HEADER_HEIGHT_PX;
         for (preferred_y, node) in ports {
             if preferred_y != NO_PREFERRED_Y {
@@ -581,7 +599,7 @@ impl<'g> HostDrawingBuilder<'g> {
             for node in self.graph.nodes_on_host(host, kind) {
                 let is_drawn = self.node_areas.contains_key(node.id.as_str());
                 // A NIC with segments has already been drawn as a parent device, and is not
-                // repeated here.
+                // repeated here. A tunnel gets a port's box in any case.
                 if kind == NodeKind::Tunnel || !is_drawn {
                     ports.push((self.preferred_port_y(node), node));
                 }
@@ -752,7 +770,7 @@ fn format_port_address_and_kind(node: &GraphNode) -> String {
     if let Some(first) = node.addresses.first() {
         return format!("{first}, {about}");
     }
-    // Cut the description before the tunnel's endpoints.
+    // Without an address, use the description. For a tunnel, cut it off before the endpoints.
     let end = [" from ", " to "]
         .iter()
         .filter_map(|word| about.find(word))
@@ -760,6 +778,8 @@ fn format_port_address_and_kind(node: &GraphNode) -> String {
     about[..end.unwrap_or(about.len())].to_owned()
 }
 
+/// Describes an interface for a tooltip. With `is_peer_end`, describes the other end of a veth
+/// pair.
 fn format_edge_tooltip(edge: &GraphEdge, is_peer_end: bool) -> String {
     let (name, addresses) = edge_ifname_and_addresses(edge, is_peer_end);
     let mut parts = vec![name.unwrap_or_default().to_owned()];

@@ -6,9 +6,9 @@
 //! tunnels then start at the empty lane between the columns, and their lines can run there without
 //! crossing a host.
 //!
-//! The point at which a line meets a host is called an anchor. A tunnel may also lead to an address
-//! such as 192.0.2.9 that belongs to none of the drawn hosts. That endpoint, a peer, gets a small
-//! box in the lane. Start reading at `lay_out_hosts_and_tunnels`.
+//! The point at which a tunnel's line meets a host is called an *anchor*. A tunnel may also lead to
+//! an address such as `192.0.2.9` that belongs to none of the drawn hosts. That endpoint, a *peer*,
+//! gets a small box in the lane. Start reading at `lay_out_hosts_and_tunnels`.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -55,11 +55,13 @@ pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<
     };
     let width = (lane.right() + right_width + MARGIN_PX).max(MIN_DIAGRAM_WIDTH_PX);
 
+    // From the top down: the legend, and below it the hosts and, between them, the peers.
     let mut diagram = draw_title_and_legend(graph, palette, width);
     let legend_bottom = diagram.height;
     let placed_hosts = place_hosts(&mut diagram, hosts, lane, legend_bottom);
     let placed_peers = place_peers(graph, &peers, &placed_hosts.anchors, lane, legend_bottom);
 
+    // Now that all ends have their positions, add the tunnels' lines and the peers' boxes.
     for edge in edges_of_kind(graph, EdgeKind::Tunnel) {
         let line = build_tunnel_line(
             graph,
@@ -124,6 +126,7 @@ fn tunnel_lane_width(graph: &NetworkGraph, host_count: usize, peers: &[&GraphNod
         };
     }
 
+    // Without peers, the lane only has to carry lines between hosts.
     let has_tunnels = graph.edges.iter().any(|edge| edge.kind == EdgeKind::Tunnel);
     if host_count <= 1 {
         0
@@ -183,7 +186,9 @@ fn place_hosts(
         .into_iter()
         .zip([Side::Left, Side::Right].into_iter().cycle())
     {
-        let x = match side {
+        // Both columns touch the lane. A host on the right is mirrored, so that its tunnels face
+        // the lane too.
+        let host_left = match side {
             Side::Left => lane.x - host.diagram.width,
             Side::Right => {
                 host_layout::mirror_horizontally(&mut host);
@@ -191,12 +196,13 @@ fn place_hosts(
             }
         };
 
-        host.diagram.shift_by(x, row_top);
-        for (id, (anchor_x, anchor_y)) in host.tunnel_anchors {
+        // The host was drawn at the origin. Move it and its anchors to their place in the image.
+        host.diagram.shift_by(host_left, row_top);
+        for (node_id, (anchor_x, anchor_y)) in host.tunnel_anchors {
             placed.anchors.insert(
-                id,
+                node_id,
                 TunnelAnchor {
-                    x: anchor_x + x,
+                    x: anchor_x + host_left,
                     y: anchor_y + row_top,
                     side,
                 },
@@ -206,6 +212,7 @@ fn place_hosts(
         diagram.boxes.extend(host.diagram.boxes);
         diagram.lines.extend(host.diagram.lines);
 
+        // The right host completes a row. The next row starts below the taller of the two.
         if side == Side::Right {
             row_top = placed.bottom + HOST_ROW_GAP_PX;
         }
@@ -229,6 +236,7 @@ fn place_peers<'g>(
     lane: TunnelLane,
     top: i32,
 ) -> PlacedPeers<'g> {
+    // Sort the peers by the height at which their tunnels start.
     let mut sorted_peers = Vec::new();
     for &peer in peers {
         sorted_peers.push((mean_tunnel_anchor_y(graph, peer, anchors), peer));
@@ -267,7 +275,8 @@ fn peer_caption(peer: &GraphNode) -> &str {
     peer.about.as_deref().unwrap_or("another host")
 }
 
-/// Returns the mean y coordinate at which the tunnels to a peer start.
+/// Returns the mean y coordinate at which the tunnels to a peer start, or 0 if none of them is
+/// drawn.
 fn mean_tunnel_anchor_y(
     graph: &NetworkGraph,
     peer: &GraphNode,
@@ -320,35 +329,37 @@ fn build_tunnel_line(
     anchors: &TunnelAnchorPoints,
     peer_areas: &BTreeMap<&str, Rect>,
 ) -> Option<ConnectorLine> {
-    let start = anchors.get(&edge.from)?;
-    let to = edge.to.as_deref()?;
-    let (end_point, end_curve) = if let Some(end) = anchors.get(to) {
-        ((end.x, end.y), end.curve())
+    let start_anchor = anchors.get(&edge.from)?;
+    let remote_id = edge.to.as_deref()?;
+    // The other end is either a tunnel of another drawn host, or a peer.
+    let (end_point, end_curve) = if let Some(remote_anchor) = anchors.get(remote_id) {
+        ((remote_anchor.x, remote_anchor.y), remote_anchor.curve())
     } else {
         // The line meets the peer's box at the edge that faces the host.
-        let area = peer_areas.get(to)?;
-        match start.side {
+        let area = peer_areas.get(remote_id)?;
+        match start_anchor.side {
             Side::Left => ((area.x, area.center_y()), -PEER_CURVE_PX),
             Side::Right => ((area.right(), area.center_y()), PEER_CURVE_PX),
         }
     };
 
-    let node = graph.find_node(&edge.from)?;
-    let about = node.about.as_deref().unwrap_or_default();
+    let tunnel_node = graph.find_node(&edge.from)?;
+    let about = tunnel_node.about.as_deref().unwrap_or_default();
     let remote_name = graph
-        .find_node(to)
+        .find_node(remote_id)
         .map_or("", |remote| remote.name.as_str());
     Some(ConnectorLine {
-        from: (start.x, start.y),
+        from: (start_anchor.x, start_anchor.y),
         to: end_point,
-        curve: (start.curve(), end_curve),
+        curve: (start_anchor.curve(), end_curve),
         thick: true,
-        colour: palette.colour_for(node.network.as_deref()),
+        colour: palette.colour_for(tunnel_node.network.as_deref()),
         state: edge.state,
-        tooltip: format!("{about}\n{} to {remote_name}", node.name),
+        tooltip: format!("{about}\n{} to {remote_name}", tunnel_node.name),
     })
 }
 
+/// Returns the text beside the title, such as "2 hosts · 5 containers · 1 network".
 fn format_object_counts(graph: &NetworkGraph, network_count: usize) -> String {
     if graph.nodes.is_empty() {
         return "nothing is recorded".to_owned();

@@ -41,6 +41,7 @@ const REFINEMENT_PASSES: usize = 24;
 /// An index into `ColumnGrid::slots`. A node's slot has the same index as the node.
 type SlotId = usize;
 
+/// A box to place, with its minimum width `w` and height `h` in pixels.
 pub struct LayoutNode {
     pub w: i32,
     pub h: i32,
@@ -87,12 +88,14 @@ pub fn compute_layout(nodes: &[LayoutNode], edges: &[LayoutEdge]) -> LayeredLayo
         chains.push(grid.add_arrow_slots(*ends, edge.label_width));
     }
 
-    // Order the slots within each column.
+    // Order the slots within each column: first by sorting whole columns, then by swapping single
+    // pairs.
     grid.assign_slots_to_columns();
     grid.sort_to_reduce_crossings();
     grid.swap_to_reduce_crossings(nodes.len());
 
-    // Assign coordinates.
+    // Assign coordinates: each slot near the height of its neighbours, then each arrow as straight
+    // as there is room for, and last the columns' x positions.
     grid.assign_y_positions();
     for chain in &chains {
         let slots_between_nodes = &chain[1..chain.len() - 1];
@@ -137,69 +140,6 @@ struct ColumnSpan {
     right: i32,
 }
 
-/// Adjacent slots of a column that touch each other, and therefore move together.
-struct SlotGroup {
-    /// The sum of the shifts that the slots prefer, relative to a tightly packed column.
-    shift_sum: i32,
-    slot_count: usize,
-}
-
-impl SlotGroup {
-    fn mean_shift(&self) -> i32 {
-        self.shift_sum / count_to_i32(self.slot_count)
-    }
-}
-
-/// Returns shifts that never decrease from top to bottom. Slots whose preferred shifts would make
-/// them overlap form a group, and all get the group's mean shift.
-fn average_conflicting_shifts(preferred_shifts: &[i32]) -> Vec<i32> {
-    let mut groups: Vec<SlotGroup> = Vec::new();
-    for &shift in preferred_shifts {
-        // Start a group with this slot. While the group above prefers a larger downward shift, the
-        // two groups would overlap, so merge them.
-        let mut group = SlotGroup {
-            shift_sum: shift,
-            slot_count: 1,
-        };
-        while let Some(above) = groups.pop_if(|above| above.mean_shift() > group.mean_shift()) {
-            group.shift_sum += above.shift_sum;
-            group.slot_count += above.slot_count;
-        }
-        groups.push(group);
-    }
-
-    let mut shifts = Vec::new();
-    for group in &groups {
-        shifts.extend(std::iter::repeat_n(group.mean_shift(), group.slot_count));
-    }
-    shifts
-}
-
-/// A range of y coordinates that includes both ends.
-#[derive(Clone, Copy)]
-struct YRange {
-    min: i32,
-    max: i32,
-}
-
-impl YRange {
-    fn is_empty(self) -> bool {
-        self.min > self.max
-    }
-
-    fn intersect(self, other: Self) -> Self {
-        Self {
-            min: self.min.max(other.min),
-            max: self.max.min(other.max),
-        }
-    }
-
-    /// Returns the value in the range that is nearest to `y`, or `max` if the range is empty.
-    fn nearest_to(self, y: i32) -> i32 {
-        y.max(self.min).min(self.max)
-    }
-}
-
 /// The space that a node, or an arrow passing through, occupies in one column.
 #[derive(Default)]
 struct ColumnSlot {
@@ -239,6 +179,8 @@ impl ColumnSlot {
     }
 }
 
+/// The layout in progress. Boxes are in the even columns. The odd columns have only arrows' slots,
+/// among them the labels.
 struct ColumnGrid {
     /// All slots: first one for each node, then the arrows' slots.
     slots: Vec<ColumnSlot>,
@@ -252,6 +194,7 @@ fn orient_edges_acyclic(node_count: usize, edges: &[LayoutEdge]) -> Vec<EdgeEnds
     let mut oriented = Vec::new();
 
     for &LayoutEdge { from, to, .. } in edges {
+        // An edge closes a cycle if the earlier edges already lead from its end back to its start.
         let closes_cycle = has_path(&successors, to, from);
         let (left, right) = if closes_cycle { (to, from) } else { (from, to) };
         successors[left].push(right);
@@ -260,6 +203,8 @@ fn orient_edges_acyclic(node_count: usize, edges: &[LayoutEdge]) -> Vec<EdgeEnds
     oriented
 }
 
+/// Returns whether `goal` can be reached from `start`. `successors` lists for each node the nodes
+/// to which its edges lead.
 fn has_path(successors: &[Vec<usize>], start: usize, goal: usize) -> bool {
     let mut reached = vec![false; successors.len()];
     let mut stack = vec![start];
@@ -282,7 +227,8 @@ fn compute_node_ranks(nodes: &[LayoutNode], edges: &[EdgeEnds]) -> Vec<usize> {
         ranks.push(if must_skip_first_rank { 1 } else { 0 });
     }
 
-    // Push nodes to the right until every edge leads to a higher rank.
+    // Push nodes to the right until every edge leads to a higher rank. The loop ends because the
+    // edges have no cycle.
     while let Some(edge) = edges
         .iter()
         .find(|edge| ranks[edge.right] <= ranks[edge.left])
@@ -300,6 +246,7 @@ fn pull_nodes_towards_successors(ranks: &mut [usize], nodes: &[LayoutNode], edge
     let mut movable: Vec<usize> = (0..nodes.len())
         .filter(|node| !nodes[*node].is_first)
         .collect();
+    // Go from right to left, so that a node's successors have moved before the node follows them.
     movable.sort_by_key(|node| std::cmp::Reverse(ranks[*node]));
 
     for node in movable {
@@ -310,10 +257,76 @@ fn pull_nodes_towards_successors(ranks: &mut [usize], nodes: &[LayoutNode], edge
             .collect();
         let incoming_count = edges.iter().filter(|edge| edge.right == node).count();
         if successor_ranks.len() > incoming_count
-            && let Some(&nearest) = successor_ranks.iter().min()
+            && let Some(&nearest_rank) = successor_ranks.iter().min()
         {
-            ranks[node] = nearest - 1;
+            ranks[node] = nearest_rank - 1;
         }
+    }
+}
+
+/// Returns shifts that never decrease from top to bottom. Slots whose preferred shifts would make
+/// them overlap form a group, and all get the group's mean shift.
+///
+/// For example, `[0, 30, 10]` becomes `[0, 20, 20]`: the second slot would push into the third, so
+/// the two meet halfway.
+fn average_conflicting_shifts(preferred_shifts: &[i32]) -> Vec<i32> {
+    let mut groups: Vec<SlotGroup> = Vec::new();
+    for &shift in preferred_shifts {
+        // Start a group with this slot. While the group above prefers a larger downward shift, the
+        // two groups would overlap, so merge them.
+        let mut group = SlotGroup {
+            shift_sum: shift,
+            slot_count: 1,
+        };
+        while let Some(above) = groups.pop_if(|above| above.mean_shift() > group.mean_shift()) {
+            group.shift_sum += above.shift_sum;
+            group.slot_count += above.slot_count;
+        }
+        groups.push(group);
+    }
+
+    let mut shifts = Vec::new();
+    for group in &groups {
+        shifts.extend(std::iter::repeat_n(group.mean_shift(), group.slot_count));
+    }
+    shifts
+}
+
+/// Adjacent slots of a column that touch each other, and therefore move together.
+struct SlotGroup {
+    /// The sum of the shifts that the slots prefer, relative to a tightly packed column.
+    shift_sum: i32,
+    slot_count: usize,
+}
+
+impl SlotGroup {
+    fn mean_shift(&self) -> i32 {
+        self.shift_sum / count_to_i32(self.slot_count)
+    }
+}
+
+/// A range of y coordinates that includes both ends.
+#[derive(Clone, Copy)]
+struct YRange {
+    min: i32,
+    max: i32,
+}
+
+impl YRange {
+    fn is_empty(self) -> bool {
+        self.min > self.max
+    }
+
+    fn intersect(self, other: Self) -> Self {
+        Self {
+            min: self.min.max(other.min),
+            max: self.max.min(other.max),
+        }
+    }
+
+    /// Returns the value in the range that is nearest to `y`, or `max` if the range is empty.
+    fn nearest_to(self, y: i32) -> i32 {
+        y.max(self.min).min(self.max)
     }
 }
 
@@ -360,6 +373,7 @@ impl ColumnGrid {
         }
         chain.push(ends.right);
 
+        // Make each two consecutive slots of the chain each other's neighbours.
         for pair in chain.windows(2) {
             let (left, right) = (pair[0], pair[1]);
             self.slots[left].right_neighbours.push(right);
@@ -370,8 +384,8 @@ impl ColumnGrid {
 
     /// Groups the slots by column, and makes each box tall enough for the ends of its arrows.
     fn assign_slots_to_columns(&mut self) {
-        let columns = self.slots.iter().map(|slot| slot.column + 1).max();
-        self.columns = vec![Vec::new(); columns.unwrap_or(0)];
+        let column_count = self.slots.iter().map(|slot| slot.column + 1).max();
+        self.columns = vec![Vec::new(); column_count.unwrap_or(0)];
         for (slot_id, slot) in self.slots.iter_mut().enumerate() {
             let arrow_end_count = slot.left_neighbours.len().max(slot.right_neighbours.len());
             if arrow_end_count > 1 {
@@ -422,6 +436,8 @@ impl ColumnGrid {
             if reverse_ties {
                 order.reverse();
             }
+            // The sort is stable, so slots with the same key keep their order, which may just have
+            // been reversed.
             order.sort_by_key(|slot_id| self.mean_neighbour_y(*slot_id, &[start_side]));
             self.columns[column] = order;
             self.set_provisional_y_in_column(column);
@@ -460,6 +476,8 @@ impl ColumnGrid {
                     continue;
                 }
 
+                // Try the swap, let the labels follow, and go back unless there are fewer
+                // crossings.
                 let previous_order = self.columns.clone();
                 self.columns[column].swap(position - 1, position);
                 self.sort_label_columns();
@@ -480,10 +498,13 @@ impl ColumnGrid {
     }
 
     /// Spreads a column's slots evenly over provisional y positions, in their current order.
+    ///
+    /// All columns cover the same range, however many slots they have, so that positions in
+    /// different columns can be compared.
     fn set_provisional_y_in_column(&mut self, column: usize) {
-        let total = count_to_i32(self.columns[column].len());
+        let slot_count = count_to_i32(self.columns[column].len());
         for (position, slot_id) in (0..).zip(&self.columns[column]) {
-            self.slots[*slot_id].center_y = PROVISIONAL_Y_SCALE * (2 * position + 1) / total;
+            self.slots[*slot_id].center_y = PROVISIONAL_Y_SCALE * (2 * position + 1) / slot_count;
         }
     }
 
@@ -510,6 +531,7 @@ impl ColumnGrid {
     /// Counts the crossings between a column and the next. Two arrows cross if the one that starts
     /// higher ends lower.
     fn count_crossings_right_of(&self, column_slots: &[SlotId]) -> usize {
+        // Go down the column. Each arrow crosses those that have started above it and end below it.
         let mut earlier_end_ys: Vec<i32> = Vec::new();
         let mut crossings = 0;
         for slot_id in column_slots {
@@ -557,6 +579,8 @@ impl ColumnGrid {
 
     /// Aligns an arrow's slots at the same y, across as many consecutive columns as have room.
     fn straighten_arrow(&mut self, mut slot_ids: &[SlotId]) {
+        // Work from the right: align the longest possible run of slots, and repeat with the slots
+        // to its left.
         while let Some(&last) = slot_ids.last() {
             let (run_start, common_range) = self.find_alignable_tail(slot_ids);
             let center_y = common_range.nearest_to(self.slots[last].center_y);
@@ -592,6 +616,8 @@ impl ColumnGrid {
             max: i32::MAX,
         };
 
+        // The slots above set the upper limit, and those below the lower one. The slot itself
+        // matches neither test.
         for &other_id in &self.columns[slot.column] {
             let other = &self.slots[other_id];
             let distance = slot.half_height_with_margin() + other.half_height_with_margin();

@@ -60,6 +60,8 @@ pub fn render_svg(graphs: &[AccessGraph]) -> String {
     let title_right = draw_title(&mut body, graphs);
     let legend_right = draw_legend(&mut body, graphs);
 
+    // Stack the tenants' frames. The image is as wide as its widest part, and ends below the last
+    // frame.
     let mut width = legend_right.max(title_right);
     let mut top = FIRST_FRAME_TOP_PX;
     for graph in graphs {
@@ -110,6 +112,8 @@ fn draw_legend_entry(out: &mut String, left: i32, verdict: AccessVerdict, meanin
     const TEXT_GAP_PX: i32 = 8;
     const ENTRY_GAP_PX: i32 = 16;
 
+    // In SVG's path syntax, `M` moves to a point, and `h` draws a horizontal line of the given
+    // length.
     draw_line(
         out,
         &format!("M{left} {MIDDLE_PX}h{LINE_LENGTH_PX}"),
@@ -136,9 +140,9 @@ fn draw_tenant_frame(out: &mut String, graph: &AccessGraph, top: i32) -> Rect {
 
     let layout = lay_out_tenant_access_graph(graph);
     let title = format!("tenant {}", graph.tenant);
-    let w = layout.width.max(FontStyle::Name.text_width(&title)) + 2 * MARGIN_PX;
-    let h = layout.height + 2 * MARGIN_PX + TITLE_HEIGHT_PX;
-    let frame = Rect::new(MARGIN_PX, top, w, h);
+    let frame_width = layout.width.max(FontStyle::Name.text_width(&title)) + 2 * MARGIN_PX;
+    let frame_height = layout.height + 2 * MARGIN_PX + TITLE_HEIGHT_PX;
+    let frame = Rect::new(MARGIN_PX, top, frame_width, frame_height);
     draw_rect(
         out,
         frame,
@@ -146,18 +150,28 @@ fn draw_tenant_frame(out: &mut String, graph: &AccessGraph, top: i32) -> Rect {
         "fill=\"#f6f8fa\" stroke=\"#d1d9e0\"",
     );
 
-    let x = frame.x + MARGIN_PX;
-    let y = top + MARGIN_PX + TITLE_HEIGHT_PX;
-    draw_text(out, (x, top + TITLE_BASELINE_PX), NAME_CLASS, &title);
-    let _ = writeln!(out, "<g transform=\"translate({x} {y})\">");
+    let content_left = frame.x + MARGIN_PX;
+    let content_top = top + MARGIN_PX + TITLE_HEIGHT_PX;
+    draw_text(
+        out,
+        (content_left, top + TITLE_BASELINE_PX),
+        NAME_CLASS,
+        &title,
+    );
+    // The layout's coordinates start at zero, so shift the whole graph into the frame.
+    let _ = writeln!(
+        out,
+        "<g transform=\"translate({content_left} {content_top})\">"
+    );
     draw_tenant_graph(out, graph, &layout);
     out.push_str("</g>\n");
     frame
 }
 
-/// Returns the edges between different nodes, in the order of a layout's `arrows`. `Allowed` is the
-/// lowest verdict, so allowed edges come first, and the layout prefers to direct them from left to
-/// right.
+/// Returns the edges between different nodes, in the order of a layout's `arrows`.
+///
+/// An edge's `state` is its verdict, of which `Allowed` sorts first. The layout prefers to direct
+/// earlier edges from left to right.
 fn sorted_edges_without_self_loops(graph: &AccessGraph) -> Vec<&AllowedOrDeniedEdge> {
     let mut edges = Vec::from_iter(graph.edges.iter().filter(|edge| edge.from != edge.to));
     edges.sort_by_key(|edge| edge.state);
@@ -165,13 +179,14 @@ fn sorted_edges_without_self_loops(graph: &AccessGraph) -> Vec<&AllowedOrDeniedE
 }
 
 /// Returns the lines below a node's name, including the traffic between a service's replicas.
-fn format_detail_lines(graph: &AccessGraph, index: usize) -> Vec<String> {
+fn format_detail_lines(graph: &AccessGraph, node_index: usize) -> Vec<String> {
+    // An edge from a node to itself is traffic between replicas.
     let replica_lines = graph
         .edges
         .iter()
-        .filter(|edge| (edge.from, edge.to) == (index, index))
+        .filter(|edge| (edge.from, edge.to) == (node_index, node_index))
         .map(|edge| format!("to replicas: {}", format_edge_label(edge)));
-    format_node_hosts_and_access_lists(&graph.nodes[index])
+    format_node_hosts_and_access_lists(&graph.nodes[node_index])
         .into_iter()
         .chain(replica_lines)
         .map(|line| FontStyle::Small.truncate_to_width(&line, MAX_TEXT_WIDTH_PX))
@@ -186,10 +201,11 @@ fn detail_lines_height(lines: &[String]) -> i32 {
     DETAIL_LINE_HEIGHT_PX * i32::try_from(lines.len()).unwrap_or(0)
 }
 
-/// Returns the size of the box for the node at `index`.
-fn measure_node(graph: &AccessGraph, index: usize) -> LayoutNode {
-    let node = &graph.nodes[index];
-    let lines = format_detail_lines(graph, index);
+/// Returns the size of the box for the node at `node_index`. A client's box belongs in the first
+/// column.
+fn measure_node(graph: &AccessGraph, node_index: usize) -> LayoutNode {
+    let node = &graph.nodes[node_index];
+    let lines = format_detail_lines(graph, node_index);
     let name_width = FontStyle::Name.text_width(&truncated_node_name(node));
     let text_width = lines
         .iter()
@@ -203,6 +219,7 @@ fn measure_node(graph: &AccessGraph, index: usize) -> LayoutNode {
     }
 }
 
+/// Measures a graph's boxes and labels, and computes where the boxes and arrows go.
 pub(super) fn lay_out_tenant_access_graph(graph: &AccessGraph) -> LayeredLayout {
     let nodes: Vec<_> = (0..graph.nodes.len())
         .map(|index| measure_node(graph, index))
@@ -220,6 +237,8 @@ pub(super) fn lay_out_tenant_access_graph(graph: &AccessGraph) -> LayeredLayout 
     layered_layout::compute_layout(&nodes, &edges)
 }
 
+/// Draws the arrows and then the boxes. Each is a group with a `<title>`, which a browser shows as
+/// a tooltip.
 fn draw_tenant_graph(out: &mut String, graph: &AccessGraph, layout: &LayeredLayout) {
     let edges = sorted_edges_without_self_loops(graph);
     for (edge, geometry) in edges.into_iter().zip(&layout.arrows) {
@@ -261,6 +280,8 @@ fn format_node_tooltip(node: &AccessNode) -> String {
     tooltip
 }
 
+/// Draws a node's box with its text. A service is white, and a client or destination is blue with
+/// rounder corners.
 fn draw_node(out: &mut String, node: &AccessNode, area: Rect, detail_lines: &[String]) {
     const SERVICE_RADIUS_PX: i32 = 6;
     const CLIENT_OR_DESTINATION_RADIUS_PX: i32 = 14;
@@ -287,6 +308,8 @@ fn draw_node(out: &mut String, node: &AccessNode, area: Rect, detail_lines: &[St
 
 fn draw_arrow(out: &mut String, edge: &AllowedOrDeniedEdge, geometry: &ArrowGeometry) {
     let mut points = geometry.points.clone();
+    // The points run from left to right. A backwards arrow has its tip at the first point, and its
+    // head points left.
     let tip_index = if geometry.is_backwards {
         0
     } else {
@@ -315,6 +338,8 @@ fn format_arrow_path(points: &[(i32, i32)]) -> String {
         let (x1, y1) = pair[0];
         let (x2, y2) = pair[1];
         let mid_x = i32::midpoint(x1, x2);
+        // `C` is a Bézier curve, whose control points make it leave and arrive horizontally. `H` is
+        // a horizontal line.
         let _ = match index % 2 {
             0 => write!(path, "C{mid_x} {y1} {mid_x} {y2} {x2} {y2}"),
             _ => write!(path, "H{x2}"),
@@ -337,21 +362,21 @@ fn draw_arrow_label(out: &mut String, edge: &AllowedOrDeniedEdge, area: Rect) {
     draw_text(out, text_start, CODE_CLASS, &format_edge_label(edge));
 }
 
-fn draw_line(out: &mut String, path: &str, state: AccessVerdict) {
-    let dashes = edge_dash_pattern(state)
+fn draw_line(out: &mut String, path: &str, verdict: AccessVerdict) {
+    let dashes = edge_dash_pattern(verdict)
         .map(|pattern| format!(" stroke-dasharray=\"{pattern}\""))
         .unwrap_or_default();
-    let colour = edge_colour_for_verdict(state);
+    let colour = edge_colour_for_verdict(verdict);
     let _ = write!(
         out,
         "<path d=\"{path}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"1.5\"{dashes}/>"
     );
 }
 
-/// Draws an arrowhead that points right, or left if `length` is negative.
-fn draw_arrowhead(out: &mut String, (x, y): (i32, i32), length: i32, state: AccessVerdict) {
+/// Draws an arrowhead with its tip at `(x, y)`. It points right, or left if `length` is negative.
+fn draw_arrowhead(out: &mut String, (x, y): (i32, i32), length: i32, verdict: AccessVerdict) {
     let back = -length;
-    let colour = edge_colour_for_verdict(state);
+    let colour = edge_colour_for_verdict(verdict);
     // From the tip, go back to the upper corner of the base, down the base, and close the triangle.
     let _ = write!(out, "<path d=\"M{x} {y}l{back} -4v8z\" fill=\"{colour}\"/>");
 }
