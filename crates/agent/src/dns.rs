@@ -2,15 +2,21 @@
 //! `start_or_stop_server`.
 //!
 //! Containers must be able to resolve names while the agent is restarted, so the DNS server is a
-//! separate process that outlives it. A starting agent therefore often finds a server running. If
-//! that server has the same program and settings, it is left alone. After an upgrade or a change of
-//! the settings, it is restarted. `DnsLaunchConfig` is what the two processes compare.
+//! separate process that outlives it. A starting agent compares its own `DnsLaunchConfig` with that
+//! of the server, and finds one of these cases:
+//!
+//! - No server runs, as after a reboot. One is started.
+//! - The server matches, as after a plain restart of the agent. It is left alone.
+//! - The program file or the settings differ, as after an upgrade. The server restarts itself.
+//! - The server needs another command line, or must move to or from systemd. It is stopped, and a
+//!   new one is started.
 //!
 //! The agent then supervises the server in a thread. It leaves that to systemd only if systemd runs
 //! the agent, the server's unit is installed, and the server needs no command-line options.
 //!
-//! While the server runs, the engines' own DNS servers may be blocked in containers. So whenever
-//! the server is stopped for good, those *fallbacks* have to be unblocked.
+//! While the server runs, the DNS servers of the container engines, Docker and Podman, may be
+//! blocked in containers. So whenever the server is stopped for good, those *fallbacks* have to be
+//! unblocked.
 
 use std::io::{BufRead as _, Write as _};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
@@ -98,13 +104,16 @@ fn format_option_arg(key: &str, value: serde_json::Value) -> String {
     };
     let texts: Vec<_> = values
         .iter()
+        // Take a string as it is, because `to_string` would put JSON quotes around it.
         .map(|value| value.as_str().map_or_else(|| value.to_string(), Into::into))
         .collect();
     format!("--{key}={}", texts.join(","))
 }
 
 impl DnsLaunchConfig {
+    /// Returns the configuration that a server would have if this process started it now.
     pub fn new(options: &HostGlobalOptions, settings: &ResolvedHostOptions) -> Self {
+        // Repeat the global options that are set, so that the server finds the same records.
         let mut args = Vec::new();
         for (key, value) in options.name_value_pairs() {
             if let Some(value) = value
@@ -120,6 +129,8 @@ impl DnsLaunchConfig {
 
         Self {
             program: env::current_exe().unwrap_or_default(),
+            // systemd sets `NOTIFY_SOCKET` for the agent's unit, so the variable shows that systemd
+            // runs the agent.
             is_unit: env::var_os("NOTIFY_SOCKET").is_some() && has_unit && args.is_empty(),
             options: args,
             inode: std::fs::metadata("/proc/self/exe").map_or(0, |metadata| metadata.ino()),
@@ -163,6 +174,7 @@ fn ensure_server_running(
     let state_dir = settings.state_dir.clone();
     stop_or_restart_outdated_server(&state_dir, &desired);
 
+    // Leave the server to systemd if possible. If systemd refuses, supervise the server here.
     if desired.is_unit && ensure_unit_running(&state_dir) {
         return;
     }
@@ -198,6 +210,7 @@ fn supervise_server(
     interrupt: &Interrupt,
 ) {
     while state_dir.exists() && interrupt.fail_if_interrupted().is_ok() {
+        // Watch a server that already runs, such as the previous agent's, or else start one.
         let pid = match agent::dns_server_pid(state_dir) {
             Some(pid) => Ok(pid),
             None => spawn_server(args, kv_user, json_log),
@@ -217,16 +230,17 @@ fn stop_or_restart_outdated_server(state_dir: &Path, desired: &DnsLaunchConfig) 
     if agent::dns_server_pid(state_dir).is_none() {
         return;
     }
-    let Some(current) = query_running_server_config(state_dir) else {
+    // A server that does not answer cannot be compared, and is left as it is.
+    let Some(running) = query_running_server_config(state_dir) else {
         return;
     };
-    if current == *desired {
+    if running == *desired {
         return;
     }
 
-    let can_restart_in_place = current.program == desired.program
-        && current.options == desired.options
-        && current.is_unit == desired.is_unit;
+    let can_restart_in_place = running.program == desired.program
+        && running.options == desired.options
+        && running.is_unit == desired.is_unit;
     if can_restart_in_place {
         agent::call_dns_server(state_dir, &DnsControlRequest::Restart);
         wait_until_server_responds(state_dir);
@@ -245,8 +259,10 @@ fn spawn_server(
     json_log: JsonLogWriter,
 ) -> io::Result<u32> {
     let mut command =
+        // `ParentDeathPolicy::None` lets the server live on when the agent exits.
         process::set_cloexec_and_build_self_command(process::ParentDeathPolicy::None)?;
     command.arg("dns-server").args(args).current_dir(".");
+    // Pass the store's login in the environment, which other users cannot read in the process list.
     if let Some(user) = kv_user {
         command.env("NETPIPE_KV_USER", user);
     }
@@ -288,6 +304,8 @@ fn query_running_server_config(state_dir: &Path) -> Option<DnsLaunchConfig> {
     agent::call_dns_server_with_retries(state_dir, &DnsControlRequest::Identity)
 }
 
+/// Waits for the server to answer a query, and discards the answer. Also returns if no answer
+/// arrives.
 fn wait_until_server_responds(state_dir: &Path) {
     query_running_server_config(state_dir);
 }

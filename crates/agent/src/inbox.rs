@@ -11,12 +11,18 @@
 //! In the keys, a `PathBuf` is the socket of a container engine, and a `String` identifies a
 //! container.
 //!
-//! The keys touch every part of netpipe. An *attachment* is an interface that netpipe gave to a
-//! container. It may be in a *tenant*, an isolated group of networks whose router enforces the
-//! *access lists* (firewall rules). A tenant can span a *fabric*, a group of hosts that share one
-//! store. A *backend* is a container that receives a service's connections, unless the user has
-//! *drained* its host. And a Compose project's *hooks* are `netpipe attach` commands that run when
-//! its containers start.
+//! The keys touch every part of netpipe, and their descriptions use these terms:
+//!
+//! - The *store* is netpipe's database. Its *local copy* on disk is used during an outage.
+//! - An *attachment* is an interface that netpipe gave to a container.
+//! - A *tenant* is an isolated group of networks. Its *router* enforces the *access lists*
+//!   (firewall rules).
+//! - A *fabric* is a group of hosts that share one store. A tenant can span it.
+//! - A *backend* is a container that receives a service's connections, unless the user has
+//!   *drained* its host.
+//! - A Compose project's *hooks* are `netpipe attach` commands that run when its containers start.
+//! - The *discovery API* is a read-only Docker API that netpipe offers to containers such as
+//!   proxies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -118,6 +124,8 @@ pub enum WorkKey {
 }
 
 impl RankedWorkKey for WorkKey {
+    /// Orders the repairs of objects as `ObjectKind` lists them, so that a bridge comes before what
+    /// is attached to it. Other keys have no rank, and wait for none.
     fn rank(&self) -> Option<u8> {
         match self {
             Self::Object(id) => Some(id.kind as u8),
@@ -139,8 +147,17 @@ pub enum ContainerStateHint {
 }
 
 /// The handle through which other threads add keys to the agent's work queue.
+///
+/// The ways to add a key differ in priority:
+///
+/// - `add_urgent` has the highest, `WorkPriority::Engine`, which is meant for work that a container
+///   waits for.
+/// - `add` has the middle one, `WorkPriority::Event`, and takes a delay.
+/// - `add_in_background` has the lowest, for checks that are not urgent.
+/// - `enqueue_subscribers` picks one of the first two, by the topic that has changed.
 pub struct WorkInbox {
     queue: UnboundedSender<WorkQueueMessage<WorkKey>>,
+    /// For each key, the topics whose change queues that key.
     subscriptions: Mutex<BTreeMap<WorkKey, Vec<WatchKey>>>,
     /// The hint for each container's next `Endpoints` check.
     hints: Mutex<BTreeMap<String, ContainerStateHint>>,
@@ -208,6 +225,7 @@ impl WorkInbox {
     pub fn set_container_hint(&self, container: &str, hint: ContainerStateHint) {
         let mut hints = lock_ignoring_poison(&self.hints);
         let stored = hints.entry(container.to_owned()).or_insert(hint);
+        // The greater hint is the one that assumes less.
         *stored = hint.max(*stored);
     }
 
@@ -217,6 +235,7 @@ impl WorkInbox {
         hint.unwrap_or(ContainerStateHint::Nothing)
     }
 
+    /// Ends the agent's event loop with `result`, which is `Ok` for an orderly stop.
     pub fn request_shutdown(&self, result: Result<()>) {
         if result.is_ok() {
             self.stopped.notify_one();
@@ -248,9 +267,13 @@ impl WorkInbox {
             // The first changed topic in the key's list decides how urgent the key is.
             let (delay, priority) = match topics.iter().find(|topic| changed.contains(topic)) {
                 None => continue,
+                // A container has changed, and may be waiting for its links, so the key runs at
+                // once.
                 Some(WatchKey::Container(_) | WatchKey::Target(_)) => {
                     (Duration::ZERO, WorkPriority::Engine)
                 }
+                // Any other change usually causes several events, so wait briefly and handle them
+                // in one run.
                 Some(_) => (EVENT_COALESCE_DELAY, WorkPriority::Event),
             };
 

@@ -12,10 +12,14 @@
 //! current state, and repairs the difference. So it does not matter how many events arrive, or in
 //! which order.
 //!
-//! The agent has more to do in a *fabric*, a group of hosts that share a store. Each *tenant*, an
-//! isolated group of networks, has a router on each of its hosts. The agent keeps those routers in
-//! step with the *mesh*, which is what this host knows of the other hosts' records. It also
-//! maintains a *heartbeat*, the entry in the store that shows the other hosts that it is alive.
+//! The agent has more to do in a *fabric*, a group of hosts that share a store:
+//!
+//! - Each *tenant*, an isolated group of networks, has a router on each of its hosts. `mesh_sync`
+//!   keeps this host's routers in step with the *mesh*, which is what this host knows of the other
+//!   hosts' records.
+//! - `host_probes` pings the other hosts, so that a dead one gets no more connections.
+//! - The agent maintains a *heartbeat*, the entry in the store that shows the other hosts that it
+//!   is alive.
 
 mod container_health;
 mod discovery;
@@ -68,11 +72,14 @@ pub fn run_agent(
     log: impl Fn(&AgentEvent) + Send + Sync + 'static,
     dns_mode: dns::DnsServerMode,
 ) -> Result<()> {
+    // Start the watchdog, and refuse a kernel that netpipe does not support.
     let watchdog_pings = watchdog::start_systemd_pings_and_hang_killer();
     settings
         .build_context(StoreAccessMode::Read, Interrupt::default())?
         .require_supported_kernel()?;
 
+    // Every thread asks for checks through `inbox`, and reports events and warnings through
+    // `reporter`.
     let (message_tx, message_rx) = tokio::sync::mpsc::unbounded_channel();
     let inbox = Arc::new(WorkInbox::new(message_tx));
     let reporter = Arc::new(AgentReporter::new(log));
@@ -82,7 +89,7 @@ pub fn run_agent(
     let _port_guard =
         netpipe_tenants::ports::reservation_sockets::PortReservationGuard::enable_for_process();
     let plugin = start_docker_plugin(options, &settings, plugin_socket, &inbox, &reporter)?;
-    let docker = &plugin.driver;
+    let docker_driver = &plugin.driver;
 
     // Become the host's only agent, and start the helper processes.
     let _agent_locks = agent::try_acquire_agent_locks(&settings.state_dir)?.ok_or_else(|| {
@@ -101,7 +108,7 @@ pub fn run_agent(
     let (router_sync_tx, mesh_saver) =
         mesh_sync::start_router_sync_threads(&ctx, &settings, &cache, &inbox).unzip();
     let discovery = DiscoveryServer::start(&ctx, &cache, &inbox)?;
-    discovery.register_with_docker_driver(docker);
+    discovery.register_with_docker_driver(docker_driver);
     if let Some(router_sync_tx) = router_sync_tx {
         host_probes::spawn_prober_thread(
             &ctx,
@@ -113,30 +120,32 @@ pub fn run_agent(
     }
 
     // Start the event sources, which put work on the agent's queue.
-    let engines = choose_engine_sockets(options, &settings)?;
+    let engine_sockets = choose_engine_sockets(options, &settings)?;
     let watches = event_sources::kernel::spawn_watcher(inbox.clone())?;
-    let _status_socket = reporter.serve_status_socket(&settings, &engines, docker.is_serving)?;
+    let _status_socket =
+        reporter.serve_status_socket(&settings, &engine_sockets, docker_driver.is_serving)?;
 
     event_sources::store::start_queueing_work_on_changes(
         &cache,
         ctx.host,
-        engines.clone(),
+        engine_sockets.clone(),
         inbox.clone(),
         reporter.clone(),
     );
     spawn_stop_on_signal(interrupt.clone(), inbox.clone());
 
+    // Gather what the handlers of the queued work need.
     let shared = Arc::new(AgentSharedResources {
         started: Instant::now(),
         initial_fingerprint: work::SettingsFingerprint::new(options, &settings),
         settings,
         cache,
         interrupt: interrupt.clone(),
-        engines,
+        engines: engine_sockets,
         inbox,
         reporter,
         watches,
-        docker: docker.clone(),
+        docker: docker_driver.clone(),
         discovery,
         ovsdb_watchers: Default::default(),
         memory: work::CrossRunWorkMemory::default(),
@@ -147,10 +156,13 @@ pub fn run_agent(
     // Process the queue until the agent is asked to stop.
     let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
     runtime.spawn(watchdog_pings);
+    // Tell systemd that the agent has started. The `false` keeps `NOTIFY_SOCKET` set for later
+    // notifications.
     let _ = sd_notify::notify(false, &[NotifyState::Ready]);
     let result = runtime.block_on(async {
         tokio::select! {
             end = event_loop::run_work_queue_until_stopped(message_rx, &shared) => end,
+            // After a stop request, do not wait for work that is stuck on an unreachable store.
             () = wait_until_stop_blocks_on_store(&shared) => Ok(()),
         }
     });
@@ -160,6 +172,7 @@ pub fn run_agent(
     if let Some(mesh_saver) = mesh_saver {
         let _ = mesh_saver.save_if_changed();
     }
+    // Withdraw the heartbeat, so that the other hosts see that this agent has stopped.
     shared.revoke_heartbeat();
     result
 }
@@ -195,10 +208,13 @@ fn prepare_first_check(
     let _ = dns_ready.recv_timeout(DNS_START_TIMEOUT);
     start_engine_watchers(shared)?;
     shared.inbox.add(WorkKey::All, Duration::ZERO);
+    // Connections that were opened before the agent started may violate the current firewall rules,
+    // so check them too.
     shared.inbox.add(WorkKey::Connections, Duration::ZERO);
     Ok(())
 }
 
+/// Queues a retry of a cleanup that failed when Docker requested it.
 fn queue_docker_cleanup(inbox: &WorkInbox, cleanup: DockerCleanupTask) {
     let delay = match cleanup {
         // Wait, because Docker's container list still shows an address while Docker releases it.

@@ -6,10 +6,14 @@
 //! burst of kernel events, so the queue merges duplicate keys. It also makes the containers on
 //! `br0` wait for the bridge, because keys run in the order of their *rank*.
 //!
-//! The rest of the file keeps the agent from spinning. A key whose run has failed is retried with a
-//! growing delay. A key whose runs keep finding nothing to do, called *idle* runs, is throttled.
-//! And if another program undoes each repair, as a network manager might, the key becomes
-//! *contested*, and the agent backs off instead of fighting.
+//! The rest of the file keeps the agent from spinning. What follows a run depends on its outcome:
+//!
+//! - It found nothing to do, which is called an *idle* run. After several of these in a row, as
+//!   with constant unrelated route changes, the key is throttled.
+//! - It repaired something. The key runs once more to confirm the repair.
+//! - It repaired something yet again, because another program such as a network manager undoes each
+//!   repair. The key becomes *contested*, and the agent backs off instead of fighting.
+//! - It failed, as when a NIC is missing. The key is retried with a growing delay.
 //!
 //! The queue has no clock and does no I/O; each call is passed the current time.
 
@@ -90,6 +94,7 @@ const IDLE_RUNS_BEFORE_THROTTLE: u32 = 5;
 /// The minimum time between two runs of a throttled key.
 const THROTTLE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A key of a `WorkQueue`.
 pub trait RankedWorkKey: Ord + Clone {
     const MAX_CONCURRENT_RUNS: usize = DEFAULT_MAX_CONCURRENT_RUNS;
 
@@ -98,6 +103,7 @@ pub trait RankedWorkKey: Ord + Clone {
     fn rank(&self) -> Option<u8>;
 }
 
+/// How urgent a key is. The most urgent variant comes first, so `min` picks the more urgent of two.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WorkPriority {
     /// Queued by a container engine's event: a container is waiting, and no repair can have caused
@@ -131,6 +137,7 @@ pub enum WorkHealthChange {
     Healthy,
 }
 
+/// Decides which key runs when. The caller does the running, and reports each outcome.
 pub struct WorkQueue<K> {
     entries: BTreeMap<K, QueueEntry>,
     /// When the latest slow run ended.
@@ -161,6 +168,8 @@ impl<K: RankedWorkKey> WorkQueue<K> {
     /// ignored.
     pub fn add(&mut self, key: K, delay: Duration, priority: WorkPriority, now: Instant) {
         let entry = self.entries.entry(key).or_default();
+        // An engine's event means that a container is waiting, so it lifts the throttle. Any other
+        // request is dropped while it may be the echo of the key's own failed run.
         if priority == WorkPriority::Engine {
             entry.idle_runs = None;
         } else if entry.ignore_events_until.is_some_and(|until| now < until) {
@@ -211,20 +220,27 @@ impl<K: RankedWorkKey> WorkQueue<K> {
         let slots = self.count_slots(now);
         let active_rank = self.lowest_active_rank(now);
         let ready = self.waiting_keys().filter(|(key, due)| {
+            // A key waits while one of a lower rank is active, as a container waits for its bridge,
+            // but for at most `RANK_ORDER_TIMEOUT`.
             // `None` is less than any rank, so a key without a rank always has its turn.
             let has_turn = key.rank() <= active_rank || now >= due.at + RANK_ORDER_TIMEOUT;
             due.at <= now && has_turn && slots.has_room_for(due.priority)
         });
+        // Among the ready keys, prefer the most urgent, then the lowest rank, then the longest
+        // overdue.
         let (key, _) = ready.min_by_key(|(key, due)| (due.priority, key.rank(), due.at))?;
         Some(key)
     }
 
+    /// Counts the runs in progress, and picks the limit that applies at `now`.
     fn count_slots(&self, now: Instant) -> RunSlots {
-        let starts = self.entries.values().filter_map(|entry| entry.started);
+        let start_times = self.entries.values().filter_map(|entry| entry.started);
         let is_cooling_down = self.slow_end.is_some_and(|at| now < at + SLOW_RUN_COOLDOWN);
         RunSlots {
-            running: starts.clone().count(),
-            busy: starts.filter(|at| now < *at + SLOW_RUN_THRESHOLD).count(),
+            running: start_times.clone().count(),
+            busy: start_times
+                .filter(|at| now < *at + SLOW_RUN_THRESHOLD)
+                .count(),
             max_running: if is_cooling_down {
                 MAX_RUNS_AFTER_SLOW_RUN
             } else {
@@ -378,6 +394,8 @@ impl QueueEntry {
         // Forget earlier repairs unless the key is contested. With a flapping NIC, failures and
         // repairs alternate, which must not look like another program undoing the repairs.
         self.repairs.take_if(|history| !history.is_contested());
+        // The retry below waits for the full backoff. A later event may bring it forward, but not
+        // to before the shortest backoff has passed.
         self.not_before = Some(now + FAILURE_BACKOFF.min);
         self.ignore_events_until = may_cause_events.then(|| now + SELF_CAUSED_EVENT_WINDOW);
 
@@ -394,6 +412,7 @@ impl QueueEntry {
         }
     }
 
+    /// Returns the number of idle runs in a row, or 0 if the last one is too long ago to count.
     fn recent_idle_run_count(&self, now: Instant) -> u32 {
         match self.idle_runs {
             Some(runs) if now < runs.last_end + THROTTLE_INTERVAL * 2 => runs.count,
@@ -413,11 +432,14 @@ impl QueueEntry {
         }
     }
 
-    /// Returns whether the key has just started, or is about to start.
+    /// Returns whether the key has just started, or is about to start. Keys of a higher rank wait
+    /// for an active key.
     fn is_active(&self, now: Instant) -> bool {
         if let Some(started) = self.started {
             return now < started + RANK_ORDER_TIMEOUT;
         }
+        // A key that an event has queued already counts during the short delay in which events are
+        // collected. A background key counts once it is due.
         match self.due {
             Some(due) if due.priority == WorkPriority::Background => due.at <= now,
             Some(due) => due.at <= now + EVENT_COALESCE_DELAY,
@@ -441,6 +463,8 @@ impl QueueEntry {
         history.count_repair(differences);
         if history.is_contested() {
             self.not_before = Some(now + CONTESTED_BACKOFF.delay(history.contested_repairs));
+            // Drop a run that is already scheduled, because `schedule` would keep its earlier time
+            // and so bypass the backoff.
             self.due = None;
         }
 
@@ -491,6 +515,7 @@ impl QueueEntry {
                 return Some(WorkHealthChange::Failed(reason));
             }
         }
+        // The run did not fail, which ends a series of failures.
         self.failures = 0;
         self.update_contested_state(now)
     }
@@ -505,6 +530,8 @@ struct RunSlots {
 }
 
 impl RunSlots {
+    /// Returns whether a key of this priority may start. Background keys get half of each limit,
+    /// which leaves room for urgent ones.
     fn has_room_for(&self, priority: WorkPriority) -> bool {
         if priority == WorkPriority::Background {
             return self.busy < MAX_BUSY_RUNS / 2 && self.running < self.max_running / 2;
@@ -526,6 +553,8 @@ fn health_change_to_report(
     }
     match (previous, current) {
         (Some(Failed(_)), Some(Failed(reason))) => Some(StillFailing(reason)),
+        // The key is still contested, just with other differences, which is not worth another
+        // report.
         (Some(Contested(_)), Some(Contested(_))) => None,
         (_, Some(problem)) => Some(problem),
         (_, None) => Some(Healthy),

@@ -1,6 +1,17 @@
 //! Follows the health of this host's containers, and writes it to netpipe's records.
 //! `handle_engine_event` queues `HealthJob`s, and `dispatch` names the method that runs each.
 //!
+//! The *engine* is Docker or Podman. What the tracker knows about a container is its *tracked
+//! state*, which is kept in memory. The jobs move that knowledge along:
+//!
+//! - `Ask` fills the tracked state from the engine, as after a container's start, and queues a
+//!   `Write`.
+//! - `Write` copies the tracked state to the container's records, and queues a `Route` for a
+//!   backend.
+//! - `Route` updates the routers from the written records.
+//! - `Review`, `Poll` and `Sidecars` look for what the events leave out: dropped events, stopping
+//!   Podman containers, and sidecars. All three lead to more `Ask`s.
+//!
 //! Suppose three containers are the *backends* of a service, and share its connections. When one of
 //! them fails its health check or is told to stop, it should get no new connections. The routers go
 //! by the record of the container's interface, its *attachment*, so this tracker listens to the
@@ -86,6 +97,7 @@ impl RankedWorkKey for HealthJob {
     const MAX_CONCURRENT_RUNS: usize = 16;
 
     fn rank(&self) -> Option<u8> {
+        // These jobs need no order among them, and a job without a rank waits for no other.
         None
     }
 }
@@ -153,6 +165,8 @@ pub fn start_tracker(shared: Arc<AgentSharedResources>) -> Result<Arc<HealthTrac
         .request_review
         .set(Box::new(review));
 
+    // Learn which host this is. The argument of `open_read_context` selects an engine, and `None`
+    // keeps the one in the agent's settings.
     let host = tracker.shared.open_read_context(None)?.host;
     let weak = Arc::downgrade(&tracker);
     tracker.shared.cache.subscribe(move |event, contents| {
@@ -170,6 +184,7 @@ pub fn start_tracker(shared: Arc<AgentSharedResources>) -> Result<Arc<HealthTrac
 impl WorkRunner<HealthJob> for Arc<HealthTracker> {
     type Subject = ();
 
+    /// Runs `job` in a thread of its own, because jobs block on the store or on an engine.
     async fn run(&self, job: HealthJob) -> ((), WorkOutcome) {
         let (outcome_tx, outcome_rx) = oneshot::channel();
         let tracker = Self::clone(self);
@@ -183,6 +198,8 @@ impl WorkRunner<HealthJob> for Arc<HealthTracker> {
         ((), outcome_rx.await.unwrap_or_else(crashed))
     }
 
+    /// Warns about a job that fails, and withdraws the warning on any other change. The "health" in
+    /// this name is the job's, not a container's.
     fn report_health_change(&self, job: HealthJob, (): (), change: WorkHealthChange) {
         let problem = match change {
             WorkHealthChange::Failed(reason) | WorkHealthChange::StillFailing(reason) => {
@@ -200,6 +217,8 @@ impl HealthTracker {
     /// Queues the queries that a change in the cached records calls for.
     fn handle_cache_event(&self, event: &RecordCacheEvent<'_>) {
         match event {
+            // The record of an interface on this host has changed. It concerns the tracker if the
+            // container is a backend, or is listed by the discovery API.
             RecordCacheEvent::Changed(_, RecordChange::OwnAttachment(change)) => {
                 let discovery = &self.shared.discovery;
                 if let Some(backend) = change.now.get_if_backend() {
@@ -211,6 +230,8 @@ impl HealthTracker {
                     self.queue_query_if_record_differs(record);
                 }
             }
+            // The cache has loaded the records afresh or resumed watching them, so review all
+            // containers.
             RecordCacheEvent::Listed | RecordCacheEvent::Resumed => {
                 self.enqueue(HealthJob::Review, Duration::ZERO);
             }
@@ -250,6 +271,8 @@ impl HealthTracker {
         self.update_tracked_health(socket, event);
     }
 
+    /// Updates the lists of discovery clients, sidecars and possible services when a container
+    /// starts or is removed.
     fn update_clients_and_sidecars(&self, socket: &Path, event: &EngineEvent) {
         match event {
             EngineEvent::Removed { id, .. } => {
@@ -267,6 +290,7 @@ impl HealthTracker {
         }
     }
 
+    /// Applies an engine event to the tracked state, and queues the jobs that follow from it.
     fn update_tracked_health(&self, socket: &Path, event: &EngineEvent) {
         match event {
             EngineEvent::Connected => {
@@ -282,6 +306,8 @@ impl HealthTracker {
             EngineEvent::Disconnected => _ = lock_ignoring_poison(&self.connected).remove(socket),
             EngineEvent::Started { id, was_paused, .. } => {
                 self.update_container_state(id, |state| {
+                    // A container that resumes from a pause is still in the same run, so what is
+                    // known about that run stays valid.
                     if !was_paused {
                         state.mark_started();
                     }
@@ -302,6 +328,7 @@ impl HealthTracker {
             } => {
                 self.apply_health_event(id, *health_event);
             }
+            // The event does not say how the health has changed. `Unclear` causes an engine query.
             EngineEvent::Changed { id } => {
                 self.apply_health_event(id, ContainerHealthEvent::Unclear);
             }
@@ -364,9 +391,10 @@ impl HealthTracker {
     ) -> Option<AttachmentRecord> {
         let discovery = &self.shared.discovery;
         let mut updated = record.clone();
-        let is_listed = discovery.needs_listing(record);
+        let needs_listing = discovery.needs_listing(record);
         let is_client = discovery.is_client_attachment(record);
-        if !is_listed && record.backend.is_none() {
+        // The container is neither listed nor a backend, so just drop any leftover listing.
+        if !needs_listing && record.backend.is_none() {
             updated.listing = None;
             return Some(updated);
         }
@@ -386,9 +414,9 @@ impl HealthTracker {
 
         // Rebuild the container's entry for the discovery API. Keep the recorded description until
         // the engine has supplied a new one.
-        let recorded = record.listing.as_ref().map(|listing| &listing.container);
-        let description = if is_listed {
-            state.description.as_ref().or(recorded)
+        let recorded_description = record.listing.as_ref().map(|listing| &listing.container);
+        let description = if needs_listing {
+            state.description.as_ref().or(recorded_description)
         } else {
             None
         };
@@ -453,20 +481,23 @@ impl HealthTracker {
     /// with attachments of its own is not a sidecar.
     fn discover_and_add_sidecars(&self, socket: &Path, id: &str) -> Result<WorkOutcome> {
         let ctx = self.shared.open_read_context(Some(socket))?;
-        let has_links = !id.is_empty()
+        let has_own_attachments = !id.is_empty()
             && !self
                 .attachments
                 .find_records(&ctx, short_container_id(id))?
                 .is_empty();
-        if has_links || !engine_status::is_engine_running(socket) {
+        if has_own_attachments || !engine_status::is_engine_running(socket) {
             return Ok(WorkOutcome::Done);
         }
 
-        for (id, main) in ctx
+        for (sidecar_id, main_id) in ctx
             .connect_engine()?
             .list_netns_sharing_containers(id, &ctx.interrupt)?
         {
-            self.add_sidecar(short_container_id(&id), short_container_id(&main));
+            self.add_sidecar(
+                short_container_id(&sidecar_id),
+                short_container_id(&main_id),
+            );
         }
         Ok(WorkOutcome::Done)
     }
@@ -528,12 +559,15 @@ impl HealthTracker {
             let updated = self.record_with_current_health(&record, reader.boot_id()?);
             // Skip an unchanged record. If the record looks unchanged only because the cache lacks
             // an earlier write, that write triggers an engine query when it reaches the cache.
+            // `updated` is also `None` while too little is known about the container.
             if updated.is_none_or(|updated| updated == record) {
                 continue;
             }
 
             let ctx = self.shared.open_write_context(None)?;
             let boot_id = reader.boot_id()?;
+            // Compute the update again from the stored record, which may be newer than the one read
+            // above.
             let written =
                 record_update::update_attachment_record_only(&ctx, &record.owner, |stored| {
                     if let Some(updated) = self.record_with_current_health(stored, boot_id) {
@@ -542,6 +576,8 @@ impl HealthTracker {
                     }
                 });
 
+            // A backend's new health takes effect when the routers are updated, so add its record
+            // to the next batch.
             if let Ok(Some(stored)) = &written
                 && stored.backend.is_some()
             {
@@ -580,6 +616,7 @@ impl HealthTracker {
             return Ok(WorkOutcome::Done);
         };
 
+        // For a sidecar, `record` belongs to its main container, so the IDs differ.
         let is_main = record.short_container_id() == Some(id);
         if is_main {
             self.restore_recorded_sidecars(id, &attachments);
@@ -588,6 +625,7 @@ impl HealthTracker {
             self.enqueue(HealthJob::Ask(sidecar), Duration::ZERO);
         }
 
+        // Ask the running engines in turn, until one knows the container.
         let mut is_unknown_to_engine = false;
         for socket in self.engines_to_ask(record) {
             if !engine_status::is_engine_running(&socket) {
@@ -639,7 +677,8 @@ impl HealthTracker {
         record: &AttachmentRecord,
     ) -> Result<bool> {
         let ctx = self.shared.open_read_context(Some(&socket))?;
-        let event_count = lock_ignoring_poison(&self.containers)
+        // Note how many events have arrived so far, to detect one that arrives during the query.
+        let event_count_at_query = lock_ignoring_poison(&self.containers)
             .entry(id.into())
             .or_default()
             .event_count;
@@ -657,12 +696,12 @@ impl HealthTracker {
         let is_client = record.short_container_id() == Some(id)
             && self.shared.discovery.is_client_attachment(record);
         let pid = status.pid;
-        let cookie = status.cookie;
+        let netns_cookie = status.cookie;
 
         // Query again if the answer cannot be applied, as when an event has overtaken it.
         let mut containers = lock_ignoring_poison(&self.containers);
         let is_applied = match containers.get_mut(id) {
-            Some(state) => state.apply_engine_status(status, event_count),
+            Some(state) => state.apply_engine_status(status, event_count_at_query),
             None => false,
         };
         if !is_applied {
@@ -671,11 +710,15 @@ impl HealthTracker {
         drop(containers);
 
         self.enqueue(HealthJob::Write(id.into()), Duration::ZERO);
+        // A running discovery client needs the API's port open inside its network namespace.
         if is_client && let Some(pid) = pid {
             let path = format!("/proc/{pid}/ns/net");
-            self.shared
-                .discovery
-                .listen_in_client_netns(id, path.as_ref(), Some(pid), cookie)?;
+            self.shared.discovery.listen_in_client_netns(
+                id,
+                path.as_ref(),
+                Some(pid),
+                netns_cookie,
+            )?;
         }
         Ok(true)
     }
@@ -684,11 +727,13 @@ impl HealthTracker {
     /// Schedules the next resync.
     fn queue_periodic_resync(&self) -> Result<WorkOutcome> {
         let reader = self.shared.open_read_context(None)?;
+        // Run again when some listings may expire, or else after the usual interval.
         let next_resync = self
             .shared
             .discovery
             .time_until_listing_expiry()
             .unwrap_or(RESYNC_INTERVAL);
+        // With discovery in use, any attachment may need a listing, so read them all.
         let records = if self.shared.discovery.is_used() {
             reader.registry()?.attachments()?.records
         } else {
@@ -724,6 +769,8 @@ impl HealthTracker {
         let is_awaited = needs_listing
             && (record.listing.is_none() || self.shared.discovery.is_client_attachment(record));
         let is_only_listed = needs_listing && record.backend.is_none();
+        // A container that is listed but is no backend, and for which no client waits, is queried
+        // when its turn comes. A backend is queried in each resync.
         if !is_awaited && is_only_listed && !self.is_resync_due(id, record) {
             return;
         }
@@ -779,6 +826,7 @@ impl HealthTracker {
                 .find_stopping_containers(&ids, &ctx.interrupt)
         });
 
+        // A failed poll counts as finding nothing, and the next poll tries again.
         for id in stopping.unwrap_or_default() {
             self.apply_health_event(&id, ContainerHealthEvent::Unclear);
         }

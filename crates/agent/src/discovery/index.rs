@@ -67,6 +67,8 @@ impl ListingEntry {
             .container_and_sidecars()
             .filter(|(description, _)| description.id == id);
         matching.any(|(description, health)| match health {
+            // `health` is the container's, while `is_ready` is about this one interface. Both must
+            // be good.
             BackendHealth::Healthy => self.is_ready && !description.is_too_large,
             BackendHealth::Starting | BackendHealth::Unhealthy => {
                 visibility == Visibility::AlsoUnready && self.is_reachable && description.has_check
@@ -99,6 +101,8 @@ impl ClientPresence {
         }
     }
 
+    /// Returns whether the network counts as having a client at `now`, which includes the grace
+    /// period after the last client has left.
     fn counts_at(self, now: Instant) -> bool {
         self.grace_end().is_none_or(|end| now < end)
     }
@@ -111,7 +115,9 @@ pub struct ContainerDiscoveryIndex {
     pub in_fabric: bool,
     /// Whether the records of the other hosts have been read, from the store or from the disk.
     pub is_loaded: bool,
-    /// The entries of each container, keyed by the store key of their attachment record.
+    /// The entries of each container, keyed by the store key of their attachment record. An
+    /// *attachment* is one interface of a container, so a container in two networks has two
+    /// entries.
     containers: BTreeMap<HostContainerKey, BTreeMap<Vec<u8>, ListingEntry>>,
     /// The container that each attachment's store key belongs to.
     by_key: BTreeMap<Vec<u8>, HostContainerKey>,
@@ -149,6 +155,7 @@ impl ContainerDiscoveryIndex {
         self.containers.is_empty()
     }
 
+    /// Returns the hosts that have at least one container in the index.
     pub fn hosts(&self) -> BTreeSet<&String> {
         self.containers.keys().map(|(host, _)| host).collect()
     }
@@ -174,17 +181,22 @@ impl ContainerDiscoveryIndex {
         self.views.get_mut(short_id)
     }
 
-    /// Applies a change of the attachment record at `key`. `listed` is the new record if it has an
-    /// entry for the discovery API. `exists` is false if the record was deleted.
+    /// Applies a change of the attachment record at `key`. There are three cases:
+    ///
+    /// - `listed_record` is `Some`: the new record has a listing, which replaces the old entry.
+    /// - `listed_record` is `None` and `exists` is true: the record has no listing. Its entry is
+    ///   removed, and a view that waits for the listing keeps waiting.
+    /// - `exists` is false: the record was deleted. Its entry is removed, and no view waits for it
+    ///   any longer.
     pub fn apply_record_change(
         &mut self,
         key: &[u8],
-        listed: Option<&AttachmentRecord>,
+        listed_record: Option<&AttachmentRecord>,
         exists: bool,
     ) {
         // Stop clients from waiting for this attachment's discovery entry, if the entry has arrived
         // or the record was deleted.
-        if listed.is_some() || !exists {
+        if listed_record.is_some() || !exists {
             for view in self.views.values_mut() {
                 if view.awaited.remove(key).is_some() {
                     view.last_progress = Some(Instant::now());
@@ -193,7 +205,7 @@ impl ContainerDiscoveryIndex {
         }
 
         let removed = self.remove(key);
-        let inserted = listed.and_then(|record| self.insert(key, record));
+        let inserted = listed_record.and_then(|record| self.insert(key, record));
         let touched = Vec::from_iter(removed.into_iter().chain(inserted));
         // A client has come, gone or changed, which may alter whole views. Any other container
         // needs only its own entry updated.
@@ -205,27 +217,32 @@ impl ContainerDiscoveryIndex {
         }
     }
 
-    /// Replaces the records of all hosts except those for which `keeps` returns true. `pairs`
-    /// yields the keys and values of all attachments.
+    /// Replaces the records of all hosts except those for which `keeps_host` returns true.
+    /// `stored_pairs` yields the keys and values of all attachments.
     pub fn reload_records<'k, V: AsRef<[u8]>, I: Iterator<Item = (&'k [u8], V)>>(
         &mut self,
-        pairs: impl Fn() -> I,
-        keeps: impl Fn(&str) -> bool,
+        stored_pairs: impl Fn() -> I,
+        keeps_host: impl Fn(&str) -> bool,
     ) {
-        let replaced = self.by_key.iter().filter(|(_, (host, _))| !keeps(host));
+        // Drop the old entries of the hosts that are being reloaded.
+        let replaced = self
+            .by_key
+            .iter()
+            .filter(|(_, (host, _))| !keeps_host(host));
         for key in Vec::from_iter(replaced.map(|(key, _)| key.clone())) {
             self.remove(&key);
         }
 
-        let records = pairs().filter_map(|(key, value)| {
+        // Add their current records, decoding just those that have a listing.
+        let records = stored_pairs().filter_map(|(key, value)| {
             AttachmentFilter::Listing.decode_if_matches(key, value.as_ref())
         });
-        for record in records.filter(|record| !keeps(&record.owner.host)) {
+        for record in records.filter(|record| !keeps_host(&record.owner.host)) {
             self.insert(&keys::attachment_key(&record.owner), &record);
         }
 
         self.rebuild_client_views();
-        self.find_awaited_listings(pairs);
+        self.find_awaited_listings(stored_pairs);
         self.needs_load = false;
     }
 
@@ -233,9 +250,10 @@ impl ContainerDiscoveryIndex {
     /// a listing. The client's requests wait for those listings.
     fn find_awaited_listings<'k, V: AsRef<[u8]>, I: Iterator<Item = (&'k [u8], V)>>(
         &mut self,
-        pairs: impl Fn() -> I,
+        stored_pairs: impl Fn() -> I,
     ) {
         for (client_id, view) in self.views.iter_mut().filter(|(_, view)| !view.is_settled) {
+            // The records of interest are those in the client's networks, and the client's own.
             let networks = view
                 .networks
                 .keys()
@@ -243,11 +261,12 @@ impl ContainerDiscoveryIndex {
             let filters = Vec::from_iter(networks.chain([AttachmentFilter::ShortId(client_id)]));
 
             let mut awaited = BTreeMap::new();
-            for (key, value) in pairs() {
+            for (key, value) in stored_pairs() {
                 let decoded = filters
                     .iter()
                     .find_map(|filter| filter.decode_if_matches(key, value.as_ref()));
                 let Some(record) = decoded else { continue };
+                // Wait for a record that should get a listing, but has no entry in the index yet.
                 let needs_listing = record.is_discovery_candidate() && !record.is_unfinished();
                 if needs_listing && !self.by_key.contains_key(key) {
                     awaited.insert(key.to_vec(), record.owner.host);
@@ -263,6 +282,8 @@ impl ContainerDiscoveryIndex {
         }
     }
 
+    /// Sets the hosts whose containers are hidden from clients, and updates the views if that is a
+    /// change.
     pub fn set_excluded_hosts(&mut self, hosts: BTreeSet<String>) {
         if self.excluded_hosts != hosts {
             self.excluded_hosts = hosts;
@@ -270,8 +291,15 @@ impl ContainerDiscoveryIndex {
         }
     }
 
-    /// Returns the containers that discovery client `short_id` sees, and marks that view as
-    /// complete. If the view may still lack containers, returns the reason instead.
+    /// Returns the view of discovery client `short_id`, and marks it as complete. If the view may
+    /// still lack containers, returns the reason instead.
+    ///
+    /// Once the records are loaded and the client has a view, any of these makes the view complete:
+    ///
+    /// - It was marked as complete before.
+    /// - It waits for no listing, other than from hidden hosts.
+    /// - Its wait has made no progress for `MISSING_LISTING_TIMEOUT`, as when a host has no agent,
+    ///   and it already shows other containers.
     pub fn try_mark_view_complete(
         &mut self,
         short_id: &str,
@@ -327,6 +355,8 @@ impl ContainerDiscoveryIndex {
         let listing = record.listing.clone()?;
         let network = attachment_tenant_network_key(record)?;
         let network_name = record.network.as_ref()?.as_str();
+        // Show the network under the name that the container engine uses for it, or else under
+        // netpipe's name.
         let engine_network = record.engine_network.as_ref();
         let name = engine_network.and_then(|membership| membership.engine_and_name());
         let link = DiscoveredLink {
@@ -339,10 +369,10 @@ impl ContainerDiscoveryIndex {
             publish: record.publish.clone(),
         };
 
-        let is_own = record.owner.host == self.host;
+        let is_on_this_host = record.owner.host == self.host;
         // An attachment behind another host's router is reachable only in a fabric, which connects
         // the routers.
-        let is_reachable = if is_own {
+        let is_reachable = if is_on_this_host {
             record.boot_id == self.boot_id
         } else {
             self.in_fabric || record.router_port.is_none()
@@ -353,7 +383,7 @@ impl ContainerDiscoveryIndex {
         let entry = ListingEntry {
             is_ready: is_reachable && record.is_discoverable() && !link.addresses.is_empty(),
             is_reachable,
-            is_local_client: is_client && is_own && is_reachable,
+            is_local_client: is_client && is_on_this_host && is_reachable,
             link: Arc::new(link),
             listing,
         };
@@ -369,6 +399,8 @@ impl ContainerDiscoveryIndex {
 
     /// Recomputes which networks have a client, and builds the view of each client on this host.
     fn rebuild_client_views(&mut self) {
+        // Go through the clients of all hosts. Each one makes its network need listings, but a view
+        // is built just for those on this host.
         let mut client_networks = BTreeSet::new();
         let mut local_clients = BTreeMap::<_, Vec<_>>::new();
         let entries = self.containers.values().flat_map(BTreeMap::values);
@@ -382,6 +414,8 @@ impl ContainerDiscoveryIndex {
             }
         }
 
+        // Drop the views of clients that are gone. The other views are updated in place, and keep
+        // their history.
         self.views.retain(|id, _| local_clients.contains_key(id));
         for (id, entries) in local_clients {
             let view = self.views.entry(id.clone()).or_default();
@@ -413,6 +447,8 @@ impl ContainerDiscoveryIndex {
         self.client_networks
             .retain(|_, presence| presence.counts_at(now));
 
+        // Mark the current networks. In one that is new, this host's containers may now need
+        // listings.
         for network in current {
             let is_new = self
                 .client_networks
@@ -424,6 +460,7 @@ impl ContainerDiscoveryIndex {
         }
     }
 
+    /// Updates every container in every view, for a change that may affect more than one container.
     fn refresh_all_views(&mut self) {
         // Also refresh the containers that clients are still shown, so that removed containers
         // disappear from their lists.
@@ -431,15 +468,16 @@ impl ContainerDiscoveryIndex {
             .views
             .values()
             .flat_map(|view| view.listed.iter().chain(&view.unready))
+            // Skip sidecars, which are refreshed together with their main container.
             .filter(|(_, container)| container.main.is_none())
             .map(|(key, _)| key);
-        let mut ids: BTreeSet<_> = shown.chain(self.sidecars.keys()).cloned().collect();
+        let mut container_keys: BTreeSet<_> = shown.chain(self.sidecars.keys()).cloned().collect();
         if !self.views.is_empty() {
-            ids.extend(self.containers.keys().cloned());
+            container_keys.extend(self.containers.keys().cloned());
         }
 
-        for id in ids {
-            self.refresh_container_in_views(&id);
+        for container_key in container_keys {
+            self.refresh_container_in_views(&container_key);
         }
     }
 
@@ -465,6 +503,7 @@ impl ContainerDiscoveryIndex {
                 } else {
                     build_ready_or_unready_container(view, container_id, &entries)
                 };
+                // Passing `None` takes the container out of the view.
                 view.update_container(&(host.clone(), container_id.clone()), visible);
             }
         }
@@ -536,9 +575,12 @@ fn build_visible_container<'e>(
         let (description, health) = listing
             .container_and_sidecars()
             .find(|(description, _)| description.id.starts_with(id_prefix))?;
+        // The first shared network supplies the description and health. Each shared network adds a
+        // link.
         let container = container.get_or_insert_with(|| DiscoveredContainer {
             description: Arc::clone(description),
             health,
+            // A sidecar names its main container. For the main container itself, `main` is `None`.
             main: Some(listing.container.id.clone()).filter(|main_id| *main_id != description.id),
             links: BTreeMap::new(),
         });

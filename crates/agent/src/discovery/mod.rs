@@ -13,10 +13,16 @@
 //! *drained* so that they get no new connections.
 //!
 //! A proxy drops the routes to any container that disappears from the list, so the list must
-//! survive trouble with the store. During an outage, this host's records come from the local copy
-//! instead (`uses_local_copy`). And in a *fabric*, a group of hosts that share the store and probe
-//! each other, the store may have been wiped or restored from a backup. The index then keeps the
-//! records that the store lacks (`is_ahead_of_store`).
+//! survive trouble with the store. The cases are:
+//!
+//! - The store works. Each changed record reaches the index through `apply_cache_event`.
+//! - The store is unreachable. This host's records come from its local copy instead
+//!   (`uses_local_copy`), and those of other hosts stay as they were.
+//! - The store was wiped or restored from a backup. In a *fabric*, a group of hosts that share the
+//!   store and probe each other, the index keeps the records that the store lacks
+//!   (`is_ahead_of_store`).
+//! - The agent has just started in a fabric. `preload_from_disk` fills the index from saved files
+//!   before the store is read.
 
 mod api;
 mod index;
@@ -51,6 +57,8 @@ use netpipe_store::{CacheContents, KeyValue, Kv as _};
 use netpipe_sys::netns::other_netns;
 use netpipe_tenants::mesh::{self, unreachable_hosts};
 
+/// The discovery service of this host: the index of containers, and the API ports that are open in
+/// its clients.
 pub struct DiscoveryServer {
     state: Mutex<DiscoveryState>,
     /// Wakes the requests that wait for a change.
@@ -99,18 +107,21 @@ impl DiscoveryState {
         let mut kept_hosts =
             BTreeSet::from_iter(hosts.filter(|host| self.store_may_lack_host(host, contents)));
         self.is_ahead_of_store = !kept_hosts.is_empty();
+        // During an outage, also keep this host's records, which came from the local copy.
         if self.uses_local_copy {
             kept_hosts.insert(self.index.host.clone());
         }
 
         let index = &mut self.index;
-        let attachments = keys::all_attachments_prefix();
+        let attachments_prefix = keys::all_attachments_prefix();
         index.reload_records(
-            || contents.iter_prefix(&attachments),
+            || contents.iter_prefix(&attachments_prefix),
             |host| kept_hosts.contains(host),
         );
         index.is_loaded = true;
 
+        // Drained hosts and running agents each have one key per host, from which the host's name
+        // is parsed.
         let hosts_under = |prefix: Vec<u8>, parse: fn(&[u8]) -> Option<String>| {
             BTreeSet::from_iter(
                 contents
@@ -119,10 +130,13 @@ impl DiscoveryState {
             )
         };
         let mut drained = hosts_under(keys::drained_hosts_prefix(), keys::parse_drained_host);
+        // A host whose records were kept also keeps its drain mark, which the store may have lost
+        // too.
         drained.extend(self.drained.intersection(&kept_hosts).cloned());
         self.drained = drained;
-        let agents = hosts_under(keys::running_agents_prefix(), keys::parse_agent_key_host);
-        self.liveness.set_present_agents(&agents, Instant::now());
+        let running_agents = hosts_under(keys::running_agents_prefix(), keys::parse_agent_key_host);
+        self.liveness
+            .set_present_agents(&running_agents, Instant::now());
         self.update_excluded_hosts();
     }
 
@@ -154,6 +168,8 @@ impl DiscoveryState {
         self.update_excluded_hosts();
     }
 
+    /// Applies a written or deleted *attachment*, the record of one container interface, to the
+    /// index.
     fn apply_attachment_change(
         &mut self,
         key: &[u8],
@@ -173,6 +189,8 @@ impl DiscoveryState {
                 .apply_record_change(key, record.get_if_has_listing(), record.exists());
         }
 
+        // The change has added a new client, or a network to one. A full reload finds the listings
+        // for which that client must wait.
         if self.index.needs_load {
             self.reload_from_store(contents);
         }
@@ -224,15 +242,17 @@ impl DiscoveryServer {
     /// The store may have been wiped or restored while the agent was down, and would then lack
     /// containers that are still running.
     fn preload_from_disk(&self, ctx: &Context) {
+        // Outside a fabric, or if no saved record has a listing, there is nothing to preload.
         if ctx.fabric_overlay().is_none()
             || mesh::read_cached_attachments_if_discovery_used(&ctx.state_dir).is_empty()
         {
             return;
         }
 
-        let copy = ctx.records.open_local_copy();
-        let own_records = copy.and_then(|copy| {
-            copy.get_prefix(&keys::one_host_attachments_prefix(&ctx.host))
+        let local_copy = ctx.records.open_local_copy();
+        let own_records = local_copy.and_then(|local_copy| {
+            local_copy
+                .get_prefix(&keys::one_host_attachments_prefix(&ctx.host))
                 .ok()
         });
         self.load_from_local_copy(&ctx.host, &own_records.unwrap_or_default());
@@ -252,6 +272,8 @@ impl DiscoveryServer {
         self.changed.send_replace(());
     }
 
+    /// Updates `state` for one event of the record cache, the agent's in-memory mirror of the
+    /// store.
     fn apply_cache_event(
         self: &Arc<Self>,
         state: &mut DiscoveryState,
@@ -272,6 +294,8 @@ impl DiscoveryServer {
             RecordChange::OwnAttachment(_) if state.uses_local_copy => {
                 self.inbox.add(WorkKey::Discovery, Duration::ZERO);
             }
+            // An interface on this host has changed. If it belongs to a client that is starting,
+            // that client also needs its API port.
             RecordChange::OwnAttachment(record) => {
                 state.apply_attachment_change(key, &record.now, contents);
                 if let Some(listed) = record.now.get_if_has_listing() {
@@ -288,6 +312,8 @@ impl DiscoveryServer {
             RecordChange::Agent(..) | RecordChange::Fabric if state.is_ahead_of_store => {
                 state.reload_from_store(contents);
             }
+            // Outside a fabric, an agent's key is the sign that its host is alive. The queued
+            // refresh hides the host later, if the key stays absent.
             RecordChange::Agent(host, agent) if !state.index.in_fabric => {
                 state
                     .liveness
@@ -310,6 +336,8 @@ impl DiscoveryServer {
         &self,
         open_context: impl FnOnce() -> Result<Context>,
     ) -> Result<Option<Duration>> {
+        // Reload during an outage if discovery is in use. Also reload while the local copy is in
+        // use, to notice the end of the outage.
         let is_store_unavailable =
             self.cache.is_store_unavailable() || !self.cache.has_initial_list();
         let needs_refresh = (is_store_unavailable && self.is_used())
@@ -321,6 +349,8 @@ impl DiscoveryServer {
 
         self.update_state_and_notify(DiscoveryState::update_excluded_hosts);
         let state = lock_ignoring_poison(&self.state);
+        // No deadline is needed in a fabric, where probes detect dead hosts, or with no containers
+        // to hide.
         if state.index.in_fabric || state.index.is_empty() {
             return Ok(None);
         }
@@ -337,6 +367,7 @@ impl DiscoveryServer {
             return Ok(());
         }
 
+        // The outage is over. Let the cache catch up, and then reload from it.
         self.cache.wait_until_current()?;
         lock_ignoring_poison(&self.state).uses_local_copy = false;
         self.cache.read_contents(|contents| {
@@ -348,6 +379,8 @@ impl DiscoveryServer {
     /// Loads this host's records into the index from `own_records`. If the index was never loaded,
     /// also loads the other hosts' records from disk, if they were saved there.
     fn load_from_local_copy(&self, host: &str, own_records: &[KeyValue]) {
+        // The *mesh* is what this host has saved on disk about the fabric's other hosts. Read it
+        // just for an index that knows nothing about them yet.
         let is_loaded = lock_ignoring_poison(&self.state).index.is_loaded;
         let saved_mesh = if is_loaded {
             None
@@ -374,6 +407,8 @@ impl DiscoveryServer {
             state.index.reload_records(|| records.clone(), keeps_host);
             state.uses_local_copy = true;
 
+            // The saved files stand in for a first load from the store, so requests can be answered
+            // from now on.
             if !has_other_hosts_records && let Some(saved_mesh) = saved_mesh {
                 state.drained = saved_mesh.services.drained;
                 state.index.is_loaded = true;
@@ -400,6 +435,8 @@ impl DiscoveryServer {
         lock_ignoring_poison(&self.clients).remove(short_container_id(id));
     }
 
+    /// Returns whether container `id` is a discovery client, either registered through `add_client`
+    /// or known from its record.
     pub fn is_client(&self, id: &str) -> bool {
         let id = short_container_id(id);
         lock_ignoring_poison(&self.clients).contains(id)
@@ -475,6 +512,8 @@ impl DiscoveryServer {
         let Some(listing) = &record.listing else {
             return;
         };
+        // A listing without a container name is a placeholder, which the engine's description has
+        // not replaced yet.
         let is_only_announced = listing.uses_discovery && listing.container.name.is_empty();
         if !is_only_announced {
             return;
@@ -487,6 +526,8 @@ impl DiscoveryServer {
         // Ignore any failure: the health tracker opens the port again once the container runs, and
         // reports errors.
         let _ = std::thread::Builder::new().spawn(move || {
+            // Use the namespace path from the record, or else search for the namespace by its
+            // kernel ID.
             let path = recorded_path
                 .or_else(|| other_netns::find_path_by_cookie(cookie, std::time::Instant::now()));
             if let Some(path) = path {
@@ -517,6 +558,7 @@ impl DiscoveryServer {
     }
 }
 
+/// Returns the short form of a container ID, or all of `id` if it is shorter than that.
 pub fn short_container_id(id: &str) -> &str {
     id.get(..SHORT_ID_LEN).unwrap_or(id)
 }

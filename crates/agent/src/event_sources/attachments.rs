@@ -4,14 +4,18 @@
 //! such as a `netpipe` command in a terminal. What the agent can see is the *attachment record*
 //! that netpipe stores for each interface, or *link*, that it gives to a container.
 //!
-//! A command marks the record as *unfinished* while it works on the link. A new link therefore
-//! appears as an unfinished record that later becomes active, and that second step is the
-//! `Attached` event. A record can also become unfinished and then active again while the link stays
-//! where it is. To tell the two cases apart, the tracker remembers which network namespace the link
-//! was in before the command began.
+//! A command marks the record as *unfinished* while it works on the link, and as *active*
+//! afterwards. A single change does not show what the command did, so the tracker remembers which
+//! network namespace the link was in before the command began. The typical sequences are:
 //!
-//! Deleting a record is the `Detached` event, unless the link was never connected or the record has
-//! merely been renamed.
+//! - No record, unfinished, active: a new link. The event is `Attached`.
+//! - Active, unfinished, active in another namespace: the container has restarted. The event is
+//!   `Attached`.
+//! - Active, unfinished, active in the same namespace: a repair. There is no event.
+//! - Active, perhaps unfinished, deleted: the link was removed. The event is `Detached`.
+//! - No record, unfinished, deleted: attaching has failed. There is no event.
+//! - Created as active under a new key, then deleted under the old key: a rename. There is no
+//!   event.
 
 use std::collections::HashMap;
 
@@ -20,6 +24,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::record_change::RecordBeforeAndAfter;
 use netpipe_spec::Mac;
 
+/// Turns the changes of attachment records, fed in order, into `Attached` and `Detached` events.
 #[derive(Default)]
 pub struct AttachEventTracker {
     /// For each record that a command is changing, keyed by store key: where its link was before.
@@ -32,7 +37,9 @@ pub struct AttachEventTracker {
 /// The network namespace that a link is in.
 #[derive(PartialEq, Eq)]
 struct LinkLocation {
+    /// Identifies the host's boot, because `netns_cookie` is unique only within one boot.
     boot_id: String,
+    /// The kernel's ID of the network namespace.
     netns_cookie: u64,
 }
 
@@ -45,6 +52,7 @@ impl LinkLocation {
     }
 }
 
+/// A newly created record, which may turn out to be the first half of a rename.
 struct CreatedRecord {
     key: Vec<u8>,
     mac: Mac,
@@ -58,12 +66,15 @@ impl AttachEventTracker {
         key: &[u8],
         record: &RecordBeforeAndAfter<'_, AttachmentRecord>,
     ) -> Option<AgentEvent> {
-        let [before, now] = record.before_and_after();
+        let [before, after] = record.before_and_after();
+        // Take out what earlier changes have left behind. The branches below put back whatever the
+        // next change needs.
         let previously_created = self.last_created.take();
         let remembered_location = self.locations_before_change.remove(key);
         let Some(before) = before else {
-            // A creation causes no event.
-            if let Some(created) = now
+            // A creation causes no event. A record that is active from the start may begin a
+            // rename, so remember it.
+            if let Some(created) = after
                 && !created.is_unfinished()
             {
                 self.last_created = Some(CreatedRecord {
@@ -74,11 +85,12 @@ impl AttachEventTracker {
             return None;
         };
 
-        // `previous_location` ends up as `None` if the link has never been connected.
+        // Find where the link was last connected: as remembered when a command began, or else as
+        // the old record says if that was active. `None` means that it was never seen connected.
         let active_location = (!before.is_unfinished()).then(|| LinkLocation::of(before));
         let previous_location = remembered_location.or(active_location);
 
-        let Some(now) = now else {
+        let Some(after) = after else {
             // The record has been deleted. If the change just before created a record with the same
             // MAC under another key, the link still exists under that key.
             let completes_rename = previously_created
@@ -87,7 +99,7 @@ impl AttachEventTracker {
             return is_detached.then(|| build_event(AgentEventKind::Detached, before));
         };
 
-        if now.is_unfinished() {
+        if after.is_unfinished() {
             // Remember the link's location until the command has finished.
             if let Some(location) = previous_location {
                 self.locations_before_change.insert(key.to_vec(), location);
@@ -95,12 +107,16 @@ impl AttachEventTracker {
             return None;
         }
 
-        let is_in_new_location = previous_location != Some(LinkLocation::of(now));
-        (is_in_new_location && !now.is_docker_endpoint())
-            .then(|| build_event(AgentEventKind::Attached, now))
+        // The record is active now. That counts as attaching if the link is new, or is in another
+        // namespace than before.
+        let is_in_new_location = previous_location != Some(LinkLocation::of(after));
+        (is_in_new_location && !after.is_docker_endpoint())
+            .then(|| build_event(AgentEventKind::Attached, after))
     }
 }
 
+/// Builds an event whose detail is the attachment's network, or else what it is attached to, such
+/// as a bridge.
 fn build_event(kind: AgentEventKind, record: &AttachmentRecord) -> AgentEvent {
     let network = record.network.as_ref().map(ToString::to_string);
     let detail = network.unwrap_or_else(|| record.link.to_string());

@@ -15,7 +15,13 @@
 //! connects the networks of one *tenant*, an isolated group of networks, and its *uplink* is the
 //! veth pair to the host.
 //!
-//! Start at `spawn_watcher`.
+//! Start at `spawn_watcher`. Its thread reads three sources:
+//!
+//! - rtnetlink reports links, addresses and routes, as after `ip link delete br0`. See
+//!   `handle_netlink_event`.
+//! - The firewall subscription reports in which namespace rules have changed. See
+//!   `collect_firewall_events`.
+//! - inotify reports changes in the watched directories. See `collect_file_events`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::os::fd::AsFd;
@@ -63,12 +69,16 @@ impl WatchedNamespacesAndFiles {
 
     /// Starts watching a namespace's events. The agent keeps no descriptor open that would keep the
     /// namespace alive.
+    ///
+    /// `router` names the tenant if the namespace is a router.
     pub fn add_namespace(
         &self,
         netlink: &mut NetlinkSocket,
         netns: &Netns,
         router: Option<TenantName>,
     ) -> Result<()> {
+        // Events name a namespace by its nsid, a number that the host assigns, while topics name it
+        // by its cookie. Store the mapping between the two.
         let nsid = other_netns::ensure_nsid(netlink, netns.as_fd());
         let nsid = nsid.or_fail_with(|| "cannot watch a network namespace".into())?;
         let cookie = netns.cookie()?;
@@ -117,6 +127,7 @@ impl WatchedNamespacesAndFiles {
     }
 }
 
+/// The state of the thread that reads the kernel's events.
 struct KernelEventSource {
     inbox: Arc<WorkInbox>,
     watches: Arc<WatchedNamespacesAndFiles>,
@@ -133,15 +144,17 @@ struct KernelEventSource {
 /// Starts the thread that reads the kernel's events. Returns the handle through which namespaces
 /// and files are added to the watch.
 pub fn spawn_watcher(inbox: Arc<WorkInbox>) -> Result<Arc<WatchedNamespacesAndFiles>> {
-    let context = || "cannot subscribe to the kernel's events".to_owned();
+    let failure_message = || "cannot subscribe to the kernel's events".to_owned();
     let flags = InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK;
     let watches = Arc::new(WatchedNamespacesAndFiles {
         namespaces: Mutex::default(),
-        inotify: Inotify::init(flags).or_fail_with(context)?,
+        inotify: Inotify::init(flags).or_fail_with(failure_message)?,
         directories: Mutex::default(),
     });
 
-    let rtnetlink = RtnetlinkSubscription::subscribe().or_fail_with(context)?;
+    let rtnetlink = RtnetlinkSubscription::subscribe().or_fail_with(failure_message)?;
+    // Also listen to other namespaces. That needs a capability, so a failure is just a warning, and
+    // the host itself is still watched.
     let warning =
         "cannot watch for changes inside containers, so their repair takes up to 5 minutes";
     let hint = "give the agent CAP_NET_BROADCAST, as `netpipe setup` does";
@@ -151,13 +164,17 @@ pub fn spawn_watcher(inbox: Arc<WorkInbox>) -> Result<Arc<WatchedNamespacesAndFi
         tracing::warn!("{text}");
     }
 
-    let mut netlink = NetlinkSocket::open().or_fail_with(context)?;
-    let links = link::list(&mut netlink).or_fail_with(context)?.into_iter();
+    // List the links after subscribing, so that no change falls between the list and the first
+    // event.
+    let mut netlink = NetlinkSocket::open().or_fail_with(failure_message)?;
+    let links = link::list(&mut netlink)
+        .or_fail_with(failure_message)?
+        .into_iter();
     let mut source = KernelEventSource {
         inbox: Arc::clone(&inbox),
         watches: Arc::clone(&watches),
         rtnetlink,
-        firewall: FirewallSubscription::subscribe().or_fail_with(context)?,
+        firewall: FirewallSubscription::subscribe().or_fail_with(failure_message)?,
         links: links
             .map(|link| (link.index, without_volatile_bridge_fields(link)))
             .collect(),
@@ -220,6 +237,8 @@ impl KernelEventSource {
     fn wait_and_collect_events(&mut self) -> io::Result<()> {
         let mut fds = vec![self.rtnetlink.as_fd(), self.watches.inotify.as_fd()];
         fds.extend(self.firewall.fds());
+        // Sleep until a source has events, or the firewall must be polled. Then read all three
+        // sources, none of which blocks.
         Interrupt::default().wait_any_readable(&fds, self.firewall.next_poll_deadline())?;
 
         for event in self.rtnetlink.read_pending_events()? {
@@ -230,6 +249,7 @@ impl KernelEventSource {
         Ok(())
     }
 
+    /// Adds a topic for each changed firewall, on the host or in a watched namespace.
     fn collect_firewall_events(&mut self) -> io::Result<()> {
         for nsid in self.firewall.take_changed_namespaces()? {
             // A change on the host has no namespace ID, or the host's own.
@@ -244,6 +264,8 @@ impl KernelEventSource {
         Ok(())
     }
 
+    /// Adds the topics of each changed file and of its directory, so that subscribers of either are
+    /// checked.
     fn collect_file_events(&mut self) {
         for event in self.watches.inotify.read_events().unwrap_or_default() {
             if event.mask.contains(AddWatchFlags::IN_Q_OVERFLOW) {
@@ -259,17 +281,22 @@ impl KernelEventSource {
         }
     }
 
+    /// Adds the topics for one rtnetlink event, and keeps the known links and namespaces up to
+    /// date.
     fn handle_netlink_event(&mut self, event: RtnetlinkEvent) {
         let watches = Arc::clone(&self.watches);
         let mut namespaces = lock_ignoring_poison(&watches.namespaces);
         match event {
             RtnetlinkEvent::Link(link) => self.handle_link_update(*link),
             RtnetlinkEvent::LinkDeleted(link) => {
+                // Mark the last known names as well as those in the event, in case they differ.
                 if let Some(before) = self.links.remove(&link.index) {
                     self.mark_link_changed(before);
                 }
                 self.mark_link_changed(*link);
             }
+            // The state or the VLANs of a bridge port have changed. A notification whose link is
+            // its own master is about the bridge, and does not count as a change of that link.
             RtnetlinkEvent::Port(link) => {
                 self.changed.insert(WatchKey::BridgePorts);
                 let is_bridge_itself = link.master == Some(link.index);
@@ -293,6 +320,8 @@ impl KernelEventSource {
                     self.mark_link_changed(link);
                 }
             }
+            // Something has changed in another namespace, which matters if that namespace is
+            // watched.
             RtnetlinkEvent::OtherNamespace(nsid, link_index) => {
                 let Some(WatchedNamespace { cookie, router }) = namespaces.get(&nsid) else {
                     return;
@@ -332,6 +361,7 @@ impl KernelEventSource {
         self.mark_link_changed(link);
     }
 
+    /// Adds a topic for the link's name and for each of its alternative names.
     fn mark_link_changed(&mut self, link: Link) {
         let names = link.altnames.into_iter().chain([link.name]);
         self.changed.extend(names.map(WatchKey::Link));

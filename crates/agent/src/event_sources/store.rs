@@ -12,7 +12,15 @@
 //! are queued with a short delay, so that the command can finish first and many changes share one
 //! run.
 //!
-//! `handle_record_change` dispatches on the kind of record.
+//! `handle_record_change` dispatches on the kind of record. The keys that recur most in this file
+//! are:
+//!
+//! - `WorkKey::Object` compares one object, such as a router, with its record and repairs it.
+//! - `WorkKey::Kind` does so for all objects of a kind.
+//! - `WorkKey::Kind(ObjectKind::Records)` looks for records that are missing or contradict each
+//!   other.
+//! - `WorkKey::Store` checks that the store responds, and refreshes the local copy.
+//! - `WorkKey::All` checks everything.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -46,6 +54,7 @@ const BATCH_DELAY: Duration = Duration::from_secs(1);
 
 struct StoreEventSource {
     host: String,
+    /// The sockets of this host's container engines, Docker or Podman.
     engines: Vec<PathBuf>,
     inbox: Arc<WorkInbox>,
     reporter: Arc<AgentReporter>,
@@ -74,10 +83,12 @@ pub fn start_queueing_work_on_changes(
         RecordCacheEvent::Changed(key, change) => {
             source.handle_record_change(key, change, contents);
         }
+        // The cache was reloaded or has reconnected, so any record may have changed.
         RecordCacheEvent::Listed | RecordCacheEvent::Resumed => {
             source.report_joined_and_left_hosts(contents);
             source.inbox.add(WorkKey::All, Duration::ZERO);
         }
+        // The connection to the store was lost. The check finds out whether there is an outage.
         RecordCacheEvent::Lost => source.inbox.add(WorkKey::Store, Duration::ZERO),
     });
 }
@@ -111,6 +122,8 @@ impl StoreEventSource {
                 self.handle_backend_change(record);
                 self.handle_local_attachment_change(key, record);
             }
+            // For an interface on another host, just its role behind a load-balanced service
+            // matters here.
             RecordChange::OtherAttachment(record) => self.handle_backend_change(record),
             RecordChange::Address(_, _, record) => {
                 self.queue_work_for_key(key, !record.now.exists());
@@ -125,6 +138,8 @@ impl StoreEventSource {
                         .add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
                 }
             }
+            // A host was *drained*, so that its containers get no new connections to services, or
+            // that was undone.
             RecordChange::Drain(host, drain) => {
                 if let Some(event) = services::host_drain_change_to_event(host, drain) {
                     self.reporter.emit_event(&event);
@@ -163,6 +178,7 @@ impl StoreEventSource {
             .add(WorkKey::Kind(ObjectKind::Hub), Duration::ZERO);
         self.inbox
             .add(WorkKey::Kind(ObjectKind::Router), Duration::ZERO);
+        // The store was restored from a backup, so it may lack this host's latest records.
         if key == keys::last_restore_key() {
             self.inbox.add(WorkKey::Store, Duration::ZERO);
         }
@@ -185,6 +201,8 @@ impl StoreEventSource {
             self.inbox
                 .add(WorkKey::Hooks(project), COMMAND_SETTLE_DELAY);
         }
+        // A new value may be another host's query about this host, which `WorkKey::HostQuery`
+        // answers.
         if let Some(value) = value
             && let Some(query) =
                 host_query::decode_request_sent_to_this_host(&self.host, key, value)
@@ -250,6 +268,12 @@ impl StoreEventSource {
 
     /// Queues the check of the object that is stored at `key`, and of whatever depended on a
     /// deleted record.
+    ///
+    /// The key's prefix tells the kind of object:
+    ///
+    /// - An attachment is checked on its own.
+    /// - For any other kind, such as a tunnel, all objects of that kind are checked.
+    /// - A key of no kind, such as that of an address, needs just the cleanup after a deletion.
     fn queue_work_for_key(&self, key: &[u8], is_deleted: bool) {
         let matches_key = |kind: &ObjectKind| {
             kind.store_key_prefix(&self.host)
@@ -258,6 +282,8 @@ impl StoreEventSource {
         let kind = ObjectKind::ALL.into_iter().find(matches_key);
         match kind {
             Some(kind @ ObjectKind::Attachment) => {
+                // The interface belongs to the host itself, not to a container, so also check what
+                // the host needs as a network member.
                 if key.starts_with(&self.host_attachment_key_prefix()) {
                     self.inbox.add(
                         WorkKey::Object(ObjectId::for_host_member()),
@@ -269,6 +295,8 @@ impl StoreEventSource {
                     WorkKey::Object(ObjectId { kind, key }),
                     COMMAND_SETTLE_DELAY,
                 );
+                // Also sync the service addresses that the containers of each engine announce by
+                // label.
                 for engine in &self.engines {
                     self.inbox
                         .add(WorkKey::Services(engine.clone()), SERVICE_LIST_DELAY);
@@ -294,6 +322,7 @@ impl StoreEventSource {
             self.inbox.add(WorkKey::HookedProjects, BATCH_DELAY);
         }
 
+        // The deleted address or Docker network may have been the last use of a tenant network.
         let is_address = key.starts_with(&keys::all_addresses_prefix());
         if is_address || key.starts_with(&keys::all_docker_networks_prefix()) {
             self.inbox.add(WorkKey::UnusedNetworks, BATCH_DELAY);
@@ -310,6 +339,8 @@ impl StoreEventSource {
     /// Queues a check of the records if an address of this host is disputed, and a refresh of the
     /// local copy if this host has lost a reservation.
     fn handle_address_change(&self, record: &RecordBeforeAndAfter<'_, AddressRecord>) {
+        // An address has a `rival`, a second owner, if the store lost records and the address was
+        // then allocated again.
         let is_disputed = |address: &AddressRecord| {
             address.rival.is_some() && address.has_owner_on_host(&self.host)
         };
@@ -339,10 +370,10 @@ impl StoreEventSource {
     fn handle_backend_change(&self, record: &RecordBeforeAndAfter<'_, AttachmentRecord>) {
         // Keep a fabric-wide port for a grace period after its last backend has left, because that
         // backend may be about to be replaced.
-        let [before, now] = record
+        let [old_claims, new_claims] = record
             .backend_before_and_after()
             .map(FabricPortClaims::from_backends);
-        if !before.difference(&now).is_empty() {
+        if !old_claims.difference(&new_claims).is_empty() {
             self.inbox
                 .add(WorkKey::UnusedPorts, REMOVED_CONTAINER_GRACE);
         }
@@ -352,6 +383,8 @@ impl StoreEventSource {
         }
     }
 
+    /// Reports an interface on this host as attached or detached, and queues the checks of its
+    /// published ports and its router.
     fn handle_local_attachment_change(
         &mut self,
         key: &[u8],
@@ -362,27 +395,31 @@ impl StoreEventSource {
             self.reporter.emit_event(event);
         }
 
-        let [before, now] = record.before_and_after();
+        let [before, after] = record.before_and_after();
         let old_ports = published_ports(before);
-        let new_ports = published_ports(now);
-        if old_ports != new_ports || now.is_some_and(AttachmentRecord::is_host_target) {
+        let new_ports = published_ports(after);
+        // Bind or release the published ports on the host if they have changed, or if the interface
+        // is the host's own.
+        if old_ports != new_ports || after.is_some_and(AttachmentRecord::is_host_target) {
             self.inbox.add_urgent(WorkKey::Ports);
         }
 
         if !record.now.exists()
             && let Some(before) = before
         {
+            // For a deleted record, the event is `Detached`, and exists just if a connected link is
+            // gone.
             let was_connected = event.is_some();
             self.handle_attachment_deletion(before, was_connected);
         }
 
         // Recheck the router. A command first writes a container's access lists, names or health to
         // the record, and may be killed before it has updated the router to match.
-        if let Some(now) = now
-            && may_need_router_update(before, now)
+        if let Some(after) = after
+            && may_need_router_update(before, after)
         {
             self.inbox
-                .add(WorkKey::Lists(now.owner.clone()), BATCH_DELAY);
+                .add(WorkKey::Lists(after.owner.clone()), BATCH_DELAY);
         }
     }
 
@@ -421,6 +458,8 @@ impl StoreEventSource {
             .filter(|name| *name != self.host)
             .collect();
 
+        // The first call just remembers the agents, so that hosts which were already there are not
+        // reported as joining.
         if let Some(previous_agents) = &self.agents {
             let left = previous_agents
                 .difference(&current_agents)

@@ -15,7 +15,12 @@
 //! nor that host's agent. A host that has booted, but whose backends are not back yet, signals that
 //! with a special TTL in its replies.
 //!
-//! `HostProber::run` is the loop.
+//! `HostProber::run` is the loop. Each round gives one of three results for a host:
+//!
+//! - A normal reply. A host that was unreachable comes back after several of these in a row.
+//! - A reply with the special TTL, as after a reboot. The host counts as unreachable at once.
+//! - No reply, as after a power cut. The host counts as unreachable after several of these in a
+//!   row.
 
 mod liveness;
 
@@ -82,6 +87,8 @@ impl RemoteBackendsByHost {
         }
     }
 
+    /// Adds or removes `key` under its host, if the change is to another host's *attachment*, the
+    /// record of a container's interface.
     fn apply_record_change(&mut self, key: &[u8], change: &RecordChange<'_>) {
         let RecordChange::OtherAttachment(record) = change else {
             return;
@@ -95,6 +102,8 @@ impl RemoteBackendsByHost {
                 .entry(owner.host)
                 .or_default()
                 .insert(key.to_vec());
+        // The record was deleted, or is neither a backend nor listed. With its last such record, a
+        // host drops out of the index.
         } else if let Some(host_keys) = self.keys_by_host.get_mut(&owner.host) {
             host_keys.remove(key);
             if host_keys.is_empty() {
@@ -115,15 +124,18 @@ struct ProbedHost {
     liveness: ProbedHostLiveness,
 }
 
+/// The state of the thread that pings the other hosts.
 struct HostProber {
     host: String,
     state_dir: PathBuf,
     /// The name of this host's hub: the network namespace from which the other hosts are probed.
     hub: String,
     cache: RecordCache,
+    /// The hosts that should be probed, which the cache's subscriber keeps up to date.
     backends: Arc<Mutex<RemoteBackendsByHost>>,
     discovery: Arc<DiscoveryServer>,
     reporter: Arc<AgentReporter>,
+    /// The hosts that are being probed, by name.
     probed: BTreeMap<String, ProbedHost>,
     /// The unreachable hosts as last written to the state file.
     saved_unreachable: BTreeSet<String>,
@@ -141,6 +153,8 @@ pub fn spawn_prober_thread(
     let backends = Arc::<Mutex<RemoteBackendsByHost>>::default();
     let (wake_tx, wake_rx) = mpsc::sync_channel(1);
 
+    // Keep the index up to date as records change, and wake the prober when it has a host to probe.
+    // If the channel is full, a wake-up is already pending.
     let index = backends.clone();
     let local_host = ctx.host.clone();
     cache.subscribe(move |event, contents| {
@@ -175,6 +189,7 @@ fn load_saved_probe_targets(
     unreachable: &BTreeSet<String>,
 ) -> BTreeMap<String, ProbedHost> {
     let mesh = mesh::read_saved_mesh(&ctx.state_dir).unwrap_or_default();
+    // Probe the hosts that had backends, were unreachable, or had listings.
     let mut hosts_to_probe = BTreeSet::from_iter(
         mesh.services
             .backends
@@ -190,6 +205,7 @@ fn load_saved_probe_targets(
             .collect();
     hosts_to_probe.extend(&hosts_with_listings);
 
+    // Look up each one's number in the fabric. A host that was unreachable starts out that way.
     mesh.hosts
         .0
         .iter()
@@ -203,6 +219,7 @@ fn load_saved_probe_targets(
 }
 
 impl HostProber {
+    /// Runs a round of probes each `PROBE_INTERVAL`, and sleeps while there is no host to probe.
     fn run(mut self, wake_rx: &Receiver<()>, routers: &Sender<RouterWorkerMessage>) {
         loop {
             let round_end = Instant::now() + PROBE_INTERVAL;
@@ -236,20 +253,23 @@ impl HostProber {
     fn update_probe_targets(&mut self) {
         // Read this flag before `backends`. It becomes true only after the cache's subscriber has
         // filled `backends`, so a host is never dropped because `backends` was still empty.
-        let is_listed = self.cache.has_initial_list();
-        let with_backends = lock_ignoring_poison(&self.backends).hosts();
+        let is_cache_loaded = self.cache.has_initial_list();
+        let hosts_with_backends = lock_ignoring_poison(&self.backends).hosts();
 
         self.cache.read_contents(|contents| {
             // A host is normally dropped when it has no backends left. But a store that was wiped
             // or restored from a backup may merely lack the host's records. The routers keep that
             // host's backends then, so it has to be probed still.
             let has_key = |key: &[u8]| contents.get(key).is_some();
-            let may_lack_records =
-                |host: &str| !is_listed || !is_store_complete_for_host(&self.host, host, has_key);
+            let may_lack_records = |host: &str| {
+                !is_cache_loaded || !is_store_complete_for_host(&self.host, host, has_key)
+            };
             self.probed
-                .retain(|host, _| may_lack_records(host) || with_backends.contains(host));
+                .retain(|host, _| may_lack_records(host) || hosts_with_backends.contains(host));
 
-            for host in with_backends {
+            // Add the new hosts, and update the numbers of the others without losing their
+            // liveness. A host's number is in the record of its enrolment in the fabric.
+            for host in hosts_with_backends {
                 let key = keys::node_enrolment_key(&host);
                 let node = contents
                     .get(&key)
@@ -292,6 +312,8 @@ impl HostProber {
                 Some(_) => HostProbeReply::Ready,
                 None => HostProbeReply::None,
             };
+            // Report a host when it goes down or comes back. The event also says whether the user
+            // has *drained* the host, which means that its backends get no new connections anyway.
             let has_flipped = probed.liveness.record_probe_round(reply);
             if has_flipped {
                 let is_drained = self.cache.read_contents(|contents| {

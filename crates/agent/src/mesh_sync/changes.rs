@@ -12,7 +12,16 @@
 //! backends would break working connections. In that state, doubtful changes are left to a full
 //! comparison by the agent's *reconciler*.
 //!
-//! Start at `handle_cache_event`.
+//! Start at `handle_cache_event`. The records that matter are:
+//!
+//! - An address, as when a container starts on `h2`. It changes one route.
+//! - Another host's *attachment*, the record of a container's interface. It changes the container
+//!   names that *access lists* (firewall rules) refer to, and the *backends*, the containers behind
+//!   a load-balanced service.
+//! - A service, a host's drain mark or the fabric's ports. These lead to a comparison of all
+//!   services, except that a new service just has its addresses opened.
+//! - The marker of a restore, and the keys of running agents. They show which hosts have yet to
+//!   republish.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -31,6 +40,7 @@ use netpipe_tenants::mesh::member::AttachmentIdAndAccessListNames;
 use netpipe_tenants::mesh::model::{MeshChange, remote_host_of_address};
 use netpipe_tenants::mesh::services::MeshBackend;
 
+/// Something that has to be done because a record has changed.
 #[derive(Debug)]
 pub(super) enum MeshSyncAction {
     /// Update the route to another host's container. Only on a fabric host.
@@ -52,8 +62,10 @@ pub(super) enum MeshSyncAction {
     ReconcileLater,
 }
 
+/// Turns the record cache's events into `MeshSyncAction`s, which the caller carries out.
 pub(super) struct MeshChangePlanner {
     host: String,
+    /// This host's settings for the overlay, or `None` if the host is in no fabric.
     overlay: Option<LocalOverlayConfig>,
     pub shared: Arc<PendingSaveAndResyncFlags>,
 }
@@ -99,6 +111,8 @@ impl MeshChangePlanner {
         }
     }
 
+    /// Returns the actions that one event of the record cache calls for, and updates the shared
+    /// flags.
     pub fn handle_cache_event(
         &self,
         event: &RecordCacheEvent<'_>,
@@ -110,6 +124,8 @@ impl MeshChangePlanner {
             || awaits_hosts.store(contents.get(&keys::last_restore_key()).is_some(), SeqCst);
 
         match event {
+            // The marker of a restore was written or deleted. While it exists, some hosts have yet
+            // to republish.
             RecordCacheEvent::Changed(key, RecordChange::Fabric)
                 if *key == keys::last_restore_key() =>
             {
@@ -135,6 +151,8 @@ impl MeshChangePlanner {
         actions
     }
 
+    /// Returns the actions for one changed record. The arms with a guard come first, because they
+    /// are exceptions to the general arm for the same kind of record.
     fn actions_for_record_change(
         &self,
         key: &[u8],
@@ -163,6 +181,7 @@ impl MeshChangePlanner {
                     None => Vec::new(),
                 }
             }
+            // A container on another host has changed, which matters just within a fabric.
             RecordChange::OtherAttachment(record) if self.overlay.is_some() => {
                 self.actions_for_remote_attachment(key, record, contents)
             }
@@ -206,24 +225,24 @@ impl MeshChangePlanner {
         contents: &CacheContents,
     ) -> Option<RouterWorkerMessage> {
         let overlay = self.overlay?;
-        let [before, now] = record
+        let [old_host, new_host] = record
             .before_and_after()
             .map(|record| remote_host_of_address(record?, &self.host));
-        if before == now {
+        if old_host == new_host {
             return None;
         }
 
         let tenant = decode_cached_record::<NetworkRecord>(contents, &keys::network_key(network))?
             .spec
             .tenant?;
-        let remote_host = now.and_then(|host| {
+        let node_and_vtep_records = new_host.and_then(|host| {
             let node = decode_cached_record(contents, &keys::node_enrolment_key(host));
             let vtep = decode_cached_record(contents, &keys::vtep_key(host));
             node.zip(vtep)
         });
         // Without a known remote host, the route is removed.
-        let route =
-            remote_host.map(|node_and_vtep| overlay.remote_container_route(ip, &node_and_vtep));
+        let route = node_and_vtep_records
+            .map(|node_and_vtep| overlay.remote_container_route(ip, &node_and_vtep));
         Some(RouterWorkerMessage::Apply(
             tenant,
             MeshChange::Route(ip, route),
@@ -265,6 +284,7 @@ impl MeshChangePlanner {
     }
 }
 
+/// Returns the cached record at `key`, or `None` if it is missing or cannot be decoded.
 fn decode_cached_record<T: serde::de::DeserializeOwned>(
     contents: &CacheContents,
     key: &[u8],
@@ -307,26 +327,27 @@ fn plan_access_list_name_changes(
     records: [Option<&AttachmentRecord>; 2],
     may_remove: bool,
 ) -> Vec<MeshSyncAction> {
-    let [before, now] = records.map(|record| {
+    let [old_names, new_names] = records.map(|record| {
         let record = record?;
         let tenant = record.tenant.as_ref()?;
         let names_by_ip = AttachmentIdAndAccessListNames::address_map_from_record(record);
         Some((tenant, names_by_ip))
     });
     let mut actions = Vec::new();
-    if before == now {
+    if old_names == new_names {
         return actions;
     }
 
     let name_action = |tenant: &TenantName, change| {
         MeshSyncAction::Name(RouterWorkerMessage::Apply(tenant.clone(), change))
     };
-    if may_remove && let Some((tenant, names_by_ip)) = before {
+    // Remove all the old names first, and then add all the new ones.
+    if may_remove && let Some((tenant, names_by_ip)) = old_names {
         for (ip, member) in names_by_ip {
             actions.push(name_action(tenant, MeshChange::Unnamed(ip, member.owner)));
         }
     }
-    if let Some((tenant, names_by_ip)) = now {
+    if let Some((tenant, names_by_ip)) = new_names {
         for (ip, member) in names_by_ip {
             actions.push(name_action(tenant, MeshChange::Named(ip, member)));
         }
@@ -337,25 +358,28 @@ fn plan_access_list_name_changes(
 /// Returns the changes to service backends, given another host's attachment before and after a
 /// change.
 fn plan_backend_changes(records: [Option<&AttachmentRecord>; 2]) -> Vec<RouterWorkerMessage> {
-    let [before, now] = records.map(|record| MeshBackend::from_record_if_healthy(record?));
-    let mut tasks = Vec::new();
-    if before == now {
-        return tasks;
+    // An attachment that is not a healthy backend counts as `None`, so a failed health check looks
+    // like a backend that leaves.
+    let [old_backend, new_backend] =
+        records.map(|record| MeshBackend::from_record_if_healthy(record?));
+    let mut messages = Vec::new();
+    if old_backend == new_backend {
+        return messages;
     }
 
-    if let Some(backend) = before {
-        tasks.push(RouterWorkerMessage::Apply(
+    if let Some(backend) = old_backend {
+        messages.push(RouterWorkerMessage::Apply(
             backend.tenant.clone(),
             MeshChange::BackendLeft(backend),
         ));
     }
-    if let Some(backend) = now {
-        tasks.push(RouterWorkerMessage::Apply(
+    if let Some(backend) = new_backend {
+        messages.push(RouterWorkerMessage::Apply(
             backend.tenant.clone(),
             MeshChange::BackendJoined(backend),
         ));
     }
-    tasks
+    messages
 }
 
 #[cfg(test)]

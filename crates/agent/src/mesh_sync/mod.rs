@@ -11,6 +11,13 @@
 //! this file apply them directly. The full comparison, by the agent's *reconciler*, still runs
 //! periodically, and whenever a single change cannot be applied.
 //!
+//! There are four workers, which run the same loop on separate queues:
+//!
+//! - `Routes` adds and removes the routes to other hosts' containers.
+//! - `Names` updates the container names that access lists (firewall rules) refer to.
+//! - `Backends` updates services and their backends. This worker also runs outside a fabric.
+//! - `Probes` updates the services when the pings show that a host has gone down or come back.
+//!
 //! `progress` confirms to the other hosts how far this host has got, and `save` writes the mesh to
 //! disk for starts without the store.
 
@@ -43,6 +50,7 @@ pub(crate) use changes::is_store_complete_for_host;
 /// changes.
 const RECONCILE_DELAY: Duration = Duration::from_secs(1);
 
+/// The work key that makes the reconciler compare all routers with the records.
 const ROUTERS_WORK_KEY: WorkKey = WorkKey::Kind(ObjectKind::Router);
 
 /// A task for a thread that updates the routers.
@@ -52,6 +60,7 @@ const ROUTERS_WORK_KEY: WorkKey = WorkKey::Kind(ObjectKind::Router);
     reason = "nearly every task is the large one"
 )]
 pub(crate) enum RouterWorkerMessage {
+    /// Applies one change to this tenant's router.
     Apply(TenantName, MeshChange),
     /// Compares all services, after a change that may concern any of them.
     CompareServices,
@@ -82,20 +91,25 @@ pub(crate) fn start_router_sync_threads(
         inbox,
         shared: &planner.shared,
     };
-    let backends = spawner.spawn(Worker::Backends);
+    let backend_tx = spawner.spawn(Worker::Backends);
     let is_in_fabric = ctx.fabric_overlay().is_some();
-    let fabric_channels = is_in_fabric.then(|| spawner.spawn_fabric_threads(&backends, &saver));
-    let probes = is_in_fabric.then(|| spawner.spawn(Worker::Probes));
+    let fabric_channels = is_in_fabric.then(|| spawner.spawn_fabric_threads(&backend_tx, &saver));
+    let probe_tx = is_in_fabric.then(|| spawner.spawn(Worker::Probes));
 
+    // Plan the actions for each change in the store, and hand them to the workers. A failed send
+    // means that the worker has ended, and is ignored.
     let inbox = Arc::clone(inbox);
     cache.subscribe(move |event, contents| {
         for action in planner.handle_cache_event(event, contents) {
             match action {
-                MeshSyncAction::Backend(task) => drop(backends.send(task)),
+                MeshSyncAction::Backend(task) => drop(backend_tx.send(task)),
+                // The store may lack some records, so the reconciler decides. Until the routers
+                // have been verified, this host does not report the change as applied.
                 MeshSyncAction::ReconcileLater => {
                     planner.shared.needs_verification.store(true, SeqCst);
                     inbox.add(ROUTERS_WORK_KEY, RECONCILE_DELAY);
                 }
+                // The remaining actions concern a fabric, and are dropped outside one.
                 fabric_action => {
                     if let Some(channels) = &fabric_channels {
                         channels.dispatch(fabric_action, &planner, &inbox);
@@ -104,7 +118,7 @@ pub(crate) fn start_router_sync_threads(
             }
         }
     });
-    Some((probes?, saver))
+    Some((probe_tx?, saver))
 }
 
 /// A thread that updates the routers, named after what it updates.
@@ -133,6 +147,8 @@ impl Worker {
         }
     }
 
+    /// Logs a failed batch. Each worker has its own statement, because a `tracing` target must be a
+    /// constant.
     fn log_failure(self, error: &Error) {
         match self {
             Self::Backends => {
@@ -192,6 +208,7 @@ impl WorkerSpawner<'_> {
             workers: [names.clone(), backends.clone()],
             saver: Arc::clone(saver),
         };
+        // The channel holds one wake-up, so that many changes in a row wake the publisher once.
         let (publisher_wake, wake_rx) = mpsc::sync_channel(1);
         std::thread::spawn(move || publisher.run(&wake_rx));
         FabricWorkerChannels {
@@ -210,9 +227,10 @@ fn run_router_worker(
     on_failure: impl Fn(&Error),
 ) {
     while let Ok(first) = tasks.recv() {
-        // Hold the flush markers until the batch is done: dropping a marker signals its completion.
+        // Take all the tasks that are waiting as one batch. Hold its `Finish` markers until the
+        // batch is done: dropping a marker signals its completion.
         let batch = std::iter::once(first).chain(tasks.try_iter());
-        let (_flush_markers, batch): (Vec<_>, Vec<_>) =
+        let (_finish_markers, batch): (Vec<_>, Vec<_>) =
             batch.partition(|task| matches!(task, RouterWorkerMessage::Finish(_)));
 
         let result = open_context_without_store_wait(settings, cache)
@@ -247,6 +265,8 @@ impl FabricWorkerChannels {
             MeshSyncAction::Confirm => {
                 let _ = self.publisher_wake.try_send(());
             }
+            // Have the reconciler compare all routers, and the *hub*, the namespace with the
+            // tunnels to the other hosts.
             MeshSyncAction::Reconcile => {
                 for kind in [ObjectKind::Hub, ObjectKind::Router] {
                     inbox.add(WorkKey::Kind(kind), Duration::ZERO);
@@ -267,6 +287,7 @@ fn open_context_without_store_wait(
     settings: &ResolvedHostOptions,
     cache: &RecordCache,
 ) -> Result<Context> {
+    // Read from the in-memory cache if that is current. Otherwise give the store no time to answer.
     let access_mode = if cache.is_current() && !cache.is_store_unavailable() {
         StoreAccessMode::Report
     } else {
@@ -278,6 +299,8 @@ fn open_context_without_store_wait(
 /// Applies each tenant's changes in order. A failure in one router does not hold up the other
 /// routers.
 fn apply_queued_router_changes(ctx: &Context, tasks: Vec<RouterWorkerMessage>) -> Result<()> {
+    // Group the changes by tenant. Any number of requests to compare the services need just one
+    // comparison.
     let mut by_tenant = BTreeMap::<_, Vec<_>>::new();
     let mut compare_services = false;
     for task in tasks {
@@ -290,6 +313,7 @@ fn apply_queued_router_changes(ctx: &Context, tasks: Vec<RouterWorkerMessage>) -
         }
     }
 
+    // `converge` makes the routers match. Go on after a failure, and return the first error.
     let mut outcome = Ok(());
     for (tenant, changes) in &by_tenant {
         let result = converge(ctx, ConvergeScope::Mesh(tenant, changes));

@@ -6,10 +6,15 @@
 //! If another container got the address now, it could receive traffic that was meant for the old
 //! one. The hosts therefore need to know each other's progress.
 //!
-//! Each host's agent publishes two store revisions for that purpose. `members` says up to where its
-//! routers have the other hosts' names and backends; a freed address may be reused once all hosts
-//! are past the record of its release. `networks` says up to where the routers have the changes of
-//! networks. A revision of 0 means that nothing has been published yet.
+//! Each host's agent publishes two store revisions for that purpose. A *revision* is the store's
+//! count of changes, and 0 means that nothing has been published yet.
+//!
+//! - `members` says up to where the routers have the other hosts' names and backends. A freed
+//!   address may be reused once all hosts are past the record of its release.
+//! - `networks` says up to where the routers have the changes of networks.
+//!
+//! `AppliedRevisionPublisher::run` is the loop, and `publish_applied_revision` decides what to
+//! publish.
 //!
 //! All of this runs on its own thread, so that neither the disk nor the store can delay a route
 //! update.
@@ -55,8 +60,8 @@ impl AppliedRevisionPublisher {
     /// is unfinished or has failed is retried with a growing delay.
     pub(super) fn run(self, wake_rx: &Receiver<()>) {
         let mut retry_delay = MIN_RETRY_DELAY;
-        let mut wait = Duration::MAX;
-        while wake_rx.recv_timeout(wait) != Err(RecvTimeoutError::Disconnected) {
+        let mut wake_timeout = Duration::MAX;
+        while wake_rx.recv_timeout(wake_timeout) != Err(RecvTimeoutError::Disconnected) {
             let started = Instant::now();
             let is_done = self.publish_and_save().unwrap_or_else(|error| {
             tracing::debug!(target: "netpipe::agent::mesh", %error, "cannot report this host's progress to the other hosts");
@@ -67,14 +72,14 @@ impl AppliedRevisionPublisher {
                 // Nothing is left to publish, so the thread sleeps until it is woken, unless the
                 // mesh still has changes that have to be saved to disk.
                 let is_unsaved = self.shared.is_unsaved.load(SeqCst);
-                wait = if is_unsaved {
+                wake_timeout = if is_unsaved {
                     MIN_SAVE_INTERVAL
                 } else {
                     Duration::MAX
                 };
                 retry_delay = MIN_RETRY_DELAY;
             } else {
-                wait = retry_delay;
+                wake_timeout = retry_delay;
                 retry_delay = MAX_RETRY_DELAY.min(2 * retry_delay);
             }
 
@@ -89,12 +94,13 @@ impl AppliedRevisionPublisher {
     fn publish_and_save(&self) -> Result<bool> {
         let ctx = open_context_without_store_wait(&self.settings, &self.cache)?;
         let is_save_due = self.saver.is_due();
-        let published = self.publish_applied_revision(&ctx);
+        // Return a failure to publish only at the end, so that it does not prevent the save.
+        let publish_result = self.publish_applied_revision(&ctx);
         self.unblock_reused_addresses()?;
         if is_save_due {
             self.saver.save_if_changed()?;
         }
-        published
+        publish_result
     }
 
     /// Lets hosts that have caught up with the store reach reused addresses again. A reused address
@@ -114,16 +120,16 @@ impl AppliedRevisionPublisher {
     /// still waiting to be applied.
     fn publish_applied_revision(&self, ctx: &Context) -> Result<bool> {
         let cache = RecordCache::clone(&self.cache);
-        // Publish nothing if the cache is not current or lacks this host. In the first case return
-        // `false`, so that the caller retries: a cache reload wakes this thread just before the
-        // cache becomes current.
+        // Publish nothing if the cache is not current, or lacks the record of this host's tunnel
+        // endpoint (VTEP). In the first case return `false`, so that the caller retries: a cache
+        // reload wakes this thread just before the cache becomes current.
         if !cache.is_current() || cache.get(&keys::vtep_key(&ctx.host))?.is_none() {
             return Ok(cache.is_current());
         }
 
         // Find what has changed since the revisions last published.
-        let revision = cache.read_contents(netpipe_store::CacheContents::revision);
-        let freed = cache.get_prefix(&keys::freed_addresses_prefix())?;
+        let cache_revision = cache.read_contents(netpipe_store::CacheContents::revision);
+        let freed_addresses = cache.get_prefix(&keys::freed_addresses_prefix())?;
         let mut changed_networks = cache.get_prefix(&keys::networks_prefix())?;
         let published = AppliedRevisionsByHost::read(&*cache)?.revisions_reported_by(&ctx.host);
         changed_networks.retain(|pair| pair.mod_revision > published.networks);
@@ -131,7 +137,7 @@ impl AppliedRevisionPublisher {
         // since the last report.
         let is_first_report = published.members == 0;
         let members_are_due = is_first_report
-            || freed
+            || freed_addresses
                 .iter()
                 .any(|pair| pair.mod_revision > published.members);
         let networks_are_due = !changed_networks.is_empty();
@@ -139,19 +145,22 @@ impl AppliedRevisionPublisher {
         // Advance each revision if the routers now have its changes.
         let mut applied = published;
         if members_are_due && self.flush_and_verify_routers(ctx)? {
+            // Save the mesh before confirming, so that the copy on disk is as new as the revision
+            // that the other hosts are told.
             self.saver.save_if_changed()?;
-            applied.members = revision;
+            applied.members = cache_revision;
         }
         if networks_are_due && routers_have_networks(ctx, &changed_networks)? {
-            applied.networks = revision;
+            applied.networks = cache_revision;
         }
         if applied != published {
             self.write_applied_revisions(ctx, applied.members, applied.networks)?;
         }
 
-        self.delete_freed_address_records(ctx, freed)?;
-        let has_applied_members = !members_are_due || applied.members == revision;
-        let has_applied_networks = !networks_are_due || applied.networks == revision;
+        self.delete_freed_address_records(ctx, freed_addresses)?;
+        // This host is done if each revision either had nothing due or has reached the cache's.
+        let has_applied_members = !members_are_due || applied.members == cache_revision;
+        let has_applied_networks = !networks_are_due || applied.networks == cache_revision;
         Ok(has_applied_members && has_applied_networks)
     }
 
@@ -166,6 +175,7 @@ impl AppliedRevisionPublisher {
             keys::applied_revisions_key(&ctx.host),
             encode(&AppliedRevisions::new(members, networks))?,
         );
+        // Progress is not one of this host's records, so it bypasses the journal of changes.
         ctx.records
             .open_unjournaled_store()?
             .txn(&Txn::unconditional([put]))?;
@@ -209,12 +219,15 @@ impl AppliedRevisionPublisher {
             return Ok(());
         }
 
+        // The slowest host sets the limit: a record may go once even that host is past the revision
+        // that wrote it.
         let applied_by_all = hosts
             .iter()
             .map(|host| progress.revisions_of_host(host).members)
             .min();
         freed.retain(|pair| applied_by_all.is_some_and(|applied| pair.mod_revision <= applied));
-        // Each deletion takes a comparison and an operation.
+        // Delete a record only if it has not been rewritten meanwhile. Each deletion thus takes a
+        // comparison and an operation, so half as many fit in a transaction.
         for chunk in freed.chunks(MAX_TXN_OPS / 2) {
             let unchanged = chunk
                 .iter()

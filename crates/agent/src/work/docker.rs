@@ -7,10 +7,16 @@
 //! networks, and follows *declared* networks, which the user creates in Docker with the `tenant`
 //! option.
 //!
-//! Much of the code is about when not to do this. Querying a stopped Docker would make systemd
-//! start it. An engine may be *hung*, or *silent*: it accepts connections but does not respond. The
-//! store may be unreachable, or the user may have paused the agent. The work is then postponed, and
-//! an outage is reported once, under its own `WorkKey`.
+//! Much of the code is about when not to do this:
+//!
+//! - Docker is stopped. A query would make systemd start it, so the work waits until the agent
+//!   connects again.
+//! - The engine is *hung*, or *silent*: it accepts connections but does not respond. A full check
+//!   follows when it recovers.
+//! - The *store*, netpipe's database, is unreachable. The outage is reported once, under
+//!   `WorkKey::Store`.
+//! - The user has paused the agent. Most work is retried when the pause ends.
+//! - The host has just booted. Removed containers keep their addresses for a while longer.
 //!
 //! Each `pub(super)` function that returns a `WorkOutcome` does the work of one `WorkKey`.
 //! `flush_context` logs a context's warnings, and passes its result through.
@@ -35,6 +41,7 @@ use netpipe_plugins::docker::{
 use netpipe_spec::NetworkName;
 use netpipe_tenants::ipam::docker_declared;
 
+/// The work that waits for a stopped engine to run again.
 #[derive(Default)]
 pub(super) struct WorkAwaitingEngineReturn {
     /// The container syncs that were postponed because their engine had stopped. They must be
@@ -95,6 +102,8 @@ pub(super) fn probe_and_mark_hung_engine(
     socket: &Path,
 ) -> Result<()> {
     let ctx = shared.open_write_context(Some(socket))?;
+    // Ask about a container that does not exist. Any answer, even an error, shows that the engine
+    // responds.
     let unused_id = "0".repeat(CONTAINER_ID_LEN);
     match ctx
         .connect_engine()?
@@ -148,6 +157,7 @@ fn resync_and_free_unclaimed(
     if let Some(paused) = retry_outcome_if_host_paused(shared)? {
         return Ok(paused);
     }
+    // Soon after a reboot, links may be freed but addresses are kept.
     let keeps_addresses = || remaining_boot_address_grace(shared).is_some();
     let next_check =
         shared
@@ -174,6 +184,8 @@ pub(super) fn requeue_and_free_ips_on_connect(
         shared.inbox.add(key, Duration::ZERO);
     }
 
+    // Free nothing while the agent is paused, if the engine has stopped again, or soon after a
+    // reboot.
     let is_paused = retry_outcome_if_host_paused(shared)?.is_some();
     if is_paused
         || !engine_status::is_engine_running(socket)
@@ -183,6 +195,8 @@ pub(super) fn requeue_and_free_ips_on_connect(
     }
 
     let ctx = shared.open_write_context(Some(socket))?;
+    // An address is normally freed only when two checks in a row find it unused. `at_once` skips
+    // the second check for an address whose owner is known.
     let previously_unused = [];
     let at_once = true;
     let result = address_owner::free_or_retain_unused_addresses(&ctx, &previously_unused, at_once);
@@ -211,8 +225,8 @@ pub(super) fn sync_or_postpone_endpoints(
         return Ok(WorkOutcome::Done);
     }
 
-    let synced = sync_container_endpoints(shared, &ctx, container, hint);
-    match shared.flush_context(&ctx, synced) {
+    let sync_result = sync_container_endpoints(shared, &ctx, container, hint);
+    match shared.flush_context(&ctx, sync_result) {
         Ok(()) => {}
         // The container has been removed.
         Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -240,8 +254,12 @@ pub(super) fn sync_container_endpoints(
         return Ok(());
     }
 
-    let results = shared.docker.sync_container(ctx, container)?;
-    let has_synced_link = results.iter().any(Result::is_ok);
+    // An *endpoint* is Docker's name for a container's link to one network. Each synced link has
+    // its own result.
+    let link_results = shared.docker.sync_container(ctx, container)?;
+    // The container's DNS setup depends on its networks, so refresh it if one may have been added
+    // or left. Without a hint, both are possible.
+    let has_synced_link = link_results.iter().any(Result::is_ok);
     let has_new_link = has_synced_link || hint == ContainerStateHint::Nothing;
     let may_have_left_network = hint != ContainerStateHint::Started;
     let mut outcome = if has_new_link || may_have_left_network {
@@ -251,8 +269,8 @@ pub(super) fn sync_container_endpoints(
     };
 
     // Report each synced link. Of several errors, the last one is returned.
-    for synced in results {
-        match synced {
+    for link_result in link_results {
+        match link_result {
             Ok(record) => {
                 let network = record.engine_network.as_ref();
                 let network = network.map_or_else(String::new, |network| network.name.to_string());
@@ -263,6 +281,7 @@ pub(super) fn sync_container_endpoints(
             Err(error) => outcome = Err(error),
         }
     }
+    // Also write the container's name into its address reservations, even after an error above.
     outcome.and(shared.docker.record_address_owners(ctx, container))
 }
 
@@ -273,6 +292,7 @@ pub(super) fn warn_of_ineffective_labels(
     socket: &Path,
     container: Option<&str>,
 ) -> WorkOutcome {
+    // Skip an engine that is stopped or hung.
     if shared.probe_engine_or_queue_recheck(socket)
         && let Ok(ctx) = shared.open_read_context(Some(socket))
     {
@@ -294,6 +314,7 @@ pub(super) fn free_removed_container_ips(
         return Ok(paused);
     }
 
+    // A stopped or hung engine is skipped. The full check after its return catches up.
     if shared.probe_engine_or_queue_recheck(socket) {
         let ctx = shared.open_write_context(Some(socket))?;
         let reservations = address_owner::list_reservations_of_container(&ctx, container)?;
@@ -305,6 +326,8 @@ pub(super) fn free_removed_container_ips(
         }
         shared.flush_context(
             &ctx,
+            // If a new container has the same name and no address yet, it inherits the addresses
+            // that are not fixed.
             address_owner::free_or_pass_to_successor(&ctx, reservations),
         )?;
     }
@@ -314,6 +337,7 @@ pub(super) fn free_removed_container_ips(
 /// Returns the Docker sockets in which to mirror networks. An unavailable engine is left out; a
 /// full pass follows when it returns.
 fn engines_for_mirrored_networks(shared: &AgentSharedResources) -> Vec<&PathBuf> {
+    // An agent that does not own the plugin's socket maintains no mirrors.
     if !shared.docker.is_serving {
         return Vec::new();
     }
@@ -322,6 +346,8 @@ fn engines_for_mirrored_networks(shared: &AgentSharedResources) -> Vec<&PathBuf>
         .collect()
 }
 
+/// Joins new Docker networks with the `tenant` option to their tenants, and forgets those that are
+/// gone from Docker.
 pub(super) fn sync_docker_declared_networks(shared: &AgentSharedResources) -> Result<WorkOutcome> {
     if engines_for_mirrored_networks(shared).is_empty() {
         return Ok(WorkOutcome::Done);
@@ -338,6 +364,8 @@ pub(super) fn sync_docker_declared_networks(shared: &AgentSharedResources) -> Re
     })
 }
 
+/// Removes the tenant networks that no Docker network on any host declares any more. A quick read
+/// first finds out whether there are any.
 pub(super) fn remove_unused_tenant_networks(shared: &AgentSharedResources) -> Result<WorkOutcome> {
     match shared
         .open_read_context(None)
@@ -421,6 +449,7 @@ pub(super) fn sync_mirrored_network(
         }
     }
 
+    // Warn about a conflict once, and withdraw the warning when the conflict is gone.
     if let Some(text) = agent::replace_active_warnings(&format!("network {name}"), name_conflict) {
         shared.reporter.warn(&text);
     }

@@ -5,10 +5,14 @@
 //! seconds. When the renewals stop, the store deletes those keys by itself. Start at
 //! `AgentLivenessLease::renew`.
 //!
-//! In some situations the key must not be written. After the store of a *fabric*, a group of hosts,
-//! was restored from a backup, each host first has to publish its records again. An agent from
-//! another boot may hold the key. And a host that was removed from the fabric may not write at all,
-//! which the *removal fence* around its connection enforces.
+//! In some situations the key must not be written:
+//!
+//! - The store of a *fabric*, a group of hosts, was restored from a backup. The key waits until
+//!   this host has published its records again, because the other hosts take it as the sign of
+//!   that.
+//! - An agent from another boot of this host holds the key, and may still be running.
+//! - This host was removed from the fabric, and may not write at all. The *removal fence* around
+//!   its connection enforces that.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -43,9 +47,12 @@ const REVOKE_TIMEOUT: Duration = Duration::from_millis(700);
 /// A set of announced services, each as its name and address.
 pub(super) type AnnouncedServiceAddresses = BTreeSet<(String, SocketAddr)>;
 
+/// The agent's lease. The mutex is held for the whole of a renewal, so a locked mutex shows that
+/// one is in flight.
 #[derive(Default)]
 pub(super) struct AgentLivenessLease(Arc<Mutex<LeaseSession>>);
 
+/// What is kept from one renewal to the next.
 #[derive(Default)]
 struct LeaseSession {
     /// A connection to the store without netpipe's key prefix, because announced services live
@@ -84,13 +91,13 @@ impl AgentLivenessLease {
             return None;
         }
 
-        let remote = ctx
+        let store_config = ctx
             .records
             .shared_store_config()
             .filter(|_| !ctx.records.is_host_removed());
         // The store is local, or this host was removed from its fabric, so there is nobody to show
         // the key to.
-        let Some(remote) = remote.cloned() else {
+        let Some(store_config) = store_config.cloned() else {
             *lock_ignoring_poison(&self.0) = LeaseSession::default();
             return Some(WorkOutcome::Done);
         };
@@ -104,7 +111,7 @@ impl AgentLivenessLease {
             handled_restore_time: ctx
                 .fabric_overlay()
                 .map(|_| ctx.records.last_handled_restore_time()),
-            remote,
+            remote: store_config,
             services,
         };
         let fence = ctx.records.removal_fence();
@@ -121,6 +128,7 @@ impl AgentLivenessLease {
             result_tx.send(result)
         });
 
+        // No result in time ends this call with `None`, while the renewal goes on in its thread.
         let error = match result_rx.recv_timeout(RENEW_TIMEOUT).ok()? {
             // An unreachable store is reported under `WorkKey::Store`.
             Err(error) if error.kind() == ErrorKind::Unreachable => {
@@ -130,6 +138,7 @@ impl AgentLivenessLease {
             result => result.err(),
         };
 
+        // Warn when the store refuses the renewal, and clear the warning once it succeeds.
         let warning = "cannot announce this host and its services to the other hosts";
         let hint = "make sure that the store accepts writes";
         if let Some(text) =
@@ -168,7 +177,7 @@ impl LeaseSession {
             Some(kv) => kv,
             slot => slot.insert(renewal.open_store(fence)?),
         };
-        let (key, value) = match &mut self.agent {
+        let (agent_key, agent_value) = match &mut self.agent {
             Some(agent) => agent,
             slot => slot.insert(host::build_running_agent_key_value(
                 &renewal.host,
@@ -182,8 +191,12 @@ impl LeaseSession {
             self.published = None;
         }
 
-        let is_key_written = self.published.is_some() && !renewal.is_key_lost_or_probed(key);
-        if !is_key_written && !renewal.try_write_agent_key(&**kv, self.lease, key, value)? {
+        // Write the agent's key if this lease does not have it yet, or if it must be rewritten. If
+        // that is not possible now, announce no services either.
+        let is_key_written = self.published.is_some() && !renewal.is_key_lost_or_probed(agent_key);
+        if !is_key_written
+            && !renewal.try_write_agent_key(&**kv, self.lease, agent_key, agent_value)?
+        {
             return Ok(());
         }
 
@@ -198,6 +211,8 @@ impl Renewal {
         [self.remote.prefix.as_bytes(), key].concat()
     }
 
+    /// Connects to the store without netpipe's key prefix, so callers add it through `with_prefix`.
+    /// `fence` stops the writes of a removed host.
     fn open_store(&self, fence: Option<RemovalFence>) -> Result<Box<dyn Kv>> {
         let no_prefix = "";
         let last_write_key = self.with_prefix(&keys::agent_last_write_key(&self.host));
@@ -241,6 +256,8 @@ impl Renewal {
             return Ok(false);
         }
 
+        // Write only if the key is still as it was just read. Revision 0 stands for a key that does
+        // not exist.
         let unchanged = Compare::mod_revision_equals(
             self.with_prefix(key),
             current.map_or(0, |current| current.mod_revision),
@@ -270,6 +287,7 @@ fn keep_lease_alive(kv: &dyn Kv, lease: LeaseId) -> Result<bool> {
     Ok(remaining_ttl != 0)
 }
 
+/// Decodes an agent's record. One that cannot be decoded counts as the default record.
 fn decode_agent(key: &[u8], value: &[u8]) -> AgentRecord {
     decode(key, value).unwrap_or_default()
 }
@@ -281,6 +299,8 @@ fn publish_service_changes(
     published: &mut AnnouncedServiceAddresses,
     services: &AnnouncedServiceAddresses,
 ) -> Result<()> {
+    // Visit each service that is in just one of the two sets. `published` follows each write, so it
+    // stays accurate after a failure.
     for service in published.clone().symmetric_difference(services) {
         let (name, address) = service;
         let address = address.to_string();

@@ -12,6 +12,13 @@
 //! records on disk. The `engine` argument of the `open_*_context` methods is the socket of the
 //! engine to query, or `None` for the configured one.
 //!
+//! There are two usual kinds of context:
+//!
+//! - `open_read_context` reads the in-memory cache if that is current. It is quick, but may lag
+//!   behind the store.
+//! - `open_write_context` uses the store itself, or the local copy during an outage.
+//!   `flush_context` finishes it.
+//!
 //! Start at `AgentSharedResources::dispatch`.
 
 mod announced_services;
@@ -97,9 +104,11 @@ pub struct CrossRunWorkMemory {
     silent_engines: Mutex<BTreeSet<PathBuf>>,
     /// For each attachment whose container has disappeared, the time when that was first seen.
     gone_since: Mutex<BTreeMap<ObjectId, Instant>>,
+    /// Times how long removed containers keep their addresses after a reboot.
     boot: boot_grace::BootAddressGraceTimer,
     docker: docker::WorkAwaitingEngineReturn,
     leases: dhcp_renewal::DhcpRenewerThreads,
+    /// The service addresses that containers announce by label.
     pub services: announced_services::AnnouncedEndpointsByEngine,
     heartbeat: heartbeat::AgentLivenessLease,
 }
@@ -107,6 +116,8 @@ pub struct CrossRunWorkMemory {
 impl WorkRunner<WorkKey> for Arc<AgentSharedResources> {
     type Subject = WorkSubject;
 
+    /// Runs `key` in a thread of its own, because the work blocks on the store, an engine or the
+    /// kernel.
     async fn run(&self, key: WorkKey) -> (WorkSubject, WorkOutcome) {
         let (outcome_tx, outcome_rx) = oneshot::channel();
         let shared = Self::clone(self);
@@ -172,6 +183,8 @@ fn describe_work_key(key: &WorkKey) -> WorkSubject {
     }
 }
 
+/// Resolves symlinks, so that two paths to one socket count as the same engine. A path that cannot
+/// be resolved stays as it is.
 fn canonical_socket_path(socket: &Path) -> PathBuf {
     socket.canonicalize().unwrap_or_else(|_| socket.into())
 }
@@ -246,9 +259,12 @@ impl AgentSharedResources {
     /// managers' agents.
     fn is_dependency_starting(&self, key: &WorkKey) -> bool {
         match key {
+            // `membership` is set if this host belongs to a fabric.
             WorkKey::Store => {
                 self.settings.membership.is_some() && self.started.elapsed() < STORE_STARTUP_GRACE
             }
+            // The grace period for addresses is running just after a reboot, which is also when
+            // Docker starts.
             WorkKey::Engine(_) => docker::remaining_boot_address_grace(self).is_some(),
             _ => false,
         }
@@ -264,6 +280,8 @@ impl AgentSharedResources {
         lock_ignoring_poison(&self.memory.services.candidates).clear();
         self.queue_periodic_checks();
 
+        // Keep the DNS names of stopped Compose containers reserved. Skip an engine for which just
+        // systemd listens, because a query would start it.
         for socket in &self.engines {
             if !engine_status::is_only_systemd_listening(socket) {
                 crate::dns_name_claims::claim_stopped_compose_services(
@@ -273,6 +291,8 @@ impl AgentSharedResources {
             }
         }
 
+        // Check the published ports. A port without containers behind it is checked later, because
+        // they may be about to be replaced.
         self.inbox.add(WorkKey::Ports, Duration::ZERO);
         self.inbox
             .add(WorkKey::UnusedPorts, REMOVED_CONTAINER_GRACE);
@@ -286,6 +306,7 @@ impl AgentSharedResources {
         // cache may switch to it without any event.
         let member_socket = local_member::host_store_socket_path(state_dir);
         let member_list = member_socket.with_extension("members");
+        // The pause file changes when the user pauses or resumes the agent.
         let files = [
             pause::pause_file_path(state_dir),
             member_socket,
@@ -293,6 +314,8 @@ impl AgentSharedResources {
         ];
         self.subscribe_key_to_topics(WorkKey::All, files.map(WatchKey::File).into());
 
+        // The CDI (Container Device Interface) spec is the file through which engines offer
+        // netpipe's networks as devices.
         let cdi_spec = WatchKey::File(cdi_devices::spec_symlink_path(state_dir));
         self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Devices), vec![cdi_spec]);
         self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Rules), vec![WatchKey::Firewall]);
@@ -379,6 +402,8 @@ impl AgentSharedResources {
                 key: object.unique_key(),
             })
         });
+        // Add the keys that were checked before, which include objects whose record is gone.
+        // Attachments (container interfaces) and record checks get the lowest priority.
         for key in keys.chain(self.inbox.subscribed_keys_of_kind(kind)) {
             match kind {
                 ObjectKind::Attachment | ObjectKind::Records => self.inbox.add_in_background(key),
@@ -391,6 +416,8 @@ impl AgentSharedResources {
     /// Starts watching the files and databases among `topics`, and subscribes `key` to the topics.
     /// Returns whether its subscriptions changed.
     fn subscribe_key_to_topics(&self, key: WorkKey, topics: Vec<WatchKey>) -> bool {
+        // Kernel topics are watched already. For a file or directory, the watcher returns the topic
+        // that it will report, or `None` if it cannot watch the path.
         let watched = topics.into_iter().filter_map(|topic| match topic {
             WatchKey::File(path) => self.watches.add_file(&path),
             WatchKey::Directory(path) => self.watches.add_directory(&path),
@@ -426,6 +453,8 @@ impl AgentSharedResources {
         self.open_write_context(engine)
     }
 
+    /// Opens a context with the given access to the store. `engine` replaces the engine in the
+    /// agent's settings.
     fn open_context(&self, access_mode: StoreAccessMode, engine: Option<&Path>) -> Result<Context> {
         let mut settings = self.settings.clone();
         if let Some(socket) = engine {

@@ -2,10 +2,15 @@
 //! its record.
 //!
 //! An *object* is something that netpipe has recorded, such as a bridge, a router, or an
-//! *attachment*, which is an interface that it gave to a container. If the container has restarted
-//! and lost the interface, the agent *repairs* the attachment, by making the host match the record.
-//! If the container was removed, the agent *prunes* the attachment, which releases it. What needs a
-//! person's decision is just reported.
+//! *attachment*, which is an interface that it gave to a container. A difference leads to one of
+//! these actions:
+//!
+//! - *Repair*, as when a container has restarted and lost the interface. The host is made to match
+//!   the record.
+//! - *Prune*, as when a stopped container leaves a moved NIC to clean up. The attachment is
+//!   released.
+//! - Prune after a grace period, when a container was removed and may yet be recreated.
+//! - *Report*, as when an address has two owners. A person must decide.
 //!
 //! Acting at once would often be wrong. The difference may be a `netpipe` command that is half
 //! done, Docker may be removing the link itself, or a removed container may be recreated a moment
@@ -14,7 +19,8 @@
 //! is still called for. Start at `reconcile_one_object`.
 //!
 //! For a veth pair between two containers, `peer_view` is the record as seen from the other end. A
-//! record has a `sandbox` if an engine's plugin call created it.
+//! record has a `sandbox` if an engine's plugin call created it. A *backend* is a container that
+//! gets a share of a load-balanced service's connections.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -57,6 +63,8 @@ pub(super) fn reconcile_one_object(
     id: &ObjectId,
     subject: &mut WorkSubject,
 ) -> Result<WorkOutcome> {
+    // The usual comparison, `Skeleton`, reads the firewall chains that a router's attachments
+    // share. `Full` also reads each attachment's own entries.
     if !shared.inbox.take_full_check_request(id) {
         return compare_to_depth_and_repair_one(shared, id, subject, ComparisonDepth::Skeleton);
     }
@@ -82,8 +90,10 @@ fn compare_to_depth_and_repair_one(
     let key = WorkKey::Object(id.clone());
     // The entry is put back below only if the container is still gone.
     let gone_since = lock_ignoring_poison(&shared.memory.gone_since).remove(id);
-    let reader = shared.open_read_context(None)?;
-    let Some(object) = id.load_object(&reader)? else {
+    let read_ctx = shared.open_read_context(None)?;
+    // The record has been deleted, so stop following the object. If it used DHCP, have its lease
+    // renewal checked too.
+    let Some(object) = id.load_object(&read_ctx)? else {
         shared.inbox.unsubscribe(&key);
         dhcp_renewal::queue_if_using_dhcp(shared, id, None);
         return Ok(WorkOutcome::Done);
@@ -91,41 +101,47 @@ fn compare_to_depth_and_repair_one(
 
     // Subscribe to the object's events before comparing, so that no change is missed.
     subject.label = object.label();
-    let has_new_subscription = shared.subscribe_key_to_topics(key, object.watch_keys(&reader));
-    watch_netns_and_queue_related_checks(shared, &reader, id, &*object)?;
+    let has_new_subscription = shared.subscribe_key_to_topics(key, object.watch_keys(&read_ctx));
+    watch_netns_and_queue_related_checks(shared, &read_ctx, id, &*object)?;
 
-    let mut engines = Vec::new();
+    // An attachment is compared by asking its container's engine, so first make sure that the
+    // engine responds.
+    let mut engine_sockets = Vec::new();
     if let Some(record) = object.attachment_record() {
         subject.owner = Some(record.owner.clone());
-        engines = attachment_engine_sockets(&reader, record);
-        let may_query_engines = engines
+        engine_sockets = attachment_engine_sockets(&read_ctx, record);
+        let may_query_engines = engine_sockets
             .iter()
             .all(|socket| shared.probe_engine_or_queue_recheck(socket));
         // An engine is unavailable, so the comparison has to wait. A dead container must still stop
         // getting its service's traffic.
         if !may_query_engines {
-            mark_dead_backend_stopped(shared, &reader, record)?;
+            mark_dead_backend_stopped(shared, &read_ctx, record)?;
             return Ok(WorkOutcome::Done);
         }
-        watch_and_detect_dead_namespace(shared, &reader, record, has_new_subscription)?;
+        watch_and_detect_dead_namespace(shared, &read_ctx, record, has_new_subscription)?;
     }
 
     // Compare the object with the host, and stop if nothing needs to be done.
-    let Some((action, diff)) =
-        shared.flush_context(&reader, diff_and_choose_action(&reader, &*object, depth))?
+    let Some((action, diff)) = shared.flush_context(
+        &read_ctx,
+        diff_and_choose_action(&read_ctx, &*object, depth),
+    )?
     else {
         return Ok(WorkOutcome::Done);
     };
 
     // The container's state is unknown. If a hung engine is the cause, the engine is reported
     // instead of this object.
-    if diff.remedy == Some(DriftRemedy::Unknown) && report_hung_engine(shared, &engines) {
+    if diff.remedy == Some(DriftRemedy::Unknown) && report_hung_engine(shared, &engine_sockets) {
         return Ok(WorkOutcome::Done);
     }
+    // The container is gone. Count the grace period from when that was first seen, and come back
+    // when it ends.
     if action == ReconcileAction::PruneAfterGrace {
         let since = gone_since.unwrap_or_else(Instant::now);
         lock_ignoring_poison(&shared.memory.gone_since).insert(id.clone(), since);
-        if let Some(remaining) = remaining_prune_grace(shared, &reader, &*object, since)? {
+        if let Some(remaining) = remaining_prune_grace(shared, &read_ctx, &*object, since)? {
             return Ok(WorkOutcome::Again(remaining));
         }
     }
@@ -159,17 +175,21 @@ fn act_when_undisturbed(
     subject: &WorkSubject,
 ) -> Result<WorkOutcome> {
     let ctx = shared.open_write_context(None)?;
+    // `Unreachable` here means that a command has held the object's lock for a very long time.
     match object.wait_for_running_commands(&ctx) {
         Err(error) if error.kind() == ErrorKind::Unreachable => {
             return Ok(WorkOutcome::Again(LOCK_BUSY_RETRY_DELAY));
         }
         waited => waited?,
     }
+    // The user can pause the agent for a single object, under any name that refers to it.
     let names = netpipe_reconcile::list_names_referring_to_object(&ctx, object);
     if let Some(paused) = shared.retry_outcome_if_paused(&names)? {
         return Ok(paused);
     }
 
+    // A link in a Docker network may be missing because Docker is removing it, so ask Docker before
+    // putting it back.
     if action == ReconcileAction::Repair
         && let Some(record) = docker_endpoint_record(object)
     {
@@ -183,6 +203,7 @@ fn act_when_undisturbed(
     shared.flush_context(&ctx, result)
 }
 
+/// Returns the object's record if the object is a container's link to a Docker network.
 fn docker_endpoint_record(object: &dyn ReconciledObject) -> Option<&AttachmentRecord> {
     object
         .attachment_record()
@@ -220,12 +241,14 @@ fn action_for_remedy(
     boot_id: &str,
 ) -> Option<ReconcileAction> {
     match diff.remedy.as_ref()? {
+        // A later CNI plugin or `dhcp release` may have made the differences on purpose.
         DriftRemedy::Repair if diff.may_be_intentional => None,
         DriftRemedy::Repair => Some(ReconcileAction::Repair),
         DriftRemedy::Unknown
         | DriftRemedy::Unreadable
         | DriftRemedy::ChooseAddressOwner
         | DriftRemedy::FreePort => Some(ReconcileAction::Report),
+        // The link is missing because its container is not running.
         DriftRemedy::Start(_) => action_for_stopped_container(record?),
         DriftRemedy::Prune => match record {
             Some(record) => action_for_gone_target(record, boot_id),
@@ -266,6 +289,8 @@ fn attachment_engine_sockets(ctx: &Context, record: &AttachmentRecord) -> Vec<Pa
         .into_iter()
         .chain([record.clone()])
         .collect();
+    // Keep the ends whose engine netpipe asks. A container that came through another engine's
+    // plugin call is found by its `sandbox` instead.
     ends.retain(|end| {
         is_container_attachment(end) && (end.sandbox.is_none() || end.is_docker_endpoint())
     });
@@ -290,6 +315,9 @@ fn watch_attachment_namespaces(
     record: &AttachmentRecord,
 ) -> Result<()> {
     for end in record.peer_view().iter().chain([record]) {
+        // Watch each end that is not in the host's own namespace, is not watched yet, and whose
+        // container or namespace can be found. The `None` below says that the namespace is no
+        // router.
         if !end.is_host_target()
             && !shared.watches.has_namespace(end.netns_cookie)
             && let Ok(Some(resolved_target)) =
@@ -315,9 +343,13 @@ fn mark_dead_backend_stopped(
     let is_running = record
         .tracked_health()
         .is_some_and(|health| health != BackendHealth::Stopped);
+    // Nothing is to be marked if the record says stopped already or tracks no health. Also leave a
+    // link alone that has not been moved into its container yet, or that a command is working on.
     if !is_running || record.awaits_engine_move() || record.is_unfinished() {
         return Ok(());
     }
+    // A watched namespace exists. Otherwise search for it by its kernel ID, which is valid within
+    // one boot.
     let has_netns = shared.watches.has_namespace(record.netns_cookie)
         || (record.boot_id == reader.boot_id()?
             && reader.find_netns_path(record.netns_cookie).is_some());
@@ -418,6 +450,7 @@ fn remaining_prune_grace(
         .attachment_record()
         .is_some_and(|record| record.boot_id != boot_id);
     let remaining = REMOVED_CONTAINER_GRACE.checked_sub(since.elapsed());
+    // After the usual grace period, a longer one may apply because the host has just booted.
     Ok(remaining.or_else(|| shared.memory.boot.remaining_grace(is_from_earlier_boot)))
 }
 
@@ -482,6 +515,7 @@ fn recheck_then_repair_or_prune(
         Some(_) => return Ok(WorkOutcome::Again(EVENT_COALESCE_DELAY)),
         None => return Ok(WorkOutcome::Done),
     };
+    // Before repairing, make sure that the difference was not a command's work in progress.
     if planned_action == ReconcileAction::Repair
         && !wait_and_confirm_diff(ctx, id, depth, &*object, &diff)?
     {
@@ -575,6 +609,8 @@ pub(super) fn queue_routers_if_rules_outdated(
     WorkOutcome::Done
 }
 
+/// Returns whether the router's access lists or services differ from the record of the attachment
+/// `owner`. A record that is missing, or that a command is working on, counts as matching.
 fn has_rule_drift(shared: &AgentSharedResources, owner: &AttachmentId) -> Result<bool> {
     let ctx = shared.open_read_context(None)?;
     let record = ctx.registry()?.attachment(owner)?;
@@ -594,6 +630,8 @@ pub(super) fn queue_router_if_port_differs(
     index: u32,
 ) -> WorkOutcome {
     let is_in_sync = |ctx| router::compare::is_container_veth_or_lo_in_sync(&ctx, tenant, index);
+    // A check that fails counts as a difference. The router subscribes to its namespace, so
+    // reporting that namespace as changed queues the router.
     if !shared
         .open_read_context(None)
         .and_then(is_in_sync)

@@ -8,8 +8,13 @@
 //! unresponsive. It also takes a lock in the state directory, which tells the other netpipe
 //! processes on the host about the outage, and queues a probe of the store (`resync_with_store`).
 //!
-//! When a probe gets an answer again, the changes that were made offline are replayed, the lock is
-//! released, and the agent checks all of its objects.
+//! The probe has one of three results:
+//!
+//! - The store still does not answer. The probe fails, and the queue retries it.
+//! - The store answers. The changes that were made offline are replayed, the lock is released, and
+//!   the agent checks all of its objects.
+//! - The store answers, but the *watch* that streams its changes to the agent's cache stays broken.
+//!   After a while that is reported as an error of its own.
 
 use std::time::{Duration, Instant};
 
@@ -65,22 +70,25 @@ impl AgentSharedResources {
     /// Uses the store, to see whether it responds. If a shared store does, also catches up with it.
     fn probe_store(&self, ctx: &Context) -> Result<()> {
         // The list of bridges is not used: any read serves as the test.
-        let read = migration::backfill_host_addresses(ctx)
+        let read_result = migration::backfill_host_addresses(ctx)
             .and_then(|()| ObjectKind::Bridge.list_objects(ctx));
 
         let is_unreachable = |error: &Error| error.kind() == netpipe_base::ErrorKind::Unreachable;
-        if read.as_ref().is_err_and(is_unreachable) {
+        if read_result.as_ref().is_err_and(is_unreachable) {
             self.mark_store_unreachable(ctx);
-        } else if read.is_ok() && ctx.records.is_shared() && !ctx.records.is_offline() {
+        // The shared store itself has answered, not the local copy. Catch up with what other hosts
+        // may have changed meanwhile.
+        } else if read_result.is_ok() && ctx.records.is_shared() && !ctx.records.is_offline() {
             self.update_cdi_devices(ctx);
             ctx.records.queue_stale_copy_addresses();
         }
-        self.flush_context(ctx, read)?;
+        self.flush_context(ctx, read_result)?;
         Ok(())
     }
 
     /// Records that the store responds. If that ends an outage, queues a check of everything.
     fn mark_store_responsive(&self) {
+        // Dropping the lock tells the host's other netpipe processes that the outage is over.
         *lock_ignoring_poison(&self.memory.store_outage_marker) = None;
         let was_unresponsive = self.cache.set_store_unresponsive(false);
         if was_unresponsive {
@@ -104,13 +112,14 @@ impl AgentSharedResources {
     /// A disconnected watch gets `WATCH_RECONNECT_TIMEOUT` to recover, during which the outcome
     /// asks for a retry. After that, the disconnection is an error.
     fn track_store_watch_failure(&self) -> Result<WorkOutcome> {
-        let mut since = lock_ignoring_poison(&self.memory.watch_failing_since);
+        let mut failing_since = lock_ignoring_poison(&self.memory.watch_failing_since);
         let Some(reason) = self.cache.disconnect_reason() else {
-            *since = None;
+            *failing_since = None;
             return Ok(WorkOutcome::Done);
         };
 
-        if since.get_or_insert_with(Instant::now).elapsed() < WATCH_RECONNECT_TIMEOUT {
+        // Start the timer if the failure is new, and keep retrying until it runs out.
+        if failing_since.get_or_insert_with(Instant::now).elapsed() < WATCH_RECONNECT_TIMEOUT {
             return Ok(WorkOutcome::Again(RETRY_DELAY));
         }
         Err(Error::failed(format!(
@@ -123,6 +132,8 @@ impl AgentSharedResources {
     /// not reported as a repair. Queues the reconciler instead if the agent is paused or the update
     /// fails.
     fn update_cdi_devices(&self, ctx: &Context) {
+        // The user can pause the agent for the whole host, or for `devices` alone. If the pauses
+        // cannot be read, that counts as paused.
         let may_update = matches!(self.retry_outcome_if_paused(&["devices".into()]), Ok(None));
         let is_updated = may_update && cdi_devices::sync_cdi_and_podman_networks(ctx).is_ok();
         if !is_updated {
@@ -158,6 +169,7 @@ impl AgentSharedResources {
     pub(super) fn renew_heartbeat(&self) -> Result<WorkOutcome> {
         let ctx = self.open_write_context(None)?;
         let services = self.memory.services.all_services();
+        // `renew` returns `None` if the store has not responded.
         let outcome = self.memory.heartbeat.renew(&ctx, services);
 
         let has_responded = outcome.is_some();
@@ -178,6 +190,7 @@ impl AgentSharedResources {
 
     /// Revokes the agent's lease, which tells the other hosts that the agent is stopping.
     pub fn revoke_heartbeat(&self) {
+        // Do not try during an outage. The lease then expires by itself.
         if !self.cache.is_store_unavailable() {
             self.memory.heartbeat.revoke_lease();
         }

@@ -7,8 +7,16 @@
 //! requests carry no credentials.
 //!
 //! Such a container is called a *client*. All answers come from the client's *view*, the set of
-//! containers that it may see. For example, `GET /containers/json` lists the healthy containers in
-//! the view, and `GET /events` stays open and reports each change of the view.
+//! containers that it may see. The view has these parts:
+//!
+//! - `listed`: the healthy containers, which `GET /containers/json` returns.
+//! - `unready`: the containers whose health check is pending or failing, which a list includes on
+//!   request.
+//! - `client` and `networks`: the client's own container, and its link in each of its networks.
+//! - A history of numbered changes, which `GET /events` follows for as long as it stays open.
+//!
+//! `serve` accepts connections, `handle_http_request` checks and parses each request, and
+//! `build_response_body` answers it.
 //!
 //! Lists and events are rendered only as the client reads them, so a client that does not read
 //! costs little memory.
@@ -100,6 +108,8 @@ impl DiscoveryClientHandler {
             // Reap the closed connections, so that only open ones count towards the limit.
             while connections.try_join_next().is_some() {}
             let handler = self.clone();
+            // A connection over the limit is served too, but briefly: it gets one "too many
+            // requests" error and is closed.
             let has_room = connections.len() < MAX_CONNECTIONS_PER_CLIENT;
             let service =
                 service_fn(move |request| handler.clone().handle_http_request(request, has_room));
@@ -134,10 +144,10 @@ impl DiscoveryClientHandler {
     /// Answers one request. `has_room` is false on a connection that exceeds the client's limit.
     async fn handle_http_request(
         self,
-        http: HttpRequest,
+        http_request: HttpRequest,
         has_room: bool,
     ) -> hyper::http::Result<Response<ResponseBody>> {
-        let request = admit_and_parse_request(&http, has_room);
+        let request = admit_and_parse_request(&http_request, has_room);
         let content_type = match request {
             Ok(DiscoveryRequest::Ping) => "text/plain",
             _ => JSON_CONTENT_TYPE,
@@ -159,6 +169,7 @@ impl DiscoveryClientHandler {
             .body(body)
     }
 
+    /// Builds the JSON or text that answers a parsed request.
     async fn build_response_body(
         self,
         request: DiscoveryRequest,
@@ -184,24 +195,30 @@ impl DiscoveryClientHandler {
             DiscoveryRequest::Networks(filters) => self.build_network_list_body(&filters).await?,
             DiscoveryRequest::Network(name) => self.build_network_body(&name).await?,
             DiscoveryRequest::Events(filters, [since, until]) => {
-                let first = self
+                // Follow the view's history from the first change that this subscriber should get.
+                // Each step waits for one change, which is then sent as Docker events.
+                let first_number = self
                     .read_view_when_ready(|view| view.subscription_start_index(since))
                     .await?;
-                let next = move |index| self.clone().wait_for_change(index, until);
-                let changes = stream::unfold(first, next);
+                let wait_for_next = move |number| self.clone().wait_for_change(number, until);
+                let changes = stream::unfold(first_number, wait_for_next);
                 streaming_body(changes.map(move |change| format_event_lines(&change, &filters)))
             }
         })
     }
 
+    /// Describes the container with this name or ID prefix, as for `docker inspect`.
     async fn build_container_body(&self, name: &str) -> Result<ResponseBody, DiscoveryApiError> {
         let search_result = self
             .read_view_when_ready(|view| find_container_by_name_or_id(view, name))
             .await?;
+        // The `?` above covers a view that is not ready. This `?` covers a name that matches no
+        // container, or several.
         let container = search_result?;
         Ok(json_body(&responses::container_inspect_json(&container)))
     }
 
+    /// Describes the image `name`, if a container in the view uses it.
     async fn build_image_body(&self, name: &str) -> Result<ResponseBody, DiscoveryApiError> {
         let find_image = |view: &mut DiscoveryClientView| {
             view.all_containers()
@@ -213,6 +230,7 @@ impl DiscoveryClientHandler {
         }
     }
 
+    /// Lists the client's networks that pass `filters`, without their containers.
     async fn build_network_list_body(
         &self,
         filters: &filters::DockerFilters,
@@ -241,6 +259,8 @@ impl DiscoveryClientHandler {
             })
             .await?;
 
+        // The view knows each network through the client's link in it, and a network's ID is a hash
+        // of its name.
         let has_id_prefix =
             |link: &&Arc<DiscoveredLink>| hash_network_name_to_id(link).starts_with(name);
         let link = networks
@@ -263,6 +283,8 @@ impl DiscoveryClientHandler {
         let mut changed = self.server.changed.subscribe();
         let started = Instant::now();
         loop {
+            // Answer as soon as the view is complete. Until then, keep the reason why it is not,
+            // for the error after the timeout.
             let reason = match lock_ignoring_poison(&self.server.state)
                 .index
                 .try_mark_view_complete(&self.client_id, Instant::now())
@@ -292,6 +314,11 @@ impl DiscoveryClientHandler {
     ) -> Option<(ContainerChange, usize)> {
         let mut changed = self.server.changed.subscribe();
         let until = until.unwrap_or(Duration::MAX);
+        // The lookup has three results:
+        //
+        // - `None`: the view is gone or incomplete, or the history no longer has the change.
+        // - `Some(None)`: the change has not happened yet.
+        // - `Some(Some(change))`: the change is there.
         let find_change = || {
             let index = &mut lock_ignoring_poison(&self.server.state).index;
             let view = index
@@ -305,6 +332,8 @@ impl DiscoveryClientHandler {
             if let Some(change) = find_change()? {
                 return (change.time <= until).then_some((change, number + 1));
             }
+            // Sleep until the server announces a change, then look again. The stream ends if
+            // `until` passes first, or if the channel is closed.
             let remaining = until.saturating_sub(since_epoch());
             timeout(remaining, changed.changed()).await.ok()?.ok()?;
         }
@@ -313,7 +342,7 @@ impl DiscoveryClientHandler {
 
 /// Parses a request, unless the client has too many connections or a proxy has relayed the request.
 fn admit_and_parse_request(
-    http: &HttpRequest,
+    http_request: &HttpRequest,
     has_room: bool,
 ) -> Result<DiscoveryRequest, DiscoveryApiError> {
     if !has_room {
@@ -324,14 +353,17 @@ fn admit_and_parse_request(
     }
     let is_relayed = PROXY_HEADERS
         .iter()
-        .any(|header| http.headers().contains_key(*header));
+        .any(|header| http_request.headers().contains_key(*header));
     if is_relayed {
         let message = "discovery refuses requests that a proxy has forwarded";
         return Err(DiscoveryApiError(StatusCode::FORBIDDEN, message.into()));
     }
 
-    let target = http.uri().path_and_query().map_or("", |path| path.as_str());
-    DiscoveryRequest::parse(http.method(), target)
+    let target = http_request
+        .uri()
+        .path_and_query()
+        .map_or("", |path| path.as_str());
+    DiscoveryRequest::parse(http_request.method(), target)
 }
 
 /// Streams a JSON array with the summaries of the first `limit` containers.
@@ -347,8 +379,11 @@ fn container_list_body(containers: Vec<Arc<DiscoveredContainer>>, limit: usize) 
                 let summary = responses::container_summary_json(&container, now);
                 format!("{separator}{summary}")
             });
-    let [start, end] = ["[", "]\n"].map(|text| std::iter::once(text.to_owned()));
-    streaming_body(stream::iter(start.chain(summaries).chain(end)))
+    let [opening_bracket, closing_bracket] =
+        ["[", "]\n"].map(|text| std::iter::once(text.to_owned()));
+    streaming_body(stream::iter(
+        opening_bracket.chain(summaries).chain(closing_bracket),
+    ))
 }
 
 /// Formats the Docker events for `change` that pass `filters`, one per line.
@@ -364,6 +399,8 @@ fn json_body(value: &Value) -> ResponseBody {
     Full::from(format!("{value}\n")).boxed_unsync()
 }
 
+/// Builds a body that sends each of `parts` as it becomes available. Empty parts, as for a change
+/// whose events were all filtered out, are skipped.
 fn streaming_body(parts: impl Stream<Item = String> + Send + 'static) -> ResponseBody {
     let parts = parts.filter(|text| std::future::ready(!text.is_empty()));
     StreamBody::new(parts.map(|text| Ok(Frame::data(text.into())))).boxed_unsync()
@@ -373,7 +410,7 @@ fn streaming_body(parts: impl Stream<Item = String> + Send + 'static) -> Respons
 /// several match: different hosts may have containers of the same name.
 fn find_container_by_name_or_id(
     view: &DiscoveryClientView,
-    text: &str,
+    name_or_id: &str,
 ) -> Result<Arc<DiscoveredContainer>, DiscoveryApiError> {
     let containers = view
         .listed
@@ -383,22 +420,26 @@ fn find_container_by_name_or_id(
     let mut matching = Vec::from_iter(
         containers
             .clone()
-            .filter(|container| container.description.name == text),
+            .filter(|container| container.description.name == name_or_id),
     );
     if matching.is_empty() {
-        matching.extend(containers.filter(|container| container.description.id.starts_with(text)));
+        matching.extend(
+            containers.filter(|container| container.description.id.starts_with(name_or_id)),
+        );
     }
 
     let Some(first) = matching.first() else {
-        return Err(DiscoveryApiError::not_found("container", text));
+        return Err(DiscoveryApiError::not_found("container", name_or_id));
     };
+    // The client's own container can match twice, as `view.client` and in one of the lists, so
+    // compare IDs instead of counting matches.
     let is_unique = matching
         .iter()
         .all(|container| container.description.id == first.description.id);
     if !is_unique {
         return Err(DiscoveryApiError::bad_request(format!(
             "`{}` matches several containers",
-            escape_and_truncate(text)
+            escape_and_truncate(name_or_id)
         )));
     }
     Ok(Arc::clone(first))
